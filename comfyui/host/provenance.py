@@ -17,7 +17,7 @@ import itertools
 import os
 import sys
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import comfy.utils
@@ -95,8 +95,9 @@ def find_global_hooks() -> list[str]:
 class CodeWatch:
     """Watches the code that the classes of a model can reach. It holds no module of the model."""
 
-    def __init__(self, classes: Iterable[type], methods: Iterable[str] = ()) -> None:
-        """methods names the entry points beside forward."""
+    def __init__(self, classes: Iterable[type], methods: Iterable[str] = (), strip: Callable[[Any], Any] = lambda code: code) -> None:
+        """methods names the entry points beside forward. strip removes the wrappers of a function that do not count."""
+        self._strip = strip
         classes = list(dict.fromkeys(classes))
         reached = _Search(classes, {"forward", "__call__", *methods}).run()
         self._literals = _find_literals(reached)
@@ -105,9 +106,9 @@ class CodeWatch:
         values = [getattr(*slot) for slot in self._slots]
         self._functions = [f for v in values for f in unwrap(v) if isinstance(f, types.FunctionType)]
         # A slot that is replaced already has no baseline, so restoring it is no change.
-        self._loaded = {s: _normalise(v) for s, v in zip(self._slots, values) if not _has_foreign_code(s)}
+        self._loaded = {s: _normalise(strip(v)) for s, v in zip(self._slots, values) if not _has_foreign_code(s, strip)}
         built = [(c, "__init__") for c in classes if issubclass(c, torch.nn.Module)]
-        self._constructors = [s for s in built if s[0].__module__.startswith("comfy.ldm") and _has_foreign_code(s)]
+        self._constructors = [s for s in built if s[0].__module__.startswith("comfy.ldm") and _has_foreign_code(s, strip)]
         read = [slot for cls, _ in built for slot in _list_constructor_slots(cls)]
         self._constructors += _list_changed(_find_literals(read))
         self._latest: tuple[object, list[str]] = None, []  # the slots' values and code, and the result for them
@@ -123,8 +124,8 @@ class CodeWatch:
         return self._latest[1]
 
     def _is_replaced(self, slot: Slot) -> bool:
-        now = _normalise(getattr(*slot, None))
-        return _has_foreign_code(slot) or not _is_equal([now], [self._loaded.get(slot, now)])
+        now = _normalise(self._strip(getattr(*slot, None)))
+        return _has_foreign_code(slot, self._strip) or not _is_equal([now], [self._loaded.get(slot, now)])
 
 
 class _Search:
@@ -141,7 +142,7 @@ class _Search:
             for cls in list(self._classes):
                 self._visit_class(cls)
         for name in (self._names | _OPERATORS).intersection(dir(torch.Tensor)):
-            if name in _OPERATORS or _is_operation(name):
+            if name in _OPERATORS or is_operation(name):
                 self._slots[torch.Tensor, name] = None
         return sorted(self._slots, key=lambda slot: (slot[0].__name__, slot[1]))
 
@@ -172,7 +173,7 @@ class _Search:
                 if value not in seen and value.__name__.partition(".")[0] in ("comfy", "torch"):
                     self._visit_module(value, names, seen)
             elif module.__name__ in OPERATION_MODULES:
-                if callable(value) and (module is not torch or _is_operation(name)):
+                if callable(value) and (module is not torch or is_operation(name)):
                     self._slots[module, name] = None
             elif not callable(value):
                 if module.__name__.startswith("comfy.ldm") and module.__name__ != ATTENTION:  # that one selects kernels
@@ -188,7 +189,7 @@ class _Search:
 
 
 @functools.cache
-def _is_operation(name: str) -> bool:
+def is_operation(name: str) -> bool:
     """Returns whether a function of PyTorch computes. Packs also replace others, such as torch.load."""
     return name not in MEMORY_OPERATIONS and hasattr(torch.ops.aten, name)
 
@@ -212,8 +213,8 @@ def _list_changed(expected: dict[Slot, Any]) -> list[Slot]:
     return [slot for slot, value in expected.items() if not _is_equal([getattr(*slot, None)], [value])]
 
 
-def _has_foreign_code(slot: Slot) -> bool:
-    value = getattr(*slot, None)
+def _has_foreign_code(slot: Slot, strip: Callable[[Any], Any]) -> bool:
+    value = strip(getattr(*slot, None))
     return is_foreign(value, is_method=True) if isinstance(slot[0], type) else changes_formula(value)
 
 

@@ -83,7 +83,7 @@ def is_data(value: Any) -> bool:
     return True
 
 
-def read(read_into: Callable[[memoryview], None], size: int, device: torch.device) -> Any:
+def read(read_into: Callable[[memoryview], object], size: int, device: torch.device) -> Any:
     """Returns the value in a file of size bytes, or raises Malformed.
 
     read_into fills a buffer with the file's next bytes. device replaces every device of the
@@ -102,7 +102,7 @@ def read(read_into: Callable[[memoryview], None], size: int, device: torch.devic
         raise Malformed(f"its header is invalid ({type(e).__name__}: {str(e)[:200]})") from None
 
 
-def _read_header(read_into: Callable[[memoryview], None], size: int) -> tuple[dict[str, Any], int]:
+def _read_header(read_into: Callable[[memoryview], object], size: int) -> tuple[dict[str, Any], int]:
     """Returns the safetensors header and the number of bytes after it."""
     if size < 8:
         raise Malformed(f"it has only {size} bytes")
@@ -116,7 +116,7 @@ def _read_header(read_into: Callable[[memoryview], None], size: int) -> tuple[di
     return json.loads(text), size - 8 - length
 
 
-def _read_blocks(read_into: Callable[[memoryview], None], header: dict[str, Any], size: int) -> list[torch.Tensor]:
+def _read_blocks(read_into: Callable[[memoryview], object], header: dict[str, Any], size: int) -> list[torch.Tensor]:
     """Returns each block's bytes in memory of its own. The blocks must fill size bytes in order."""
     blocks, offset = [], 0
     for index in range(len(header)):

@@ -3,15 +3,16 @@
 
 """Samples queued prompts ahead on idle GPUs. docs/concepts/sampling-ahead.md describes the behaviour.
 
-A confined child process for each idle GPU runs a queued prompt, and ComfyUI keeps the cluster's answers to its
-forwards. At the prompt's turn, ComfyUI runs every node itself, and finds each answer by the digest of its request. A
-child that has computed something else has only wasted an idle GPU's time. A second executor in ComfyUI's own process
-would be unsafe, because progress, interrupts and the random generator are global.
+A confined child process for each idle GPU runs a queued prompt, and ComfyUI keeps the results of its whole calls and
+the cluster's answers to its forwards. At the prompt's turn, ComfyUI runs every node itself, and finds each of them by
+a digest of its inputs. A child that has computed something else has only wasted an idle GPU's time. A second executor
+in ComfyUI's own process would be unsafe, because progress, interrupts and the random generator are global.
 
 The folders, each of which imports only earlier ones:
 
     core      makes every decision, without I/O, threads or a clock
     protocol  the messages between ComfyUI and a child
+    calls     gives keys to whole samplings, encodings and decodings, in ComfyUI and in a child
     driver    reads the queue and the cluster for the core, and carries out its actions
     executor  runs on ComfyUI's execution thread
     child     runs in a child process

@@ -19,6 +19,7 @@ import torch
 from .. import recording
 from ..deferred import loops, prefetch
 from ..errors import NeedsLocalModel, for_comfyui, shown
+from ..forwards import call_cache
 from ..host import entries
 from ..host.entries import Runner
 from ..recording import loading
@@ -72,7 +73,10 @@ def _subclass_vae(vae: Any, deployment: Deployment) -> None:
             _subclass_vae(twin, deployment)
         return twin
 
-    methods = {"decode": decode, "encode": encode, **({"clone": clone} if hasattr(stock, "clone") else {})}
+    # Both run the original class's method several times, also in rehearsals, whose results must not be cached.
+    methods = {"decode": call_cache.intercept("VAE.decode", decode), "encode": call_cache.intercept("VAE.encode", encode)}
+    if hasattr(stock, "clone"):
+        methods["clone"] = clone
     vae.__class__ = type(stock.__name__, (stock,), {**methods, **{name: tiled(name) for name in loops.TILED_METHODS}})
 
 

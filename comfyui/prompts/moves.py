@@ -89,6 +89,11 @@ def _find_listed_class(name: str) -> str:
     return name if name in table["loaders"] else name.removesuffix(suffix)
 
 
+def has_replacement(name: str) -> bool:
+    """Returns whether a node class is a loader that the pack can replace."""
+    return bool(_read_table()["loaders"].get(_find_listed_class(name), {}).get("to"))
+
+
 def find_moves(prompt: Prompt, host: Host = PLAIN_HOST) -> dict[str, Move]:
     """Returns the Move of each loader that the table lists."""
     loaders = _read_table()["loaders"]

@@ -35,6 +35,7 @@ class NodeClass:
     outputs: tuple[str, ...]  # types
     obstacle: str = ""  # why no child may run it; completes a sentence that begins with the node
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
+    keeps_models: bool = False  # it is known to write into no weight and no module of the models that it gets
     is_output: bool = False
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache
@@ -76,6 +77,8 @@ class Plan:
     own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
+    unknown_node: str = ""  # names a node that may change a model of a replaced loader, so that its calls have no keys
+    computing: frozenset[str] = frozenset()  # the nodes before the samplers that may compute data with such a model
 
     @property
     def is_empty(self) -> bool:

@@ -268,6 +268,20 @@ class _Planner:
                 return f"{name} takes its model from a latent"
         return ""
 
+    def list_model_users(self) -> list[str]:
+        """Returns the nodes that get a model of a replaced loader."""
+        return [node for node in self.order if any(model.loader in self.moves for model in self.taken[node])]
+
+    def find_unknown_node(self) -> str:
+        unknown = (node for node in self.list_model_users() if not self.classes[node].keeps_models)
+        return next((graph.describe_node(self.prompt, node) for node in unknown), "")
+
+    def may_compute(self, node: str) -> bool:
+        """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
+        kinds = {self.type_of(node, socket) for socket in self.sockets[node]}
+        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or "CONDITIONING" in kinds
+        return has_data or "MODEL" in kinds and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
+
     def plan(self) -> Plan:
         samplers = [node for node in self.samplers if node in self.order]
         obstacle = next((self.blocked[node] for node in samplers if node in self.blocked and node in self.needed), "")
@@ -311,6 +325,8 @@ class _Planner:
             own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
             key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt]]),
             obstacle=obstacle,
+            unknown_node=self.find_unknown_node(),
+            computing=frozenset(filter(self.may_compute, set(self.list_model_users()) - self.sampled)),
         )
 
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 PACK = pathlib.Path(__file__).resolve().parents[1]
 HANG_SECONDS = "30"  # Many faults make a test wait for something that never happens.
 SERVED = "test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts"
+REPLAYED = "test_queue.Queue.test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way"
 WRONG_JOBS = "test_queue_faults.WrongJobs"
 LOST_JOBS = "test_queue_faults.LostJobs"
 FAILURES = "test_job_failures.Jobs"
@@ -40,7 +41,7 @@ FAULTS = {
     "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
     "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
     "unprepared-turn": Fault("executor/hooks.py", "turn.prepare(must_stay=not has_current_files)", "prompt", SERVED),
-    "no-replay": Fault("executor/replay.py", "forward_cache.handler = self", "forward_cache.handler = None", SERVED),
+    "no-replay": Fault("executor/replay.py", "forward_cache.handler = self", "forward_cache.handler = None", REPLAYED),
     "replaced-model": Fault(
         "executor/turn.py",
         "return data if revisions == data.revisions else None",
@@ -49,6 +50,13 @@ FAULTS = {
     ),
     "no-fallback": Fault(
         "executor/turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
+    ),
+    "no-whole-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
+    "ignored-patches": Fault(
+        "calls/description.py",
+        "if not patcher.patches:",
+        "if True:",
+        f"{WRONG_JOBS}.test_a_patch_that_differs_from_the_jobs_is_not_taken",
     ),
     "cached-exclusion": Fault(
         "executor/hooks.py",

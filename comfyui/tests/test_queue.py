@@ -8,7 +8,7 @@ import re
 import script
 from rig import OTHER_PC, SWITCH_ON, THIS_PC
 from rig.scene import MAX_ROUNDING, Scene, measure_error
-from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
+from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_replayed_prompt, make_sampler, node
 
 
 def make_prompts(count, **nodes):
@@ -65,10 +65,18 @@ class Queue(Scene):
 
     def test_a_prompt_waits_for_a_job_that_is_under_way(self):
         prompt = make_prompt()
-        prompt_id, gate = self.rig.begin_replay(prompt, 2)
+        prompt_id, gate = self.rig.begin_wait(prompt, 2)
         self.comfyui.open_gate(gate)
         result = self.comfyui.wait_for_result(prompt_id)
         self.assert_served(result)
+        self.assert_like_alone([prompt], [result])
+
+    def test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way(self):
+        prompt = make_replayed_prompt()
+        prompt_id, gate = self.rig.begin_replay(prompt, 2)
+        self.comfyui.open_gate(gate)
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assert_replayed(result)
         self.assert_like_alone([prompt], [result])
 
 
@@ -100,9 +108,10 @@ class OwnLoader(Scene):
 
 class Cache(Scene):
     def test_neither_form_of_a_model_is_loaded_again(self):
-        self.rig.run_queue(make_prompts(2))
-        for result in self.rig.run_queue(make_prompts(3)):
-            self.assertEqual(result.classes, ["KSampler", "SaveLatent"])
+        for make in (make_prompt, make_replayed_prompt):
+            self.rig.run_queue([make(), make()])
+            for result in self.rig.run_queue([make(), make(), make()]):
+                self.assertEqual(result.classes, ["KSampler", "SaveLatent"])
 
     def test_a_served_sampler_stays_cached(self):
         prompts = make_prompts(2)
@@ -123,7 +132,8 @@ class Cache(Scene):
 
     def test_a_served_sampler_does_not_pass_the_clusters_model_on(self):
         prompts = [make_prompt(sampler=make_sampler("SamplerWithModel")) for _ in range(2)]
-        self.assert_served(self.rig.run_queue(prompts)[1])
+        self.reload_models_afterwards()
+        self.assert_replayed(self.rig.run_queue(prompts)[1])
         connected = add_second_sampler(prompts[1], "sampler", model=["sampler", 1])
         result = self.comfyui.run(connected)
         self.assert_local(result, 2 * STEPS)
@@ -201,7 +211,7 @@ class Nodes(Scene):
     def test_an_error_of_the_workflow_is_reported_as_in_comfyui_alone(self):
         gate = self.comfyui.close_gate("parent", 7, action=script.FAIL)
         result = self.rig.run_queue([make_prompt(), make_prompt(failing=node("Pause", seed=7))])[1]
-        self.assertEqual((result.local_steps, result.cluster_steps), (0, STEPS))
+        self.assertEqual((result.local_steps, result.cluster_steps), (0, 0))
         self.assertEqual(result.messages["execution_error"]["node_id"], "failing")
         self.assertEqual([event["name"] for event in result.select("gate")], [gate.name], "it has run twice")
 
@@ -219,7 +229,7 @@ class Nodes(Scene):
                 prompt = add_second_sampler(make_prompt(diary=diary), "diary")
                 result = self.run_and_compare([make_prompt(), prompt])[1]
                 self.assertEqual(self.read_diary(), ["once"])
-                self.assert_counts(result, STEPS, STEPS)
+                self.assert_counts(result, STEPS, 0)
 
     def test_a_deleted_prompt_has_no_side_effect(self):
         first, gate = self.rig.hold(make_prompt())
@@ -236,7 +246,7 @@ class Nodes(Scene):
     def test_a_file_between_samplers_is_saved_once(self):
         saving = node("SaveLatent", samples=["sampler", 0], filename_prefix="draft")
         result = self.run_and_compare([make_prompt(), add_second_sampler(make_prompt(draft=saving), "draft")])[1]
-        self.assert_served(result, 2 * STEPS)
+        self.assert_served(result)
         self.assertEqual([path.name for path in self.comfyui.output.glob("draft*")], ["draft_00001_.json"])
         self.assertEqual(list((self.comfyui.folder / "temp").rglob("draft*")), [])
 

@@ -6,7 +6,17 @@
 import script
 from rig import OTHER_PC, SWITCH_ON
 from rig.scene import Scene, measure_error
-from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node, write_model
+from rig.workflows import (
+    LORA,
+    MODEL,
+    STEPS,
+    find_seed,
+    make_prompt,
+    make_replayed_prompt,
+    make_sampler,
+    node,
+    write_model,
+)
 
 LATE_SECONDS = 3.0  # on the virtual clock: more than twice a step, and less than a child has to end a job
 KILL_SECONDS = 11.0  # after which a child that has not ended a cancelled job is killed
@@ -42,17 +52,28 @@ class WrongJobs(Scene):
         self.assert_served(self.run_and_compare([make_prompt(), make_prompt()])[1])
 
     def test_a_miss_is_computed_again_and_a_second_one_pauses_the_workflow(self):
-        def run_queue():
-            prompts = [make_prompt(), make_prompt()]
+        def run_queue(make):
+            prompts = [make_prompt(), make()]
             prompts[1]["text"] = node("FickleText", text=str(find_seed(prompts[1])))
             return self.run_and_compare(prompts)[1]
 
-        for _ in range(2):
-            result = run_queue()
-            self.assert_counts(result, 0, STEPS)
-            self.assertEqual(result.own_forwards, STEPS)
-            self.assertRegex(self.rig.read_status()["note"], "differed from its job on attic.*FickleText")
-        self.assert_local(run_queue())
+        for make, local_steps in ((make_prompt, STEPS), (make_replayed_prompt, 0)):
+            for _ in range(2):
+                result = run_queue(make)
+                self.assert_counts(result, local_steps, STEPS - local_steps)
+                self.assertEqual(result.own_forwards, STEPS - local_steps)
+                self.assertRegex(self.rig.read_status()["note"], "differed from its job on attic.*FickleText")
+            self.assert_local(run_queue(make))
+
+    def test_a_patch_that_differs_from_the_jobs_is_not_taken(self):
+        """Its input tensors are equal, so only the model's part of the key tells them apart."""
+        number = node("FickleNumber")
+        lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=["number", 0])
+        prompts = [make_prompt(number=number, lora=lora, sampler=make_sampler(model=["lora", 0])) for _ in range(2)]
+        _, first, second = self.run_and_compare([make_prompt(), *prompts])
+        self.assert_local(first)
+        self.assertIn("a call that differed from its job on attic", first.text)
+        self.assertEqual(second.own_forwards, STEPS, "its replay has missed too")
 
     def test_an_excluded_pcs_results_leave_the_cache(self):
         prompts = [make_prompt(), make_prompt()]
@@ -138,7 +159,7 @@ class LostJobs(Scene):
 
     def test_a_pc_is_lost_during_a_replay(self):
         lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.8)
-        prompt = make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0]))
+        prompt = make_replayed_prompt(lora=lora, sampler=make_sampler(model=["lora", 0]))
         prompt_id, _ = self.rig.begin_replay(prompt, 2)
         self.addCleanup(self.rig.restart_other_pc)
         self.rig.lose_other_pc()
@@ -153,10 +174,11 @@ class LostJobs(Scene):
         first = make_prompt()
         patch = node("FlakyPatch", model=["model", 0], seed=find_seed(first))
         patched = [make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])) for _ in range(2)]
+        self.reload_models_afterwards()
         _, returned, following = self.rig.run_queue([first, *patched])
         self.assert_local(returned)
         self.assertIn("the test has made this patch fail", returned.text)
-        self.assert_served(following)
+        self.assert_replayed(following)
 
     def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
         for event in ("PromptBegan", "TurnPlaced", "OutputsHeld", "SamplingBegan"):
@@ -176,20 +198,23 @@ class LostJobs(Scene):
 
     def test_a_child_hangs(self):
         prompt = make_prompt()
-        prompt_id, _ = self.rig.begin_replay(prompt, 2, script.HANG)
+        prompt_id, _ = self.rig.begin_wait(prompt, 2, script.HANG)
         (scratch,) = self.comfyui.list_child_folders()
         self.rig.plan(LATE_SECONDS)
-        self.assert_counts(self.finish(prompt, prompt_id), STEPS, 2)
+        result = self.finish(prompt, prompt_id)
+        self.assert_local(result)
+        self.assertIn("computed with ComfyUI's own model: attic did not answer in time", result.text)
         self.rig.plan(KILL_SECONDS)
         self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
 
-    def test_cancel_ends_a_replay_and_its_job(self):
-        prompt_id, _ = self.rig.begin_replay(make_prompt(), 2)
-        self.comfyui.request("/interrupt", {})
-        result = self.comfyui.wait_for_result(prompt_id)
-        self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
-        self.assertEqual((result.local_steps, result.files), (0, []))
-        self.assertEqual(self.rig.settle()["jobs"], 0)
+    def test_cancel_ends_the_wait_for_a_job_and_that_job(self):
+        for begin, make in ((self.rig.begin_wait, make_prompt), (self.rig.begin_replay, make_replayed_prompt)):
+            prompt_id, _ = begin(make(), 2)
+            self.comfyui.request("/interrupt", {})
+            result = self.comfyui.wait_for_result(prompt_id)
+            self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
+            self.assertEqual((result.local_steps, result.files), (0, []))
+            self.assertEqual(self.rig.settle()["jobs"], 0)
 
     def test_deleting_a_prompt_frees_its_child_for_the_next_one(self):
         _, gate = self.rig.hold(make_prompt())

@@ -20,6 +20,7 @@ EXCEPTIONS = {
     "it belongs to the call that one thread or task is running": (
         "confinement/audit.py:_latest",
         "deferred/prefetch.py:_thread",
+        "forwards/call_cache.py:_HANDLER",
         "forwards/model_calls.py:_scheduling",
         "gain/timing.py:_RUNNING",
         "models/vae_batches.py:_thread",
@@ -39,6 +40,7 @@ EXCEPTIONS = {
         "__init__.py:NODE_DISPLAY_NAME_MAPPINGS",
     ),
     "the recorder uses only its order or identity": ("recording/recorder.py:_positions", "recording/recorder.py:OUTSIDE"),
+    "it is the time of ComfyUI's start": ("lookahead/calls/reviews.py:START_TIME",),
     "a child sets it once, at its start": ("lookahead/child/worker.py:sharing.Sharing.is_enabled",),
 }
 # The calls that may make a constant. The result of any other call counts as state.

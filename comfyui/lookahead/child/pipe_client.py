@@ -23,7 +23,7 @@ from ...recording.deployment import RecordedForward
 from ...remote import Request
 from ..protocol import messages
 from ..protocol.channel import MAX_PAYLOAD_BYTES
-from ..protocol.messages import BRANCH_HEADER, KEY_HEADER, WITHHOLD_HEADER
+from ..protocol.messages import BRANCH_HEADER, KEY_HEADER, UNSTORED_HEADER, WITHHOLD_HEADER
 
 MAX_FINAL_NODES = 256  # that are remembered
 
@@ -101,7 +101,9 @@ class Naming:
 
     is_replaying = False
 
-    def __init__(self) -> None:
+    def __init__(self, note_forward: Callable[[Request], bool] = lambda _: False) -> None:
+        """note_forward returns whether ComfyUI gets the result of a whole call instead of a forward's answer."""
+        self._note_forward = note_forward
         self._single_graphs: dict[str, str] = {}  # by final node: the digest of the only graph of its latest whole run
         self._expected = ""  # that digest, for the running node
         self._graphs: list[str] | None = None  # of the running node, if it is final
@@ -128,7 +130,9 @@ class Naming:
     def run(self, request: Request, send: Send) -> list[torch.Tensor]:
         branch = {BRANCH_HEADER: str(request.branch)} if request.of.routing.is_sampling else {}
         request.own_headers = {KEY_HEADER: request.identify(), **branch}
-        if (graphs := self._graphs) is not None:
+        if self._note_forward(request):
+            request.own_headers[UNSTORED_HEADER] = "1"
+        elif (graphs := self._graphs) is not None:
             graphs.append(request.graph.digest if isinstance(request, RecordedForward) else "")
             if self._expected and graphs == [self._expected]:
                 request.own_headers[WITHHOLD_HEADER] = "1"

@@ -27,11 +27,13 @@ from ...forwards import state as forwards_state
 from ...host import running_prompt
 from ...prompts import graph, plan
 from .. import state as lookahead_state
+from ..calls import interception
 from ..core import failures
-from ..driver import job_errors, memory, readiness_job, survey
+from ..driver import files, job_errors, memory, readiness_job, survey
 from ..executor import user_prompt
 from ..protocol import messages, payload
 from . import stand_ins
+from .call_recorder import CallRecorder
 from .pipe_client import Naming, PipeClient
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
@@ -66,31 +68,35 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
-        forwards_state.forward_cache.handler = naming = Naming()
+        recorder = CallRecorder(interception.install(files.stamp), self.report)
+        forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
-        self._wrap_nodes(naming)
+        self._wrap_nodes(naming, recorder)
         user_prompt.install()
         self._redirect_saving()
         comfy.utils.set_progress_bar_enabled(False)
         comfy.utils.set_progress_bar_global_hook(self._on_progress)
         logging.disable(logging.INFO)  # the parent keeps only the last lines
 
-    def _wrap_nodes(self, naming: Naming) -> None:
-        """Sets the memory cap for each node, shortens the final nodes, and keeps the cause of a failure."""
+    def _wrap_nodes(self, naming: Naming, recorder: CallRecorder) -> None:
+        """Sets the memory cap for each node, records its calls, shortens the final nodes, and keeps the cause of a failure."""
         original = execution.get_output_data
 
         async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
             name = self._job["final"].get(unique_id)
+            result: Any = ([], {}, False, False)  # A final node may end early.
             self._raise_cap(memory.count_gpu_bytes(self._job["own_model_bytes"], input_data_all))
             try:
-                with naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext():
-                    return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+                final = naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext()
+                with recorder.running_node(self._job, unique_id), final:
+                    result = await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
             except Exception as error:
                 self._check_denial()
                 if not isinstance(error, comfy.model_management.InterruptProcessingException):
                     self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
                 raise
-            return [], {}, False, False
+            self.report({"type": "active", "id": self._job_id, "passed": [unique_id]})
+            return result
 
         execution.get_output_data = get_output_data
 
@@ -167,7 +173,7 @@ class Worker:
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
             else:
-                self.report({"type": "active", "id": message["id"]})
+                self.report({"type": "active", "id": message["id"], "passed": []})
                 jobs.put((message, inputs))
                 inputs = {}
 
@@ -217,12 +223,14 @@ class Worker:
         comfy.model_management.soft_empty_cache()
 
     def _on_event(self, event: str, data: Any, sid: Any = None) -> None:
+        if self._job_id and event == "execution_cached":
+            self.report({"type": "active", "id": self._job_id, "passed": list(data["nodes"])})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()
             self._node = str(data.get("display_node")) if data["node"] not in self._job["prompt"] else data["node"]
             if self._node != data["node"] and self._node in self._job["unexpandable"]:
                 self._refuse(self._node, "expands into further nodes, which cannot return to ComfyUI's models")
-            self.report({"type": "active", "id": self._job_id})
+            self.report({"type": "active", "id": self._job_id, "passed": []})
         self._interrupt_if_ended()  # the executor clears the interrupt when it starts
 
     def _on_progress(self, value: float, total: float, preview: Any, node_id: str | None = None, **_: Any) -> None:

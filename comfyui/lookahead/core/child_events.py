@@ -128,6 +128,11 @@ def note_answer(state: State, event: events.AnswerReceived) -> None:
         jobs.fail(state, job, f"cannot be stored: {event.storage_error}")
 
 
+def require_replay(state: State, event: events.ReplayNeeded) -> None:
+    if job := _note_progress(state, event.job):
+        jobs.require_replay(state, job.plan, event.reason)
+
+
 def note_check_result(state: State, event: events.CheckAnswered) -> None:
     """Lets a check end by itself. Cancelling it now would abort the request that ends its run on the cluster."""
     job = _note_progress(state, event.job)

@@ -181,6 +181,14 @@ class AnswerReceived(Event):
 
 
 @dataclass(frozen=True)
+class ReplayNeeded(Event):
+    """A job has made a forward outside any whole call that has a result."""
+
+    job: int
+    reason: str  # Completes "because of".
+
+
+@dataclass(frozen=True)
 class CheckAnswered(Event):
     job: int
 
@@ -265,6 +273,14 @@ class AnswerMissing(Event):
 @dataclass(frozen=True)
 class ForwardDiffered(Event):
     """Asks whether the job's GPU computes the rest of a prompt that differs from its job. The reply is a Decision."""
+
+
+@dataclass(frozen=True)
+class CallMissed(Event):
+    """A whole call with ComfyUI's own models has no key, or another one than in its job."""
+
+    reason: str  # Completes "because of".
+    has_other_data: bool = False  # Its input tensors differ, so a replay would probably miss too.
 
 
 @dataclass(frozen=True)

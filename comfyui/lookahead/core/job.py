@@ -62,6 +62,7 @@ class Job:
     phase: Phase = Phase.PREPARING
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
     has_other_class: bool = False  # The GPU rounds differently from the first replica.
+    replay_reason: str = ""  # See Replays.find_reason.
     subject: object = None  # What a readiness job or a check is about. The core only compares it.
     answer_bytes: int = 0  # Of the answers that ComfyUI has stored.
     cluster_fault: ClusterFault = ClusterFault.NONE  # Of its latest forward.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...prompts.plan import Cut, Mode
+from ...prompts.plan import Cut, Mode, Plan
 from . import failures
 from .actions import DiscardJob, PrepareJob
 from .job import ClusterFault, Job, Purpose
@@ -26,6 +26,7 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     else:
         job.excludes = state.household.shared_excludes
     job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
+    job.replay_reason = state.replays.find_reason(item.plan)
     return job
 
 
@@ -63,6 +64,14 @@ def drop(state: State, job: Job, reason: str) -> None:
 def drop_kind(state: State, kind: str, reason: str) -> None:
     for job in [job for job in state.jobs.values() if job.plan.kind == kind]:
         drop(state, job, reason)
+
+
+def require_replay(state: State, plan: Plan, reason: str) -> None:
+    """Has ComfyUI replay the present and later jobs of a workflow with the cluster's loaders."""
+    state.replays.require(plan, reason)
+    for job in state.jobs.values():
+        if job.plan.kind == plan.kind:
+            job.replay_reason = job.replay_reason or reason
 
 
 def give_up(state: State, job: Job, reason: str) -> None:

@@ -96,6 +96,11 @@ class Pace:
     def count_done(self, sampler: str) -> int:
         return int(self._progress[sampler].done) if sampler in self._progress else 0
 
+    def read_progress(self, sampler: str) -> tuple[int, int]:
+        """Returns the finished steps of a sampler, and all its steps."""
+        progress = self._progress.get(sampler, _Progress(0, 0))
+        return int(progress.done), int(progress.total)
+
     def count_steps(self, plan: Plan, expected: int | None = None) -> int:
         """Returns the steps of all samplers. It is exact once each of them has reported."""
         reported = int(sum(progress.total for progress in self._progress.values()))

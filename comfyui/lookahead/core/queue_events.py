@@ -39,6 +39,7 @@ def retry(state: State, event: events.RetryRequested) -> None:
     _forget_failures(state)
     state.setbacks.begin_workflow()  # The note is about the forgotten failures.
     state.proofs.reset()
+    state.replays.reset()
     state.outbox.tick_soon()
 
 

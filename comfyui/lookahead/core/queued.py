@@ -109,6 +109,7 @@ class Running:
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its replaced loaders may use.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
+    is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
     is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
     has_declined_job: bool = False

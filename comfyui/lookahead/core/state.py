@@ -22,6 +22,7 @@ from .pool import Pool
 from .proofs import Proofs
 from .queued import Held, Queued, Running
 from .records import Records
+from .replays import Replays
 from .setbacks import Setbacks
 from .switch import Switch
 from .workflows import Demand, Models, Workflows
@@ -81,6 +82,7 @@ class State:
         self.forecast = Forecast()
         self.proofs = Proofs()
         self.records = Records()
+        self.replays = Replays(self.outbox)
         self.setbacks = Setbacks(self.outbox)
         self.switch = Switch(self.outbox)
 
@@ -131,6 +133,11 @@ class State:
     def has_slow_replay(self, plan: Plan) -> bool:
         replay_seconds = self.forecast.replay_seconds(plan)
         return bool(replay_seconds) and self.forecast.seconds(plan, HERE) - replay_seconds < schedule.MIN_SAVED_SECONDS
+
+    def needs_key_probe(self, item: Queued) -> bool:
+        """Returns whether ComfyUI should test that the calls of a prompt, which it computes itself, have keys."""
+        is_new = self.running is not None and self.running.is_new_workflow
+        return is_new and self.is_eligible(item) and not self.replays.find_reason(item.plan)
 
     def has_inputs(self, item: Queued) -> bool:
         """Returns False while ComfyUI has yet to compute data that a job needs, or would compute a second time."""

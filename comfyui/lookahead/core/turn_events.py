@@ -21,6 +21,7 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     state.held = {}
     state.own_models = Loaded()
     state.workflows.reset()
+    state.replays.reset()  # A model that a node had changed is loaded again.
     if state.deferred_free is not None and not event.has_replaced_files:
         return
     state.epoch += 1
@@ -35,6 +36,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.is_executing = True
     state.setbacks.begin_prompt()
     state.running = Running(item, Pace(state.now), state.now, placements.explain_missing_job(state, item))
+    state.running.is_new_workflow = state.latest is None or state.latest.plan.kind != item.plan.kind
     if state.latest is not None:
         state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
     if not item.plan.is_empty:
@@ -142,6 +144,12 @@ def decide_after_miss(state: State, running: Running, event: events.ForwardDiffe
     state.outbox.add(waiting.decide_after_miss(state, running))
 
 
+def note_missed_call(state: State, running: Running, event: events.CallMissed) -> None:
+    plan = running.item.plan
+    if not event.has_other_data or state.replays.count_wrong_inputs(plan):
+        jobs.require_replay(state, plan, event.reason)
+
+
 def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> None:
     job = running.job
     if job is None:
@@ -201,6 +209,7 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
     elif running.job is not None and event.has_hits:
         state.forecast.record_replay(state.now, plan, state.now - running.pace.start - event.waited_seconds)
         state.setbacks.count_hit(running.job)
+        state.replays.count_hit(plan)
 
 
 def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> None:

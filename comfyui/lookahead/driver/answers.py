@@ -98,8 +98,8 @@ class Answers:
     def __len__(self) -> int:
         return len(self._answers)
 
-    def add(self, key: str, body: bytes, branch: int | None, begin: float, end: float) -> None:
-        """Raises OSError if there is no space."""
+    def add(self, key: str, body: bytes, branch: int | None, begin: float, end: float, is_shared: bool = True) -> None:
+        """Raises OSError if there is no space. is_shared lets later jobs find the answer of a text encoder or VAE."""
         with self._lock:
             if self._is_closed or key in self._answers:
                 return
@@ -108,7 +108,7 @@ class Answers:
             place = bytes(body) if self.size + len(body) <= MAX_RAM_BYTES else self._spill(body)
             self._answers[key] = Answer(len(self._answers), branch, begin, end, len(body), zlib.crc32(body), place)
             self.size += len(body)
-        if branch is None:
+        if branch is None and is_shared:
             self._recent.add((*self._revisions, key), body)
 
     def _spill(self, body: bytes) -> int:

@@ -90,8 +90,10 @@ class Children:
         elif message["type"] == "failed":
             failure = failures.parse_failure({**message, "summary": pool.START_SUMMARIES[message["stage"]]})
             self._post(events.ChildStartFailed(child_id, dataclasses.replace(failure, output=tuple(child.output))))
-        elif message["type"] == "active":
-            self._post(events.JobActive(message["id"]))
+        elif message["type"] == "active" or message["type"] == "call" or message["type"] == "part":
+            self._note_activity(message, body)
+        elif message["type"] == "replay":
+            self._post(events.ReplayNeeded(message["id"], message["reason"]))
         elif message["type"] == "progress":
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
         elif message["type"] == "memory":
@@ -110,6 +112,24 @@ class Children:
         causes = [failures.describe_import(pack, reason, message["tracebacks"][pack]) for pack, reason in reasons]
         self._post(events.ChildReady(child_id, catalog.read_imports(message), causes))
 
+    def _note_activity(self, message: messages.Active | messages.CallState | messages.ResultPart, body: bytes) -> None:
+        """The event also wakes a prompt that waits for a call."""
+        data = self._jobs.get(message["id"])
+        event: events.Event = events.JobActive(message["id"])
+        if data is None or data.calls is None:
+            pass
+        elif message["type"] == "active":
+            data.calls.note_passed(message["passed"])
+        elif message["type"] == "call":
+            data.calls.note_call(message)
+        else:
+            try:
+                data.calls.add_part(message, body)
+                event = events.AnswerReceived(message["id"], data.answers.size)
+            except OSError as error:
+                event = events.AnswerReceived(message["id"], data.answers.size, storage_error=str(error))
+        self._post(event)
+
     def _note_check_result(self, message: messages.CheckResult) -> None:
         if data := self._jobs.get(message["id"]):
             self._post(events.CheckAnswered(message["id"]))
@@ -125,7 +145,7 @@ class Children:
         storage_error = ""
         if isinstance(answer, ClusterError):
             fault = ClusterFault.OUTAGE if is_outage(answer) else ClusterFault.REFUSAL
-        elif data.job.purpose.is_for_prompt:
+        elif data.job.purpose.is_for_prompt and answer:
             try:
                 data.answers.add(key, answer, branch, begin, end)
             except OSError as error:

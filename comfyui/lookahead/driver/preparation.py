@@ -20,6 +20,7 @@ from ..protocol import payload
 from ..protocol.messages import JobRequest
 from . import files, job_errors, readiness_job, requests
 from .answers import Answers, RecentParts
+from .call_results import CallResults
 from .checks import Checks
 
 
@@ -29,6 +30,7 @@ class JobData:
 
     job: Job
     answers: Answers = dataclasses.field(default_factory=Answers)
+    calls: CallResults | None = None  # It is set if the job sends the results of whole calls.
     revisions: dict[str, str] = dataclasses.field(default_factory=dict)  # Of the cluster's files, before its start.
     request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
     payloads: requests.Payloads = dataclasses.field(default_factory=dict)
@@ -83,6 +85,7 @@ class Preparer:
         if job.purpose is not Purpose.CHECK:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
             data.answers = Answers(folder_paths.get_temp_directory(), self._parts, data.revisions)
+            data.calls = CallResults(data.answers) if request["caches_calls"] else None
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed
         else:

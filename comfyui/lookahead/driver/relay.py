@@ -14,7 +14,7 @@ from ...client import Call, Client
 from ...endpoint import faults
 from ...errors import ClusterError, Unreachable
 from ..protocol import messages
-from ..protocol.messages import BRANCH_HEADER, KEY_HEADER, WITHHOLD_HEADER
+from ..protocol.messages import BRANCH_HEADER, KEY_HEADER, UNSTORED_HEADER, WITHHOLD_HEADER
 
 # What loading a model and computing a forward need. A node in a child must not queue work, or free memory.
 ALLOWED = re.compile(
@@ -25,7 +25,7 @@ ALLOWED = re.compile(
 )
 
 # Gets a forward's key, its answer or error, its branch, and the times of its request and its answer. It also gets the
-# outages of other requests, without a key.
+# outages of other requests, without a key. An answer that need not be stored is empty.
 Keep = Callable[[str, bytes | ClusterError, int | None, float, float], None]
 
 
@@ -61,6 +61,7 @@ class Relay:
         branch = headers.pop(BRANCH_HEADER, None)
         begin = time.perf_counter()
         is_withheld = bool(headers.pop(WITHHOLD_HEADER, ""))
+        is_unstored = bool(headers.pop(UNSTORED_HEADER, ""))
         answer: bytes | ClusterError
         try:
             answer = self._send(request, body, headers, call)
@@ -71,7 +72,8 @@ class Relay:
         finally:
             del self._calls[request["call"]]
         if (key or is_outage(answer)) and not call.cancelled.is_set():
-            keep(key, answer, None if branch is None else int(branch), begin, time.perf_counter())
+            kept = b"" if is_unstored and not isinstance(answer, ClusterError) else answer
+            keep(key, kept, None if branch is None else int(branch), begin, time.perf_counter())
         reply: messages.Reply = {"type": "reply", "call": request["call"], "error": None}
         if isinstance(answer, ClusterError):
             is_unreachable = isinstance(answer, Unreachable)

@@ -16,6 +16,8 @@ from ..protocol import payload
 from ..protocol.messages import JobRequest
 
 SHARED_KEYS = ("extra_pnginfo",)  # Nodes read these keys of extra_data. The others may hold a user's credentials.
+# No node gets this input. Two of the user's loaders may have one replacement, but their models' calls have other keys.
+USERS_LOADER_INPUT = "distorch_users_loader"
 
 Payloads = dict[str, bytes]  # By the digests of their content.
 
@@ -43,6 +45,8 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "final": {},
         "saving": [],
         "unexpandable": [],
+        "caches_calls": False,
+        "expects_replay": True,
     }
 
 
@@ -59,6 +63,8 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     encoder.keep_only(payloads)
     for node in planned.moves.keys() & plan.find_cluster_loaders(prompt).keys():
         prompt[node] = moves.place_loader(prompt[node], job.excludes, is_shared=planned.mode is Mode.SHARED)
+        if planned.mode is Mode.OTHER_PCS:
+            prompt[node] = graph.with_inputs(prompt[node], {USERS_LOADER_INPUT: planned.digests[node]})
     links = {node: list(graph.links(value).values()) for node, value in prompt.items()}
     model_users = [node for node in prompt if not planned.objects.isdisjoint(links[node])]
     sources = {source for listed in links.values() for source, _ in listed}
@@ -69,4 +75,6 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["final"] = {node: f"{planned.kind} {node}" for node in unused if planned.classes[node].is_pure}
     request["saving"] = [node for node in prompt if planned.classes[node].is_output and node not in model_users]
     request["unexpandable"] = model_users if planned.moves else []
+    request["caches_calls"] = planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt
+    request["expects_replay"] = bool(job.replay_reason)
     return request, payloads

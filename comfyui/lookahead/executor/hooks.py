@@ -19,9 +19,12 @@ from ...forwards import state as forwards_state
 from ...gain.queues import Queues
 from ...prompts import graph
 from ...prompts.plan import Mode
+from ..calls import interception
+from ..calls.keys import Keys
 from ..core import events, queued
 from ..core.gpus import find_node
 from ..core.queued import Inputs, Outputs, Queued
+from ..driver import files
 from ..driver.dispatcher import Dispatcher
 from ..driver.plans import Entry
 from . import cache_keys, local, user_prompt
@@ -54,7 +57,7 @@ class Observer(Protocol):
     def note_outputs(self, inputs: Inputs, outputs: Outputs) -> None: ...
 
 
-MakeTurn = Callable[[Dispatcher, Substituter, RunningPrompt, Any], Turn]
+MakeTurn = Callable[[Dispatcher, Substituter, Keys, RunningPrompt, Any], Turn]
 
 
 class Hooks:
@@ -68,6 +71,7 @@ class Hooks:
         self._observer = observer
         self._make_check_turn = make_check_turn
         self._substituter = Substituter()
+        self._keys: Keys  # It is set by install.
         self._turn: Turn | None = None
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
         self._loaded = LoadedFiles()
@@ -77,6 +81,7 @@ class Hooks:
         self._cache: Any = lambda: None  # a weak reference; ComfyUI replaces it when the user frees memory
 
     def install(self) -> None:
+        self._keys = interception.install(files.stamp)
         executor = execution.PromptExecutor
         queue_updated = self._server.queue_updated
         execute = executor.execute
@@ -240,7 +245,7 @@ class Hooks:
                 self.dispatcher.vacate_claimed_gpus(running.item)
                 has_current_files = self._reload_replaced_files(executor, running.item)
                 make_turn = self._make_check_turn if queued.is_check(running.item.extra_data) else Turn
-                turn = make_turn(self.dispatcher, self._substituter, running, executor.caches.outputs)
+                turn = make_turn(self.dispatcher, self._substituter, self._keys, running, executor.caches.outputs)
                 self._prompt = turn.prepare(must_stay=not has_current_files)
                 self._turn = turn
             elif self.dispatcher.queue.queue:

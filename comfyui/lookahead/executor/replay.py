@@ -87,10 +87,10 @@ class Replay:
     def _await(self, job: Job, request: Request, key: str) -> tuple[Answer, Body] | None:
         if found := self._answers.find(key, wire.read):
             return found
-        with self._timing_wait():
+        with self.timing_wait():
             request.target.waiting = f"Waiting for {job.gpu}, which samples this prompt ahead"
             try:
-                while not self._answers.has_passed(_find_branch(request)) and self._wait_briefly():
+                while not self._answers.has_passed(_find_branch(request)) and self.wait_briefly():
                     request.call.check()
                     if found := self._answers.find(key, wire.read):
                         return found
@@ -98,13 +98,13 @@ class Replay:
                 request.target.waiting = ""
         return self._answers.find(key, wire.read)
 
-    def _wait_briefly(self) -> bool:
+    def wait_briefly(self) -> bool:
         """Returns False at once if no answer is worth waiting for."""
         decision = self._dispatcher.decide(events.AnswerMissing(self.waited_seconds), INTERRUPT_SECONDS)
         return decision.choice is Choice.WAIT
 
     @contextlib.contextmanager
-    def _timing_wait(self) -> Iterator[None]:
+    def timing_wait(self) -> Iterator[None]:
         """Counts the time in which at least one thread waits."""
         with self._lock:
             self._waiting_since = self._waiting_since if self._waiting else self._dispatcher.clock()
@@ -138,10 +138,20 @@ class Replay:
         elif other_class is not None:
             line += f" (numerics class {other_class}); to repeat it, set run_on to {job.gpu} in the loader"
         request.of.outcome.note_ahead(line, answer.begin, answer.end)
+        self._count_hit(line, other_class is not None)
+
+    def count_whole_sampling(self) -> str:
+        """Notes that ComfyUI has used the job's result of a whole sampling. Returns the line that says so."""
+        assert self.job is not None
+        line = f"sampled ahead on {self.job.gpu}{self._difference}"
+        self._count_hit(line, has_other_class=True)
+        return line
+
+    def _count_hit(self, line: str, has_other_class: bool) -> None:
         with self._lock:
             is_first = not self.has_hits
             self.has_hits = True
-            self._has_other_class |= other_class is not None
+            self._has_other_class |= has_other_class
         if is_first:
             log.info("distorch: this prompt was %s", line)
 
@@ -155,12 +165,16 @@ class Replay:
             if decision.choice is Choice.COMPUTE:
                 self.fail(decision.reason)
         if request.of.routing.is_sampling:
-            with self._lock:
-                is_first = not self.has_missed
-                self.has_missed = True
-            if is_first:
-                self.has_wrong_job = is_wrong
-                self._dispatcher.post(events.JobAbandoned(is_wrong))
+            self.abandon(is_wrong)
+
+    def abandon(self, is_wrong: bool) -> None:
+        """Stops using the job. is_wrong tells that its child has computed something else."""
+        with self._lock:
+            is_first = not self.has_missed
+            self.has_missed = True
+        if is_first:
+            self.has_wrong_job = is_wrong
+            self._dispatcher.post(events.JobAbandoned(is_wrong))
 
     def _send(self, request: Request, send: Send) -> list[torch.Tensor]:
         if self.gpu and request.of.routing.is_sampling:

@@ -1,10 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Builds the prompt that ComfyUI runs when the cluster's loaders replace its own. It imports nothing of ComfyUI.
+"""Builds the prompt that ComfyUI runs when another GPU computes in its place. It imports nothing of ComfyUI.
 
 A sampler and the nodes after it keep the keys that they have in ComfyUI's cache with the user's prompt. So they run
 exactly when they would in ComfyUI alone, whichever PC computed them before. Models and encoded texts exist in both forms.
+If ComfyUI keeps its loaders and takes the results of whole calls, only the data from these calls exists in both forms.
 ComfyUI drops an output when a prompt lacks its key, so each prompt has unconnected nodes with the other form's keys.
 """
 
@@ -18,6 +19,7 @@ from ...prompts.graph import Node, Prompt, ancestors, links
 from ...prompts.moves import place_loader
 from ...prompts.plan import Mode, Plan, replace_loader
 
+GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key
 
 
@@ -29,6 +31,7 @@ class Placement:
     excludes: tuple[str, ...]  # the other nodes and devices
     on_cluster: frozenset[str]
     is_forced: bool = False  # its samplers run even if ComfyUI has their outputs from another PC
+    keeps_loaders: bool = False  # ComfyUI takes the results of whole calls, so it needs no model of the cluster
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,6 +51,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     A node that is not on the cluster gets its inputs from copies of the nodes with ComfyUI's loaders.
     """
     nodes = dict(prompt)
+    replacements = {} if placement.keeps_loaders else plan.moves
+    computing = plan.computing if placement.keeps_loaders else frozenset()
     holders = {source for source, _ in plan.objects}
     copied: Prompt = {}
     moved: set[str] = set()
@@ -56,18 +61,20 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     for node in plan.digests:
         sources = {name: link for name, link in links(prompt[node]).items() if link[0] in derived}
         is_on_cluster = node in placement.on_cluster
-        if not sources and not (is_on_cluster and node in plan.moves):
+        if not sources and not (is_on_cluster and (node in replacements or node in computing)):
             continue
         local = {name: [_name_copy(source), socket] for name, (source, socket) in sources.items() if _name_copy(source) in copied}
         remaining = sources if is_on_cluster else {name: link for name, link in sources.items() if name not in local}
-        replaced = replace_loader(prompt, node, plan.moves)
+        replaced = replace_loader(prompt, node, replacements)
         nodes[node] = graph.with_inputs(replaced, {} if is_on_cluster else {name: local[name] for name in local.keys() & links(replaced)})
-        if node in plan.moves:
+        if node in replacements:
             nodes[node] = place_loader(nodes[node], placement.excludes, plan.mode is Mode.SHARED, generation)
+        elif is_on_cluster and node in computing:
+            nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {generation}"})
         elif not remaining:
             continue
         derived.add(node)
-        if node in plan.moves or any(link in plan.objects and link[0] in moved for link in remaining.values()):
+        if node in replacements or any(link in plan.objects and link[0] in moved for link in remaining.values()):
             moved.add(node)
         if node not in plan.sampled or placement.is_forced or node in moved and node in holders:
             separate.add(node)
@@ -79,7 +86,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         copied = {_name_copy(node): copied.get(_name_copy(node), STUB) for node in separate}
     copies = {node: _name_copy(node) for node in separate if _name_copy(node) in copied}
     keyed_as = {**{node: node for node in plan.digests if node not in separate}, **{copy: node for node, copy in copies.items()}}
-    dropped = tuple(setting for node, move in plan.moves.items() if node in moved for setting in move.dropped)
+    used = plan.moves.keys() & (placement.on_cluster if placement.keeps_loaders else moved)
+    dropped = tuple(setting for node, move in plan.moves.items() if node in used for setting in move.dropped)
     return Substitution(placement, {**nodes, **copied}, keyed_as, copies, frozenset(moved), frozenset(separate), dropped)
 
 

@@ -15,10 +15,11 @@ import comfy.model_management
 import execution
 from comfy_execution import progress
 
-from ...forwards import replicas
+from ...forwards import call_cache, replicas
 from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
+from ..calls.keys import Keys
 from ..core import actions, events
 from ..core.gpus import Household
 from ..core.job import Job
@@ -26,7 +27,8 @@ from ..core.queued import Held, Inputs, Outputs, Queued
 from ..driver import files, survey
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
-from . import local
+from . import adoption, local
+from .adoption import Adoption
 from .fallback import Call, Fallback
 from .local import Evaluator, Unavailable
 from .replay import INTERRUPT_SECONDS, Replay
@@ -44,17 +46,20 @@ T = TypeVar("T")
 class Turn(progress.ProgressHandler):
     """Follows the running prompt through ComfyUI's progress registry."""
 
-    def __init__(self, dispatcher: Dispatcher, substituter: Substituter, running: RunningPrompt, cache: Any) -> None:
+    def __init__(self, dispatcher: Dispatcher, substituter: Substituter, call_keys: Keys, running: RunningPrompt, cache: Any) -> None:
         super().__init__("distorch-lookahead")
         self.is_evaluating = False  # the nodes that run belong to a queued prompt
         self._dispatcher = dispatcher
         self._substituter = substituter
+        self._keys = call_keys
         self._cache = cache
         self._running = running
         self._item = running.item
         self._plan = running.item.plan
         self._substitution: Substitution | None = None
         self._fallback: Fallback | None = None
+        self._adoption: Adoption | None = None
+        self._probe: call_cache.Handler | None = None
         self._is_cancelled = False  # before ComfyUI has begun it
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
 
@@ -75,18 +80,23 @@ class Turn(progress.ProgressHandler):
         placement = self._choose_placement(data.job if data else None) if can_move else None
         if placement is not None:
             self._substitution = self._substituter.substitute(self._item, placement)
-            self._fallback = Fallback(self._item, self._substitution, self._cache)
+            self._fallback = None if placement.keeps_loaders else Fallback(self._item, self._substitution, self._cache)
         elif self._plan.moves:
             data = None
         prompt = self._substituter.make_prompt(self._item, self._substitution)
         self._running.times.is_substituted = placement is not None
         self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
-        gpu = placement.gpu if placement else ""
+        keeps_loaders = placement is not None and placement.keeps_loaders
+        gpu = placement.gpu if placement and not keeps_loaders else ""
         if data is not None or gpu:
             self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference())
             self._running.replay.install()
+            if data is not None and data.calls is not None:
+                self._adoption = Adoption(self._dispatcher, self._keys, self._running.replay, data.calls, keeps_loaders)
         else:
             self._dispatcher.post(events.TurnPlaced())
+            if self._dispatcher.query(lambda state: state.needs_key_probe(self._item)):
+                self._probe = adoption.make_probe(self._dispatcher, self._keys)
         return prompt
 
     def finish(self) -> None:
@@ -99,6 +109,7 @@ class Turn(progress.ProgressHandler):
             self._running.times.is_substituted = False
             self._substitution = None
             self._fallback = None
+            self._adoption = None
             self._report_local(reason)
 
     def _report_local(self, cause: str) -> None:
@@ -142,7 +153,10 @@ class Turn(progress.ProgressHandler):
         name = self._item.run_on
         nodes = self._plan.child_prompt
         if self._plan.mode is not Mode.SHARED and not name:
-            return Placement(job.gpu, job.excludes, _leave_out_inputs(job.list_nodes(), nodes)) if job else None
+            if job is None:
+                return None
+            on_cluster = _leave_out_inputs(job.list_nodes(), nodes)
+            return Placement(job.gpu, job.excludes, on_cluster, keeps_loaders=not job.replay_reason)
         household = _ask(self._dispatcher.read_household) or Household()
         if chosen := household.resolve(name):
             return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), is_forced=True)
@@ -163,6 +177,8 @@ class Turn(progress.ProgressHandler):
     def end(self) -> None:
         if self._fallback is not None:
             self._running.fallback_reason = self._fallback.reason
+        elif self._adoption is not None:
+            self._running.fallback_reason = self._adoption.reason
         self._substituter.record(self._plan, self._substitution, bool(self._running.fallback_reason), self._cache)
         self._offer_outputs()
         if self._plan.mode is not Mode.OTHER_PCS and not self._plan.is_empty:
@@ -170,11 +186,23 @@ class Turn(progress.ProgressHandler):
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of ComfyUI's get_output_data."""
-        held = self._held.get(self._plan.digests.get(node, ""))
+        is_separate = self._substitution is not None and node in self._substitution.separate
+        held = None if is_separate else self._held.get(self._plan.digests.get(node, ""))
         outputs = held.outputs if held is not None and local.is_current(held, self._item.prompt[node], inputs) else None
         uses_model = node in self._plan.digests and not self._plan.objects.isdisjoint(graph.links(self._item.prompt[node]).values())
         with self._running.times.timing(node, inputs, uses_model, is_precomputed=outputs is not None):
-            return await self._compute(node, call, instance, inputs) if outputs is None else (outputs, {}, False, False)
+            with call_cache.handling(self._choose_call_handler(node)):
+                return await self._compute(node, call, instance, inputs) if outputs is None else (outputs, {}, False, False)
+
+    def _choose_call_handler(self, node: str) -> call_cache.Handler | None:
+        """A job's result may only enter a node whose cache key is that of a sampler, or belongs to the job's GPU."""
+        found = self._substitution
+        if self._adoption is None or found is None:
+            is_in_job = self._plan.child_prompt.get(node, {}).get("class_type", INPUT_NODE) != INPUT_NODE
+            return self._probe if is_in_job else None
+        may_adopt = node in found.placement.on_cluster and (node in found.separate or node in self._plan.sampled)
+        has_left_cluster = self._fallback is not None and bool(self._fallback.reason)
+        return self._adoption.make_handler(node) if may_adopt and not has_left_cluster else None
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         if self._fallback is None:

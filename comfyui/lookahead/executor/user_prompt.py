@@ -27,6 +27,7 @@ import nodes
 
 from ...prompts import graph, plan
 from ...prompts.graph import Node, Prompt, Rewritten
+from ..calls import tracking
 
 log = logging.getLogger("distorch")
 
@@ -237,7 +238,8 @@ def _replace_function(instance: Any, function: Callable[..., Any]) -> Any:
     """Returns a copy of a node's instance with another function."""
     cls = type(instance)
     if hasattr(cls, "define_schema"):  # ComfyUI calls such a node on its class, so only the name can be kept.
-        result = type(cls.__name__, (), {name: getattr(cls, name) for name in COPIED_MEMBERS})()
+        members = {name: getattr(cls, name) for name in COPIED_MEMBERS}
+        result = type(cls.__name__, (), {**members, tracking.USERS_CLASS: cls})()
     else:
         result = copy.copy(instance)
     setattr(result, result.FUNCTION, function)

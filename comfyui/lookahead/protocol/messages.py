@@ -13,6 +13,7 @@ from ...prompts.graph import Prompt
 KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
 BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
 WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
+UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the whole call's result instead.
 
 
 # ComfyUI sends the following messages.
@@ -59,6 +60,8 @@ class JobRequest(TypedDict):
     final: dict[str, str]  # The nodes whose outputs the job does not need, each with a name for its kind of work.
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
+    caches_calls: bool  # Whether it sends the results of whole calls.
+    expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
 
 
 class Cancel(TypedDict):
@@ -113,6 +116,7 @@ class Active(TypedDict):
 
     type: Literal["active"]
     id: int
+    passed: list[str]  # Further nodes that have ended or are cached, so that they make no more calls.
 
 
 class Progress(TypedDict):
@@ -140,6 +144,42 @@ class Request(TypedDict):
     headers: dict[str, str]
     timeout: float
     patience: float
+
+
+class CallState(TypedDict):
+    """A whole call has begun or ended."""
+
+    type: Literal["call"]
+    id: int
+    node: str
+    number: int  # Among the calls of that node.
+    key: str  # Empty if it has no result.
+    data_key: str  # See keys.Key.
+    has_ended: bool
+
+
+class ResultPart(TypedDict):
+    """Its payload is the next part of a call's result, in the format of values.py."""
+
+    type: Literal["part"]
+    id: int
+    name: str  # See name_result.
+    number: int
+    is_last: bool
+    is_reusable: bool  # The child may keep this result for later jobs, and then does not send it again.
+
+
+def name_result(key: str, node: str, number: int, is_reusable: bool) -> str:
+    """Two samplings of one prompt have one key if they differ only in their sigmas or random numbers."""
+    return key if is_reusable else f"{key} {number} {node}"
+
+
+class ReplayNeeded(TypedDict):
+    """A forward of the job belongs to no call with a result."""
+
+    type: Literal["replay"]
+    id: int
+    reason: str  # Completes "because of".
 
 
 class Abort(TypedDict):
@@ -170,4 +210,5 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-FromChild = Union[Importing, Ready, StartFailed, Active, Progress, Memory, Request, Abort, CheckResult, End]
+FromJob = Union[Active, Progress, Memory, Request, CallState, ResultPart, ReplayNeeded, CheckResult, End]
+FromChild = Union[Importing, Ready, StartFailed, Abort, FromJob]

@@ -92,6 +92,19 @@ class ModelComputeDtype(Node):
         return (patched,)
 
 
+class SeededPatch(Node):
+    """Adds a patch that holds a random generator, whose state no key covers. It leaves each step as it is."""
+
+    INPUTS = {"model": "MODEL"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model):
+        generator = torch.Generator()
+        patched = model.clone()
+        patched.model_options["sampler_post_cfg_function"] = [lambda args: generator and args["denoised"]]
+        return (patched,)
+
+
 class CLIPTextEncode(Node):
     INPUTS = {"clip": "CLIP", "text": "STRING"}
     RETURN_TYPES = ("CONDITIONING",)
@@ -125,7 +138,7 @@ class EmptySD3LatentImage(Node):
 
 
 class KSampler(Node):
-    """It always uses the schedule simple. It passes one of the test's gates before its first step and after each."""
+    """It always uses the schedule simple. It passes one of the test's gates before its first step."""
 
     INPUTS = {
         "model": "MODEL",
@@ -147,18 +160,16 @@ class KSampler(Node):
         times = torch.linspace(denoise, 0, steps + 1)
         shift = math.exp(model.model.model_sampling.shift)
         sigmas = shift * times / (1 + (shift - 1) * times)
-        is_local = isinstance(model, comfy.local_flux.Patcher)
         bar = comfy.utils.ProgressBar(steps)
 
         def report(step, denoised):
-            script.record("step", seed=seed, is_local=is_local)
-            script.advance_clock(script.STEP_SECONDS * is_local)
             bar.update_absolute(step + 1)
-            script.pass_gate(seed, step + 1)
 
         script.pass_gate(seed, 0)
-        guider = comfy.samplers.Guider(model, positive, negative, cfg)
-        samples = guider.sample(noise, sigmas, latent, seed, report, comfy.samplers.sampler_object(sampler_name))
+        guider = comfy.samplers.CFGGuider(model)
+        guider.inner_set_conds({"positive": positive, "negative": negative})
+        guider.cfg = cfg
+        samples = guider.sample(noise, latent, comfy.samplers.sampler_object(sampler_name), sigmas, None, report, seed=seed)
         return ({**latent_image, "samples": samples},)
 
 
@@ -194,6 +205,7 @@ NODE_CLASS_MAPPINGS = {
         UNETLoader,
         LoraLoaderModelOnly,
         ModelComputeDtype,
+        SeededPatch,
         CLIPTextEncode,
         FluxGuidance,
         EmptyImage,

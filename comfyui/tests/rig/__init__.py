@@ -194,6 +194,19 @@ class Rig:
         self.comfyui.open_gate(replayed)
         return prompt_id, gate
 
+    def begin_wait(self, prompt, steps, action=script.WAIT):
+        """Is like begin_job, but ComfyUI also waits for the job's whole sampling. The held prompt is cancelled."""
+        self.hold(workflows.make_prompt())
+        prompt_id, gate = self.begin_job(prompt, steps, action)
+        start = len(self.comfyui.read_events())
+        self.comfyui.request("/interrupt", {})
+
+        def is_waiting():
+            return any(event.get("text", "").startswith("Waiting for") for event in self.comfyui.read_events()[start:])
+
+        self.comfyui.wait_until("the prompt waits for its job", is_waiting)
+        return prompt_id, gate
+
     def run_queue(self, prompts, **extra_data):
         """Returns the results of a queue whose first prompt lasts until the other PC has no more to do."""
         first, gate = self.hold(prompts[0], **extra_data)

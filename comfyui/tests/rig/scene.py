@@ -29,6 +29,7 @@ class Scene(unittest.TestCase):
     """Begins with an idle ComfyUI, and another PC that has the models of make_prompt. A test must leave both so."""
 
     hanging_test = ""  # after which the rig's state is unknown
+    restores_models = False
 
     def setUp(self):
         self.assertFalse(Scene.hanging_test, "an earlier test has left the rig hanging")
@@ -44,6 +45,8 @@ class Scene(unittest.TestCase):
         for gate in self.comfyui.gates.iterdir():
             self.comfyui.open_gate(gate)
         self.rig.write_settings(SWITCH_ON)
+        if self.restores_models:
+            self.comfyui.request("/free", {"free_memory": True})
         self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
         Scene.hanging_test = ""
         self.assertNotRegex(self.read_log(), "ERROR distorch|Logging error")
@@ -60,11 +63,19 @@ class Scene(unittest.TestCase):
     def assert_local(self, result, steps=STEPS):
         self.assert_counts(result, steps, 0)
 
-    def assert_served(self, result, steps=STEPS):
+    def assert_served(self, result):
+        """Asserts that ComfyUI has taken each whole sampling from the other PC."""
+        self.assert_replayed(result, 0)
+
+    def assert_replayed(self, result, steps=STEPS):
         """Asserts that the other PC had computed all steps before the prompt's turn."""
         self.assert_counts(result, 0, steps)
         self.assertEqual(result.own_forwards, 0, self.read_log())
         self.assertRegex(result.text, f"{OTHER_PC} 100 %.*sampled ahead on {OTHER_PC}")
+
+    def reload_models_afterwards(self):
+        """Is needed after a node of another pack has received the model, which has no keys from then on."""
+        self.restores_models = True
 
     def assert_like_alone(self, prompts, results, **extra_data):
         """Compares results with those of ComfyUI without distorch, including the prompts in their files."""

@@ -67,5 +67,11 @@ def make_prompt(**nodes):
     }
 
 
+def make_replayed_prompt(**nodes):
+    """Returns a workflow whose sampling has no key, so that ComfyUI replays its steps with the cluster's model."""
+    exact = make_prompt()["model"]
+    return make_prompt(exact=exact, model=node("SeededPatch", model=["exact", 0]), **nodes)
+
+
 def find_seed(prompt):
     return prompt["sampler"]["inputs"]["seed"]

@@ -6,8 +6,10 @@
 import copy
 import uuid
 
+import script
 import torch
 
+from . import local_flux
 from .patcher_extension import WrappersMP, wrapped
 
 SAMPLER_NAMES = ["euler", "euler_ancestral", "heun"]
@@ -189,14 +191,22 @@ def join(values, rows):
 
 
 class CFGGuider:
-    """Guider with ComfyUI's signatures."""
+    """Guider with ComfyUI's signatures. It passes one of the test's gates after each step."""
 
     def __init__(self, model_patcher):
-        self.model_patcher, self.original_conds = model_patcher, {}
+        self.model_patcher, self.original_conds, self.cfg = model_patcher, {}, 1.0
 
     def inner_set_conds(self, conds):
         self.original_conds.update(conds)
 
     def sample(self, noise, latent_image, sampler, sigmas, denoise_mask=None, callback=None, disable_pbar=False, seed=None):
-        guider = Guider(self.model_patcher, self.original_conds["positive"], self.original_conds["negative"], 1.0)
-        return guider.sample(noise, sigmas, latent_image, seed, callback, sampler, denoise_mask)
+        is_local = isinstance(self.model_patcher, local_flux.Patcher)
+
+        def report(step, denoised):
+            script.record("step", seed=seed, is_local=is_local)
+            script.advance_clock(script.STEP_SECONDS * is_local)
+            callback(step, denoised)
+            script.pass_gate(seed, step + 1)
+
+        guider = Guider(self.model_patcher, self.original_conds["positive"], self.original_conds["negative"], self.cfg)
+        return guider.sample(noise, sigmas, latent_image, seed, callback and report, sampler, denoise_mask)

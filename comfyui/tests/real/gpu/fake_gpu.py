@@ -69,6 +69,8 @@ def _replace_module() -> None:
     }
     for function, answer in answers.items():
         setattr(torch.cuda, function, lambda *_, answer=answer, **__: answer)
+    torch.cuda.get_rng_state = lambda *_: torch.get_rng_state()  # Its kernels draw from the CPU's generator.
+    torch.cuda.set_rng_state = lambda state, *_: torch.set_rng_state(state)
     torch.cuda.mem_get_info = lambda *_: (state.free_bytes, MEMORY)
     torch.cuda.Stream = torch.cuda.Event = _Stream
     torch.cuda.stream = lambda stream: contextlib.nullcontext()

@@ -63,6 +63,8 @@ def detect_encoder(tensors):
 def override_arguments(cls, **narrow):
     original = cls.__init__
     cls.__init__ = lambda self, **kwargs: original(self, **{**kwargs, **narrow})
+    # It stands for a ComfyUI with narrow classes. With another pack's constructor, a call would have no key.
+    cls.__init__.__code__ = cls.__init__.__code__.replace(co_filename=original.__code__.co_filename)
 
 
 def override_config(cls, **narrow):

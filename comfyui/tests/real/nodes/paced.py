@@ -43,6 +43,12 @@ def watch_requests(package):
     return sent
 
 
+def add_step_function(model, function):
+    """Gives the model's samplings no key, as another pack's patch does. In the repository, it counts as distorch's code."""
+    opaque = object()
+    model.set_model_sampler_post_cfg_function(lambda args: opaque and function(args))
+
+
 class Paced:
     """Makes computed steps take time without using the CPU. The last step waits for "hold-TAG" and "hold-PROCESS"."""
 
@@ -76,7 +82,7 @@ class Paced:
         if not is_local:  # on loopback both agents would share each step, and neither would be idle
             (model.remote or model.forms.deployment).target.wanted.update(split="layers", objective="latency")
         patched = model.clone()
-        patched.set_model_sampler_post_cfg_function(after_step)
+        add_step_function(patched, after_step)
         return (patched,)
 
 
@@ -92,9 +98,9 @@ class SlowHere:
     def patch(self, model):
         patched = model.clone()
         if not hasattr(model, "forms"):
-            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(0.5) or args["denoised"])
+            add_step_function(patched, lambda args: time.sleep(0.5) or args["denoised"])
         else:
-            patched.set_model_sampler_post_cfg_function(lambda args: time.sleep(1.0 * os.path.exists(path("hold-link"))) or args["denoised"])
+            add_step_function(patched, lambda args: time.sleep(1.0 * os.path.exists(path("hold-link"))) or args["denoised"])
         return (patched,)
 
 
@@ -119,7 +125,7 @@ class ClusterFault:
 
         patched = model.clone()
         if hasattr(model, "forms"):
-            patched.set_model_sampler_post_cfg_function(after_step)
+            add_step_function(patched, after_step)
         return (patched,)
 
 

@@ -5,6 +5,7 @@
 
 import argparse
 import dataclasses
+import functools
 import json
 import time
 import unittest
@@ -21,6 +22,14 @@ MIN_EFFECT = 30 * LIMIT  # of a replaced file on the result
 RELOADED = "load this workflow's models again"
 FLUX = Workflow(loras=(("lora", 1.0),), has_embedding=True, has_upscaler=True)
 XL = Workflow("checkpoints/xl", loras=(("lora", 1.0),), has_controlnet=True)
+WHOLE_WORKFLOWS = (
+    FLUX,
+    Workflow(patches=("ModelSamplingFlux", "SkipLayerGuidanceDiT"), sampler="dpmpp_2m_sde", cfg=3.0),
+    XL,
+    Workflow("checkpoints/xl", loras=(("lokr", 0.6), ("dora", 1.0)), patches=("FreeU_V2", "RescaleCFG"), cfg=3.0),
+    Workflow("checkpoints/xl", patches=("ModelSamplingDiscrete", "PerturbedAttentionGuidance"), sampler="ddim"),
+)
+WRONG_GUESSES = ("seed", "strength", "guidance", "merge", "noise", "method")  # See packs/guesses.py.
 
 
 def parse_seeds(text):
@@ -99,6 +108,55 @@ class ServedPrompts(unittest.TestCase):
         row(title, f"{largest:.1e}", f"{LIMIT:g}", is_enough and not failed)
         self.assertEqual(failed, [], "these seeds failed")
         self.assertTrue(is_enough, "too few seeds were served")
+
+    def test_whole_calls_use_no_model_in_comfyui(self):
+        for workflow in WHOLE_WORKFLOWS:
+            with self.subTest(workflow):
+                repeated = self.home.run_on_attic(workflow)
+                prepared = self.home.run_prepared(workflow)
+                self.assertEqual(prepared.used_models, [], prepared.log)
+                self.assertEqual(prepared.measure_distance(repeated), 0, "Run on must repeat the image")
+                self.assert_served(prepared, self.home.run_alone(workflow))
+
+    def test_denoised_output_follows_a_patched_latent_format(self):
+        def build(g, sampling):
+            latent, image = Workflow("checkpoints/xl")(g)
+            old = g[latent[0]]["inputs"]
+            model = g.add("ModelSamplingContinuousEDM", model=old["model"], sampling=sampling, sigma_max=20.0, sigma_min=0.01)
+            sigmas = g.add("BasicScheduler", model=model, scheduler="normal", steps=2, denoise=1.0)
+            shared = {name: old[name] for name in ("positive", "negative", "latent_image", "cfg")}
+            sampler = g.add("KSamplerSelect", sampler_name="euler")
+            custom = g.add("SamplerCustom", model=model, add_noise=True, noise_seed=1, sampler=sampler, sigmas=sigmas, **shared)
+            return [custom[0], 1], image
+
+        self.addCleanup(self.home.empty_cache)  # ComfyUI's model keeps the patch until its next sampling.
+        self.home.run_on_attic(XL)
+        for sampling in ("edm", "edm_playground_v2.5"):
+            with self.subTest(sampling):
+                workflow = functools.partial(build, sampling=sampling)
+                results = [self.home.run_on_attic(workflow), self.home.run_prepared(workflow)]
+                alone = self.home.run_alone(workflow)
+                for result in results:
+                    self.assertLess(result.measure_distance(alone), LIMIT)
+
+    def test_wrong_guess_changes_no_image(self):
+        def build(g, kind):
+            number = g.add("GuessNumber", kind=kind, tag=g.tag)
+            loras = (("lora", [number[0], 1]),)
+            return Workflow("checkpoints/xl", loras=loras, sampler="euler_ancestral", noise_seed=number)(g)
+
+        self.addCleanup(self.home.run_alone, lambda g: build(g, ""))
+        self.home.run_on_attic(lambda g: build(g, ""))
+        guessed = self.home.run_prepared(lambda g: build(g, ""))
+        self.assertEqual(guessed.used_models, [], guessed.log)
+        for kind in WRONG_GUESSES:
+            with self.subTest(kind):
+                result = self.home.run_prepared(lambda g, kind=kind: build(g, kind))
+                self.assertIn("SDXL", result.used_models, result.log)
+                alone = self.home.run_alone(lambda g, kind=kind: build(g, kind))
+                self.assertLess(result.measure_distance(alone), LIMIT)
+                if kind not in ("seed", "strength"):  # There, only the child differs from the first prompt.
+                    self.assertGreater(alone.measure_distance(guessed), MIN_EFFECT)
 
     def test_replaced_file_is_loaded_on_both_pcs(self):
         for workflow in (FLUX, XL):

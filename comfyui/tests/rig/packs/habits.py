@@ -63,6 +63,13 @@ class FickleText(Text):
         return super().run(text + " in a child" * (script.name_process() == "child"))
 
 
+class FickleNumber(nodes.Node):
+    RETURN_TYPES = ("FLOAT",)
+
+    def run(self):
+        return (0.5 if script.name_process() == "child" else 1.0,)
+
+
 class Diary(nodes.Node):
     """Appends a line to a file in the output folder, and passes a latent on."""
 

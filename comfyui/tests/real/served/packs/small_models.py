@@ -3,11 +3,15 @@
 
 """Lets ComfyUI's own loaders read a narrow SDXL, CLIP and VAE, and has nodes that write such files and save results."""
 
+import functools
+import logging
 import os
+import traceback
 
 import comfy.cldm.cldm
 import comfy.cli_args
 import comfy.clip_model
+import comfy.model_management
 import comfy.ops
 import comfy.sd
 import comfy.supported_models
@@ -38,9 +42,22 @@ class SmallXL(comfy.supported_models.SDXL):
     unet_extra_config = {"num_heads": -1, "num_head_channels": 16}
 
 
+def log_use(load):
+    """Logs each call that uses a model, whether ComfyUI's own or the cluster's. A whole call from a job uses none."""
+
+    @functools.wraps(load)
+    def log_and_load(patchers, *args, **kwargs):
+        if all(frame.name != "__init__" for frame in traceback.extract_stack()):  # A new text encoder loads itself.
+            logging.info("a call uses %s", type(patchers[0].model).__name__)
+        return load(patchers, *args, **kwargs)
+
+    return log_and_load
+
+
 comfy.supported_models.models.append(SmallXL)
 comfy.clip_model.CLIPTextModel.__init__ = lambda self, config, *args: STOCK_CLIP(self, {**config, **CLIP}, *args)
 comfy.sd.AutoencoderKL = lambda ddconfig, embed_dim, **_: STOCK_VAE(ddconfig={**ddconfig, **VAE}, embed_dim=embed_dim)
+comfy.model_management.load_models_gpu = log_use(comfy.model_management.load_models_gpu)
 
 
 def draw_weights(module):

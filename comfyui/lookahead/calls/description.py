@@ -1,0 +1,222 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes the arguments of a call by their content, so that two processes can compare them."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import hashlib
+import os
+import types
+import uuid
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import comfy.model_patcher
+import numpy as np
+import torch
+
+from ... import wire
+from ...host import provenance, speed
+from ...sampling import known_code
+from ...weights import merge_code
+from . import model_state, reviews
+from .tracking import History
+
+MAX_DEPTH = 48
+MEMORY_MARK = "comfy_"  # It is in the name of each attribute that ComfyUI's memory manager adds to a module.
+MODULE_MEMBERS = ("_buffers", "_modules", "_forward_hooks", "_forward_pre_hooks")  # The private ones that count.
+
+
+class NoKey(Exception):
+    """A call has no key. The text completes "because of"."""
+
+
+def digest_tensor(tensor: torch.Tensor) -> str:
+    digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
+    for chunk in wire.iterate_data({"": tensor.detach()}):
+        digest.update(chunk)
+    return digest.hexdigest()
+
+
+class Describer:
+    """Turns values into nested lists of scalars, and collects their code. Its methods raise NoKey."""
+
+    def __init__(self, find_history: Callable[[Any], History | None], reads_tensors: bool = True) -> None:
+        """Without reads_tensors, it only finds out whether the values have a description."""
+        self.data: list[str] = []  # The digests of the tensors that are no part of a model.
+        self.functions: dict[Any, None] = {}
+        self.classes: dict[type, None] = {}
+        self.models: dict[torch.nn.Module, History] = {}
+        self._find_history = find_history
+        self._reads_tensors = reads_tensors
+        self._enclosing: dict[int, int] = {}  # The depth of each value that is being described, by its id.
+        self._models: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
+        self._model_depth = 0
+        self._patched: History | None = None  # It is set while weight patches are described.
+
+    def describe(self, value: Any) -> Any:
+        if type(value) in model_state.SCALARS:
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._describe_tensor(value)
+        if id(value) in self._enclosing:
+            return ["enclosing", self._enclosing[id(value)]]
+        if len(self._enclosing) > MAX_DEPTH:
+            raise NoKey("a deeply nested value")
+        self._enclosing[id(value)] = len(self._enclosing)
+        try:
+            return self._describe_composite(value)
+        finally:
+            del self._enclosing[id(value)]
+
+    def _describe_composite(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in (list, tuple, torch.Size):
+            return [kind.__name__, *map(self.describe, value)]
+        if isinstance(value, dict) and provenance.find_origin(value) == provenance.TORCH:
+            return ["dict", *([self.describe(key), self.describe(item)] for key, item in value.items())]
+        if kind in (set, frozenset):
+            return ["set", *sorted(repr(self.describe(item)) for item in value)]
+        if kind in (torch.dtype, slice, range) or isinstance(value, (enum.Enum, np.generic)):
+            return ["value", repr(value)]
+        if kind in (uuid.UUID, torch.device):  # They differ between processes, and do not change a result.
+            return [kind.__name__]
+        if kind is np.ndarray and value.dtype.kind in "biuf":
+            return ["array", self._describe_tensor(torch.tensor(value))]
+        if kind is functools.partial:
+            return ["partial", self.describe([value.func, value.args, value.keywords])]
+        if kind is types.MethodType:
+            return ["method", self.describe([value.__func__, value.__self__])]
+        if kind is types.BuiltinFunctionType and isinstance(value.__self__, (types.ModuleType, type(None), type)):
+            return ["built-in", value.__module__, value.__name__]
+        if kind is types.FunctionType:
+            return self._describe_function(value)
+        if isinstance(value, type):
+            return self._describe_class(value)
+        if model_state.find_patcher(value) is not None:
+            return self._describe_model(value)
+        if isinstance(value, torch.nn.Module):
+            return self._describe_module(value)
+        return self._describe_object(value)
+
+    def _describe_tensor(self, tensor: torch.Tensor) -> str:
+        is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+        if not is_plain or tensor.is_meta or tensor.is_quantized:
+            raise NoKey("a weight of another model")
+        if not self._reads_tensors:
+            return ""
+        if self._patched is not None:
+            known = self._patched.tensor_digests
+            if id(tensor) not in known:
+                forget = functools.partial(_forget, known, id(tensor))
+                known[id(tensor)] = (weakref.ref(tensor, forget), digest_tensor(tensor))
+            return known[id(tensor)][1]
+        digest = digest_tensor(tensor)
+        if not self._model_depth:
+            self.data.append(digest)
+        return digest
+
+    def _describe_function(self, function: types.FunctionType) -> Any:
+        if kernel := speed.override_name(function) or speed.kernel_name(function):
+            return ["attention", kernel]
+        code = function.__code__
+        if provenance.find_origin(function) == provenance.TORCH:
+            wrapped = vars(function).get("__wrapped__")  # As by torch.no_grad.
+            if wrapped is None and function.__closure__:
+                raise NoKey(f"the function {function.__qualname__}")
+            return [function.__module__, code.co_name, self.describe(wrapped)]
+        if not reviews.is_known_code(function):
+            raise NoKey(known_code.describe(function))
+        self.functions[function] = None
+        cells = [cell.cell_contents for cell in function.__closure__ or ()]
+        values = [function.__defaults__, function.__kwdefaults__, vars(function), cells]
+        return [os.path.basename(code.co_filename), code.co_name, code.co_firstlineno, self.describe(values)]
+
+    def _describe_class(self, cls: type) -> Any:
+        """The methods of a class that a function has defined may have closures."""
+        if cls in self.classes:  # A LoRA has a thousand objects of one class.
+            return cls.__qualname__
+        described = []
+        for base in cls.__mro__:
+            is_known = reviews.is_known_code(base)
+            if not is_known and (reviews.is_of_pack(base) or provenance.find_origin(base) == provenance.LIBRARY):
+                raise NoKey(known_code.describe(base))
+            members = vars(base).values() if is_known and "<locals>" in base.__qualname__ else ()
+            methods = [member for member in members if isinstance(member, types.FunctionType)]
+            described.append([base.__qualname__, self.describe(methods)])
+        self.classes[cls] = None
+        return described
+
+    def _describe_object(self, value: Any) -> Any:
+        """An object of Python's or PyTorch's own classes, such as a generator, may have state outside its attributes."""
+        cls = type(value)
+        if cls is not types.SimpleNamespace and not reviews.is_known_code(cls) or not hasattr(value, "__dict__"):
+            raise NoKey(known_code.describe(cls) if reviews.is_of_pack(cls) else f"an object of the class {cls.__name__}")
+        members = {name: item for name, item in vars(value).items() if name != "loaded_keys"}  # Of a LoRA's file.
+        return [self.describe(cls), self.describe(members)]
+
+    def _describe_module(self, module: torch.nn.Module) -> Any:
+        if self._find_history(module) is not None:
+            return ["module", self._use_model(module).origin]
+        if next(module.parameters(), None) is not None:
+            raise NoKey(f"the weights of {type(module).__name__}")
+        attributes = vars(module).items()
+        members = {name: item for name, item in attributes if name in MODULE_MEMBERS or not name.startswith("_")}
+        members = {name: members[name] for name in sorted(members) if MEMORY_MARK not in name}
+        members["_buffers"] = dict(sorted(module._buffers.items()))
+        return [self.describe(type(module)), self.describe(members)]
+
+    def _use_model(self, module: torch.nn.Module) -> History:
+        history = self._find_history(module)
+        if history is not None and history.changed_by:
+            raise NoKey(f"the node {history.changed_by}, which may have changed a model")
+        if history is None or not history.origin:
+            raise NoKey(f"the loader of {type(module).__name__}")
+        self.models[module] = history
+        return history
+
+    def _describe_model(self, model: Any) -> Any:
+        """Describes a patcher, or an object that holds one, by its loader and by all that has changed since."""
+        if id(model) in self._models:
+            return ["model", self._models[id(model)][1]]
+        self._models[id(model)] = (model, len(self._models))
+        patcher = model_state.find_patcher(model)
+        history = self._use_model(patcher.model)
+        if any(patcher.hook_patches.values()) or patcher.forced_hooks is not None:
+            raise NoKey("weight hooks")
+        self.classes[comfy.model_patcher.ModelPatcher if patcher is model else type(model)] = None
+        self._model_depth += 1
+        try:
+            changes = self._describe_changes(history, model_state.read_state(model))
+            return [history.origin, changes, self._describe_patches(patcher, history)]
+        finally:
+            self._model_depth -= 1
+
+    def _describe_changes(self, history: History, state: dict[model_state.Path, Any]) -> Any:
+        """Omits the loader's own settings, because ComfyUI's loader and the cluster's differ in them."""
+        loaded = history.loaded_state
+        is_loaded = {path: path in loaded and loaded[path] == model_state.identify(state[path]) for path in state}
+        changed = [[path, value] for path, value in state.items() if not is_loaded[path]]
+        roots = {path[0] for path in state}
+        removed = [path for path in loaded if path not in state and (path[0] != model_state.HOLDER or path[0] in roots)]
+        return self.describe([changed, removed])
+
+    def _describe_patches(self, patcher: Any, history: History) -> Any:
+        if not patcher.patches:
+            return []
+        if foreign := merge_code.find_foreign(patcher):
+            raise NoKey(f"another pack's {next(iter(foreign))}")
+        outer = self._patched
+        self._patched = history
+        try:
+            return self.describe([[key, patcher.patches[key]] for key in sorted(patcher.patches)])
+        finally:
+            self._patched = outer
+
+
+def _forget(digests: dict[int, Any], key: int, _: object) -> None:
+    digests.pop(key, None)

@@ -1,0 +1,154 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Computes the key of a whole call."""
+
+from __future__ import annotations
+
+import collections
+import hashlib
+import inspect
+import logging
+import sys
+from typing import Any, NamedTuple
+
+import torch
+
+from ...forwards.call_cache import Call
+from ...host import provenance
+from ...sampling import known_code
+from . import model_state, reviews
+from .description import Describer, NoKey
+from .surroundings import Description, Surroundings
+from .tracking import History, Tracker
+
+log = logging.getLogger("distorch")
+
+SAMPLING = "CFGGuider.sample"
+ENTRY_METHODS = ("encode_token_weights", "encode", "decode")  # ComfyUI calls them on a model, beside forward.
+MAX_SEARCHES = 32  # So many are remembered.
+
+
+class Key(NamedTuple):
+    data: str  # Of its input tensors alone. If two of these differ, a replay of single steps would miss too.
+    whole: str
+    surroundings: Description = ("", "")  # The digests do not cover them.
+
+
+def bind(call: Call) -> inspect.BoundArguments:
+    """Returns the arguments of a sampling by their names."""
+    arguments = inspect.signature(call.function).bind(*call.args, **call.kwargs)
+    arguments.apply_defaults()
+    return arguments
+
+
+class Keys:
+    """Only the thread that executes nodes uses it."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self._tracker = tracker
+        self._searches: collections.OrderedDict[Any, Surroundings] = collections.OrderedDict()
+
+    def compute(self, call: Call) -> Key:
+        """Raises NoKey. A sampling's key omits the values of its sigmas, which results.py compares."""
+        describer = Describer(self._tracker.find_history)
+        described, surroundings = self._describe(call, describer)
+        return Key(_digest(describer.data), _digest(described), surroundings)
+
+    def find_obstacle(self, call: Call) -> str:
+        """Returns the text of NoKey, or "". It reads no tensor."""
+        try:
+            self._describe(call, Describer(self._tracker.find_history, reads_tensors=False))
+        except NoKey as error:
+            return str(error)
+        return ""
+
+    def _describe(self, call: Call, describer: Describer) -> tuple[list[Any], Description]:
+        try:
+            arguments = _list_sampling_arguments(call) if call.method == SAMPLING else _list_arguments(call)
+            values = describer.describe(arguments)
+            version = getattr(sys.modules.get("comfyui_version"), "__version__", "")
+            return [call.method, version, values], self._describe_code(call, describer)
+        except NoKey:
+            raise
+        except Exception as error:  # An argument may be any object.
+            log.debug("distorch: cannot describe a call of %s", call.method, exc_info=True)
+            raise NoKey(f"a value that cannot be compared ({type(error).__name__})") from None
+
+    def _describe_code(self, call: Call, describer: Describer) -> Description:
+        for hook in provenance.find_global_hooks():
+            raise NoKey(hook)
+        classes = set(describer.classes)
+        for module, history in describer.models.items():
+            _check_modules(module, history)
+            classes |= history.classes
+        surroundings = self._search(call, list(describer.functions), frozenset(classes))
+        for name in surroundings.foreign:
+            raise NoKey(f"the replaced {name}")
+        return surroundings.describe()
+
+    def _search(self, call: Call, functions: list[Any], classes: frozenset[type]) -> Surroundings:
+        """A node makes new closures and classes each time, which would pin its values and never be found again."""
+        name = (call.method, frozenset(function.__code__ for function in functions), _name_classes(classes))
+        known = self._searches.pop(name, None)
+        if known is None or not known.is_current():
+            known = Surroundings([call.function, *functions], classes, [call.method.rpartition(".")[2]])
+        self._searches[name] = known
+        while len(self._searches) > MAX_SEARCHES:
+            self._searches.popitem(last=False)
+        return known
+
+
+def _name_classes(classes: frozenset[type]) -> frozenset[Any]:
+    """A class that its Python module does not list was made for one node. description.py covers its methods."""
+
+    def name(cls: type) -> Any:
+        is_listed = getattr(sys.modules.get(cls.__module__), "__dict__", {}).get(cls.__name__) is cls
+        return cls if is_listed else f"{cls.__module__}.{cls.__qualname__}"
+
+    return frozenset(name(base) for cls in classes for base in cls.__mro__)
+
+
+def _list_arguments(call: Call) -> list[Any]:
+    """ComfyUI calls a node's method on a copy of its class, which holds the prompt."""
+    return [[value for value in call.args if not isinstance(value, type)], call.kwargs]
+
+
+def _list_sampling_arguments(call: Call) -> list[Any]:
+    arguments = dict(bind(call).arguments)
+    guider = arguments.pop("self")
+    callback = arguments.pop("callback")
+    if callback is not None and not known_code.is_comfyui_code(callback):  # It may need every step, or change one.
+        raise NoKey(known_code.describe(callback))
+    del arguments["disable_pbar"]
+    arguments["sigmas"] = [arguments["sigmas"].dtype, arguments["sigmas"].shape]
+    members = {name: value for name, value in vars(guider).items() if name != "conds"}  # A sampling makes those itself.
+    if members.get("model_options") is guider.model_patcher.model_options:
+        del members["model_options"]
+    return [type(guider), members, arguments]
+
+
+def _check_modules(root: torch.nn.Module, history: History) -> None:
+    """Raises NoKey if another pack has replaced code of a model. The classes of its loader count as a part of that."""
+    if history.code_watch is None:
+        helpers = [value for value in vars(root).values() if hasattr(value, "__dict__") and not callable(value)]
+        bases = {base for cls in set(map(type, (*root.modules(), *helpers))) for base in _list_own_classes(cls)}
+        history.classes = frozenset(bases)
+        layers = [cls for cls in bases if issubclass(cls, torch.nn.Module)]
+        history.code_watch = provenance.CodeWatch(sorted(layers, key=repr), ENTRY_METHODS, reviews.remove_wrappers)
+    for name in history.code_watch.find_replaced():
+        raise NoKey(name)
+    for code in model_state.list_added_code(root):
+        if id(code) not in history.loaded_code and provenance.is_foreign(code):
+            raise NoKey(known_code.describe(code))
+
+
+def _list_own_classes(cls: type) -> list[type]:
+    """Returns a class of ComfyUI or PyTorch itself, and otherwise such bases of it."""
+    if provenance.find_origin(cls) in (*reviews.OWN_ORIGINS, provenance.TORCH):
+        return [cls]
+    return [own for base in cls.__bases__ for own in _list_own_classes(base)]
+
+
+def _digest(described: Any) -> str:
+    return hashlib.sha256(repr(described).encode()).hexdigest()

@@ -1,0 +1,140 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Reads the state of ComfyUI's model objects. It uses vars, because another pack's object may compute an attribute."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import types
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import comfy.model_patcher
+import torch
+from comfy_execution.graph import DynamicPrompt
+
+from ...host import provenance, speed
+
+Path = tuple[Any, ...]  # An attribute's name, followed by the keys of nested dictionaries.
+
+SCALARS = (type(None), bool, int, float, str, bytes)
+PATCHER_ATTRIBUTES = ("patcher", "control_model_wrapped")  # Of an object that holds a model, such as a VAE.
+HOLDER = "holder"  # It begins the Path of such an object's own attributes.
+TOKENISER = (HOLDER, "tokenizer")
+OWN_PREFIX = "distorch"  # Of the keys that this pack adds to a model's options and wrappers.
+# These attributes of a patcher describe where its weights are, or what it has applied to them so far.
+MEMORY_ATTRIBUTES = frozenset(
+    "backup backup_buffers cached_hook_patches cached_patcher_init clone_base_uuid current_hooks fast_disk hook_backup "
+    "hook_mode hook_patches_backup is_injected load_device model object_patches_backup offload_device parent "
+    "patches_uuid pinned size skip_injection weight_inplace_update".split()
+)
+MAX_SEARCHED_OBJECTS = 100_000
+# A search does not enter these. They hold no model, or lead to all objects of the process.
+LEAF_TYPES = (*SCALARS, torch.Tensor, torch.nn.Module, type, types.ModuleType, types.FrameType, DynamicPrompt)
+
+
+class TooManyObjects(Exception):
+    pass
+
+
+def is_patcher(value: Any) -> bool:
+    return issubclass(type(value), comfy.model_patcher.ModelPatcher)
+
+
+def find_patcher(value: Any) -> Any:
+    """Returns a ModelPatcher itself, the one of a text encoder, a VAE or another model, or None."""
+    if is_patcher(value):
+        return value
+    members = getattr(value, "__dict__", {})
+    return next((members[name] for name in PATCHER_ATTRIBUTES if is_patcher(members.get(name))), None)
+
+
+def list_reachable(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yields the objects that some values hold, also inside pipes, guiders and closures. It raises TooManyObjects."""
+    pending = list(roots)
+    seen = set()
+    while pending:
+        value = pending.pop()
+        if type(value) in SCALARS or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if len(seen) > MAX_SEARCHED_OBJECTS:
+            raise TooManyObjects
+        yield value
+        pending += _list_members(value)
+
+
+def _list_members(value: Any) -> list[Any]:
+    if issubclass(type(value), LEAF_TYPES):
+        return []
+    if isinstance(value, types.FunctionType):
+        return [value.__closure__, value.__defaults__, value.__kwdefaults__]
+    if patcher := find_patcher(value):  # A text encoder's tokeniser has many thousands of objects.
+        return [patcher.model, *(member for path, member in read_state(value).items() if path != TOKENISER)]
+    return [] if provenance.find_origin(value) == provenance.DISTORCH else gc.get_referents(value)
+
+
+@functools.cache
+def _list_patcher_attributes() -> frozenset[str]:
+    """Returns those that ComfyUI's constructor sets, so that an attribute of a newer version counts too."""
+    module = torch.nn.Identity()
+    vars(module)["device"] = None
+    cpu = torch.device("cpu")
+    return frozenset(vars(comfy.model_patcher.ModelPatcher(module, cpu, cpu))) - MEMORY_ATTRIBUTES - {"patches"}
+
+
+def read_state(model: Any) -> dict[Path, Any]:
+    """Returns the attributes of a patcher, and of an object that holds one, except for the weight patches."""
+    patcher = find_patcher(model)
+    state = {name: value for name, value in vars(patcher).items() if name in _list_patcher_attributes()}
+    if patcher is not model:
+        members = vars(model).items()
+        state[HOLDER] = {name: value for name, value in members if value is not patcher and value is not patcher.model}
+    return flatten(state)
+
+
+def flatten(nested: dict[Any, Any], prefix: Path = ()) -> dict[Path, Any]:
+    """Returns the values in nested dictionaries, without empty lists and this pack's own entries."""
+    flat = {}
+    for key, value in nested.items():
+        if isinstance(key, str) and key.startswith(OWN_PREFIX) and key != speed.IGNORED:
+            continue
+        if type(value) is dict:
+            flat.update(flatten(value, (*prefix, key)))
+        elif type(value) is not list or value:
+            flat[(*prefix, key)] = value
+    return flat
+
+
+def identify(value: Any) -> Any:
+    """Returns something that stays equal until a value is replaced. It does not keep a model alive."""
+    if type(value) in SCALARS or type(value) in (torch.device, torch.dtype):
+        return repr(value)
+    if type(value) in (list, tuple):
+        return list(map(identify, value))
+    return id(value)
+
+
+def take_snapshot(root: torch.nn.Module) -> list[Any]:
+    """Returns something that stays equal until an attribute, a hook or a weight of a model's modules is replaced."""
+    helpers = [value for value in vars(root).values() if hasattr(value, "__dict__") and not callable(value)]
+    snapshot: list[Any] = []
+    for owner in (*root.modules(), *helpers):
+        snapshot.append(type(owner))
+        for value in vars(owner).values():
+            if isinstance(value, dict):
+                snapshot += map(id, value.values())
+            else:
+                snapshot.append(value if type(value) in SCALARS else id(value))
+    return snapshot
+
+
+def list_added_code(root: torch.nn.Module) -> Iterator[Any]:
+    """Yields the hooks of a model's modules, and the functions that replace the forward of a single module."""
+    for module in root.modules():
+        yield from module._forward_hooks.values()
+        yield from module._forward_pre_hooks.values()
+        if "forward" in vars(module):
+            yield vars(module)["forward"]

@@ -1,0 +1,128 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The result of a whole call, with its effects on the random generators and on a sampler's callback."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, TypedDict
+
+import comfy.model_management
+import torch
+
+from ...forwards.call_cache import Call
+from . import keys, surroundings
+
+# ComfyUI computes a schedule on the GPU once it has loaded the model, and a GPU rounds exp differently from a CPU.
+MAX_SIGMA_ERROR = 16 * torch.finfo(torch.float32).eps  # relative
+# These methods return objects of ComfyUI's classes. ComfyUI also accepts a tuple from a node.
+VISION_METHOD = "ClipVisionModel.encode_image"
+NODE_SUFFIX = ".execute"
+
+
+class Result(TypedDict):
+    """It is data for host/values.py."""
+
+    value: Any
+    surroundings: surroundings.Description
+    generators: dict[str, list[torch.Tensor]]  # The states before and after the call, of those that it has used.
+    sigmas: torch.Tensor | None
+    last_step: list[Any]  # The arguments of the callback's last call.
+    denoised: list[torch.Tensor]  # See _convert_last_step.
+    report: dict[str, Any]  # For the line below a sampler.
+
+
+def _list_generators() -> dict[str, Any]:
+    """Returns the modules of PyTorch that have the global generators of the CPU and of ComfyUI's GPU."""
+    kind = comfy.model_management.get_torch_device().type
+    module = getattr(torch, kind, None)
+    return {"cpu": torch, **({kind: module} if hasattr(module, "get_rng_state") else {})}
+
+
+def _read_generators() -> dict[str, torch.Tensor]:
+    return {name: module.get_rng_state() for name, module in _list_generators().items()}
+
+
+def capture(call: Call, key: keys.Key) -> tuple[Any, Result]:
+    """Runs a call. Returns its value, and the result from which another process can get that value."""
+    last_step: list[Any] = []
+    sigmas = None
+    if call.method == keys.SAMPLING:
+        arguments = keys.bind(call)
+        sigmas = arguments.arguments["sigmas"].to("cpu", copy=True)
+        callback = arguments.arguments["callback"]
+
+        def keep_step(*step: Any) -> Any:
+            last_step[:] = step
+            return callback(*step)
+
+        arguments.arguments["callback"] = callback and keep_step
+        call = call._replace(args=arguments.args, kwargs=arguments.kwargs)
+    before = _read_generators()
+    value = call.run()
+    after = _read_generators()
+    used = {name: [before[name], after[name]] for name in before if not torch.equal(before[name], after[name])}
+    return value, {
+        "value": _pack(call, value),
+        "surroundings": key.surroundings,
+        "generators": used,
+        "sigmas": sigmas,
+        "last_step": last_step,
+        "denoised": _convert_last_step(call, last_step),
+        "report": {},
+    }
+
+
+def _convert_last_step(call: Call, last_step: list[Any]) -> list[torch.Tensor]:
+    """Computes a sampler's denoised_output as its node does after the call, with the state that is left in the model."""
+    convert = getattr(call.args[0].model_patcher.model, "process_latent_out", None) if last_step else None
+    if convert is None:
+        return []
+    denoised = convert(last_step[1].cpu())
+    return list(denoised.unbind()) if denoised.is_nested else [denoised]
+
+
+def leaves_other_state(call: Call, result: Result) -> bool:
+    """Returns whether a node would get another denoised_output, because only a sampling prepares the model for it."""
+    converted = _convert_last_step(call, result["last_step"])
+    pairs = zip(converted, result["denoised"])
+    return not all(torch.allclose(own, other, rtol=1e-5, atol=1e-6, equal_nan=True) for own, other in pairs)
+
+
+def find_other_data(call: Call, result: Result) -> str:
+    """Compares the inputs that a key does not cover. Returns their name if they differ, and otherwise ""."""
+    if result["sigmas"] is not None:
+        sigmas = keys.bind(call).arguments["sigmas"].cpu()
+        if not torch.allclose(sigmas, result["sigmas"], rtol=MAX_SIGMA_ERROR, atol=0.0):
+            return "other sigmas"
+    states = _read_generators() if result["generators"] else {}
+    for name, (before, _) in result["generators"].items():
+        if name not in states or not torch.equal(states[name], before):
+            return "other random numbers"
+    return ""
+
+
+def apply(call: Call, result: Result) -> None:
+    """Has the effects of a call without running it."""
+    for name, (_, after) in result["generators"].items():
+        _list_generators()[name].set_rng_state(after)
+    if result["last_step"] and (callback := keys.bind(call).arguments["callback"]):
+        callback(*result["last_step"])
+
+
+def _pack(call: Call, value: Any) -> Any:
+    if call.method == VISION_METHOD:
+        return dict(vars(value))
+    is_plain_output = call.method.endswith(NODE_SUFFIX) and not (value.ui or value.expand or value.block_execution)
+    return tuple(value.args) if is_plain_output else value
+
+
+def unpack(call: Call, result: Result) -> Any:
+    """Returns the call's value."""
+    value = result["value"]
+    if call.method == VISION_METHOD:
+        output = sys.modules["comfy.clip_vision"].Output()
+        vars(output).update(value)
+        return output
+    return value

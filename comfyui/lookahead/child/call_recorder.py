@@ -1,0 +1,166 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Sends the results of a job's whole calls to the parent."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from ... import boundary
+from ...forwards import call_cache
+from ...forwards.call_cache import Call
+from ...host import values
+from ...prompts import graph
+from ...remote import Request
+from ..calls import keys, results
+from ..calls.description import NoKey
+from ..protocol import messages
+
+PART_BYTES = 32 << 20  # So neither process holds a further copy of a decoded video.
+
+Report = Callable[[messages.FromChild, bytes], None]
+
+
+@dataclasses.dataclass
+class _RunningCall:
+    obstacle: str  # Why it has no result. It completes "because of".
+    replaces_answers: bool = False  # ComfyUI needs no answers to its forwards.
+    last_request: Request | None = None
+
+
+class CallRecorder:
+    """The thread that executes nodes uses it. Any thread may call note_forward."""
+
+    def __init__(self, call_keys: keys.Keys, report: Report) -> None:
+        self._keys = call_keys
+        self._report = report
+        self._job: messages.JobRequest | None = None  # It is set while a node runs whose calls are recorded.
+        self._node = ""
+        self._call: _RunningCall | None = None
+        self._replayed_job = 0  # The id of the latest job that has needed a replay.
+
+    @contextlib.contextmanager
+    def running_node(self, job: messages.JobRequest, node: str) -> Iterator[None]:
+        numbers = itertools.count()
+        self._job = job if job["caches_calls"] else None
+        self._node = node
+        try:
+            with call_cache.handling((lambda call: self._record(job, next(numbers), call)) if self._job else None):
+                yield
+        finally:
+            self._job = None
+
+    def note_forward(self, request: Request) -> bool:
+        """Returns whether ComfyUI gets the result of the forward's whole call instead of its answer."""
+        job = self._job
+        call = self._call
+        if job is None:
+            return False
+        if call is None:
+            name = graph.describe_node(job["original"], self._node) if self._node in job["original"] else "a node"
+            is_on = boundary.is_on(boundary.Feature.WHOLE_CALLS)
+            self._require_replay(job, f"{name}, which calls a model directly" if is_on else "a change in this ComfyUI")
+            return False
+        if call.obstacle:
+            self._require_replay(job, call.obstacle)
+        if call.last_request is None or request.of.routing.is_sampling:
+            call.last_request = request
+        return call.replaces_answers
+
+    def _require_replay(self, job: messages.JobRequest, reason: str) -> None:
+        if self._replayed_job != job["id"]:
+            self._replayed_job = job["id"]
+            self._report({"type": "replay", "id": job["id"], "reason": reason}, b"")
+
+    def _record(self, job: messages.JobRequest, number: int, call: Call) -> Any:
+        is_reusable = self._node not in job["sampled"]
+        is_decoding = call.method != keys.SAMPLING and not is_reusable
+        key = keys.Key("", "")
+        running = _RunningCall("")
+        if not (is_decoding and job["expects_replay"]):
+            try:
+                key = self._keys.compute(call)
+                running.replaces_answers = is_decoding
+            except NoKey as error:
+                running.obstacle = str(error)
+        state: messages.CallState = {
+            "type": "call",
+            "id": job["id"],
+            "node": self._node,
+            "number": number,
+            "key": key.whole,
+            "data_key": key.data,
+            "has_ended": False,
+        }
+        self._report(state, b"")
+        self._call = running
+        try:
+            value, result = results.capture(call, key) if key.whole else (call.run(), None)
+        finally:
+            self._call = None
+        has_result = False
+        if result is not None and running.last_request is not None:  # Otherwise the child's own model has computed it.
+            if obstacle := self._complete(call, key, result, running.last_request):
+                self._require_replay(job, obstacle)
+            else:
+                name = messages.name_result(key.whole, self._node, number, is_reusable)
+                _PartWriter(self._report, job["id"], name, is_reusable).write_result(result)
+                has_result = True
+        self._report({**state, "key": key.whole if has_result else "", "has_ended": True}, b"")
+        return value
+
+    def _complete(self, call: Call, key: keys.Key, result: results.Result, request: Request) -> str:
+        """Adds a sampling's report. Returns why ComfyUI may not skip the call, or ""."""
+        if call.method == keys.SAMPLING:
+            run = request.of
+            result["report"] = {
+                "deployment": request.target.part,
+                "workload": dict(request.target.needed),
+                "steps": int(run.headers.get("Distorch-Steps", 0)),
+                "notices": list(run.notices),
+            }
+            try:
+                if self._keys.compute(call).whole != key.whole:  # Skipping it would change ComfyUI's next sampling.
+                    return "a patch that keeps state between samplings"
+            except NoKey as error:
+                return str(error)
+        return "" if values.is_data(result) else "a result that is not plain data"
+
+
+class _PartWriter:
+    """A file for values.write that sends its content in parts."""
+
+    def __init__(self, report: Report, job_id: int, name: str, is_reusable: bool) -> None:
+        self._report = report
+        self._message: messages.ResultPart = {
+            "type": "part",
+            "id": job_id,
+            "name": name,
+            "number": 0,
+            "is_last": False,
+            "is_reusable": is_reusable,
+        }
+        self._part = bytearray()
+
+    def write_result(self, result: results.Result) -> None:
+        values.write(result, self)  # type: ignore[arg-type]
+        self._send(is_last=True)
+
+    def write(self, data: Any) -> None:
+        view = memoryview(data)
+        while view:
+            if len(self._part) == PART_BYTES:
+                self._send(is_last=False)
+            space = PART_BYTES - len(self._part)
+            self._part += view[:space]
+            view = view[space:]
+
+    def _send(self, is_last: bool) -> None:
+        self._report({**self._message, "is_last": is_last}, self._part)  # type: ignore[arg-type]
+        self._message["number"] += 1
+        self._part = bytearray()

@@ -1,0 +1,103 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The whole calls of one job. Their results are stored in parts, beside the answers to its forwards."""
+
+from __future__ import annotations
+
+import io
+import time
+from typing import Any, NamedTuple
+
+import comfy.model_management
+
+from ...host import values
+from ..protocol import messages
+from .answers import Answers
+
+
+class JobCall(NamedTuple):
+    key: str  # Empty if it has no result.
+    data_key: str
+    begin: float  # By time.perf_counter.
+    end: float | None
+
+
+class CallResults:
+    """The child's thread adds to it, and ComfyUI's execution thread reads it."""
+
+    def __init__(self, answers: Answers) -> None:
+        self._answers = answers
+        self._calls: dict[tuple[str, int], JobCall] = {}  # By node and number.
+        self._passed: set[str] = set()
+        self._sizes: dict[str, list[int]] = {}  # Of the parts of each result, by its name.
+        self._complete: set[str] = set()
+
+    def note_call(self, message: messages.CallState) -> None:
+        now = time.perf_counter()
+        place = (message["node"], message["number"])
+        begin = self._calls[place].begin if place in self._calls else now
+        self._calls[place] = JobCall(message["key"], message["data_key"], begin, now if message["has_ended"] else None)
+
+    def note_passed(self, nodes: list[str]) -> None:
+        self._passed.update(nodes)
+
+    def add_part(self, message: messages.ResultPart, body: bytes) -> None:
+        """Raises OSError if there is no space. Of two results with one name, the first one counts."""
+        name = message["name"]
+        if name in self._complete:
+            return
+        is_shared = message["is_reusable"] and message["is_last"] and not message["number"]
+        self._answers.add(_name_part(name, message["number"]), body, None, 0.0, 0.0, is_shared)
+        self._sizes.setdefault(name, []).append(len(body))
+        if message["is_last"]:
+            self._complete.add(name)
+
+    def find_call(self, node: str, number: int) -> JobCall | None:
+        return self._calls.get((node, number))
+
+    def has_reached(self, node: str, number: int) -> bool:
+        """Returns whether the job has begun a call of a node, or will never make it."""
+        return (node, number) in self._calls or node in self._passed
+
+    def read(self, name: str) -> Any:
+        """Returns a result of this job or a reusable one of an earlier job, or None. It holds one part at a time."""
+        device = comfy.model_management.get_torch_device()
+        if len(self._sizes.get(name, ())) < 2:
+            found = self._answers.find(_name_part(name, 0), lambda fill, size: values.read(fill, size, device))
+            return found and found[1]
+        if name not in self._complete:
+            return None
+        try:
+            return values.read(_PartReader(self._answers, name).fill, sum(self._sizes[name]), device)
+        except OSError:
+            return None
+
+
+class _PartReader:
+    def __init__(self, answers: Answers, name: str) -> None:
+        self._answers = answers
+        self._name = name
+        self._number = 0
+        self._part = io.BytesIO()
+
+    def fill(self, view: memoryview) -> None:
+        """Raises OSError if a part is missing or has changed on the disk."""
+        filled = self._part.readinto(view)
+        while filled < len(view):
+            found = self._answers.find(_name_part(self._name, self._number), _read_part)
+            if found is None:
+                raise OSError("a part of a result is missing")
+            self._number += 1
+            self._part = found[1]
+            filled += self._part.readinto(view[filled:])
+
+
+def _read_part(fill: Any, size: int) -> io.BytesIO:
+    part = bytearray(size)
+    fill(memoryview(part))
+    return io.BytesIO(part)
+
+
+def _name_part(name: str, number: int) -> str:
+    return f"{name} {number}"

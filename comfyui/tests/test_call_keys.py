@@ -1,0 +1,423 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The key of a whole call changes with each part of that call, and is missing where it could overlook a change."""
+
+import copy
+import functools
+import gc
+import hashlib
+import importlib.util
+import os
+import pathlib
+import tempfile
+import types
+import unittest
+import weakref
+from unittest import mock
+
+import comfy.latent_formats
+import comfy.local_flux
+import comfy.lora
+import comfy.model_base
+import comfy.model_patcher
+import comfy.samplers
+import comfy.sd
+import nodes
+import torch
+from rig.workflows import DEMO
+
+from comfyui import wire
+from comfyui.forwards import call_cache
+from comfyui.lookahead.calls import keys, results, reviews, surroundings, tracking
+from comfyui.lookahead.calls.description import NoKey
+
+WEIGHT = "diffusion_model.img_in.weight"
+
+
+@functools.cache
+def read_weights():
+    tensors, _ = wire.unpack(bytearray(DEMO.read_bytes()))
+    return {name: weight for name, weight in tensors.items() if "blocks." not in name or "blocks.0." in name}
+
+
+def move_to(file, function):
+    """Returns a function that counts as defined in another file. This one counts as distorch's."""
+    code = function.__code__.replace(co_filename=file)
+    return types.FunctionType(code, {"__name__": "nodes"}, None, function.__defaults__, function.__closure__)
+
+
+def make_scaling(factor):
+    return move_to(nodes.__file__, lambda args: args["denoised"] * factor)
+
+
+def make_foreign():
+    return move_to("/custom_nodes/other/nodes.py", lambda *args, **kwargs: None)
+
+
+def make_foreign_class(name, *bases, **members):
+    return type(name, bases, {"__module__": "unloaded_pack", **members})
+
+
+UnknownNode = make_foreign_class("UnknownNode", RETURN_TYPES=(), FUNCTION="run", run=make_foreign())
+
+
+class Process:
+    """Stands for ComfyUI or for a child. Each builds its own objects for one sampling and one decoding."""
+
+    def __init__(self, file="small.safetensors", stamp=1):
+        self.tracker = tracking.Tracker(lambda _: stamp)
+        self.keys = keys.Keys(self.tracker)
+        self.loaded = self.run(nodes.UNETLoader, lambda: comfy.local_flux.load(read_weights()), unet_name=file)
+        self.vae = self.run(nodes.VAELoader, self._make_vae, vae_name="ae.safetensors")
+        self.model = self.loaded.clone()
+        self.difference = torch.zeros(256, 64)
+        self.model.add_patches({WEIGHT: ("diff", (self.difference,))}, 0.5)
+        self.model.model_options["sampler_post_cfg_function"] = [make_scaling(1.0)]
+        self.guider = comfy.samplers.CFGGuider(self.model)
+        self.text = torch.ones(1, 5, 64)
+        self.options = {"pooled_output": torch.ones(1, 64)}
+        self.guider.inner_set_conds({"positive": [[self.text, self.options]], "negative": []})
+        self.arguments = {
+            "noise": torch.ones(1, 16, 4, 4),
+            "latent_image": torch.zeros(1, 16, 4, 4),
+            "sampler": comfy.samplers.sampler_object("euler"),
+            "sigmas": torch.tensor([1.0, 0.5, 0.0]),
+            "seed": 1,
+        }
+
+    @staticmethod
+    def _make_vae():
+        vae = comfy.sd.VAE({"weight": torch.eye(4), "bias": torch.zeros(4)})
+        vae.upscale_ratio = 8
+        return vae
+
+    def run(self, cls, function=lambda: None, **inputs):
+        """Runs a function as a node of a class, and returns its only output."""
+        with self.tracker.following(cls, {name: [value] for name, value in inputs.items()}) as outputs:
+            output = function()
+            outputs.append([[output]])
+        return output
+
+    @property
+    def sampling(self):
+        return call_cache.Call(keys.SAMPLING, comfy.samplers.CFGGuider.sample, (self.guider,), self.arguments)
+
+    @property
+    def decoding(self):
+        return call_cache.Call("VAE.decode", comfy.sd.VAE.decode, (self.vae, self.arguments["noise"]), {})
+
+
+def set_option(process, **options):
+    process.model.model_options["transformer_options"].update(options)
+
+
+DATA_CHANGES = {
+    "noise": lambda p: p.arguments["noise"].view(-1)[-1:].add_(1e-6),
+    "latent": lambda p: p.arguments["latent_image"].view(-1)[7:8].add_(1),
+    "latent's shape": lambda p: p.arguments.update(latent_image=torch.zeros(1, 16, 2, 8)),
+    "latent's type": lambda p: p.arguments.update(latent_image=torch.zeros(1, 16, 4, 4, dtype=torch.int32)),
+    "mask": lambda p: p.arguments.update(denoise_mask=torch.ones(1, 1, 4, 4)),
+    "text": lambda p: p.text.view(-1)[100:101].zero_(),
+    "pooled text": lambda p: p.options["pooled_output"].zero_(),
+}
+OTHER_CHANGES = {
+    "seed": lambda p: p.arguments.update(seed=2),
+    "steps": lambda p: p.arguments.update(sigmas=torch.tensor([1.0, 0.0])),
+    "sampler": lambda p: p.arguments.update(sampler=comfy.samplers.sampler_object("heun")),
+    "sampler's option": lambda p: p.arguments["sampler"].extra_options.update(eta=0.5),
+    "cfg": lambda p: setattr(p.guider, "cfg", 2.0),
+    "guider's own options": lambda p: setattr(p.guider, "model_options", {"transformer_options": {"a": 1}}),
+    "guidance": lambda p: p.options.update(guidance=3.5),
+    "negative": lambda p: p.guider.original_conds.update(negative=[[None, {}]]),
+    "LoRA's value": lambda p: p.difference.view(-1)[1234:1235].add_(1e-6),
+    "LoRA's strength": lambda p: p.model.patches.update({WEIGHT: [(0.6, *p.model.patches[WEIGHT][0][1:])]}),
+    "second LoRA": lambda p: p.model.add_patches({WEIGHT: ("diff", (p.difference,))}, 0.5),
+    "closure": lambda p: p.model.model_options.update(sampler_post_cfg_function=[make_scaling(0.9)]),
+    "removed option": lambda p: p.model.model_options.pop("sampler_post_cfg_function"),
+    "model option": lambda p: set_option(p, rope_scale=2.0),
+    "block patch": lambda p: p.model.set_model_patch_replace(make_scaling(1.0), "dit", "double_block", 0),
+    "object patch": lambda p: p.model.add_object_patch("latent_format", comfy.latent_formats.Flux()),
+    "compute type": lambda p: p.model.set_model_compute_dtype(torch.bfloat16),
+    "wrapper": lambda p: p.model.add_wrapper_with_key("apply_model", "key", make_scaling(1.0)),
+    "weight wrapper": lambda p: p.model.add_weight_wrapper(WEIGHT, make_scaling(1.0)),
+    "callback": lambda p: p.model.callbacks.update(on_pre_run=[make_scaling(1.0)]),
+    "injection": lambda p: p.model.injections.update(key=[make_scaling(1.0)]),
+    "attachment": lambda p: p.model.set_attachments("key", 1),
+}
+
+
+def give_to_unknown_node(make_input):
+    return lambda p: p.run(UnknownNode, anything=make_input(p))
+
+
+def change_module_in_known_node(process):
+    change = lambda: setattr(process.model.model.diffusion_model, "theta", 3)  # noqa: E731
+    process.run(nodes.ModelComputeDtype, change, model=process.model)
+
+
+def change_latent_format_in_known_node(process):
+    change = lambda: setattr(process.model.model.latent_format, "scale_factor", 3)  # noqa: E731
+    process.run(nodes.ModelComputeDtype, change, model=process.model)
+
+
+# Each change, with a part of the reason for the missing key.
+OBSTACLES = {
+    "unknown node": (give_to_unknown_node(lambda p: p.loaded), "the node UnknownNode"),
+    "pipe": (give_to_unknown_node(lambda p: {"pipe": (1, [p.loaded.clone()])}), "the node UnknownNode"),
+    "guider": (give_to_unknown_node(lambda p: p.guider), "the node UnknownNode"),
+    "closure with the model": (give_to_unknown_node(lambda p: make_scaling(p.model)), "the node UnknownNode"),
+    "hook beside the model": (lambda p: p.run(nodes.KSampler, model=p.model, hook=UnknownNode()), "the node KSampler"),
+    "module's attribute": (change_module_in_known_node, "the node ModelComputeDtype"),
+    "latent format's attribute": (change_latent_format_in_known_node, "the node ModelComputeDtype"),
+    "module's hook": (lambda p: p.model.model.diffusion_model.register_forward_hook(make_foreign()), "another pack's"),
+    "unknown loader": (lambda p: setattr(p.model, "model", comfy.local_flux.Model(read_weights())), "the loader of"),
+    "unknown function": (lambda p: set_option(p, patch=make_foreign()), "another pack's"),
+    "unknown object": (lambda p: p.options.update(control=UnknownNode()), "another pack's UnknownNode"),
+    "unknown sampler": (lambda p: p.arguments.update(sampler=comfy.samplers.KSAMPLER(make_foreign())), "another pack's"),
+    "unknown callback": (lambda p: p.arguments.update(callback=make_foreign()), "another pack's"),
+    "generator": (lambda p: set_option(p, generator=torch.Generator()), "the class Generator"),
+    "other weights": (lambda p: set_option(p, layer=torch.nn.Linear(2, 2)), "the weights of Linear"),
+    "weight hooks": (lambda p: p.model.hook_patches.update(hook={WEIGHT: []}), "weight hooks"),
+}
+
+
+class Keys(unittest.TestCase):
+    def setUp(self):
+        child = Process()
+        self.expected = child.keys.compute(child.sampling)
+
+    def compute(self, change=lambda _: None, **loader):
+        process = Process(**loader)
+        change(process)
+        return process.keys.compute(process.sampling)
+
+    def test_two_processes_compute_one_key(self):
+        self.assertEqual(self.compute(), self.expected)
+
+    def test_each_input_tensor_changes_both_digests(self):
+        for name, change in DATA_CHANGES.items():
+            with self.subTest(name):
+                key = self.compute(change)
+                self.assertNotEqual(key.whole, self.expected.whole)
+                self.assertNotEqual(key.data, self.expected.data)
+
+    def test_each_other_part_changes_the_key(self):
+        for name, change in OTHER_CHANGES.items():
+            with self.subTest(name):
+                key = self.compute(change)
+                self.assertNotEqual(key.whole, self.expected.whole)
+                self.assertEqual(key.data, self.expected.data)
+
+    def test_the_loaders_inputs_and_files_change_the_key(self):
+        self.assertNotEqual(self.compute(file="other.safetensors").whole, self.expected.whole)
+        self.assertNotEqual(self.compute(stamp=2).whole, self.expected.whole)
+
+    def test_a_change_that_a_key_could_overlook_gives_none(self):
+        for name, (change, reason) in OBSTACLES.items():
+            with self.subTest(name):
+                process = Process()
+                change(process)
+                self.assertIn(reason, process.keys.find_obstacle(process.sampling))
+                self.assertRaises(NoKey, process.keys.compute, process.sampling)
+
+    def test_an_unknown_node_ends_only_the_keys_of_the_models_that_it_gets(self):
+        process = Process()
+        process.run(UnknownNode, vae=process.vae, text=process.text)
+        self.assertEqual(process.keys.compute(process.sampling), self.expected)
+        self.assertRaises(NoKey, process.keys.compute, process.decoding)
+
+    def test_the_models_of_a_loader_with_a_list_have_no_key(self):
+        process = Process()
+        with process.tracker.following(nodes.UNETLoader, {"unet_name": ["a.safetensors", "b.safetensors"]}) as outputs:
+            outputs.append([[comfy.local_flux.load(read_weights()) for _ in range(2)]])
+        process.guider.model_patcher = outputs[0][0][1]
+        self.assertIn("the loader of", process.keys.find_obstacle(process.sampling))
+
+    def test_a_wildcard_output_without_a_hash_ends_no_key(self):
+        process = Process()
+        wildcard = type("AnyType", (str,), {"__eq__": lambda *_: True})("*")
+        with mock.patch.object(nodes.ModelComputeDtype, "RETURN_TYPES", (wildcard,)):
+            process.run(nodes.ModelComputeDtype, model=process.model)
+        self.assertEqual(process.keys.compute(process.sampling), self.expected)
+
+    def test_a_key_keeps_no_model_alive(self):
+        process = Process()
+        process.model.model_options["patch"] = make_scaling(process.vae)
+        call_keys = process.keys
+        call_keys.compute(process.sampling)
+        references = [weakref.ref(process.model.model), weakref.ref(process.vae.first_stage_model), weakref.ref(process.difference)]
+        del process
+        gc.collect()
+        self.assertEqual([reference() for reference in references], [None] * 3)
+
+    def test_the_class_that_dynamic_vram_chooses_is_no_difference(self):
+        def compute(patcher_class):
+            function = move_to(nodes.__file__, lambda: comfy.model_patcher.CoreModelPatcher)
+            function.__globals__["comfy"] = comfy
+            with mock.patch("comfy.model_patcher.CoreModelPatcher", patcher_class, create=True):
+                return self.compute(lambda process: set_option(process, patch=function)).surroundings
+
+        classes = (comfy.model_patcher.ModelPatcher, comfy.local_flux.Patcher)
+        self.assertEqual(surroundings.find_difference(*map(compute, classes)), "")
+
+    def test_an_attribute_of_a_vae_changes_its_key(self):
+        process = Process()
+        before = process.keys.compute(process.decoding)
+        process.vae = copy.copy(process.vae)
+        self.assertEqual(process.keys.compute(process.decoding), before)
+        process.vae.upscale_ratio = 16
+        self.assertNotEqual(process.keys.compute(process.decoding).whole, before.whole)
+
+    def test_replaced_code_gives_no_key_until_it_is_restored(self):
+        slots = [
+            (comfy.samplers, "_calc_cond_batch"),
+            (comfy.samplers, "torch"),
+            (comfy.samplers.Masked, "__call__"),
+            (comfy.latent_formats.Flux, "process_out"),
+            (comfy.model_base.BaseModel, "apply_model"),
+            (comfy.lora, "calculate_weight"),
+            (torch, "zeros_like"),
+        ]
+        process = Process()
+        process.keys.compute(process.sampling)
+        for owner, name in slots:
+            with self.subTest(name):
+                replacement = UnknownNode() if name == "torch" else make_foreign()
+                with mock.patch.object(owner, name, replacement):
+                    self.assertIn(name, process.keys.find_obstacle(process.sampling))
+                self.assertEqual(process.keys.compute(process.sampling), self.expected)
+
+    def test_code_that_the_call_cannot_reach_does_not_count(self):
+        with mock.patch.object(comfy.samplers, "sample_euler_ancestral", make_foreign()):
+            self.assertEqual(self.compute(), self.expected)
+
+    def test_a_changed_constant_or_another_function_of_comfyui_is_a_difference(self):
+        changes = [
+            (comfy.local_flux, "AXES", (56, 56, 16)),
+            (comfy.samplers, "join", comfy.samplers.fits),
+            (comfy.local_flux.Model, "apply_model", comfy.model_base.BaseModel.extra_conds),
+        ]
+        for owner, name, value in changes:
+            with self.subTest(name), mock.patch.object(owner, name, value, create=True):
+                label = surroundings.find_difference(self.compute().surroundings, self.expected.surroundings)
+                self.assertTrue(label.endswith(f".{name}"), label)
+
+
+class Results(unittest.TestCase):
+    def capture(self, function, **arguments):
+        """Returns a sampling that runs a function, and its result."""
+
+        def sample(guider, sigmas, callback=None):
+            return function(callback)
+
+        self.model = types.SimpleNamespace(process_latent_out=lambda x0: x0 * 2)
+        guider = types.SimpleNamespace(model_patcher=types.SimpleNamespace(model=self.model))
+        call = call_cache.Call(keys.SAMPLING, sample, (guider,), {"sigmas": torch.tensor([14.6, 0.03, 0.0]), **arguments})
+        return call, results.capture(call, keys.Key("", ""))[1]
+
+    def test_sigmas_may_differ_only_in_their_last_bits(self):
+        call, result = self.capture(lambda _: 1)
+        call.kwargs["sigmas"] = torch.nextafter(result["sigmas"], torch.tensor(0.0))
+        self.assertEqual(results.find_other_data(call, result), "")
+        for sigmas in ([14.6, 0.030001, 0.0], [14.6, 0.03, 1e-9]):
+            call.kwargs["sigmas"] = torch.tensor(sigmas)
+            self.assertEqual(results.find_other_data(call, result), "other sigmas")
+
+    def test_a_call_that_draws_needs_the_same_generator_and_advances_it(self):
+        torch.manual_seed(1)
+        call, result = self.capture(lambda _: torch.rand(1))
+        following = torch.rand(1)
+        self.assertEqual(results.find_other_data(call, result), "other random numbers")
+        torch.manual_seed(1)
+        self.assertEqual(results.find_other_data(call, result), "")
+        results.apply(call, result)
+        self.assertEqual(torch.rand(1), following)
+
+    def test_the_gpus_generator_counts_too(self):
+        gpu = types.SimpleNamespace(state=torch.zeros(1))
+        gpu.get_rng_state = lambda: gpu.state
+        gpu.set_rng_state = functools.partial(setattr, gpu, "state")
+        with mock.patch("torch.cuda", gpu), mock.patch("comfy.model_management.get_torch_device", lambda: torch.device("cuda")):
+            call, result = self.capture(lambda _: gpu.set_rng_state(torch.ones(1)))
+            self.assertEqual(results.find_other_data(call, result), "other random numbers")
+            gpu.state = torch.zeros(1)
+            results.apply(call, result)
+        self.assertEqual(gpu.state, 1)
+
+    def test_a_call_that_draws_nothing_leaves_the_generator_alone(self):
+        call, result = self.capture(lambda _: 1)
+        torch.manual_seed(2)
+        state = torch.get_rng_state()
+        self.assertEqual(results.find_other_data(call, result), "")
+        results.apply(call, result)
+        self.assertTrue(torch.get_rng_state().equal(state))
+
+    def test_the_callback_gets_the_last_step(self):
+        steps = []
+        x0 = torch.ones(1)
+        call, result = self.capture(lambda callback: [callback(i, x0) for i in range(3)], callback=lambda *step: steps.append(step))
+        steps.clear()
+        results.apply(call, result)
+        self.assertEqual(steps, [(2, x0)])
+        self.assertFalse(results.leaves_other_state(call, result))
+        self.model.process_latent_out = lambda x0: x0 * 3
+        self.assertTrue(results.leaves_other_state(call, result), "denoised_output would differ")
+
+
+class Reviews(unittest.TestCase):
+    SOURCE = b"class Stack:\n    FUNCTION = 'run'\n    def run(self):\n        pass\n"
+    HELPER = b"STRENGTH = 1\n"
+
+    def install(self, source=SOURCE, helper=HELPER, age=3600):
+        """Returns the node class of a pack in a folder with any name."""
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "py"
+        folder.mkdir()
+        for name, content in (("stack.py", source), ("helper.py", helper)):
+            (folder / name).write_bytes(content)
+            os.utime(folder / name, (reviews.START_TIME - age,) * 2)
+        spec = importlib.util.spec_from_file_location("stack", folder / "stack.py")
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        return module.Stack
+
+    def setUp(self):
+        files = {"py/stack.py": self.SOURCE, "py/helper.py": self.HELPER}
+        digests = tuple((name, hashlib.sha256(content).hexdigest()) for name, content in files.items())
+        self.listed = reviews.read()
+        review = reviews.Review(frozenset({"Stack"}), frozenset(), frozenset({"run"}), frozenset(), frozenset({"Helper"}), digests)
+        self.enterContext(mock.patch.object(reviews, "read", lambda: [review]))
+
+    def test_a_review_holds_for_its_source_with_any_line_ends(self):
+        self.assertTrue(reviews.is_known_node("Stack", self.install()))
+        self.assertTrue(reviews.is_known_node("Stack", self.install(self.SOURCE.replace(b"\n", b"\r\n"))))
+
+    def test_it_holds_for_no_other_source_node_or_function(self):
+        self.assertFalse(reviews.is_known_node("Other", self.install()))
+        self.assertFalse(reviews.is_known_node("Stack", self.install(self.SOURCE + b"#")))
+        self.assertFalse(reviews.is_known_node("Stack", self.install(helper=b"STRENGTH = 2\n")))
+        self.assertFalse(reviews.is_known_node("Stack", self.install(age=-1)), "the process may run older code")
+        wrapped = self.install()
+        wrapped.run = functools.wraps(wrapped.run)(make_foreign())
+        self.assertFalse(reviews.is_known_node("Stack", wrapped))
+        with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Helper=UnknownNode):
+            self.assertFalse(reviews.is_known_node("Stack", self.install()))
+
+    def test_a_reviewed_wrapper_of_a_models_code_keeps_its_key(self):
+        original = comfy.local_flux.Transformer.forward
+        for source, has_key in ((self.SOURCE, True), (self.SOURCE + b"#", False)):
+            with mock.patch.object(comfy.local_flux.Transformer, "forward", functools.wraps(original)(self.install(source).run)):
+                process = Process()
+                self.assertEqual(not process.keys.find_obstacle(process.sampling), has_key)
+
+    def test_comfyuis_node_is_known_until_a_pack_wraps_or_extends_it(self):
+        self.assertTrue(reviews.is_known_node("KSampler", nodes.KSampler))
+        self.assertFalse(reviews.is_known_node("Derived", make_foreign_class("Derived", nodes.KSampler)))
+        with mock.patch.object(nodes.KSampler, "run", functools.wraps(nodes.KSampler.run)(make_foreign())):
+            self.assertFalse(reviews.is_known_node("KSampler", nodes.KSampler))
+
+    def test_each_listed_review_has_a_subject_and_digests(self):
+        for review in self.listed:
+            self.assertTrue((review.nodes or review.wrappers) and review.files)
+            for _, digest in review.files:
+                self.assertRegex(digest, "^[0-9a-f]{64}$")
