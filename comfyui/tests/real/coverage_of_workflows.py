@@ -7,11 +7,14 @@
 
 FOLDER is the target into which the templates' package was installed, or has one folder of workflows for each author.
 public_workflows.txt lists the workflows of the published figure.
-The last line is the share: of the templates' runs, or of the workflows.
+The last line is the share: of the templates' runs, or of the workflows. Two lines before it is the share of those
+that use whole calls, as far as a plan can tell. It assumes that each reviewed node has the reviewed source.
 """
 
 import asyncio
 import copy
+import dataclasses
+import functools
 import importlib
 import json
 import pathlib
@@ -27,6 +30,11 @@ from bench_forward import import_comfyui  # noqa: E402
 
 # A file whose size the workflow does not state counts as too large for a child, unless it is of such a kind.
 SMALL_FILES = re.compile(r"vae|ae\.|yolo|bbox|segm|sam_vit_b|upscal|esrgan|\dx[-_]|rife|film", re.IGNORECASE)
+# These nodes of ComfyUI leave weights, hooks, state or a generator in a sampling, or call a model directly.
+UNKEYED_CLASSES = re.compile(
+    "ModelMerge|CLIPMerge|Hook|Bypass|ModelPatch|TorchCompile|APG|SelfAttentionGuidance|TomePatch|HyperTile|EasyCache|LazyCache"
+    "|SDPose|GLIGEN|Hypernetwork|ContextWindows|PerpNeg$"
+)
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 
 
@@ -54,12 +62,36 @@ def measure(node, sizes):
     return sum(sizes.get(name) or (SMALL_BYTES if SMALL_FILES.search(name) else LARGE_BYTES) for name in names)
 
 
-def find_obstacle(workflow):
-    """Returns why a sampler of the second of two runs stays in ComfyUI, or ""."""
+def classify(classify_installed, described, name):
+    """A class that make_class has made has no code, so its name decides whether it may receive a model."""
+    kind = classify_installed(name)
+    if name in OWN_CLASSES:
+        return kind
+    is_reviewed = any(name in review.nodes for review in catalog.reviews.read())
+    return dataclasses.replace(kind, keeps_models=is_reviewed or described[name]["is_builtin"])
+
+
+def read_workflow(workflow):
+    """Returns a workflow as a prompt, and a catalog with its classes."""
     found = saved_workflows.to_prompt(workflow, OBJECT_INFO)
     CLASSES.update({name: make_class(name, d) for name, d in found.classes.items() if name not in OWN_CLASSES})
     known = catalog.Catalog(catalog.Permissions(), catalog.Imports())
     known.measure_models = lambda node: measure(node, found.model_bytes)
+    known.classify = functools.partial(classify, known.classify, found.classes)
+    return found, known
+
+
+def find_replay_cause(workflow):
+    """Returns the node because of which a workflow's jobs are replayed, or ""."""
+    found, known = read_workflow(workflow)
+    plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS)
+    unkeyed = (node for node, value in plan.child_prompt.items() if UNKEYED_CLASSES.search(value["class_type"]))
+    return plan.unknown_node or next((graph.describe_node(found.prompt, node) for node in unkeyed), "")
+
+
+def find_obstacle(workflow):
+    """Returns why a sampler of the second of two runs stays in ComfyUI, or ""."""
+    found, known = read_workflow(workflow)
     prompt = copy.deepcopy(found.prompt)
     for node, name in found.seed_inputs:
         prompt[node]["inputs"][name] += 1
@@ -89,9 +121,17 @@ if __name__ == "__main__":
     OBJECT_INFO = json.loads(pathlib.Path(object_info).read_text(encoding="utf-8"))
     CLASSES, catalog, files, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
-    results = [(name, weight, find_obstacle(workflow)) for name, weight, workflow in list_workflows(pathlib.Path(folder))]
+    workflows = list_workflows(pathlib.Path(folder))
+    results = [(name, weight, find_obstacle(workflow)) for name, weight, workflow in workflows]
+    gaining = [listed for listed, (*_, obstacle) in zip(workflows, results) if not obstacle]
+    replays = [(name, weight, find_replay_cause(workflow)) for name, weight, workflow in gaining]
     for name, weight, obstacle in results:
         if obstacle:
             print(f"{weight} {name}: {obstacle}")
+    for name, weight, cause in replays:
+        if cause:
+            print(f"{weight} {name}: replayed because of {cause}")
+    print(f"{sum(not cause for *_, cause in replays)} of {len(replays)} use whole calls")
+    print(sum(weight for _, weight, cause in replays if not cause) / sum(weight for _, weight, _ in replays))
     print(f"{sum(not obstacle for *_, obstacle in results)} of {len(results)} workflows")
     print(sum(weight for _, weight, obstacle in results if not obstacle) / sum(weight for _, weight, _ in results))
