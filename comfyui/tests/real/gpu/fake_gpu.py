@@ -78,7 +78,7 @@ def _replace_module() -> None:
     for backend in ("flash", "cudnn", "efficient"):
         setattr(torch.backends.cuda, f"can_use_{backend}_attention", lambda *_, **__: False)
     generator = torch.Generator
-    torch.Generator = _GeneratorType("Generator", (), {"real": generator})
+    torch.Generator = _GeneratorType("Generator", (), {"real": generator, "__module__": "torch"})  # It is no pack's.
 
 
 class _GeneratorType(type):
