@@ -316,6 +316,8 @@ _WHOLE_CALLS = [
     *declare(Feature.WHOLE_CALLS, Use.READ, "a prompt shows the steps of its job", "comfy.utils", "ProgressBar optional"),
     *declare(Feature.WHOLE_CALLS, Use.READ, "a sampler's node calls it after the sampling", "comfy.model_base:BaseModel",
         "process_latent_out optional"),
+    *declare(Feature.WHOLE_CALLS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),
+    *declare(Feature.WHOLE_CALLS, Use.READ, "it runs before the call", "comfy.samplers", "sample optional"),
     *declare(Feature.WHOLE_CALLS, Use.READ, "a key covers the changes of a model", _PATCHER,
         ".patches", ".hook_patches", ".forced_hooks"),
 ]

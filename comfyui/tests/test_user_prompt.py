@@ -56,6 +56,7 @@ class UserPrompt(Scene):
         self.assertEqual(list_hooked(result, "loader"), [("UNETLoader", loader["inputs"])])
 
     def test_a_node_follows_its_link_to_the_users_loader(self):
+        self.reload_models_afterwards()
         prompt = make_prompt(name=node("NameModel", model=["loader", 0], after=["sampler", 0]))
         result = self.comfyui.run(prompt, **RUN_ON)
         self.assert_counts(result, 0, 4)
