@@ -177,6 +177,7 @@ OBSTACLES = {
     "unknown sampler": (lambda p: p.arguments.update(sampler=comfy.samplers.KSAMPLER(make_foreign())), "another pack's"),
     "unknown callback": (lambda p: p.arguments.update(callback=make_foreign()), "another pack's"),
     "generator": (lambda p: set_option(p, generator=torch.Generator()), "the class Generator"),
+    "autocast": (lambda p: set_option(p, patch=torch.autocast("cpu")(make_scaling(1.0))), "decorate_autocast"),
     "other weights": (lambda p: set_option(p, layer=torch.nn.Linear(2, 2)), "the weights of Linear"),
     "weight hooks": (lambda p: p.model.hook_patches.update(hook={WEIGHT: []}), "weight hooks"),
 }
@@ -208,6 +209,22 @@ class Keys(unittest.TestCase):
                 key = self.compute(change)
                 self.assertNotEqual(key.whole, self.expected.whole)
                 self.assertEqual(key.data, self.expected.data)
+
+    def test_two_classes_with_one_name_keep_their_own_closures(self):
+        def make_patch(factor):
+            members = {"__module__": "nodes", "__qualname__": "patch.<locals>.Patch", "__call__": make_scaling(factor)}
+            return type("Patch", (), members)()
+
+        first, second = make_patch(1.0), make_patch(0.5)
+        found = [self.compute(lambda p, last=last: set_option(p, patches=[first, second, last])) for last in (first, second)]
+        self.assertNotEqual(found[0].whole, found[1].whole)
+
+    def test_no_grad_around_a_function_keeps_its_key(self):
+        def compute(factor):
+            return self.compute(lambda p: set_option(p, patch=torch.no_grad()(make_scaling(factor)))).whole
+
+        self.assertEqual(compute(1.0), compute(1.0))
+        self.assertNotEqual(compute(1.0), compute(0.5))
 
     def test_the_loaders_inputs_and_files_change_the_key(self):
         self.assertNotEqual(self.compute(file="other.safetensors").whole, self.expected.whole)

@@ -27,6 +27,7 @@ from . import model_state, reviews
 from .tracking import History
 
 MAX_DEPTH = 48
+GRAD_MODE_MODULE = "torch.utils._contextlib"  # It defines the wrappers of torch.no_grad and torch.inference_mode.
 MEMORY_MARK = "comfy_"  # It is in the name of each attribute that ComfyUI's memory manager adds to a module.
 MODULE_MEMBERS = ("_buffers", "_modules", "_forward_hooks", "_forward_pre_hooks")  # The private ones that count.
 
@@ -42,6 +43,10 @@ def digest_tensor(tensor: torch.Tensor) -> str:
     return digest.hexdigest()
 
 
+def digest_description(described: Any) -> str:
+    return hashlib.sha256(repr(described).encode()).hexdigest()
+
+
 class Describer:
     """Turns values into nested lists of scalars, and collects their code. Its methods raise NoKey."""
 
@@ -49,7 +54,7 @@ class Describer:
         """Without reads_tensors, it only finds out whether the values have a description."""
         self.data: list[str] = []  # The digests of the tensors that are no part of a model.
         self.functions: dict[Any, None] = {}
-        self.classes: dict[type, None] = {}
+        self.classes: dict[type, str] = {}  # The text that stands for each class in a description.
         self.models: dict[torch.nn.Module, History] = {}
         self._find_history = find_history
         self._reads_tensors = reads_tensors
@@ -125,10 +130,10 @@ class Describer:
             return ["attention", kernel]
         code = function.__code__
         if provenance.find_origin(function) == provenance.TORCH:
-            wrapped = vars(function).get("__wrapped__")  # As by torch.no_grad.
-            if wrapped is None and function.__closure__:
-                raise NoKey(f"the function {function.__qualname__}")
-            return [function.__module__, code.co_name, self.describe(wrapped)]
+            sets_grad_mode = function.__globals__.get("__name__") == GRAD_MODE_MODULE
+            if function.__closure__ and not sets_grad_mode:  # The closure may hold a setting, such as autocast's dtype.
+                raise NoKey(f"the function {code.co_name}")
+            return [function.__module__, code.co_name, self.describe(vars(function).get("__wrapped__"))]
         if not reviews.is_known_code(function):
             raise NoKey(known_code.describe(function))
         self.functions[function] = None
@@ -136,10 +141,13 @@ class Describer:
         values = [function.__defaults__, function.__kwdefaults__, vars(function), cells]
         return [os.path.basename(code.co_filename), code.co_name, code.co_firstlineno, self.describe(values)]
 
-    def _describe_class(self, cls: type) -> Any:
-        """The methods of a class that a function has defined may have closures."""
+    def _describe_class(self, cls: type) -> str:
+        """Returns a digest of the names of a class and its bases, and of the methods of those defined in a function.
+
+        Two such classes may have one name and differ only in the closures of their methods.
+        """
         if cls in self.classes:  # A LoRA has a thousand objects of one class.
-            return cls.__qualname__
+            return self.classes[cls]
         described = []
         for base in cls.__mro__:
             is_known = reviews.is_known_code(base)
@@ -148,8 +156,8 @@ class Describer:
             members = vars(base).values() if is_known and "<locals>" in base.__qualname__ else ()
             methods = [member for member in members if isinstance(member, types.FunctionType)]
             described.append([base.__qualname__, self.describe(methods)])
-        self.classes[cls] = None
-        return described
+        self.classes[cls] = digest_description(described)
+        return self.classes[cls]
 
     def _describe_object(self, value: Any) -> Any:
         """An object of Python's or PyTorch's own classes, such as a generator, may have state outside its attributes."""
@@ -188,7 +196,8 @@ class Describer:
         history = self._use_model(patcher.model)
         if any(patcher.hook_patches.values()) or patcher.forced_hooks is not None:
             raise NoKey("weight hooks")
-        self.classes[comfy.model_patcher.ModelPatcher if patcher is model else type(model)] = None
+        cls = comfy.model_patcher.ModelPatcher if patcher is model else type(model)
+        self.classes.setdefault(cls, cls.__qualname__)
         self._model_depth += 1
         try:
             changes = self._describe_changes(history, model_state.read_state(model))

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import collections
-import hashlib
 import inspect
 import logging
 import sys
@@ -18,7 +17,7 @@ from ...forwards.call_cache import Call
 from ...host import provenance
 from ...sampling import known_code
 from . import model_state, reviews
-from .description import Describer, NoKey
+from .description import Describer, NoKey, digest_description
 from .surroundings import Description, Surroundings
 from .tracking import History, Tracker
 
@@ -53,7 +52,7 @@ class Keys:
         """Raises NoKey. A sampling's key omits the values of its sigmas, which results.py compares."""
         describer = Describer(self._tracker.find_history)
         described, surroundings = self._describe(call, describer)
-        return Key(_digest(describer.data), _digest(described), surroundings)
+        return Key(digest_description(describer.data), digest_description(described), surroundings)
 
     def find_obstacle(self, call: Call) -> str:
         """Returns the text of NoKey, or "". It reads no tensor."""
@@ -148,7 +147,3 @@ def _list_own_classes(cls: type) -> list[type]:
     if provenance.find_origin(cls) in (*reviews.OWN_ORIGINS, provenance.TORCH):
         return [cls]
     return [own for base in cls.__bases__ for own in _list_own_classes(base)]
-
-
-def _digest(described: Any) -> str:
-    return hashlib.sha256(repr(described).encode()).hexdigest()
