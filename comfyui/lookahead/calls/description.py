@@ -19,7 +19,7 @@ import comfy.model_patcher
 import numpy as np
 import torch
 
-from ... import wire
+from ...forwards import forward_cache
 from ...host import provenance, speed
 from ...sampling import known_code
 from ...weights import merge_code
@@ -34,13 +34,6 @@ MODULE_MEMBERS = ("_buffers", "_modules", "_forward_hooks", "_forward_pre_hooks"
 
 class NoKey(Exception):
     """A call has no key. The text completes "because of"."""
-
-
-def digest_tensor(tensor: torch.Tensor) -> str:
-    digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-    for chunk in wire.iterate_data({"": tensor.detach()}):
-        digest.update(chunk)
-    return digest.hexdigest()
 
 
 def digest_description(described: Any) -> str:
@@ -118,9 +111,9 @@ class Describer:
             known = self._patched.tensor_digests
             if id(tensor) not in known:
                 forget = functools.partial(_forget, known, id(tensor))
-                known[id(tensor)] = (weakref.ref(tensor, forget), digest_tensor(tensor))
+                known[id(tensor)] = (weakref.ref(tensor, forget), _digest_tensor(tensor))
             return known[id(tensor)][1]
-        digest = digest_tensor(tensor)
+        digest = _digest_tensor(tensor)
         if not self._model_depth:
             self.data.append(digest)
         return digest
@@ -225,6 +218,10 @@ class Describer:
             return self.describe([[key, patcher.patches[key]] for key in sorted(patcher.patches)])
         finally:
             self._patched = outer
+
+
+def _digest_tensor(tensor: torch.Tensor) -> str:
+    return forward_cache.digest([], {"": tensor})
 
 
 def _forget(digests: dict[int, Any], key: int, _: object) -> None:

@@ -130,8 +130,7 @@ def _list_sampling_arguments(call: Call) -> list[Any]:
 def _check_modules(root: torch.nn.Module, history: History) -> None:
     """Raises NoKey if another pack has replaced code of a model. The classes of its loader count as a part of that."""
     if history.code_watch is None:
-        helpers = [value for value in vars(root).values() if hasattr(value, "__dict__") and not callable(value)]
-        bases = {base for cls in set(map(type, (*root.modules(), *helpers))) for base in _list_own_classes(cls)}
+        bases = {base for cls in set(map(type, model_state.list_parts(root))) for base in _list_own_classes(cls)}
         history.classes = frozenset(bases)
         layers = [cls for cls in bases if issubclass(cls, torch.nn.Module)]
         history.code_watch = provenance.CodeWatch(sorted(layers, key=repr), ENTRY_METHODS, reviews.remove_wrappers)

@@ -117,11 +117,16 @@ def identify(value: Any) -> Any:
     return id(value)
 
 
+def list_parts(root: torch.nn.Module) -> list[Any]:
+    """Returns a model's modules and its plain objects, such as its latent format."""
+    helpers = [value for value in vars(root).values() if hasattr(value, "__dict__") and not callable(value)]
+    return [*root.modules(), *helpers]
+
+
 def take_snapshot(root: torch.nn.Module) -> list[Any]:
     """Returns something that stays equal until an attribute, a hook or a weight of a model's modules is replaced."""
-    helpers = [value for value in vars(root).values() if hasattr(value, "__dict__") and not callable(value)]
     snapshot: list[Any] = []
-    for owner in (*root.modules(), *helpers):
+    for owner in list_parts(root):
         snapshot.append(type(owner))
         for value in vars(owner).values():
             if isinstance(value, dict):

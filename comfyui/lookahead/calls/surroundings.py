@@ -94,7 +94,10 @@ def find_difference(own: Description, other: Description) -> str:
     They may reach different slots, because their models have different layers for loading weights.
     """
     for own_text, other_text in zip(own, other):
-        ours, theirs = (json.loads(text if own_text != other_text else "{}") for text in (own_text, other_text))
+        if own_text == other_text:
+            continue
+        ours = json.loads(own_text)
+        theirs = json.loads(other_text)
         for label in sorted(ours.keys() | theirs.keys()):
             values = [slots[label] for slots in (ours, theirs) if label in slots]
             if values[0] != values[-1] or len(values) == 1 and values[0].startswith(OVERRIDE_MARK):

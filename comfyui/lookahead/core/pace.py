@@ -94,7 +94,7 @@ class Pace:
         return {name: SamplerTime(seconds, int(self._progress[name].total)) for name, seconds in medians}
 
     def count_done(self, sampler: str) -> int:
-        return int(self._progress[sampler].done) if sampler in self._progress else 0
+        return self.read_progress(sampler)[0]
 
     def read_progress(self, sampler: str) -> tuple[int, int]:
         """Returns the finished steps of a sampler, and all its steps."""

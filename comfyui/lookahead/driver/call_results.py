@@ -94,9 +94,9 @@ class _PartReader:
 
 
 def _read_part(fill: Any, size: int) -> io.BytesIO:
-    part = bytearray(size)
-    fill(memoryview(part))
-    return io.BytesIO(part)
+    part = io.BytesIO(bytes(size))
+    fill(part.getbuffer())
+    return part
 
 
 def _name_part(name: str, number: int) -> str:
