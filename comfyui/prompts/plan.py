@@ -35,7 +35,7 @@ class NodeClass:
     outputs: tuple[str, ...]  # types
     obstacle: str = ""  # why no child may run it; completes a sentence that begins with the node
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
-    keeps_models: bool = False  # it is known to write into no weight and no module of the models that it gets
+    leaves_models_unchanged: bool = False  # it is known to write into no weight and no module of its models
     is_output: bool = False
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache

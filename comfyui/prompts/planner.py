@@ -273,7 +273,7 @@ class _Planner:
         return [node for node in self.order if any(model.loader in self.moves for model in self.taken[node])]
 
     def find_unknown_node(self) -> str:
-        unknown = (node for node in self.list_model_users() if not self.classes[node].keeps_models)
+        unknown = (node for node in self.list_model_users() if not self.classes[node].leaves_models_unchanged)
         return next((graph.describe_node(self.prompt, node) for node in unknown), "")
 
     def may_compute(self, node: str) -> bool:

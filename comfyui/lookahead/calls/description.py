@@ -52,7 +52,7 @@ class Describer:
         self._find_history = find_history
         self._reads_tensors = reads_tensors
         self._enclosing: dict[int, int] = {}  # The depth of each value that is being described, by its id.
-        self._models: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
+        self._model_numbers: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
         self._model_depth = 0
         self._patched: History | None = None  # It is set while weight patches are described.
 
@@ -153,10 +153,12 @@ class Describer:
         return self.classes[cls]
 
     def _describe_object(self, value: Any) -> Any:
-        """An object of Python's or PyTorch's own classes, such as a generator, may have state outside its attributes."""
+        """Describes an object of a known class by its attributes. Others, such as a generator, may hide state."""
         cls = type(value)
-        if cls is not types.SimpleNamespace and not reviews.is_known_code(cls) or not hasattr(value, "__dict__"):
-            raise NoKey(known_code.describe(cls) if reviews.is_of_pack(cls) else f"an object of the class {cls.__name__}")
+        is_known = cls is types.SimpleNamespace or reviews.is_known_code(cls)
+        if not is_known or not hasattr(value, "__dict__"):
+            name = known_code.describe(cls) if reviews.is_of_pack(cls) else f"an object of the class {cls.__name__}"
+            raise NoKey(name)
         members = {name: item for name, item in vars(value).items() if name != "loaded_keys"}  # Of a LoRA's file.
         return [self.describe(cls), self.describe(members)]
 
@@ -182,9 +184,9 @@ class Describer:
 
     def _describe_model(self, model: Any) -> Any:
         """Describes a patcher, or an object that holds one, by its loader and by all that has changed since."""
-        if id(model) in self._models:
-            return ["model", self._models[id(model)][1]]
-        self._models[id(model)] = (model, len(self._models))
+        if id(model) in self._model_numbers:
+            return ["model", self._model_numbers[id(model)][1]]
+        self._model_numbers[id(model)] = (model, len(self._model_numbers))
         patcher = model_state.find_patcher(model)
         history = self._use_model(patcher.model)
         if any(patcher.hook_patches.values()) or patcher.forced_hooks is not None:
@@ -199,7 +201,7 @@ class Describer:
             self._model_depth -= 1
 
     def _describe_changes(self, history: History, state: dict[model_state.Path, Any]) -> Any:
-        """Omits the loader's own settings, because ComfyUI's loader and the cluster's differ in them."""
+        """Describes the changes since the loader, because ComfyUI's loader and the cluster's set other values."""
         loaded = history.loaded_state
         is_loaded = {path: path in loaded and loaded[path] == model_state.identify(state[path]) for path in state}
         changed = [[path, value] for path, value in state.items() if not is_loaded[path]]

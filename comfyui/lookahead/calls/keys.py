@@ -25,13 +25,13 @@ log = logging.getLogger("distorch")
 
 SAMPLING = "CFGGuider.sample"
 ENTRY_METHODS = ("encode_token_weights", "encode", "decode")  # ComfyUI calls them on a model, beside forward.
-MAX_SEARCHES = 32  # So many are remembered.
+MAX_SEARCHES = 32  # The size of the cache of reachability searches.
 
 
 class Key(NamedTuple):
-    data: str  # Of its input tensors alone. If two of these differ, a replay of single steps would miss too.
-    whole: str
-    surroundings: Description = ("", "")  # The digests do not cover them.
+    data: str  # The digest of the input tensors. If it differs, a replay of single steps would miss too.
+    whole: str  # The digest of all arguments, including the models.
+    surroundings: Description = ("", "")  # The reachable code and constants, which the digests do not cover.
 
 
 def bind(call: Call) -> inspect.BoundArguments:
@@ -42,20 +42,20 @@ def bind(call: Call) -> inspect.BoundArguments:
 
 
 class Keys:
-    """Only the thread that executes nodes uses it."""
+    """Computes keys. Only the thread that executes nodes uses it."""
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
         self._searches: collections.OrderedDict[Any, Surroundings] = collections.OrderedDict()
 
     def compute(self, call: Call) -> Key:
-        """Raises NoKey. A sampling's key omits the values of its sigmas, which results.py compares."""
+        """Returns a call's key, or raises NoKey. It omits the values of sigmas, which results.py compares."""
         describer = Describer(self._tracker.find_history)
         described, surroundings = self._describe(call, describer)
         return Key(digest_description(describer.data), digest_description(described), surroundings)
 
     def find_obstacle(self, call: Call) -> str:
-        """Returns the text of NoKey, or "". It reads no tensor."""
+        """Returns why a call has no key, or "" if it has one. It reads no tensor."""
         try:
             self._describe(call, Describer(self._tracker.find_history, reads_tensors=False))
         except NoKey as error:
@@ -87,7 +87,10 @@ class Keys:
         return surroundings.describe()
 
     def _search(self, call: Call, functions: list[Any], classes: frozenset[type]) -> Surroundings:
-        """A node makes new closures and classes each time, which would pin its values and never be found again."""
+        """Returns the code and constants that a call can reach, from a cache if they are unchanged.
+
+        The cache uses code objects and names, because a node makes new closures and classes each time it runs.
+        """
         name = (call.method, frozenset(function.__code__ for function in functions), _name_classes(classes))
         known = self._searches.pop(name, None)
         if known is None or not known.is_current():
@@ -99,7 +102,7 @@ class Keys:
 
 
 def _name_classes(classes: frozenset[type]) -> frozenset[Any]:
-    """A class that its Python module does not list was made for one node. description.py covers its methods."""
+    """Returns classes and their bases as a cache key. A class that a function has defined counts by its name."""
 
     def name(cls: type) -> Any:
         is_listed = getattr(sys.modules.get(cls.__module__), "__dict__", {}).get(cls.__name__) is cls
@@ -109,7 +112,7 @@ def _name_classes(classes: frozenset[type]) -> frozenset[Any]:
 
 
 def _list_arguments(call: Call) -> list[Any]:
-    """ComfyUI calls a node's method on a copy of its class, which holds the prompt."""
+    """Returns a call's arguments without classes, because a node's method gets a class that holds the prompt."""
     return [[value for value in call.args if not isinstance(value, type)], call.kwargs]
 
 

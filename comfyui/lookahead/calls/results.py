@@ -22,7 +22,7 @@ NODE_SUFFIX = ".execute"
 
 
 class Result(TypedDict):
-    """It is data for host/values.py."""
+    """A call's value and side effects. It holds only the types that host/values.py can encode."""
 
     value: Any
     surroundings: surroundings.Description
@@ -104,7 +104,7 @@ def find_other_data(call: Call, result: Result) -> str:
 
 
 def apply(call: Call, result: Result) -> None:
-    """Has the effects of a call without running it."""
+    """Advances the random generators and calls the sampler's callback, as the skipped call would have done."""
     for name, (_, after) in result["generators"].items():
         _list_generators()[name].set_rng_state(after)
     if result["last_step"] and (callback := keys.bind(call).arguments["callback"]):

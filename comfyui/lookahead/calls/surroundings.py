@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Finds the code and the constants that a whole call can reach, such as those of the sampler, the guider and the schedule.
+"""Finds the code and the constants that a whole call can reach, such as those of the sampler and the guider.
 
 It is a reachability search by name, so a function that a pack has replaced counts only if the call can use it.
 provenance.CodeWatch covers PyTorch's layers, comfy.ops and the attention kernels.
@@ -196,13 +196,14 @@ def _find_code(value: Any) -> Any:
 
 
 def _has_foreign_layer(code: Any) -> bool:
-    """A class or an object counts by its class. Python compiles the methods of a dataclass from a string."""
+    """Returns whether code or its wrapper is another pack's and unreviewed. An object counts by its class."""
     layers = [layer if isinstance(layer, (type, types.FunctionType)) else type(layer) for layer in provenance.unwrap(code)]
     foreign = (layer for layer in layers or [type(code)] if reviews.is_of_pack(layer))
     return any(not reviews.is_known_code(layer) and not _is_generated(layer) for layer in foreign)
 
 
 def _is_generated(code: Any) -> bool:
+    """Returns whether Python has compiled a method from a string, as it does for a dataclass."""
     return code.__name__.startswith("__") and provenance.find_file(code) == "<string>"
 
 
@@ -228,7 +229,10 @@ def _name_other_code(slot: Slot) -> str:
 
 
 def _is_constant(slot: Slot) -> bool:
-    """CodeWatch compares the constants of comfy.ldm with the source, because some of them describe the hardware."""
+    """Returns whether a slot holds plain data that must be equal in both processes.
+
+    Some constants of comfy.ldm describe the hardware, so CodeWatch compares that package with its source instead.
+    """
     return not slot.owner.startswith("comfy.ldm") and _is_plain(slot.namespace[slot.name], MAX_CONSTANT_DEPTH)
 
 

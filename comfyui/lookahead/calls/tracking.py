@@ -50,7 +50,7 @@ class History:
 
 
 class Tracker:
-    """Only the thread that executes nodes uses it."""
+    """Keeps the History of each loaded model. Only the thread that executes nodes uses it."""
 
     def __init__(self, stamp_files: Callable[[graph.Node], Any]) -> None:
         self._stamp_files = stamp_files

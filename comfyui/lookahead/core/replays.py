@@ -35,7 +35,10 @@ class Replays:
         self._outbox.log(text, Topic.SETBACK)
 
     def count_wrong_inputs(self, plan: Plan) -> bool:
-        """Returns True for the second miss in a row. ComfyUI's own model may round a node's output differently."""
+        """Records that a call had other input tensors than in its job. Returns True for the second time in a row.
+
+        A repeated miss suggests that ComfyUI's own model rounds a node's output differently, which a replay avoids.
+        """
         is_repeated = plan.kind in self._suspects
         self._suspects = [*self._suspects, plan.kind][-MAX_KINDS:]
         return is_repeated

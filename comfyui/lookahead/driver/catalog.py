@@ -115,7 +115,7 @@ class Catalog:
                 outputs=tuple(str(kind) if isinstance(kind, str) else "COMBO" for kind in cls.RETURN_TYPES),
                 obstacle=self._find_obstacle(name, cls),
                 is_pure=self._is_pure(name, cls),
-                keeps_models=reviews.is_known_node(name, cls),
+                leaves_models_unchanged=reviews.is_known_node(name, cls),
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
                 is_lazy=overrides(cls, "check_lazy_status"),
                 may_change=overrides(cls, "IS_CHANGED") or overrides(cls, "fingerprint_inputs") or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),

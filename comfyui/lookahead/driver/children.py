@@ -113,7 +113,7 @@ class Children:
         self._post(events.ChildReady(child_id, catalog.read_imports(message), causes))
 
     def _note_activity(self, message: messages.Active | messages.CallState | messages.ResultPart, body: bytes) -> None:
-        """The event also wakes a prompt that waits for a call."""
+        """Records a job's progress or a part of a result, and wakes a prompt that waits for a call."""
         data = self._jobs.get(message["id"])
         event: events.Event = events.JobActive(message["id"])
         if data is None or data.calls is None:

@@ -43,7 +43,10 @@ class _Difference(_Miss):
 
 
 class Adoption:
-    """After a miss, the call runs as usual: with ComfyUI's own model, or with the cluster's and the replay."""
+    """Answers one prompt's calls with its job's results.
+
+    After a miss, a call runs as usual, either with ComfyUI's own model or as a replay with the cluster's.
+    """
 
     def __init__(
         self, dispatcher: Dispatcher, call_keys: keys.Keys, replay: Replay, calls: CallResults, keeps_loaders: bool

@@ -170,7 +170,10 @@ class ResultPart(TypedDict):
 
 
 def name_result(key: str, node: str, number: int, is_reusable: bool) -> str:
-    """Two samplings of one prompt have one key if they differ only in their sigmas or random numbers."""
+    """Returns the name under which a result is stored.
+
+    It includes the node, because two samplings have the same key if only their sigmas or random numbers differ.
+    """
     return key if is_reusable else f"{key} {number} {node}"
 
 

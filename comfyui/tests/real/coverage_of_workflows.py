@@ -68,7 +68,7 @@ def classify(classify_installed, described, name):
     if name in OWN_CLASSES:
         return kind
     is_reviewed = any(name in review.nodes for review in catalog.reviews.read())
-    return dataclasses.replace(kind, keeps_models=is_reviewed or described[name]["is_builtin"])
+    return dataclasses.replace(kind, leaves_models_unchanged=is_reviewed or described[name]["is_builtin"])
 
 
 def read_workflow(workflow):
