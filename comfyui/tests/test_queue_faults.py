@@ -207,6 +207,15 @@ class LostJobs(Scene):
         self.rig.plan(KILL_SECONDS)
         self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
 
+    def test_a_child_hangs_during_a_replay(self):
+        prompt = make_replayed_prompt()
+        prompt_id, _ = self.rig.begin_replay(prompt, 2, script.HANG)
+        (scratch,) = self.comfyui.list_child_folders()
+        self.rig.plan(LATE_SECONDS)
+        self.assert_counts(self.finish(prompt, prompt_id), STEPS, 2)
+        self.rig.plan(KILL_SECONDS)
+        self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
+
     def test_cancel_ends_the_wait_for_a_job_and_that_job(self):
         for begin, make in ((self.rig.begin_wait, make_prompt), (self.rig.begin_replay, make_replayed_prompt)):
             prompt_id, _ = begin(make(), 2)

@@ -136,8 +136,8 @@ class ServedPrompts(unittest.TestCase):
                 workflow = functools.partial(build, sampling=sampling)
                 results = [self.home.run_on_attic(workflow), self.home.run_prepared(workflow)]
                 alone = self.home.run_alone(workflow)
-                for result in results:
-                    self.assertLess(result.measure_distance(alone), LIMIT)
+                self.assert_served(results[0], alone)
+                self.assertLess(results[1].measure_distance(alone), LIMIT)  # ComfyUI may refuse this job's result.
 
     def test_wrong_guess_changes_no_image(self):
         def build(g, kind):
