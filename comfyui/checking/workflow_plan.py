@@ -61,7 +61,7 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
     """Chooses the first image after the last sampler, or an earlier one that needs fewer unknown nodes. It raises ClusterError."""
     outputs, prompt = list(outputs), graph.drop_disabled_branches(prompt)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
-    if plan.find_cluster_loaders(used) or any(value["class_type"] == "DistorchRunOnCluster" for value in used.values()):
+    if plan.find_cluster_node(used):
         raise ClusterError('this workflow has distorch\'s loaders, so ComfyUI cannot run it alone; use "Move loaders back" first')
     found = make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
     if not found.targets:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs only ComfyUI can compute
 ABSENT_ENCODER_NODE = "DistorchLookaheadAbsentEncoder"  # replaces the loader of a local text encoder
 LOADER_PREFIX = "DistorchLoad"
+RUN_ON_CLUSTER = "DistorchRunOnCluster"
 CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
 
 
@@ -48,6 +49,9 @@ class Cut(NamedTuple):
     targets: list[str]
     sent: list[str]  # nodes that are replaced by ComfyUI's outputs
     missing: list[str]  # of Plan.inputs
+
+    def with_loaders(self, loaders: Prompt) -> Cut:
+        return self._replace(prompt={node: loaders.get(node, value) for node, value in self.prompt.items()})
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,6 +83,8 @@ class Plan:
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
     unknown_node: str = ""  # names a node that may change a model of a replaced loader, so that its calls have no keys
     computing: frozenset[str] = frozenset()  # the nodes before the samplers that may compute data with such a model
+    users_loaders: Prompt = dataclasses.field(default_factory=dict)  # the replaced ones of child_prompt, without links
+    direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
 
     @property
     def is_empty(self) -> bool:
@@ -121,6 +127,11 @@ class Plan:
 
 def find_cluster_loaders(prompt: Prompt) -> Prompt:
     return {node: value for node, value in prompt.items() if value["class_type"].startswith(LOADER_PREFIX)}
+
+
+def find_cluster_node(prompt: Prompt) -> str:
+    """Returns the first node with which a user has put a model on the cluster, or ""."""
+    return next((node for node, value in prompt.items() if value["class_type"].startswith((LOADER_PREFIX, RUN_ON_CLUSTER))), "")
 
 
 def find_plain_cluster_loaders(prompt: Prompt) -> Prompt:

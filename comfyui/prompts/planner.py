@@ -25,6 +25,7 @@ from .plan import (
     Mode,
     NodeClass,
     Plan,
+    find_cluster_node,
     is_chained,
     make_stand_in,
     replace_loader,
@@ -282,6 +283,23 @@ class _Planner:
         has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or "CONDITIONING" in kinds
         return has_data or "MODEL" in kinds and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
 
+    def resolve_constants(self, node: str) -> Node:
+        """Returns a loader without links. Only inputs that place memory can have no constant value."""
+        inputs = {name: graph.read_constant(self.prompt, node, name) for name in self.prompt[node]["inputs"]}
+        return make_stand_in(self.prompt[node]["class_type"], **{name: value for name, value in inputs.items() if value is not None})
+
+    def find_direct_obstacle(self, child_prompt: Prompt, inputs: dict[str, str]) -> str:
+        """Returns a clause on why a child cannot run a job with the user's loaders, or "".
+
+        Run on must repeat that job's image, and could not start it before ComfyUI has computed its inputs.
+        """
+        if node := find_cluster_node({node: self.prompt[node] for node in child_prompt}):
+            return f"{graph.describe_node(self.prompt, node)} uses the cluster"
+        for node in child_prompt:
+            if node in self.moves and self.classes[node].obstacle:
+                return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
+        return next(iter(inputs.values()), "")
+
     def plan(self) -> Plan:
         samplers = [node for node in self.samplers if node in self.order]
         obstacle = next((self.blocked[node] for node in samplers if node in self.blocked and node in self.needed), "")
@@ -302,6 +320,7 @@ class _Planner:
         conditions = 1 if self.find_number(self.order, "cfg", 1) == 1 else 2
         outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
         unused = ((node, socket) for node in self.sampled for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node])
+        inputs = {node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs}
         return Plan(
             mode=self.mode,
             digests=self.digests,
@@ -321,12 +340,14 @@ class _Planner:
             child_prompt=child_prompt,
             targets=tuple(targets),
             shareable=self.find_shareable(child_prompt),
-            inputs={node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs},
+            inputs=inputs,
             own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
             key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt]]),
             obstacle=obstacle,
             unknown_node=self.find_unknown_node(),
             computing=frozenset(filter(self.may_compute, set(self.list_model_users()) - self.sampled)),
+            users_loaders={node: self.resolve_constants(node) for node in child_prompt if node in self.moves},
+            direct_obstacle=self.find_direct_obstacle(child_prompt, inputs),
         )
 
 
