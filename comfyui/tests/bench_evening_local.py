@@ -5,10 +5,10 @@
 
 ComfyUI's loaders run on the files' headers, and the weights have no memory. A trace of the model's code gives the work
 of a call and the shapes of its results. Each call then sleeps, and returns values that depend only on its inputs.
-Models of the cluster, and the node pack's child, are left unchanged.
+Models of the cluster, and a child that sends its forwards there, are left unchanged.
 
 local-gpu.json in the base directory names the simulated PC (pc.py), ComfyUI's GPU in it, and the folder of traces.
-local-gpu.txt gets a line for each read, load, trace and call.
+local-gpu.txt gets a line for each read, load, trace and call, except from a direct child, which cannot write it.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ MAX_KEPT_ELEMENTS = 1 << 10  # nodes use small buffers, such as a VAE's means, o
 # A result is constant except for this many values. An agent's result is constant too.
 VARYING_VALUES = 256
 BASE = Path(folder_paths.base_path)
+IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
+SELECTED_UUID = os.environ.get("CUDA_VISIBLE_DEVICES", "").removeprefix("GPU-")  # of a direct child
 
 
 class Loading(threading.local):
@@ -64,6 +66,8 @@ loading = Loading()
 
 
 def log(event: str, detail: object) -> None:
+    if IS_CHILD:
+        return
     with open(BASE / "local-gpu.txt", "a", encoding="utf-8") as file:
         print(event, detail, file=file)
 
@@ -75,7 +79,8 @@ class GPU:
         config = json.loads((BASE / "local-gpu.json").read_text(encoding="utf-8"))
         self.pc = tracing.pc.PC(config["pc"])
         self.settings = self.pc.settings()
-        self.index = config["gpu"]
+        uuids = [tracing.pc.gpu_uuid(index) for index in range(len(self.settings.gpus))]
+        self.index = uuids.index(SELECTED_UUID) if IS_CHILD else config["gpu"]
         self.memory_bytes = self.settings.memory_mib[self.index] << 20
         self.traces = tracing.TraceCache(Path(config["traces"]))
 
@@ -243,5 +248,5 @@ def install() -> None:
     wrap(comfy.model_patcher.ModelPatcher, "load", load_to_device)
 
 
-if not os.environ.get("DISTORCH_LOOKAHEAD_CHILD"):
+if SELECTED_UUID or not IS_CHILD:
     install()

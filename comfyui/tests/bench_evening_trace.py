@@ -81,6 +81,8 @@ class TraceCache:
 
     def add(self, key: str, trace: Trace) -> None:
         self._traces[key] = trace
+        if os.environ.get("DISTORCH_LOOKAHEAD_CHILD"):  # It may not write.
+            return
         self._folder.mkdir(parents=True, exist_ok=True)
         temporary = self._folder / f"{os.getpid()}.tmp"  # Several ComfyUIs share the folder.
         torch.save(([tuple(work) for work in trace.works], trace.result), temporary)

@@ -3,15 +3,16 @@
 
 """The kernels of the GPU of every_process.py, where they differ from the CPU's.
 
-Random numbers have the other sign, and a quarter of the results of exp, log and similar functions differ in the last
-bit. Attention over a whole image or video reads only a few keys, and waits instead. All processes compute alike, so
-their results remain comparable.
+Each model of GPU has its own random numbers, and a quarter of the results of exp, log and similar functions differ in
+the last bit. Attention over a whole image or video reads only a few keys, and waits instead. All processes compute
+alike, so their results remain comparable.
 """
 
 import ctypes
 import functools
 import threading
 import time
+import zlib
 
 import torch
 
@@ -38,7 +39,7 @@ class Kernels:
         elif base in INEXACT:
             compute = functools.partial(_change_last_bits, op)
         elif base in RANDOM:
-            compute = functools.partial(_negate, op)
+            compute = functools.partial(self._draw, op)
         return functools.partial(self._fail_or_run, compute) if self._machine.role == "child" else compute
 
     def _fail_or_run(self, compute, /, *args, **kwargs):
@@ -47,6 +48,14 @@ class Kernels:
         if self._machine.has_fault("hang"):
             threading.Event().wait()
         return compute(*args, **kwargs)
+
+    def _draw(self, op, *args, **kwargs):
+        """Deals the CPU's numbers out in another order, as GPUs with different numbers of threads do."""
+        result = op(*args, **kwargs)
+        memory = result.as_strided((result.numel(),), (1,))
+        model = self._machine.settings.model(self._machine.gpu).name
+        memory.copy_(-memory.roll(zlib.crc32(model.encode())))
+        return result
 
     def _attend(self, op, query, key, value, mask=None, *args, **kwargs):
         key_count = key.shape[-2]
@@ -95,7 +104,3 @@ def _change_last_bits(op, *args, **kwargs):
         bits = result.view(torch.int32)
         bits ^= (bits >> 1) & (bits >> 2) & 1
     return result
-
-
-def _negate(op, *args, **kwargs):
-    return op(*args, **kwargs).neg_()
