@@ -10,7 +10,7 @@ import hashlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 from ..lookahead.core import events
@@ -28,6 +28,7 @@ from .verdict import Verdict
 log = logging.getLogger("distorch")
 
 FORWARD_ID, REPEAT_ID = "distorch.forward", "distorch.repeat"  # of the nodes that a check adds to a job
+DIRECT_SUFFIX = " direct"  # of a stored revision, because a direct child's check says nothing about the agent
 MAX_ATTEMPTS = 64  # that are remembered
 
 
@@ -71,12 +72,13 @@ class Check:
     gpu: Identity
     gpu_name: str
     reference: Reference
+    file: ModelFile  # See Checker._identify.
     other_cause: str = ""
     has_result: bool = False
 
     @property
     def attempt(self) -> Attempt:
-        return Attempt(self.gpu, self.reference.file, self.reference.setup)
+        return Attempt(self.gpu, self.file, self.reference.setup)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -99,6 +101,7 @@ class Checker:
     def __init__(self) -> None:
         self._kept = _Kept()
         self._household = Household()
+        self._direct: frozenset[Identity] = frozenset()  # The GPUs that belong to a direct child.
         self._attempts: dict[Attempt, str] = {}  # Why each has had no outcome.
         self._attempts_lock = threading.Lock()  # For replacing them.
 
@@ -110,12 +113,12 @@ class Checker:
         references = {name: each for name, each in kept.references.items() if name != file.name or each.file == file}
         self._kept = dataclasses.replace(kept, files={**kept.files, file.name: file}, references=references)
         gpus = [gpu.identity for gpu in self._household.gpus]
-        if gpus and not any(self._is_due(Attempt(gpu, file, setup)) for gpu in gpus):
+        if gpus and not any(self._is_due(Attempt(gpu, self._identify(gpu, file), setup)) for gpu in gpus):
             return False
         reference = references.get(file.name)
         if reference is None or reference.find_model() is None:
             return True
-        has_failed = any(Attempt(gpu, file, reference.setup) in self._attempts for gpu in gpus)
+        has_failed = any(Attempt(gpu, self._identify(gpu, file), reference.setup) in self._attempts for gpu in gpus)
         return reference.setup != setup and (bool(reference.other_cause) or has_failed)
 
     def keep(self, reference: Reference) -> None:
@@ -136,19 +139,21 @@ class Checker:
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         return tuple(gpu.name for gpu in gpus if open_store().is_excluded(gpu))
 
-    def list_due(self, household: Household, files: frozenset[str]) -> list[events.Check]:
+    def list_due(self, household: Household, files: frozenset[str], direct_gpus: Collection[str]) -> list[events.Check]:
         """A GPU that has left gets new attempts. Another workflow's model would evict the latest one from a GPU."""
         self._household = household
+        self._direct = frozenset(gpu.identity for gpu in household.usable if gpu.name in direct_gpus)
         usable = {gpu.identity for gpu in household.usable}
         self._forget_attempts(lambda attempt: attempt.gpu not in usable)
         kept = self._kept
         references = kept.references.values() if files == kept.workflow else ()
-        checks = (Check(gpu.identity, gpu.name, reference) for gpu in household.usable for reference in references)
+        pairs = ((gpu, reference) for gpu in household.usable for reference in references)
+        checks = (Check(gpu.identity, gpu.name, each, self._identify(gpu.identity, each.file)) for gpu, each in pairs)
         return [events.Check(each.gpu_name, each.reference.item, each) for each in checks if self._is_due(each.attempt)]
 
     def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
         check = _find_check(job.subject)
-        if not self._is_due(check.attempt):
+        if not self._is_due(check.attempt) or job.is_direct != check.file.revision.endswith(DIRECT_SUFFIX):
             return None
         reference = check.reference
         check.other_cause = _find_other_cause(reference)
@@ -176,7 +181,7 @@ class Checker:
             note = f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images."
             self._note_attempt(check, note)
             return
-        file = check.reference.file
+        file = check.file
         outcome = Outcome(check.gpu, file.name, file.revision, "automatic", judgement is Verdict.PASSED, error, time.time())
         open_store().record(outcome)
         if outcome.has_passed:
@@ -211,7 +216,8 @@ class Checker:
 
     def _describe_gpu(self, gpu: GPU) -> dict[str, Any]:
         kept = self._kept
-        unchecked_files = (file for file in kept.files.values() if not _has_outcome(gpu.identity, file))
+        identified = (self._identify(gpu.identity, file) for file in kept.files.values())
+        unchecked_files = (file for file in identified if not _has_outcome(gpu.identity, file))
         unchecked = {file.name: self._explain(kept, gpu.identity, file) for file in unchecked_files}
         can_retry = any(attempt.gpu == gpu.identity and attempt.file.name in unchecked for attempt in self._attempts)
         return status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), list(kept.files), unchecked, can_retry)
@@ -222,6 +228,10 @@ class Checker:
         if file.name in kept.obstacles:
             return f"It is not checked, because {kept.obstacles[file.name]}."
         return status.WAITS_FOR_PROMPT
+
+    def _identify(self, gpu: Identity, file: ModelFile) -> ModelFile:
+        """Returns a file as it is stored for the present owner of a GPU."""
+        return file._replace(revision=file.revision + DIRECT_SUFFIX) if gpu in self._direct else file
 
     def _is_due(self, attempt: Attempt) -> bool:
         return attempt not in self._attempts and not _has_outcome(attempt.gpu, attempt.file)

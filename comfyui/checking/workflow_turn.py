@@ -10,7 +10,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import comfy.model_management
 import execution
@@ -29,7 +29,7 @@ from ..lookahead.executor.turn import Turn
 from ..node_classes import quality_report
 from ..prompts import graph
 from ..prompts.plan import Mode
-from . import store
+from . import automatic, store, workflow_direct
 from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition
 from .workflow_rendering import Forwards, Rendering
@@ -38,6 +38,14 @@ from .workflow_results import Result, Row
 log = logging.getLogger("distorch")
 
 LOCAL, SHARED = "ComfyUI alone", "Whole cluster"
+
+
+class _Rendered(NamedTuple):
+    images: list[Any]
+    times: measures.Times
+    models: dict[str, str]  # the revision of each file
+    pcs: list[str]  # that have sampled
+    notes: list[str]
 
 
 def plan_check(prompt: graph.Prompt, outputs: list[str]) -> Repetition:
@@ -164,18 +172,31 @@ class CheckTurn(Turn):
                 shared.notes.append("No other GPU took part.")
             self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, helpers)
 
-    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, gpu: GPU | None) -> Row:
-        """Renders on one GPU, or on all if gpu is None."""
-        found, name = own.repetition, gpu.name if gpu else SHARED
+    def _render(self, own: Rendering, prompt: graph.Prompt, gpu: GPU | None) -> _Rendered:
+        """Renders as that GPU's jobs do: in a direct child, or with the loaders in prompt."""
+        found = own.repetition
+        data = self.request_direct_job(gpu, found.image[0])
+        if self._is_cancelled:
+            raise comfy.model_management.InterruptProcessingException
+        names = {node: found.plan.moves[node].name for node in found.list_model_loaders()}
+        if data is not None:
+            models = {name: automatic.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()}
+            return _Rendered(*workflow_direct.read_result(found, data), models, [data.job.gpu], [])
         forwards = Forwards(self._dispatcher, gpu.name if gpu else "")
         rendering = self._active = Rendering(found, forwards)
         self._running.replay = forwards
         forwards.install()
+        revisions = files.read_revisions(prompt)
+        files.check_copies(prompt)
+        images, times = rendering.complete(prompt, self._make_call, functools.partial(self._find_input, own, found.nodes))
+        models = {name: revisions[node] for node, name in names.items()}
+        return _Rendered(images, times, models, rendering.list_sampling_pcs(), _list_notes(rendering))
+
+    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, gpu: GPU | None) -> Row:
+        """Renders on one GPU, or on all if gpu is None."""
+        name = gpu.name if gpu else SHARED
         try:
-            revisions = files.read_revisions(prompt)
-            files.check_copies(prompt)
-            models = {found.plan.moves[node].name: revisions[node] for node in found.list_model_loaders()}
-            images, times = rendering.complete(prompt, self._make_call, functools.partial(self._find_input, own, found.nodes))
+            images, times, models, pcs, notes = self._render(own, prompt, gpu)
             if not _is_finite(images):
                 _store_outcome(gpu, models, None)
                 raise ClusterError("its image has NaN or infinite values; save a report, and file a bug")
@@ -193,8 +214,8 @@ class CheckTurn(Turn):
             name,
             times,
             speed=measures.describe_speed(own_times, times),
-            pcs=rendering.list_sampling_pcs(),
-            notes=_list_notes(rendering),
+            pcs=pcs,
+            notes=notes,
             **difference._asdict(),
             frames=quality_report.save_frames(frames),
             differences=quality_report.save_frames(quality_report.subtract_frames(reference, frames, measures.DIFFERENCE_GAIN)),

@@ -79,7 +79,7 @@ FAULTS = {
     ),
     "endless-retries": Fault(
         "core/outlook.py",
-        "for gpu in warm if state.may_try(plan, gpu)}",
+        "for gpu in warm if state.may_take(plan, gpu)}",
         "for gpu in warm}",
         f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_three_more_jobs",
     ),

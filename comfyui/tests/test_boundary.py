@@ -156,7 +156,7 @@ class Pack(unittest.TestCase):
         self.assertEqual(unlisted, {}, "add these names to boundary/table.py; the switch needs Feature.LOOKAHEAD")
 
     def test_each_flag_that_a_child_sets_is_listed(self):
-        flags = {f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS)}
+        flags = {f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS, *launch.CAPPED_FLAGS)}
         self.assertEqual(flags - unlisted_names.list_names("REPLACED"), set())
 
     def test_each_way_to_reach_a_public_name_is_found(self):

@@ -30,13 +30,13 @@ class Checks(Script):
         self.stamp = self.enterContext(mock.patch.object(files, "stamp", return_value={"path": (1, 2)}))
         self.replaced_code = self.enterContext(mock.patch.object(model_changes, "find_replaced_code", return_value=""))
         self.checker = automatic.Checker()
-        self.effects = Effects(self.post, None, None, self.checker)
+        self.effects = Effects(self.post, None, None, None, self.checker)
         self.warm_up()
 
     def read_cluster(self):
         latest = self.state.latest
         self.household = dataclasses.replace(self.household, excluded=self.checker.list_excluded(self.household.gpus))
-        self.facts["checks"] = self.checker.list_due(self.household, latest.plan.files if latest else frozenset())
+        self.facts["checks"] = self.checker.list_due(self.household, latest.plan.files if latest else frozenset(), self.state.pool.direct_gpus)
         super().read_cluster()
 
     def prepare(self, action):

@@ -49,7 +49,7 @@ for name in ("pack", "folder_paths", "psutil"):
 sys.modules["pack"].__path__ = [sys.argv[1]]
 from pack.lookahead.driver import process
 setup = {"argv": [], "path": [sys.argv[2], *sys.path], "secret_files": [], "lowers_integrity": True}
-child = process.Child(setup, sys.argv[2], None, lambda *args: None, lambda *args: None)
+child = process.Child({**setup, "gpu_uuid": ""}, sys.argv[2], None, lambda *args: None, lambda *args: None)
 time.sleep(60)
 """
 IMPORT = """
@@ -108,7 +108,7 @@ class Pipes(unittest.TestCase):
         program.write_text(ECHO.format(channel=channel.__file__), encoding="utf-8")
         self.received = queue.SimpleQueue()
         self.child = process.Child(
-            {},
+            {"gpu_uuid": ""},
             folder,
             None,
             on_message=lambda child, message, payload: self.received.put(message),

@@ -128,7 +128,7 @@ class NoIdleGPU(unittest.TestCase):
         world = make_world(1.0)
         model = Model("model", load_seconds=50.0)
         run(world, "first", [model] * 8)
-        world.scheduler.state.pool.forget_loaded()
+        world.scheduler.state.pool.unload()
         run(world, "short", [model] * 4)
         self.assertEqual(run(world, "next", [model] * 4)[1].count("a"), 2)
 

@@ -149,7 +149,7 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
     usable = [m for m in machines if m.get("state") == "ready" and not m.get("condition")]
     ready = tuple(m["name"] for m in usable)
     gpu_count = sum(memory.get("name") != "RAM" for m in usable for memory in m.get("memories") or [])
-    if len(ready) < 2 and gpu_count < 2:
+    if not image.deployment or len(ready) < 2 and gpu_count < 2:
         return {}
     try:
         found = _request_comparison(client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready))

@@ -7,7 +7,7 @@ import { GPU_CHOICES, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./
 import { drawButton, element, isolated, redrawOnChange } from "./sidebar_elements.js";
 
 /**
- * @typedef {{ is_local: boolean, is_on: boolean, is_used: boolean, reason: string }} GPUState
+ * @typedef {{ is_local: boolean, is_on: boolean, is_used: boolean, reason: string, engine_text: string }} GPUState
  * @typedef {GPUState & { key: string, name: string, model: string }} GPU
  */
 
@@ -18,7 +18,7 @@ function readChoices() {
 }
 
 /** @param {GPU} gpu */
-function drawGPU({ key, name, model, is_local: isLocal, is_on: isOn, is_used: isUsed, reason }) {
+function drawGPU({ key, name, model, is_local: isLocal, is_on: isOn, is_used: isUsed, reason, engine_text: engine }) {
   const box = Object.assign(document.createElement("input"), { type: "checkbox", checked: isOn });
   box.onchange = () =>
     writeSetting(GPU_CHOICES, { ...readChoices(), [key]: box.checked }).catch(() => {
@@ -26,7 +26,7 @@ function drawGPU({ key, name, model, is_local: isLocal, is_on: isOn, is_used: is
     });
   // The name is unique, so it tells two GPUs of one model apart.
   const title = element("span", "", element("b", "", isolated(name)), isLocal ? " · this PC" : "");
-  const details = [model, isUsed ? "" : reason].filter(Boolean);
+  const details = [model, isUsed ? engine : reason].filter(Boolean);
   const row = element(
     "div",
     "distorch-gpu",

@@ -115,6 +115,16 @@ app.registerExtension({
         "An idle GPU samples the prompt that Run would queue now. That uses power for images that you may never ask for. The seed must change after each Run, not before it.",
     },
     {
+      id: "distorch.directJobs",
+      category: ["distorch", "Queue", "Direct jobs"],
+      name: "Run ComfyUI's own code on this PC's other GPUs",
+      type: "boolean",
+      defaultValue: true,
+      sortOrder: 0,
+      tooltip:
+        "A further NVIDIA GPU in this PC computes with ComfyUI's own models and kernels. If this is off, distorch's agent computes there, as on other PCs.",
+    },
+    {
       id: ALLOWED_PACKS,
       category: ["distorch", "Queue", "Allowed packs"],
       name: "Further node packs that may run ahead",

@@ -137,17 +137,21 @@ export class Household {
     return poll('"Your PCs are ready"', () => this.den.readScreen().title === "Your PCs are ready");
   }
 
-  /** Gives both GPUs the speed for a template, and has the helper copy and load its models. It undoes earlier failures. */
-  async warmUp(template) {
+  /**
+   * Gives both GPUs the speed for a template, and has the helper copy and load its models. It undoes earlier failures.
+   * childsGPU is the one that the helper's child opens.
+   */
+  async warmUp(template, childsGPU = this.den.comfyUIsGPU) {
     const { den } = this;
+    const findChild = () => den.findGPUProcess("child", childsGPU);
     const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
     await Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
     den.call("/distorch/retry", {});
     // Only a queue starts a child for a workflow that the helper has run before.
-    await this.runQueue(this.makePrompts(template, den.findChild() ? 1 : 3, 4));
+    await this.runQueue(this.makePrompts(template, findChild() ? 1 : 3, 4));
     await poll(`a child, and the workflow's models on ${this.helper}`, () => {
       const { warm_pcs, prompts, note } = den.call("/distorch/sidebar").lookahead ?? {};
-      const hasChild = den.readLog().includes(`process ${den.findChild()?.pid} is ready`);
+      const hasChild = den.readLog().includes(`process ${findChild()?.pid} is ready`);
       return hasChild && warm_pcs?.includes(this.helper) && !prompts.length && !note.includes("loading");
     });
   }

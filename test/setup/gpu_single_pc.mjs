@@ -5,19 +5,29 @@
 
 import assert from "node:assert/strict";
 import { countServed } from "./gpu_checks.mjs";
-import { Household } from "./gpu_household.mjs";
+import { Household, runScript } from "./gpu_household.mjs";
 import { poll } from "./gpu_pc.mjs";
 
 // ComfyUI gets the second GPU and calls it cuda:0. For the agent, that is the name of the other GPU.
 const models = ["rtx3060", "rtx3090"];
 const comfyUIsGPU = 1;
+const helpersGPU = 0;
 const helper = "loft/cuda:0";
 const steps = 8;
+
+/** Returns prompts of klein whose sampler draws noise on the GPU, where the two models have different numbers. */
+function makeAncestralPrompts(household, count) {
+  const prompts = household.makePrompts("klein", count, steps);
+  const selectors = prompts.flatMap(Object.values).filter((node) => node.class_type === "KSamplerSelect");
+  assert.ok(selectors.length, "the template has another sampler; update the scene");
+  for (const { inputs } of selectors) inputs.sampler_name = "euler_ancestral";
+  return prompts;
+}
 
 /** Runs a queue of klein. At each poll, the agent must hold nothing on ComfyUI's GPU, and no port may be open. */
 function runWatchedQueue(household, count) {
   const pc = household.den;
-  return household.runQueue(household.makePrompts("klein", count, steps), () => {
+  return household.runQueue(makeAncestralPrompts(household, count), () => {
     assert.equal(pc.findGPUProcess("worker", comfyUIsGPU), undefined, "the agent has opened ComfyUI's GPU");
     assertClosed(pc);
   });
@@ -46,6 +56,35 @@ function readHelper(pc) {
   return gpus[0];
 }
 
+/** Requires a served image, ComfyUI's own, that of Run on and that of the workflow's check to have equal pixels. */
+async function checkDirectImages(household, served) {
+  const pc = household.den;
+  const run = async (extra) => {
+    const { prompt_id: id } = pc.call("/prompt", { prompt: served.prompt, extra_data: extra });
+    return (await pc.awaitFiles([id]))[0];
+  };
+  const own = await run({ distorch_check: [] });
+  const { problem, rows } = pc.call("/distorch/workflow-check");
+  assert.equal(problem, "");
+  assert.deepEqual([rows[1].name, rows[1].text], [helper, "Every pixel is equal."], JSON.stringify(rows[1]));
+  const chosen = await run({ distorch_run_on: helper });
+  assert.ok(pc.readLog().includes(`this prompt was sampled on ${helper}`), "Run on has not used the direct child");
+  assert.deepEqual(JSON.parse(runScript("compare.py", own, served.file, chosen)), [0, 0]);
+}
+
+/** Has the agent take the GPU from the direct child, and serve a prompt. */
+async function checkAgent(household) {
+  const pc = household.den;
+  pc.call("/settings", { "distorch.directJobs": false });
+  await poll(
+    "the direct child to end",
+    () => readHelper(pc).engine === "agent" && !pc.findGPUProcess("child", helpersGPU),
+  );
+  await household.warmUp("klein");
+  assert.ok(countServed((await runWatchedQueue(household, 5)).results), "the agent served no prompt");
+  assert.ok(pc.findGPUProcess("worker", helpersGPU), "no worker has memory on the other GPU");
+}
+
 /** Gets the Household of the other scenes, and uses only its files. */
 export async function onePC(paired) {
   const household = new Household(paired.folder, paired.slowdown, helper);
@@ -63,17 +102,24 @@ export async function onePC(paired) {
     await pc.startComfyUI(household.checkout);
     await useOwnGPUs(pc);
     assert.ok(readHelper(pc).is_used);
-    await household.warmUp("klein");
-    const served = countServed((await runWatchedQueue(household, 8)).results);
+    await household.warmUp("klein", helpersGPU);
+    const { results } = await runWatchedQueue(household, 8);
+    const served = countServed(results);
     assert.ok(served >= 2, `${helper} served only ${served} of 8`);
-    assert.ok(pc.findGPUProcess("worker", 1 - comfyUIsGPU), "no worker has memory on the other GPU");
+    assert.ok(pc.findGPUProcess("child", helpersGPU)?.hasWeights, "no direct child has weights on the other GPU");
+    assert.equal(pc.findChild(), undefined, "a child has opened ComfyUI's GPU");
+    await checkDirectImages(
+      household,
+      results.find((result) => result.isServed),
+    );
+    await checkAgent(household);
 
     pc.call("/settings", { "distorch.gpus": { [readHelper(pc).key]: false } });
     await poll("the GPU to be off", () => !readHelper(pc).is_on);
     const { is_used: isUsed, reason } = readHelper(pc);
     assert.ok(!isUsed && reason, "the tab has no reason for the unused GPU");
     assert.equal(countServed((await runWatchedQueue(household, 3)).results), 0);
-    return `${helper} served ${served} of 8, and none after it was switched off`;
+    return `${helper} served ${served} of 8 with ComfyUI's own pixels, then some by its agent, and none when off`;
   } finally {
     await pc.switchOff();
   }

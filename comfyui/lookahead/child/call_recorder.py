@@ -20,6 +20,8 @@ from ...remote import Request
 from ..calls import keys, results
 from ..calls.description import NoKey
 from ..protocol import messages
+from .direct_calls import DirectCalls, TiledFallback
+from .pipe_client import Withheld
 
 PART_BYTES = 32 << 20  # So neither process holds a further copy of a decoded video.
 
@@ -36,8 +38,10 @@ class _RunningCall:
 class CallRecorder:
     """The thread that executes nodes uses it. Any thread may call note_forward."""
 
-    def __init__(self, call_keys: keys.Keys, report: Report) -> None:
+    def __init__(self, call_keys: keys.Keys, report: Report, direct: DirectCalls | None) -> None:
+        """direct is None in a child whose models are on the cluster."""
         self._keys = call_keys
+        self._direct = direct
         self._report = report
         self._job: messages.JobRequest | None = None  # It is set while a node runs whose calls are recorded.
         self._node = ""
@@ -97,39 +101,62 @@ class CallRecorder:
             "data_key": key.data,
             "has_ended": False,
         }
+        if self._direct is not None and running.obstacle:
+            self._require_replay(job, running.obstacle)
+            raise RuntimeError(f"a call has no key, because of {running.obstacle}")
         self._report(state, b"")
         self._call = running
         try:
-            value, result = results.capture(call, key) if key.whole else (call.run(), None)
+            with self._direct.running(call.method) if self._direct else contextlib.nullcontext():
+                value, result = results.capture(call, key) if key.whole else (call.run(), None)
+        except TiledFallback as error:
+            if self._node not in job["final"] or self._node == job["returned"]:
+                raise
+            self._report({"type": "discarded", "id": job["id"], "reason": str(error)}, b"")
+            self._report({**state, "key": "", "has_ended": True}, b"")
+            raise Withheld from None
         finally:
             self._call = None
         has_result = False
-        if result is not None and running.last_request is not None:  # Otherwise the child's own model has computed it.
+        # Without a request, a relaying child has computed it on ComfyUI's GPU with a small model of its own.
+        if result is not None and (self._direct is not None or running.last_request is not None):
             if obstacle := self._complete(call, key, result, running.last_request):
                 self._require_replay(job, obstacle)
             else:
                 name = messages.name_result(key.whole, self._node, number, is_reusable)
-                _PartWriter(self._report, job["id"], name, is_reusable).write_result(result)
+                send_in_parts(self._report, job["id"], name, result, is_reusable)
                 has_result = True
         self._report({**state, "key": key.whole if has_result else "", "has_ended": True}, b"")
         return value
 
-    def _complete(self, call: Call, key: keys.Key, result: results.Result, request: Request) -> str:
+    def _complete(self, call: Call, key: keys.Key, result: results.Result, request: Request | None) -> str:
         """Adds a sampling's report. Returns why ComfyUI may not skip the call, or ""."""
         if call.method == keys.SAMPLING:
-            run = request.of
-            result["report"] = {
-                "deployment": request.target.part,
-                "workload": dict(request.target.needed),
-                "steps": int(run.headers.get("Distorch-Steps", 0)),
-                "notices": list(run.notices),
-            }
+            result["report"] = _describe_sampling(request)
             try:
                 if self._keys.compute(call).whole != key.whole:  # Skipping it would change ComfyUI's next sampling.
                     return "a patch that keeps state between samplings"
             except NoKey as error:
                 return str(error)
         return "" if values.is_data(result) else "a result that is not plain data"
+
+
+def _describe_sampling(request: Request | None) -> dict[str, Any]:
+    """request is the sampling's last forward, or None if it has used no deployment."""
+    if request is None:
+        return {"deployment": "", "workload": {}, "steps": 0, "notices": []}
+    return {
+        "deployment": request.target.part,
+        "workload": dict(request.target.needed),
+        "steps": int(request.of.headers.get("Distorch-Steps", 0)),
+        "notices": list(request.of.notices),
+    }
+
+
+def send_in_parts(report: Report, job_id: int, name: str, value: Any, is_reusable: bool = False) -> None:
+    writer = _PartWriter(report, job_id, name, is_reusable)
+    values.write(value, writer)  # type: ignore[arg-type]
+    writer.send(is_last=True)
 
 
 class _PartWriter:
@@ -147,20 +174,16 @@ class _PartWriter:
         }
         self._part = bytearray()
 
-    def write_result(self, result: results.Result) -> None:
-        values.write(result, self)  # type: ignore[arg-type]
-        self._send(is_last=True)
-
     def write(self, data: Any) -> None:
         view = memoryview(data)
         while view:
             if len(self._part) == PART_BYTES:
-                self._send(is_last=False)
+                self.send(is_last=False)
             space = PART_BYTES - len(self._part)
             self._part += view[:space]
             view = view[space:]
 
-    def _send(self, is_last: bool) -> None:
+    def send(self, is_last: bool) -> None:
         self._report({**self._message, "is_last": is_last}, self._part)  # type: ignore[arg-type]
         self._message["number"] += 1
         self._part = bytearray()

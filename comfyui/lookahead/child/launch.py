@@ -36,15 +36,14 @@ CHILD_FLAGS = {
     "auto_launch": False,
     "quick_test_for_ci": False,
     "extra_model_paths_config": None,  # the parent sends its folders
-    # Dynamic VRAM allocates outside PyTorch, where the child's memory cap does not apply.
-    "enable_dynamic_vram": False,
-    "disable_dynamic_vram": True,
 }
+# These apply on ComfyUI's GPU. Dynamic VRAM allocates outside PyTorch, where the child's memory cap does not apply.
+CAPPED_FLAGS = {"enable_dynamic_vram": False, "disable_dynamic_vram": True}
 GPU_MODULES = ("torch.cuda", "comfy.model_management")  # the second one opens the GPU while it is imported
 
 
 class GPUError(RuntimeError):
-    """The child cannot open ComfyUI's GPU. Its cause is the original error."""
+    """The child cannot open its GPU. Its cause is the original error."""
 
 
 def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.AbstractEventLoop) -> None:
@@ -57,6 +56,8 @@ def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.Abstrac
     flags = vars(cli_args.args)
     flags.update(setup["flags"])
     flags.update(CHILD_FLAGS)
+    if not setup["gpu_uuid"]:
+        flags.update(CAPPED_FLAGS)
     flags.update(front_end_root=work_folder, temp_directory=work_folder)  # the start-up empties the temporary folder
     flags["verbose"] = cli_args.parser.get_default("verbose")  # it also names the log files
     own_values = {name: flags[name] for name in START_FLAGS if name in flags}
@@ -94,6 +95,18 @@ def _open_gpu() -> None:
         torch.zeros(1, device=device)
     except RuntimeError as error:
         raise GPUError from error
+
+
+def verify_gpu(uuid: str) -> None:
+    """Raises GPUError unless ComfyUI computes on a GPU. Call it after the packs' imports, which may choose another."""
+    import comfy.model_management
+    import torch
+
+    device = comfy.model_management.get_torch_device()
+    read_properties = getattr(getattr(torch, device.type, None), "get_device_properties", None)
+    opened = str(getattr(read_properties(device), "uuid", "")) if read_properties else ""
+    if opened.lower().removeprefix("gpu-") != uuid:
+        raise GPUError from LookupError(f"it has opened {opened or device} instead of the GPU {uuid}")
 
 
 @contextlib.contextmanager

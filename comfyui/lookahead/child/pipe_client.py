@@ -21,15 +21,16 @@ from ...forwards.forward_cache import Send
 from ...host import interrupt
 from ...recording.deployment import RecordedForward
 from ...remote import Request
-from ..protocol import messages
+from ..protocol import messages, payload
 from ..protocol.channel import MAX_PAYLOAD_BYTES
 from ..protocol.messages import BRANCH_HEADER, KEY_HEADER, UNSTORED_HEADER, WITHHOLD_HEADER
+from .noise import Drawn
 
 MAX_FINAL_NODES = 256  # that are remembered
 
 
 class Withheld(Exception):
-    """Ends a final node, because ComfyUI has stored the answer to its only forward."""
+    """Ends a final node, because ComfyUI has stored the answer to its only forward, or will run it itself."""
 
 
 class PipeClient(Client):
@@ -71,7 +72,21 @@ class PipeClient(Client):
             raise Withheld
         return read(io.BytesIO(answer).readinto, len(answer)) if read else bytearray(answer)
 
-    def _ask_parent(self, request: messages.Request, data: bytes, call: Call) -> tuple[messages.Reply, bytes]:
+    def draw(self, function: str, count: int, dtype: torch.dtype, state: torch.Tensor) -> Drawn:
+        """Returns random numbers from ComfyUI's GPU."""
+        request: messages.Draw = {
+            "type": "draw",
+            "call": next(self._numbers),
+            "function": function,
+            "count": count,
+            "dtype": str(dtype).removeprefix("torch."),
+        }
+        reply, answer = self._ask_parent(request, state.numpy().tobytes(), Call())
+        if error := reply["error"]:
+            raise RuntimeError(error["text"])
+        return Drawn(*payload.decode(answer))
+
+    def _ask_parent(self, request: messages.Request | messages.Draw, data: bytes, call: Call) -> tuple[messages.Reply, bytes]:
         number = request["call"]
         call.check()
         reply = self._replies[number] = concurrent.futures.Future()

@@ -115,8 +115,10 @@ def start_worker(
     if (own_failure := failed.get(setup["own_pack"])) is not None:
         raise ImportError(f"distorch's node pack {own_failure['reason']}\n{own_failure['traceback']}")
     send({"type": "importing", "pack": ""})  # a later failure is not the last pack's
+    if setup["gpu_uuid"]:
+        launch.verify_gpu(setup["gpu_uuid"])
     module = importlib.import_module(setup["package"] + ".child.worker")
-    worker = module.Worker(send, setup["certificate"], confinement.take_denial)
+    worker = module.Worker(send, setup["certificate"], confinement.take_denial, bool(setup["gpu_uuid"]))
     return worker, {
         "type": "ready",
         "ram_bytes": 0,  # The worker measures it.

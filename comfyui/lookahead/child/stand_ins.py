@@ -5,12 +5,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+import comfy.ldm.modules.attention
+import comfy.model_management
 import torch
 
 MAX_OUTPUTS = 64  # of a node
+TEST_WIDTH = 128  # Every attention kernel supports this size of a head.
 
 
 def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
@@ -49,6 +53,37 @@ class CheckFinite:
         if not torch.isfinite(latent["samples"]).all():
             raise ArithmeticError("the other GPU's result is not finite; update its driver and PyTorch")
         return ()
+
+
+def make_kernel_test(surround: Callable[[], contextlib.AbstractContextManager[None]]) -> type:
+    """Returns a node class. surround returns the context in which a whole call runs."""
+
+    class KernelTest:
+        """The readiness job of a direct child, which has no built-in model. It runs the kernels of a sampling once."""
+
+        RETURN_TYPES = ("LATENT",)
+        FUNCTION = "run"
+
+        @classmethod
+        def INPUT_TYPES(cls) -> dict[str, Any]:
+            return {"required": {}}
+
+        def run(self) -> tuple[dict[str, torch.Tensor]]:
+            with surround():
+                return ({"samples": _run_kernels()},)
+
+    return KernelTest
+
+
+def _run_kernels() -> torch.Tensor:
+    device = comfy.model_management.get_torch_device()
+    dtype = torch.float32 if device.type == "cpu" else torch.float16
+    image = torch.randn(1, TEST_WIDTH, 16, 16, device=device, dtype=dtype)
+    weight = torch.randn(TEST_WIDTH, TEST_WIDTH, device=device, dtype=dtype) / TEST_WIDTH
+    tokens = torch.nn.functional.conv2d(image, weight[..., None, None]).flatten(2).mT.contiguous()
+    query = torch.nn.functional.linear(tokens, weight)
+    attended: torch.Tensor = comfy.ldm.modules.attention.optimized_attention(query, tokens, tokens, 1)
+    return attended.cpu()
 
 
 class AbsentEncoderLoader:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import os
 import queue
@@ -33,7 +34,9 @@ from ..driver import files, job_errors, memory, readiness_job, survey
 from ..executor import user_prompt
 from ..protocol import messages, payload
 from . import stand_ins
-from .call_recorder import CallRecorder
+from .call_recorder import CallRecorder, send_in_parts
+from .direct_calls import DirectCalls
+from .noise import NoiseSupply
 from .pipe_client import Naming, PipeClient
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
@@ -42,8 +45,12 @@ Inbox = queue.SimpleQueue[tuple[messages.ToChild, bytes]]
 
 
 class Worker:
-    def __init__(self, send: Callable[[messages.FromChild, bytes], None], certificate: str, take_denial: Callable[[], str]) -> None:
+    def __init__(
+        self, send: Callable[[messages.FromChild, bytes], None], certificate: str, take_denial: Callable[[], str], is_direct: bool
+    ) -> None:
         """take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
+        self._is_direct = is_direct
+        self._pinned_limit = memory.PinnedLimit()
         self._send = send
         self._send_lock = threading.Lock()
         self._take_denial = take_denial
@@ -68,7 +75,11 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
-        recorder = CallRecorder(interception.install(files.stamp), self.report)
+        call_keys = interception.install(files.stamp)
+        direct = DirectCalls(NoiseSupply(self._client.draw), take_denial) if is_direct else None
+        if direct is not None:
+            nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
+        recorder = CallRecorder(call_keys, self.report, direct)
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
         self._wrap_nodes(naming, recorder)
@@ -95,14 +106,16 @@ class Worker:
                 if not isinstance(error, comfy.model_management.InterruptProcessingException):
                     self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
                 raise
+            if unique_id == self._job["returned"]:
+                send_in_parts(self.report, self._job_id, messages.RETURNED_OUTPUTS, result[0])
             self.report({"type": "active", "id": self._job_id, "passed": [unique_id]})
             return result
 
         execution.get_output_data = get_output_data
 
     def _raise_cap(self, gpu_bytes: int) -> None:
-        """Also tells the parent, which reserves that memory in ComfyUI."""
-        if gpu_bytes > self._gpu_bytes:
+        """Also tells the parent, which reserves that memory in ComfyUI. A direct child has its whole GPU."""
+        if gpu_bytes > self._gpu_bytes and not self._is_direct:
             self._gpu_bytes = gpu_bytes
             memory.limit_own_gpu_memory(gpu_bytes)
             self.report({"type": "memory", "id": self._job_id, "gpu_bytes": gpu_bytes})
@@ -135,13 +148,17 @@ class Worker:
 
     def serve(self, inbox: Inbox, ready: messages.Ready) -> None:
         """Runs one job after another until the process ends."""
-        jobs: queue.SimpleQueue[tuple[messages.JobRequest, dict[str, bytes]]] = queue.SimpleQueue()
+        jobs: queue.SimpleQueue[tuple[messages.JobRequest | messages.Unload, dict[str, bytes]]] = queue.SimpleQueue()
         threading.Thread(target=self._read, args=(inbox, jobs), daemon=True).start()
         self.report({**ready, "ram_bytes": memory.measure_own_ram()})
         while True:
             job, inputs = jobs.get()
+            if job["type"] == "unload":
+                self._unload()
+                continue
             if job["epoch"] != self._epoch:
-                self._executor.reset()
+                self._unload()
+            self._pinned_limit.share(job["direct_children"])
             self._job = job
             self._job_id = job["id"]
             self._epoch = job["epoch"]
@@ -153,6 +170,14 @@ class Worker:
             self._run(job, inputs)
             self.report(self._describe_end())
             self._clean_up()
+
+    def _unload(self) -> None:
+        """Does what ComfyUI does for POST /free."""
+        self._executor.reset()
+        if self._is_direct:
+            comfy.model_management.free_memory(sharing.ALL, comfy.model_management.get_torch_device())
+            gc.collect()
+            comfy.model_management.soft_empty_cache()
 
     def report(self, message: messages.FromChild, data: bytes = b"") -> None:
         with self._send_lock:
@@ -172,6 +197,8 @@ class Worker:
                 self._interrupt_if_ended()
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
+            elif message["type"] == "unload":
+                jobs.put((message, {}))
             else:
                 self.report({"type": "active", "id": message["id"], "passed": []})
                 jobs.put((message, inputs))

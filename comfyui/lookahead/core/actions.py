@@ -89,12 +89,21 @@ class StartChild(Action):
     child: int
     lowers_integrity: bool
     reason: str
+    gpu_uuid: str = ""  # It is set for a direct child.
 
 
 @dataclass(frozen=True)
 class StopChild(Action):
     child: int
     reason: str
+    frees_gpu: bool = False  # It is a direct child, whose memory the GPU's next owner needs.
+
+
+@dataclass(frozen=True)
+class UnloadChild(Action):
+    """Has a direct child drop its models and its cache after its present job."""
+
+    child: int
 
 
 @dataclass(frozen=True)
@@ -104,6 +113,7 @@ class PrepareJob(Action):
     job: Job
     sent: Mapping[str, Outputs]  # By node: the outputs that the child gets from ComfyUI.
     epoch: int  # A child drops its cache when this changes.
+    gpu_memory_bytes: int = 0  # Of the job's GPU.
 
 
 @dataclass(frozen=True)
@@ -111,6 +121,7 @@ class SendJob(Action):
     job: Job
     child: int
     gpu_bytes: int  # The job's cap on ComfyUI's GPU.
+    direct_children: int = 0  # See ReserveMemory.
 
 
 @dataclass(frozen=True)
@@ -171,6 +182,7 @@ class ReserveMemory(Action):
     starting_children: int
     children: int
     job_bytes: int
+    direct_children: int = 0  # They need none of it, but share ComfyUI's limit for pinned RAM.
 
 
 @dataclass(frozen=True)

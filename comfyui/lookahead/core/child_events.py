@@ -35,7 +35,7 @@ def note_ready(state: State, event: events.ChildReady) -> None:
 
 def note_failed_start(state: State, event: events.ChildStartFailed) -> None:
     if child := state.pool.children.get(event.child):
-        state.pool.fail_start(state.now, child, event.failure)
+        apply_loss(state, state.pool.fail_start(state.now, child, event.failure))
         state.outbox.tick_soon()
 
 
@@ -49,6 +49,9 @@ def apply_loss(state: State, loss: Loss) -> None:
     if loss.broken_pack:
         failed = {**state.imports.failed, loss.broken_pack: loss.pack_reason}
         _set_imports(state, dataclasses.replace(state.imports, failed=failed))
+    if loss.failure is not None:
+        state.failures.keep(state.now, loss.direct_gpu, loss.failure)
+        state.refusals.count_start_failure(loss.direct_gpu, textwrap.shorten(loss.failure.text, MAX_ERROR_CHARACTERS))
     if loss.job is not None:
         _conclude(state, loss.job)
 
@@ -75,7 +78,9 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
         return
     job = child.job
     job.failure = event.failure
-    if job.purpose.is_for_prompt:
+    if event.needs_agent or job.is_direct and job.purpose is Purpose.CHOSEN:
+        jobs.leave_to_agent(state, job, event.error)
+    elif job.purpose.is_for_prompt:
         jobs.count_failure(state, job)
         jobs.fail(state, job, f"cannot start: {event.error}")
     else:
@@ -133,6 +138,11 @@ def require_replay(state: State, event: events.ReplayNeeded) -> None:
         jobs.require_replay(state, job.plan, event.reason)
 
 
+def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
+    if job := _note_progress(state, event.job):
+        state.setbacks.report(f"ComfyUI decodes an image of {job.gpu} itself, because {event.reason}")
+
+
 def note_check_result(state: State, event: events.CheckAnswered) -> None:
     """Lets a check end by itself. Cancelling it now would abort the request that ends its run on the cluster."""
     job = _note_progress(state, event.job)
@@ -167,7 +177,9 @@ def _record_end(job: Job, event: events.JobEnded) -> None:
 
 
 def _conclude(state: State, job: Job) -> None:
-    if job.purpose.is_for_prompt:
+    if jobs.could_agent_succeed(job):
+        jobs.leave_to_agent(state, job, job.error)
+    elif job.purpose.is_for_prompt:
         idle_jobs.accept_as_proof(state, job)
         jobs.finish(state, job)
     elif job.purpose is Purpose.LOADERS:

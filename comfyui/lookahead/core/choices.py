@@ -40,6 +40,8 @@ def start_jobs(state: State) -> None:
         _make_way(state, planned, due)
         assigned = [state.window[each.position] for each in planned.assignments]
         for gpu in state.list_idle():
+            if state.running is not None and state.running.chosen_gpu == gpu and gpu in state.pool.direct_gpus:
+                continue
             child = state.pool.choose_child(gpu, with_child) if gpu in with_child else None
             if child is None:
                 continue
@@ -85,7 +87,7 @@ def choose_other_work(
     def is_free(item: Queued) -> bool:
         if item in due or state.has_job(item) or not state.is_eligible(item) or item.plan.sampler_digests <= sampled:
             return False
-        is_candidate = gpu in state.find_candidates(item.plan).all_seconds and state.may_try(item.plan, gpu)
+        is_candidate = gpu in state.find_candidates(item.plan).all_seconds and state.may_take(item.plan, gpu)
         return is_candidate and not state.has_slow_replay(item.plan) and (not needs_inputs or state.has_inputs(item))
 
     waiting = state.list_waiting()
@@ -133,7 +135,8 @@ def list_early_copies(state: State) -> list[tuple[Plan, str]]:
         return []
     plan = latest.plan
     is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())
-    cold = (gpu for gpu in state.list_idle_others() if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
+    with_agent = (gpu for gpu in state.list_idle_others() if not state.is_direct(plan, gpu))
+    cold = (gpu for gpu in with_agent if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
     return [(plan, gpu) for gpu in cold if is_queued or state.needs_idle_warm_up(gpu)]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode
-from . import events, failures, jobs
+from . import events, failures, jobs, ownership
 from .actions import FailForwards
 from .forecast import HERE
 from .gpus import Candidates, Household
@@ -23,6 +23,8 @@ def read_cluster(state: State, event: events.ClusterRead) -> None:
     _set_household(state, event.household)
     _leave_lost_gpus(state)
     _forget_outdated_failures(state)
+    if not state.pool.direct_gpus <= set(state.household.others):  # Its child must free it before the next tick.
+        ownership.update(state)
 
 
 def read_exclusions(state: State, event: events.ExclusionsRead) -> None:

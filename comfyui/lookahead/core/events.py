@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .failures import Failure
-from .gpus import Candidates, Household
+from .gpus import GPU, Candidates, Household
 from .job import ClusterFault, Job
 from .options import Imports, Settings
 from .queued import Held, Queued
@@ -149,6 +149,7 @@ class JobNotPrepared(Event):
     error: str
     failure: Failure | None = None  # None for an error that may pass by itself.
     is_gpu_full: bool = False  # The model of a readiness job would evict another one.
+    needs_agent: bool = False  # It is a direct job, and error is a clause on why only the agent could run it.
 
 
 @dataclass(frozen=True)
@@ -189,6 +190,14 @@ class ReplayNeeded(Event):
 
 
 @dataclass(frozen=True)
+class ResultDiscarded(Event):
+    """A job has left one of its calls to ComfyUI."""
+
+    job: int
+    reason: str  # A clause.
+
+
+@dataclass(frozen=True)
 class CheckAnswered(Event):
     job: int
 
@@ -223,6 +232,17 @@ class PromptBegan(Event):
 @dataclass(frozen=True)
 class TurnReached(Event):
     """Asks whether the running prompt replays its job. The reply is a Decision."""
+
+
+@dataclass(frozen=True)
+class GPUChosen(Event):
+    """Asks for a direct job of the running prompt on the GPU that the user has chosen. The reply is a Decision.
+
+    With COMPUTE, the agent computes the prompt, and the GPU is left to it.
+    """
+
+    gpu: GPU | None  # None for all GPUs together.
+    returned_node: str = ""  # See Job. With it, the decision is to wait until the job has ended.
 
 
 @dataclass(frozen=True)

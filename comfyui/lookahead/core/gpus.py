@@ -46,11 +46,17 @@ class GPU:
     is_claimed: bool = False  # ComfyUI's workflows use it, although it is not ComfyUI's default GPU.
     is_duplicate: bool = False  # Another agent of its PC lists it too.
     is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
+    uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
+    direct_obstacle: str = "it is in another PC"  # A clause on why uuid is empty.
 
     @property
     def is_withheld(self) -> bool:
         """Whether even the work that the coordinator places must stay off it."""
         return not self.is_on or self.is_claimed or self.is_duplicate
+
+    @property
+    def holds_agents_model(self) -> bool:
+        return self.free_bytes < self.memory_bytes
 
     @property
     def node(self) -> str:

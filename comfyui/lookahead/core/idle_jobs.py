@@ -56,7 +56,7 @@ def find_due_check(state: State, checks: Sequence[events.Check]) -> events.Check
     if not _is_all_idle(state) or any(job.purpose is Purpose.CHECK for job in state.tests):
         return None
     idle = [gpu.name for gpu in list_gpus(state) if not is_tested_now(state, gpu.name)]
-    return next((check for check in checks if check.gpu in idle), None)
+    return next((check for check in checks if check.gpu in idle and state.may_take(check.item.plan, check.gpu)), None)
 
 
 def _is_all_idle(state: State) -> bool:
@@ -161,10 +161,8 @@ def _find_check_obstacle(state: State, job: Job) -> str:
 
 
 def _remove(state: State, job: Job, reason: str) -> None:
-    if job.purpose is Purpose.READINESS and job.phase is not Phase.PREPARING:
+    if job.purpose is Purpose.READINESS and job.phase is not Phase.PREPARING and not job.is_direct:
         state.proofs.gpus_to_release.add(job.gpu)
-    if job in state.tests:
-        state.tests.remove(job)
     jobs.drop(state, job, reason)
 
 

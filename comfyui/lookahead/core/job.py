@@ -22,6 +22,7 @@ class Purpose(enum.Enum):
     WARM_UP = enum.auto()  # Its GPU may first have to copy and load the files, so it continues without its prompt.
     GUESS = enum.auto()  # Its prompt is the one that Run would queue next.
     TRIAL = enum.auto()  # It is forecast to be late, and measures its GPU again.
+    CHOSEN = enum.auto()  # The user has chosen its GPU for the running prompt, which waits however long it takes.
     LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
     READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
     CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
@@ -61,6 +62,8 @@ class Job:
     pace: Pace
     phase: Phase = Phase.PREPARING
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
+    is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
+    returned_node: str = ""  # The node whose outputs its child sends to ComfyUI, for Check with my workflow.
     has_other_class: bool = False  # The GPU rounds differently from the first replica.
     replay_reason: str = ""  # See Replays.find_reason.
     subject: object = None  # What a readiness job or a check is about. The core only compares it.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ...prompts import graph
 from ...prompts.plan import Cut, Mode, Plan
 from . import failures
 from .actions import DiscardJob, PrepareJob
@@ -14,6 +15,7 @@ from .job import ClusterFault, Job, Purpose
 from .pace import Loaded, Pace
 from .pool import Child
 from .queued import Held, Queued
+from .refusals import ALL_KINDS
 from .state import State
 
 
@@ -26,7 +28,11 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     else:
         job.excludes = state.household.shared_excludes
     job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
-    job.replay_reason = state.replays.find_reason(item.plan)
+    job.is_direct = gpu in state.pool.direct_gpus
+    if job.is_direct:
+        job.cut = cut.with_loaders(item.plan.users_loaders)
+    else:
+        job.replay_reason = state.replays.find_reason(item.plan)
     return job
 
 
@@ -34,14 +40,15 @@ def prepare(state: State, job: Job, child: Child, held: Mapping[str, Held]) -> N
     """Reserves a child for a job, and has the driver make its request."""
     sent = {node: held[job.plan.digests[node]].outputs for node in job.cut.sent}
     state.pool.reserve(child, job)
-    state.outbox.add(PrepareJob(job, sent, state.epoch))
+    gpu = state.household.find(job.gpu)
+    state.outbox.add(PrepareJob(job, sent, state.epoch, gpu.memory_bytes if gpu else 0))
 
 
 def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, reason: str) -> None:
     """Gives a prompt to a GPU, unless the job lacks data that only ComfyUI can compute."""
     plan = item.plan
     held = state.held
-    if item is state.latest:  # A repetition must sample again.
+    if item is state.latest or purpose is Purpose.CHOSEN:  # A repetition must sample again.
         state.switch.note_idle_warm_up(plan, gpu)
         results = {plan.digests[node] for node in plan.sampled}
         held = {digest: outputs for digest, outputs in held.items() if digest not in results}
@@ -59,6 +66,8 @@ def drop(state: State, job: Job, reason: str) -> None:
     state.outbox.add(DiscardJob(job, reason))
     if state.jobs.get(job.plan.key) is job:
         del state.jobs[job.plan.key]
+    if job in state.tests:
+        state.tests.remove(job)
 
 
 def drop_kind(state: State, kind: str, reason: str) -> None:
@@ -69,9 +78,38 @@ def drop_kind(state: State, kind: str, reason: str) -> None:
 def require_replay(state: State, plan: Plan, reason: str) -> None:
     """Has ComfyUI replay the present and later jobs of a workflow with the cluster's loaders."""
     state.replays.require(plan, reason)
-    for job in state.jobs.values():
-        if job.plan.kind == plan.kind:
-            job.replay_reason = job.replay_reason or reason
+    for job in [job for job in state.jobs.values() if job.plan.kind == plan.kind]:
+        job.replay_reason = job.replay_reason or reason
+        if job.is_direct:  # It has no answers to single forwards.
+            _withdraw(state, job, f"only the agent can compute it, because of {reason}")
+
+
+def _withdraw(state: State, job: Job, reason: str) -> None:
+    """Ends a direct job without a backoff, so that the agent can take its prompt at once."""
+    state.switch.forget_gpu(job.plan, job.gpu)
+    if state.running is not None and state.running.job is job:
+        state.pool.cancel(state.now, job, reason)  # The prompt can use the results that have arrived.
+    else:
+        drop(state, job, reason)
+    state.outbox.tick_soon()
+
+
+def leave_to_agent(state: State, job: Job, reason: str) -> None:
+    """Has the agent compute all jobs like a direct one that has failed."""
+    if job.failure is not None:
+        state.failures.keep(state.now, job.gpu, job.failure)
+    state.refusals.add(job.gpu, ALL_KINDS if job.purpose is Purpose.READINESS else job.plan.kind, reason)
+    _withdraw(state, job, reason)
+
+
+def could_agent_succeed(job: Job) -> bool:
+    """Returns whether a direct job has failed, other than in a node that uses no model and so fails in any child."""
+    if not job.is_direct or job.failure is None:
+        return False
+    value = job.cut.prompt.get(job.failed_node)
+    if value is None or job.failed_node in job.plan.moves or job.purpose is Purpose.CHOSEN:
+        return True
+    return not job.plan.objects.isdisjoint(graph.links(value).values())
 
 
 def give_up(state: State, job: Job, reason: str) -> None:

@@ -23,6 +23,7 @@ class Settings:
     uses_other_gpus: bool = False
     shares_images: bool = False
     prepares_next: bool = False
+    allows_direct_jobs: bool = True
     permissions: Permissions = Permissions()
     gpu_choices: tuple[tuple[str, bool], ...] = ()  # Each GPU.key that the user has switched on or off.
 

@@ -65,7 +65,7 @@ def _make_entry(state: State, plan: Plan, gpus: Collection[str]) -> Entry:
     return Entry(
         local_cost=state.forecast.cost(plan, HERE),
         replay_seconds=state.forecast.replay_seconds(plan),
-        costs={gpu: state.forecast.cost(plan, gpu) for gpu in warm if state.may_try(plan, gpu)},
+        costs={gpu: state.forecast.cost(plan, gpu) for gpu in warm if state.may_take(plan, gpu)},
         models=Loaded.of(plan),
         home=candidates.home,
     )
@@ -93,10 +93,12 @@ def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
 
 def list_with_child(state: State) -> list[str]:
     """Returns the spare GPUs that get a child. If there are too few children, the most useful GPUs do."""
-    spare = sorted(state.list_spare())
-    ready_count = state.pool.ready_count
+    listed = state.list_spare()
+    direct = [child.gpu for child in state.pool.list_direct() if child.is_ready and child.gpu in listed]
+    spare = sorted(listed - state.pool.direct_gpus)
+    ready_count = sum(child.is_ready for child in state.pool.list_relaying())
     if ready_count >= len(spare):
-        return spare
+        return direct + spare
     busy = state.list_busy()
     items: list[Queued] = [*state.window, *filter(None, [state.guess])]
     plan = next((item.plan for item in items if state.is_eligible(item)), Plan())
@@ -108,7 +110,7 @@ def list_with_child(state: State) -> list[str]:
         seconds = state.forecast.seconds(plan, gpu) * (1.0 if has_child else schedule.SLOW)  # A move costs time.
         return gpu not in busy, not keeps_child, is_failing, not state.switch.is_warm(plan, gpu), seconds
 
-    return sorted(spare, key=rank)[:ready_count]
+    return direct + sorted(spare, key=rank)[:ready_count]
 
 
 def forecast_first_turn(state: State) -> float:

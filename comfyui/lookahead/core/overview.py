@@ -55,6 +55,8 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
     if not absence and state.latest is not None:
         series = state.failures.find(failures.identify_work(state.latest.plan, gpu.name))
         absence = series.latest.summary if series is not None and series.is_stopped else ""
+    plan = state.latest.plan if state.latest else None
+    agent_reason = state.explain_agent(plan, gpu.name)
     return {
         "key": gpu.key,
         "name": gpu.name,
@@ -63,7 +65,15 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "is_on": gpu.is_on,
         "is_used": not absence,
         "reason": health.write_sentence(absence, state) if absence else "",
+        "engine": "agent" if agent_reason else "comfyui",
+        "engine_text": _describe_engine(gpu, agent_reason),
     }
+
+
+def _describe_engine(gpu: GPU, agent_reason: str) -> str:
+    if not agent_reason:
+        return "It computes with ComfyUI's own code."
+    return f"distorch's agent computes on it, because {agent_reason}." if gpu.is_local else ""
 
 
 def _explain(state: State, texts: Texts) -> str:

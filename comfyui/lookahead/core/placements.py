@@ -12,6 +12,8 @@ from .job import Purpose
 from .queued import Queued, Running
 from .state import State
 
+JOB_REASONS = {Purpose.GUESS: "it was prepared as the next image", Purpose.CHOSEN: "you chose this GPU"}
+
 
 def explain_missing_job(state: State, item: Queued) -> str:
     """Returns why no other GPU has a job for the prompt that is about to begin."""
@@ -42,7 +44,7 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     if plan.loaders and not end.has_run_sampler:
         return records.COMFYUI, "no sampler ran, because ComfyUI had the result or the prompt ended early"
     if job is not None and end.has_hits:
-        reason = "it was prepared as the next image" if job.purpose is Purpose.GUESS else "it was sampled ahead"
+        reason = JOB_REASONS.get(job.purpose, "it was sampled ahead")
         return job.gpu, reason if running.job else f"{reason} in part, and then differed from its job"
     if running.gpu:
         return running.gpu, "it differed from its job, and was sampled again" if job else "you chose this GPU"

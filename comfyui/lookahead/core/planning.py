@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
-from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs
+from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs, ownership
 from .actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
+from .gpus import GPU
 from .job import Purpose
 from .pace import Loaded
 from .state import State
@@ -32,6 +33,7 @@ def plan(state: State, tick: events.Tick) -> None:
     inputs.give_up_impossible(state)
     _report_obstacle(state)
     choices.yield_to_running(state)
+    ownership.update(state)
     _resize_pool(state, tick)
     binding.update(state)
     early_copies = choices.list_early_copies(state)
@@ -61,6 +63,7 @@ def _tidy_after_queue(state: State) -> None:
         return
     if state.deferred_free is not None:
         state.outbox.add(FreeCluster(state.deferred_free, "no queued prompt needs the models any more"))
+        state.pool.unload()
         state.deferred_free = None
         state.epoch += 1
     if state.forecast.times.has_changed and not state.list_active_jobs():
@@ -123,14 +126,24 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
     """Starts at most one child, so that the next tick sees the memory that remains."""
     pool = state.pool
     wanted, allowed = _count_children(state, tick)
-    shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
-    state.shortage = shortage if wanted > len(pool) else ""
     for loss in pool.shrink(state.now, allowed, keeps_idle=wanted > 0):
         child_events.apply_loss(state, loss)
-    if not state.shortage:
-        pool.grow(state.now, min(wanted, len(pool) + 1), "a GPU can take a job")
+    direct_gpus = _list_wanted_direct(state, wanted)
+    without_child = [gpu for gpu in direct_gpus if pool.find_own(gpu.name) is None]
+    wanted_relaying = max(0, wanted - len(direct_gpus))
+    if without_child:
+        state.shortage = tick.ram_shortage
+    elif wanted_relaying > len(pool.list_relaying()):
+        state.shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
+    else:
+        state.shortage = ""
+    if not state.shortage and pool.may_start(state.now):
+        if without_child:
+            _start_direct_child(state, without_child[0])
+        elif wanted_relaying > len(pool.list_relaying()):
+            pool.start(state.now, "a GPU can take a job")
     cannot_grow = bool(state.shortage and tick.ram_shortage) or state.failures.is_stopped(failures.CHILD)
-    _reserve_memory(state, len(pool) if cannot_grow else max(wanted, len(pool)))
+    _reserve_memory(state, max(0 if cannot_grow else wanted_relaying, len(pool.list_relaying())))
     if state.shortage != FULL_GPU:
         state.has_asked_for_space = False
     elif state.is_comfyui_idle and not state.has_asked_for_space:  # Asking again cannot help against another program.
@@ -138,10 +151,26 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         state.outbox.add(EvictWeights())
 
 
+def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
+    """Returns the GPUs that need a direct child now. One that the running prompt waits for always does."""
+    chosen = state.running.chosen_gpu if state.running else ""
+    listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.direct_gpus]
+    listed.sort(key=lambda gpu: gpu.name != chosen)
+    return listed[: max(max_count, int(chosen in state.pool.direct_gpus))]
+
+
+def _start_direct_child(state: State, gpu: GPU) -> None:
+    if gpu.holds_agents_model:  # The child needs free memory to open the GPU.
+        state.outbox.add(FreeGPU(gpu.name, "a direct child takes it"))
+    state.pool.start(state.now, f"{gpu.name} can run ComfyUI's own models", gpu)
+
+
 def _reserve_memory(state: State, children: int) -> None:
+    """children is the number of relaying ones."""
     items = [*state.list_waiting(), *state.list_open_guess(), *(job.item for job in state.list_active_jobs())]
     needed = (state.caps.find(item.plan.kind, item.plan.own_model_bytes) for item in items)
-    reserve = ReserveMemory(children - state.pool.ready_count, children, max(needed, default=caps.WORKING_BYTES))
+    starting = children - sum(child.is_ready for child in state.pool.list_relaying())
+    reserve = ReserveMemory(starting, children, max(needed, default=caps.WORKING_BYTES), len(state.pool.list_direct()))
     if reserve != state.reserve:
         state.reserve = reserve
         state.outbox.add(reserve)
@@ -152,8 +181,8 @@ def _run_loaders(state: State) -> None:
     latest = state.latest
     if latest is None or not latest.plan.targets or latest.plan.mode is not Mode.EXPLICIT:
         return
-    for child in state.pool.list_idle():
-        if not child.has_had_job and not state.failures.is_stopped(failures.LOADERS):
+    for child in state.pool.list_relaying():
+        if child.is_idle and not child.has_had_job and not state.failures.is_stopped(failures.LOADERS):
             loaders = plans.find_plain_cluster_loaders(latest.plan.child_prompt)
             cut = Cut(loaders, list(loaders), [], [])
             job = jobs.create(state, latest, cut, "", Purpose.LOADERS, "its child is new")

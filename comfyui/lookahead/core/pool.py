@@ -11,9 +11,10 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from . import failures
-from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild, Topic
+from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild, Topic, UnloadChild
 from .events import ChildStatus
 from .failures import Failure, backoff_seconds
+from .gpus import GPU
 from .job import Job, Phase, Purpose
 from .pace import Loaded
 
@@ -21,6 +22,9 @@ START_SECONDS = 300.0  # For a child to start ComfyUI, or to make progress with 
 ACCEPT_SECONDS = 30.0  # For a child to confirm that it has received a job.
 IMPORT_SECONDS = 120.0  # For one pack.
 CANCEL_SECONDS = 10.0  # For a child to end a cancelled job.
+# A direct child reports nothing during a step of a video, and cannot cancel a job while it loads a model.
+DIRECT_PROGRESS_SECONDS = 1800.0
+DIRECT_CANCEL_SECONDS = 120.0
 IDLE_SECONDS = 600.0  # After this time without a job, a child ends.
 # A child that has used this share of a CPU since its last message is slowed by other programs, and gets more time.
 # A waiting child uses less, and one in an endless loop more.
@@ -44,6 +48,7 @@ class Child:
     idle_since: float  # Or its start, until it is ready.
     deadline: Deadline | None = None  # For its next message.
     gpu: str = ""  # It keeps that GPU's models in its cache, so it stays with it.
+    is_direct: bool = False  # It has opened that GPU instead of ComfyUI's, and so can serve no other.
     loaded: Loaded = Loaded()
     loaded_epoch: int = 0
     is_ready: bool = False
@@ -80,12 +85,15 @@ class Loss(NamedTuple):
     job: Job | None = None  # It has failed with that child.
     broken_pack: str = ""  # Its import has ended the child.
     pack_reason: str = ""  # The rest of a sentence about that pack.
+    direct_gpu: str = ""  # It is set with failure, if a direct child has failed at its start.
+    failure: Failure | None = None
 
 
 class Pool:
     def __init__(self, outbox: Outbox, history: failures.Failures) -> None:
         """history gets the failures of the children themselves."""
         self.children: dict[int, Child] = {}
+        self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._history = history
@@ -100,6 +108,13 @@ class Pool:
     def list_idle(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_idle]
 
+    def list_relaying(self) -> list[Child]:
+        """Returns the children that send their forwards to an agent."""
+        return [child for child in self.children.values() if not child.is_direct]
+
+    def list_direct(self) -> list[Child]:
+        return [child for child in self.children.values() if child.is_direct]
+
     @property
     def ready_count(self) -> int:
         return sum(child.is_ready for child in self.children.values())
@@ -110,7 +125,8 @@ class Pool:
 
     @property
     def is_growing(self) -> bool:
-        return self.ready_count < len(self)
+        """Whether a relaying child is starting."""
+        return not all(child.is_ready for child in self.list_relaying())
 
     def find_own(self, gpu: str) -> Child | None:
         return next((child for child in self.children.values() if child.gpu == gpu), None)
@@ -120,15 +136,21 @@ class Pool:
         child = self.find_own(gpu)
         return child.loaded if child is not None and child.loaded_epoch == epoch else Loaded()
 
-    def forget_loaded(self) -> None:
+    def unload(self) -> None:
+        """Has the direct children free their GPUs, as the agents do when the user unloads the models."""
         for child in self.children.values():
             child.loaded = Loaded()
+            if child.is_direct and child.has_had_job:
+                self._outbox.add(UnloadChild(child.id))
 
     def choose_child(self, gpu: str, gpus_in_use: Collection[str] = ()) -> Child | None:
         """Returns the idle child for a GPU's next job. It takes another GPU's child only if no new one is coming."""
         if (own := self.find_own(gpu)) is not None:
             return own if own.is_idle else None
-        idle = sorted(self.list_idle(), key=lambda child: (bool(child.gpu), child.idle_since))
+        if gpu in self.direct_gpus:
+            return None
+        idle = [child for child in self.list_relaying() if child.is_idle]
+        idle.sort(key=lambda child: (bool(child.gpu), child.idle_since))
         if self.is_growing:
             return next((child for child in idle if not child.gpu), None)
         return next((child for child in idle if child.gpu not in gpus_in_use), None)
@@ -160,13 +182,19 @@ class Pool:
         idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
         return [Loss(self._remove(child, "its child process was stopped")) for child in idle_last[max_children:]]
 
-    def grow(self, now: float, min_children: int, reason: str) -> None:
-        while len(self) < min_children and now >= self._next_start and not self._history.is_stopped(failures.CHILD):
-            child = Child(next(self._ids), now)
-            child.expect_message(now, START_SECONDS)
-            self.children[child.id] = child
-            self.has_started = True
-            self._outbox.add(StartChild(child.id, not self._has_native_start_failure, reason))
+    def may_start(self, now: float) -> bool:
+        return now >= self._next_start and not self._history.is_stopped(failures.CHILD)
+
+    def start(self, now: float, reason: str, direct_gpu: GPU | None = None) -> None:
+        child = Child(next(self._ids), now, gpu=direct_gpu.name if direct_gpu else "", is_direct=bool(direct_gpu))
+        child.expect_message(now, START_SECONDS)
+        self.children[child.id] = child
+        self.has_started = True
+        uuid = direct_gpu.uuid if direct_gpu else ""
+        self._outbox.add(StartChild(child.id, not self._has_native_start_failure, reason, uuid))
+
+    def stop(self, child: Child, reason: str) -> None:
+        self._remove(child, reason)
 
     def end_backoff(self) -> None:
         self._failure_count = 0
@@ -188,11 +216,15 @@ class Pool:
         frames = failures.list_frames("\n".join(output))
         return self._lose(now, child, "crashes", f"exit code {code}", frames)
 
-    def fail_start(self, now: float, child: Child, failure: Failure) -> None:
+    def fail_start(self, now: float, child: Child, failure: Failure) -> Loss:
+        """A direct child's failure does not count against the others, which leave its GPU to the agent."""
         self._remove(child, failure.summary)
         self.has_started = False
         self._has_native_start_failure |= failure.stage == failures.GPU
+        if child.is_direct:
+            return Loss(direct_gpu=child.gpu, failure=failure)
         self._count_failure(now, failures.CHILD, failure)
+        return Loss()
 
     # The following methods follow the jobs of children.
 
@@ -206,11 +238,11 @@ class Pool:
         child.expect_message(now, ACCEPT_SECONDS)
         child.has_had_job = True
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
-        self._outbox.add(SendJob(job, child.id, gpu_bytes))
+        self._outbox.add(SendJob(job, child.id, gpu_bytes, len(self.list_direct())))
 
     def note_progress(self, now: float, child: Child) -> None:
         if child.is_working:
-            child.expect_message(now, START_SECONDS)
+            child.expect_message(now, DIRECT_PROGRESS_SECONDS if child.is_direct else START_SECONDS)
 
     def cancel(self, now: float, job: Job, reason: str) -> None:
         """Ends an unfinished job. Its child stays busy until it has confirmed that."""
@@ -220,7 +252,7 @@ class Pool:
         if child is not None and job.phase is Phase.PREPARING:
             child.job = None
         elif child is not None:
-            child.expect_message(now, CANCEL_SECONDS)
+            child.expect_message(now, DIRECT_CANCEL_SECONDS if child.is_direct else CANCEL_SECONDS)
             self._outbox.add(CancelJob(job, child.id, reason))
         job.phase = Phase.CANCELLED
         job.error = job.error or "it was cancelled"
@@ -241,8 +273,7 @@ class Pool:
         failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, output)
         if not child.is_ready and not child.importing:
             self._has_native_start_failure |= verb == "crashes"
-            self.fail_start(now, child, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
-            return Loss()
+            return self.fail_start(now, child, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
         failed_job = self._remove(child, failure.text)
         if child.importing:
             self.has_started = False
@@ -250,13 +281,16 @@ class Pool:
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
             return Loss(None, child.importing, pack_reason)
-        self._count_failure(now, _identify_work(child.job), failure)
+        if child.is_direct and failed_job is not None:  # The agent gets such jobs from now on.
+            failed_job.failure = failure
+        else:
+            self._count_failure(now, None if child.is_direct else _identify_work(child.job), failure)
         return Loss(failed_job)
 
     def _remove(self, child: Child, reason: str) -> Job | None:
         """Returns the job that fails with that child."""
         del self.children[child.id]
-        self._outbox.add(StopChild(child.id, reason))
+        self._outbox.add(StopChild(child.id, reason, child.is_direct))
         if child.job is None or child.job.is_done:
             return None
         child.job.phase = Phase.FAILED

@@ -55,11 +55,12 @@ def free(state: State, event: events.FreeRequested) -> None:
         state.outbox.add(KeepModels("queued prompts need the models of the other GPUs"))
     else:
         state.deferred_free = None
-        state.pool.forget_loaded()
+        state.pool.unload()
 
 
 def _forget_failures(state: State) -> None:
     state.failures.forget_all()
+    state.refusals.reset()
     state.caps.allow_doubling()
     state.pool.end_backoff()
     state.switch.forget_idle_warm_ups()

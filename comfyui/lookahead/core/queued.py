@@ -108,6 +108,9 @@ class Running:
     job: Job | None = None  # The job that answers its forwards, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its replaced loaders may use.
+    chosen_gpu: str = ""  # The one that the user has chosen, or EVERY_GPU while all compute together.
+    chosen_since: float = 0.0
+    has_had_chosen_job: bool = False
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.

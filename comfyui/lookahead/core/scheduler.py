@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from . import child_events, cluster_events, events, idle_jobs, planning, queue_events, turn_events
+from . import child_events, chosen, cluster_events, events, idle_jobs, planning, queue_events, turn_events
 from .actions import Action
 from .queued import Running
 from .state import State
@@ -33,6 +33,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.JobMemoryRaised: child_events.note_memory,
     events.AnswerReceived: child_events.note_answer,
     events.ReplayNeeded: child_events.require_replay,
+    events.ResultDiscarded: child_events.note_discarded_result,
     events.CheckAnswered: child_events.note_check_result,
     events.JobEnded: child_events.note_end,
     events.DemoModelNotReleased: idle_jobs.release_later,
@@ -43,6 +44,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
 # These events are ignored unless a prompt is running.
 TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] = {
     events.TurnReached: turn_events.decide_turn,
+    events.GPUChosen: chosen.decide,
     events.TurnPlaced: turn_events.place,
     events.OutputsHeld: turn_events.hold_outputs,
     events.SamplingBegan: turn_events.begin_sampling,

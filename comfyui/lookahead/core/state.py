@@ -22,12 +22,14 @@ from .pool import Pool
 from .proofs import Proofs
 from .queued import Held, Queued, Running
 from .records import Records
+from .refusals import ALL_KINDS, Refusals
 from .replays import Replays
 from .setbacks import Setbacks
 from .switch import Switch
 from .workflows import Demand, Models, Workflows
 
 WINDOW = 32  # So many queued prompts are considered.
+NO_DIRECT_JOBS = 'the setting "Run ComfyUI\'s own code on this PC\'s other GPUs" is off'
 
 
 class State:
@@ -82,6 +84,7 @@ class State:
         self.forecast = Forecast()
         self.proofs = Proofs()
         self.records = Records()
+        self.refusals = Refusals(self.outbox)
         self.replays = Replays(self.outbox)
         self.setbacks = Setbacks(self.outbox)
         self.switch = Switch(self.outbox)
@@ -188,6 +191,26 @@ class State:
         """Returns False once a plan's jobs have failed repeatedly on a GPU in the same way."""
         return not self.failures.is_stopped(failures.identify_work(plan, gpu))
 
+    def explain_agent(self, plan: Plan | None, gpu: str) -> str:
+        """Returns a clause on why a GPU's agent computes a plan, or "" if a direct child does. None is any plan."""
+        listed = self.household.find(gpu)
+        if listed is None or not listed.uuid:
+            return listed.direct_obstacle if listed else "it is not listed"
+        if not self.settings.allows_direct_jobs or not self.settings.samples_ahead:
+            return NO_DIRECT_JOBS if self.settings.samples_ahead else "nothing is sampled ahead"
+        if plan is None:
+            return self.refusals.find_reason(gpu, ALL_KINDS)
+        if cause := self.replays.find_reason(plan):
+            return f"of {cause}"
+        return plan.direct_obstacle or self.refusals.find_reason(gpu, plan.kind)
+
+    def is_direct(self, plan: Plan | None, gpu: str) -> bool:
+        return not self.explain_agent(plan, gpu)
+
+    def may_take(self, plan: Plan, gpu: str) -> bool:
+        """Returns whether a GPU's present owner is the one that computes a plan there, and may try it."""
+        return self.is_direct(plan, gpu) == (gpu in self.pool.direct_gpus) and self.may_try(plan, gpu)
+
     def is_excluded(self, plan: Plan, gpu: str) -> bool:
         if plan.mode is Mode.OTHER_PCS:
             return gpu in self.household.excluded
@@ -218,7 +241,7 @@ class State:
         latest = self.latest
         if latest is None or not self.is_comfyui_idle or not self.settings.samples_ahead or not self.has_succeeded:
             return False
-        if not self.is_eligible(latest) or not self.may_try(latest.plan, gpu):
+        if not self.is_eligible(latest) or not self.may_take(latest.plan, gpu):
             return False
         return self.switch.needs_warm_up(latest.plan, gpu) and gpu not in self.list_busy()
 

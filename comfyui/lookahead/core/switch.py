@@ -42,6 +42,7 @@ class _Workflow:
     warm: set[str] = dataclasses.field(default_factory=set)  # GPUs that have made a step
     complete: set[str] = dataclasses.field(default_factory=set)  # GPUs that have run a job with all of its models
     tried: set[str] = dataclasses.field(default_factory=set)  # GPUs that have had a warm-up while ComfyUI was idle
+    was_direct: dict[str, bool] = dataclasses.field(default_factory=dict)  # Job.is_direct of each GPU's latest job
     sharing: dict[int, _Sharing] = dataclasses.field(default_factory=dict)  # by Plan.forwards_per_step
     slow_queues: dict[str, int] = dataclasses.field(default_factory=dict)  # in a row, by Plan.kind
     notices: dict[str, str] = dataclasses.field(default_factory=dict)  # by the Plan.kind that has returned to ComfyUI
@@ -92,6 +93,7 @@ class Switch:
         if job.plan.mode is not Mode.OTHER_PCS:
             return
         workflow = self._use(job.plan)
+        workflow.was_direct[job.gpu] = job.is_direct
         if job.pace.done:
             workflow.warm.add(job.gpu)
         if job.has_sampled:
@@ -122,6 +124,18 @@ class Switch:
     def forget_warmth(self, plan: Plan, gpu: str) -> None:
         """Notes that a GPU may have lost a workflow's files."""
         self._find(plan).warm.discard(gpu)
+
+    def forget_gpu(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU's other owner computes a workflow from now on, and has yet to load it."""
+        workflow = self._find(plan)
+        for gpus in (workflow.warm, workflow.complete, workflow.tried):
+            gpus.discard(gpu)
+
+    def follow_owner(self, plan: Plan, gpu: str, is_direct: bool) -> None:
+        """Forgets a GPU's jobs with a workflow's files if its other owner has made them."""
+        if self._find(plan).was_direct.pop(gpu, is_direct) != is_direct:
+            self.forget_gpu(plan, gpu)
+        self._find(plan).was_direct[gpu] = is_direct
 
     def is_shared(self, plan: Plan) -> bool:
         """Returns whether a prompt runs on the whole cluster."""

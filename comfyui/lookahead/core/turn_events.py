@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import binding, choices, events, idle_jobs, inputs, jobs, placements, waiting
+from . import binding, choices, events, idle_jobs, inputs, jobs, ownership, placements, waiting
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .forecast import HERE
 from .job import Job, Phase, Purpose
@@ -43,6 +43,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
         _set_latest(state, item)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     idle_jobs.cancel_unwanted(state)
+    ownership.update(state)
     if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.
         binding.bind(state, "")
     state.outbox.tick_soon()

@@ -31,7 +31,7 @@ def start_missing_job(state: State, running: Running) -> None:
     child = state.pool.find_own(gpu) if gpu else None
     if gpu is None or child is None or not child.is_idle or not state.forecast.is_measured(plan, gpu):
         return
-    if state.pool.find_loaded(gpu, state.epoch) == Loaded.of(plan):
+    if state.pool.find_loaded(gpu, state.epoch) == Loaded.of(plan) and state.may_take(plan, gpu):
         jobs.start(state, item, gpu, child, Purpose.QUEUED, "it is forecast to end sooner there than in ComfyUI")
 
 
@@ -65,6 +65,8 @@ def decide_wait(state: State, running: Running) -> Decision:
     job = running.job
     if job is None or job.is_done:
         return Decision(Choice.COMPUTE, "its job has ended")
+    if job.purpose is Purpose.CHOSEN:
+        return Decision(Choice.WAIT, f"you chose {job.gpu}", job)
     if obstacle := _find_wait_obstacle(state, running, job, schedule.MAX_WAIT):
         return Decision(Choice.COMPUTE, obstacle)
     return Decision(Choice.WAIT, f"{job.gpu} is expected to finish it sooner than ComfyUI", job)

@@ -56,6 +56,11 @@ class CallResults:
     def find_call(self, node: str, number: int) -> JobCall | None:
         return self._calls.get((node, number))
 
+    def count_seconds(self, node: str) -> float:
+        """Returns the duration of a node's finished calls."""
+        calls = (call for (owner, _), call in list(self._calls.items()) if owner == node)
+        return sum(call.end - call.begin for call in calls if call.end is not None)
+
     def has_reached(self, node: str, number: int) -> bool:
         """Returns whether the job has begun a call of a node, or will never make it."""
         return (node, number) in self._calls or node in self._passed

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Protocol
 
 from ..core.events import Check
@@ -21,8 +21,11 @@ class Checks(Protocol):
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         """Returns the names of the GPUs that have failed a check."""
 
-    def list_due(self, household: Household, files: frozenset[str]) -> list[Check]:
-        """Returns the checks that are still to be made. files is Plan.files of the latest prompt."""
+    def list_due(self, household: Household, files: frozenset[str], direct_gpus: Collection[str]) -> list[Check]:
+        """Returns the checks that are still to be made. files is Plan.files of the latest prompt.
+
+        direct_gpus are those on which a direct child would make the check, instead of the agent.
+        """
 
     def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
         """Turns the request of a check's workflow into that of the check. Returns None if it is no longer due."""

@@ -12,16 +12,17 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 
+import comfy.model_management
 import folder_paths
 
 from ...cluster import memory_size
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ..core import events, failures, pool
-from ..core.actions import StartChild
+from ..core.actions import StartChild, StopChild
 from ..core.job import ClusterFault
 from ..protocol import messages
-from . import catalog, settings
+from . import catalog, noise, settings
 from .checks import Checks
 from .memory import Budget
 from .preparation import JobData
@@ -30,6 +31,7 @@ from .relay import is_outage
 
 log = logging.getLogger("distorch")
 
+EXIT_SECONDS = 10.0  # For the system to free the GPU of a killed child.
 NORMAL_INTEGRITY = (
     "the process that samples ahead starts without Windows' low integrity level, because the GPU's driver may not "
     "work with it. Native code of node packs can write files in that process until ComfyUI restarts"
@@ -47,6 +49,9 @@ class Children:
         self._budget = budget
         self._checks = checks
         self._running: dict[int, Child] = {}  # By the core's ids.
+        self._device = comfy.model_management.get_torch_device()  # ComfyUI-MultiGPU's nodes change that result later.
+        self._direct_uuids: dict[int, str] = {}  # By the ids of the running direct children.
+        self._last_work: dict[str, float] = {}  # By UUID: the time of a direct child's latest message.
 
     def find(self, child_id: int) -> Child | None:
         return self._running.get(child_id)
@@ -58,6 +63,13 @@ class Children:
             for child_id, child in running
         }
 
+    def list_used_gpus(self, seconds: float) -> frozenset[str]:
+        """Returns the UUIDs of the GPUs on which a direct child is working, or has worked within some seconds."""
+        now = time.monotonic()
+        recent = {uuid for uuid, last in dict(self._last_work).items() if now - last < seconds}
+        direct = dict(self._direct_uuids).items()
+        return frozenset(recent).union(uuid for number, uuid in direct if (child := self.find(number)) and child.has_job)
+
     def start(self, action: StartChild, known: catalog.Catalog) -> None:
         if not action.lowers_integrity and sys.platform == "win32":
             log.warning("distorch: %s", NORMAL_INTEGRITY)
@@ -65,21 +77,35 @@ class Children:
         on_exit = functools.partial(self._note_exit, action.child)
         try:
             find_client = endpoint_state.cluster.client
-            setup = settings.describe_comfyui(known, find_client().connection.ca, action.lowers_integrity)
+            setup = settings.describe_comfyui(known, find_client().connection.ca, action.lowers_integrity, action.gpu_uuid)
+            if action.gpu_uuid:
+                self._direct_uuids[action.child] = action.gpu_uuid
             self._running[action.child] = Child(setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit)
         except (ClusterError, OSError) as error:
             failure = failures.Failure(failures.START, pool.START_SUMMARIES[failures.START], str(error))
             self._post(events.ChildStartFailed(action.child, failure))
 
-    def stop(self, child_id: int) -> None:
-        if child := self._running.pop(child_id, None):
+    def stop(self, action: StopChild) -> None:
+        self._note_work(action.child)
+        self._direct_uuids.pop(action.child, None)
+        if child := self._running.pop(action.child, None):
             child.stop()
+            if action.frees_gpu:
+                child.await_exit(EXIT_SECONDS)
+
+    def _note_work(self, child_id: int) -> None:
+        child = self.find(child_id)
+        if (uuid := self._direct_uuids.get(child_id)) and child is not None and child.has_job:
+            self._last_work[uuid] = time.monotonic()
 
     def _note_exit(self, child_id: int, child: Child, code: int) -> None:
         self._post(events.ChildExited(child_id, code, tuple(child.output)))
 
     def _receive(self, child_id: int, child: Child, message: messages.FromChild, body: bytes) -> None:
-        if message["type"] == "abort":
+        self._note_work(child_id)
+        if message["type"] == "draw":
+            child.send(*noise.answer(message, body, self._device))
+        elif message["type"] == "abort":
             child.relay.cancel(message["call"])
         elif message["type"] == "request":
             child.relay.start(message, body, functools.partial(self._keep_answer, message["id"]))
@@ -94,6 +120,8 @@ class Children:
             self._note_activity(message, body)
         elif message["type"] == "replay":
             self._post(events.ReplayNeeded(message["id"], message["reason"]))
+        elif message["type"] == "discarded":
+            self._post(events.ResultDiscarded(message["id"], message["reason"]))
         elif message["type"] == "progress":
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
         elif message["type"] == "memory":
@@ -101,6 +129,7 @@ class Children:
         elif message["type"] == "repeated":
             self._note_check_result(message)
         else:
+            child.has_job = False
             cause = failures.parse_failure(message["failure"]) if message["failure"] else None
             self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
 

@@ -40,7 +40,7 @@ class Claims:
         self._chosen: dict[int, tuple[graph.Prompt, dict[int, str]]] = {}  # By id(prompt). It is never changed.
         self._vacated: set[tuple[int, str]] = set()  # The claims of the latest prompt, each with its cause.
 
-    def read_usage(self) -> Usage:
+    def read_usage(self, of_children: frozenset[str] = frozenset()) -> Usage:
         """Returns the GPUs that ComfyUI uses now, or for its next prompts. Any thread may call it."""
         others = self._gpus.others
         reasons = {index: HOLDS_MEMORY for index in others if self._gpus.holds_memory(index)}
@@ -50,7 +50,8 @@ class Claims:
             reasons[index] = f"{node} of a running or queued prompt uses it"
         # A GPU without a claim may get a model, so the next claim must empty it again.
         self._vacated = {claim for claim in self._vacated if claim[0] in reasons}
-        return Usage(self._gpus.own, tuple((others[index], reason) for index, reason in sorted(reasons.items())))
+        claims = tuple((others[index], reason) for index, reason in sorted(reasons.items()))
+        return Usage(self._gpus.own, claims, of_children)
 
     def begin_prompt(self, prompt: graph.Prompt, outputs: Iterable[str]) -> bool:
         """Returns whether a prompt needs a GPU that the previous one did not claim. The execution thread calls it."""
@@ -102,20 +103,27 @@ def vacate(read_gpus: Callable[[], Sequence[GPU]], may_have_job: Callable[[Colle
 def _free_claimed(
     read_gpus: Callable[[], Sequence[GPU]], may_have_job: Callable[[Collection[str]], bool], is_over: threading.Event
 ) -> None:
-    """The request is repeated, because the coordinator skips a model until a cancelled forward has ended."""
     names = [gpu.name for gpu in read_gpus() if gpu.is_claimed]
     if not names:
         return
     while may_have_job(names) and not is_over.wait(RETRY_SECONDS):
         pass
-    for attempt in range(MAX_FREE_REQUESTS + 1):
-        occupied = [gpu for gpu in read_gpus() if gpu.name in names and gpu.free_bytes < gpu.memory_bytes]
-        if not occupied:
-            return
+    if occupied := free_agents_models(read_gpus, names, is_over):
+        log.warning("distorch: this prompt uses %s, but a model of the cluster is still there", ", ".join(occupied))
+
+
+def free_agents_models(read_gpus: Callable[[], Sequence[GPU]], names: Collection[str], is_over: threading.Event) -> list[str]:
+    """Has the agent's models leave some GPUs of this PC. Returns those that still hold one. It raises ClusterError.
+
+    The request is repeated, because the coordinator skips a model until a cancelled forward has ended.
+    """
+    attempt = 0
+    while True:
+        occupied = [gpu for gpu in read_gpus() if gpu.name in names and gpu.holds_agents_model]
         devices = [gpu.name for gpu in occupied]
-        if attempt == MAX_FREE_REQUESTS or is_over.wait(RETRY_SECONDS if attempt else 0):
-            log.warning("distorch: this prompt uses %s, but a model of the cluster is still there", ", ".join(devices))
-            return
+        if not occupied or attempt == MAX_FREE_REQUESTS or is_over.wait(RETRY_SECONDS if attempt else 0):
+            return devices
         # The models leave RAM too, which ComfyUI needs now. An older coordinator can only free all GPUs.
         body = {"devices": devices, "free_memory": True} if occupied[0].is_excludable else {"unload_models": True}
         endpoint_state.cluster.client().send("POST", "/v1/free", body, FREE_SECONDS)
+        attempt += 1

@@ -30,7 +30,7 @@ from ..core.queued import Queued
 from ..core.records import Record
 from ..core.scheduler import Scheduler
 from ..core.state import State
-from . import claims, settings
+from . import claims, gpus, settings
 from .catalog import Catalog
 from .checks import Checks
 from .effects import Effects
@@ -39,6 +39,7 @@ from .polling import Poller
 
 T = TypeVar("T")
 R = TypeVar("R", bound=actions.Reply)
+QUESTIONS = (events.TurnReached, events.GPUChosen, events.AnswerMissing)  # Their senders must not wake each other.
 
 
 class Dispatcher:
@@ -49,7 +50,7 @@ class Dispatcher:
         self.clock = clock
         self.claims = claims.Claims(queue)
         self.plans = Plans(self._is_shared)
-        self.effects = Effects(self.post, self.find_catalog, queue, checks)
+        self.effects = Effects(self.post, self.find_catalog, lambda: self.read_household().gpus, queue, checks)
         self.poller = Poller(self)
         self._scheduler = Scheduler()
         self._lock = threading.Condition()  # It is notified after each step.
@@ -73,7 +74,7 @@ class Dispatcher:
                     self.poller.wake()
                 else:
                     self.effects.submit(action)
-            if not isinstance(event, (events.TurnReached, events.AnswerMissing)):  # Waiters would wake each other.
+            if not isinstance(event, QUESTIONS):
                 self._lock.notify_all()
         return replies
 
@@ -109,16 +110,20 @@ class Dispatcher:
     def find_item(self, entry: Entry) -> Queued:
         return self.plans.find(entry, self.query(lambda state: state.plan_rules))
 
+    def read_usage(self) -> gpus.Usage:
+        return self.claims.read_usage(self.effects.children.list_used_gpus(gpus.OTHER_USE_SECONDS))
+
     def read_household(self) -> Household:
         """Asks the cluster for its GPUs now. It raises ClusterError."""
-        listed = self.poller.survey.read_gpus_now(dict(settings.read().gpu_choices), self.claims.read_usage())
+        listed = self.poller.survey.read_gpus_now(dict(settings.read().gpu_choices), self.read_usage())
         return Household(listed, self.checks.list_excluded(listed))
 
     def vacate_claimed_gpus(self, item: Queued) -> None:
-        """Waits briefly until the cluster has left the further GPUs of this PC that a beginning prompt uses."""
+        """Waits briefly until the agent and the children have left the further GPUs that a beginning prompt uses."""
         if self.claims.begin_prompt(item.prompt, item.outputs):
             self.poller.wake()
             claims.vacate(lambda: self.read_household().gpus, self._may_have_job)
+        self.effects.await_freed_gpus()
 
     def _may_have_job(self, names: Collection[str]) -> bool:
         """Returns True until the core knows that these GPUs are left out, and their cancelled jobs have ended."""

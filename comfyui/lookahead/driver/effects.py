@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from ...endpoint import demo_model, unload
@@ -15,10 +16,11 @@ from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import replicas
 from ..core import actions, events
+from ..core.gpus import GPU
 from . import memory, stored_times
 from .catalog import Catalog
 from .checks import Checks
-from .children import Children
+from .children import EXIT_SECONDS, Children
 from .preparation import JobData, Preparer
 from .task_thread import TaskThread
 
@@ -37,18 +39,25 @@ class Forwards(Protocol):
 
 class Effects:
     def __init__(
-        self, post: Callable[[events.Event], object], find_catalog: Callable[[], Catalog], queue: Any, checks: Checks
+        self,
+        post: Callable[[events.Event], object],
+        find_catalog: Callable[[], Catalog],
+        read_gpus: Callable[[], Sequence[GPU]],
+        queue: Any,
+        checks: Checks,
     ) -> None:
-        """queue is ComfyUI's PromptQueue."""
+        """read_gpus asks the cluster. queue is ComfyUI's PromptQueue."""
         self.jobs: dict[int, JobData] = {}  # By id. Only the thread of the actions changes it.
         self.forwards: Forwards | None = None  # ComfyUI's execution thread sets it.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
-        self.preparer = Preparer(checks)
+        self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog
         self._queue = queue
         self._checks = checks
+        self._gpus_freed = threading.Event()  # It is set when all direct children that had to end have done so.
+        self._gpus_freed.set()
         self._actions = TaskThread("distorch-lookahead-actions")
         self._requests = TaskThread("distorch-lookahead-requests")
         self._cleanup = TaskThread("distorch-lookahead-cleanup")
@@ -68,6 +77,13 @@ class Effects:
             replicas.expect_queue(wanted, has_queue=action.has_queue)
         else:
             self._actions.submit(functools.partial(self._carry_out, action))
+        if isinstance(action, actions.StopChild) and action.frees_gpu:
+            self._gpus_freed = threading.Event()
+            self._actions.submit(self._gpus_freed.set)
+
+    def await_freed_gpus(self) -> None:
+        """Waits until the direct children that the core has stopped hold no GPU memory any more."""
+        self._gpus_freed.wait(EXIT_SECONDS)
 
     def _carry_out(self, action: actions.Action) -> None:
         if isinstance(action, actions.Log):
@@ -78,7 +94,10 @@ class Effects:
             self.children.start(action, self._find_catalog())
         elif isinstance(action, actions.StopChild):
             log.debug("distorch: child %d ends: %s", action.child, action.reason)
-            self.children.stop(action.child)
+            self.children.stop(action)
+        elif isinstance(action, actions.UnloadChild):
+            if child := self.children.find(action.child):
+                child.send({"type": "unload"})
         elif isinstance(action, actions.PrepareJob):
             self._prepare(action)
         elif isinstance(action, actions.SendJob):
@@ -96,6 +115,7 @@ class Effects:
                 forwards.fail(action.reason)
         elif isinstance(action, actions.ReserveMemory):
             self.budget.reserve(action.starting_children, action.children, action.job_bytes)
+            self.budget.pinned_limit.share(action.direct_children)
         elif isinstance(action, actions.EvictWeights):
             memory.ask_for_space(self._queue)
         elif isinstance(action, actions.FreeCluster):
@@ -131,7 +151,9 @@ class Effects:
         child = self.children.find(action.child)
         data = self.jobs[action.job.id]
         if child is not None and data.request is not None:
-            child.send_job({**data.request, "gpu_bytes": action.gpu_bytes}, data.payloads)
+            data.request["gpu_bytes"] = action.gpu_bytes
+            data.request["direct_children"] = action.direct_children
+            child.send_job(data.request, data.payloads)
         data.request = None
         data.payloads = {}
 

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ... import nodes
+from ... import boundary, nodes
 from ...endpoint import state as endpoint_state
 from ..core.gpus import GPU, Identity
 from .comfyui_gpus import Traits, list_matches, normalise_uuid
@@ -23,6 +23,11 @@ INTEGRATED = "it is an integrated GPU"
 NO_GPU = "it has no GPU"
 MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
 OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update distorch"
+# These are the reasons for which the agent computes on a GPU of this PC.
+NOT_NVIDIA = "ComfyUI's own code runs on a further GPU only if both GPUs are NVIDIA's and report a UUID"
+NO_WHOLE_CALLS = "this ComfyUI is too new or too old for whole calls"
+BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
+OTHER_USE_SECONDS = 150.0  # The agent keeps that code for two minutes, and needs some seconds to notice a change.
 OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
 CONDITIONS = {
     "paused": "its PC is paused",
@@ -40,6 +45,7 @@ class Usage(NamedTuple):
 
     own: Traits | None = None  # None if it computes on the CPU.
     claims: tuple[tuple[Traits, str], ...] = ()  # The further ones, each with a clause on the reason.
+    of_children: frozenset[str] = frozenset()  # The UUIDs of those whose other_use may come from a direct child.
 
 
 class _LocalGPU(NamedTuple):
@@ -109,7 +115,7 @@ def _identify_gpu(node: Node, device: Device) -> Identity:
 
 
 def _list_neighbours(node: Node, device: Device) -> list[Device]:
-    return [other for other in list_accelerators(node) if other is not device]
+    return [other for other in list_accelerators(node) if other["name"] != device["name"]]
 
 
 def _read_traits(node: Node, device: Device) -> Traits:
@@ -136,7 +142,13 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
     for index, each in enumerate(local):
         if index in surely_own:
             continue
-        gpu = _describe_gpu(answer, each.node, each.device, choices)
+        is_own_use = each.traits.uuid in usage.of_children and each.device.get("other_use") == BUSY_GPU
+        device = each.device
+        if is_own_use and not device.get("lost"):
+            device = {**device, "other_use": ""}
+        gpu = _describe_gpu(answer, each.node, device, choices)
+        obstacle = _find_direct_obstacle(each.traits, [traits[own_index] for own_index in with_own_uuid])
+        gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
         is_excludable = bool(answer.get("excludes_devices"))
         gpu = dataclasses.replace(gpu, is_local=True, is_excludable=is_excludable)
         uuid = each.traits.uuid
@@ -153,6 +165,13 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
             gpu = dataclasses.replace(gpu, absence=OLD_COORDINATOR)
         gpus.append(gpu)
     return gpus
+
+
+def _find_direct_obstacle(gpu: Traits, own: Sequence[Traits]) -> str:
+    """own has the agents' entries for ComfyUI's GPU. Only CUDA selects a GPU by the UUID that PyTorch reports."""
+    if not own or any(each.kind != "cuda" or not each.uuid for each in (gpu, *own)):
+        return NOT_NVIDIA
+    return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
 
 
 def _list_other_nodes(answer: Answer, node: Node) -> list[str]:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The memory that children take from ComfyUI's PC. Each has a context on ComfyUI's GPU, because a sampler computes there."""
+"""The memory that children take from ComfyUI's PC. A relaying one has a context on ComfyUI's GPU, where its sampler computes."""
 
 from __future__ import annotations
 
@@ -64,11 +64,36 @@ def measure_own_ram() -> int:
     return int(psutil.Process().memory_info().rss)
 
 
+class PinnedLimit:
+    """Divides ComfyUI's limit for pinned RAM. Each process would otherwise pin up to nine tenths of the PC's RAM."""
+
+    def __init__(self) -> None:
+        self._whole_bytes = getattr(comfy.model_management, "MAX_PINNED_MEMORY", 0)
+
+    def share(self, direct_children: int) -> None:
+        """Applies from the next weight that this process pins."""
+        if self._whole_bytes > 0:
+            comfy.model_management.MAX_PINNED_MEMORY = self._whole_bytes / (1 + direct_children)
+
+
+def find_model_ram_shortage(file_bytes: int, gpu_bytes: int) -> str:
+    """Returns why a direct child cannot load some files, or "".
+
+    Dynamic VRAM maps them, so that all processes share them. Otherwise the weights that do not fit the GPU take RAM.
+    """
+    needed = 0 if has_dynamic_vram() else file_bytes - gpu_bytes
+    available = psutil.virtual_memory().available - SPARE_RAM_BYTES
+    if needed <= max(0, available):
+        return ""
+    return f"a second copy of its models needs {memory_size(needed)} of RAM, and this PC can spare {memory_size(max(0, available))}"
+
+
 class Budget:
     """Decides whether another child fits, and keeps ComfyUI's models out of the children's GPU memory."""
 
     def __init__(self) -> None:
         self.child_ram_bytes = USUAL_RAM_BYTES
+        self.pinned_limit = PinnedLimit()
         self._reserved_bytes = 0
         self._headroom_bytes = 0
 

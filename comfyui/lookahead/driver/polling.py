@@ -115,15 +115,16 @@ class Poller:
 
     def _update_gpus(self) -> None:
         choices = self._dispatcher.query(lambda state: dict(state.settings.gpu_choices))
-        self.survey.update_gpus(choices, self._dispatcher.claims.read_usage())
+        self.survey.update_gpus(choices, self._dispatcher.read_usage())
 
     def _make_tick(self, household: Household) -> events.Tick:
         dispatcher = self._dispatcher
         may_need_child = dispatcher.query(lambda state: state.may_need_child)
         files = dispatcher.query(lambda state: state.latest.plan.files if state.latest else frozenset())
+        direct_gpus = dispatcher.query(lambda state: frozenset(state.pool.direct_gpus))
         return events.Tick(
             children=dispatcher.effects.children.read_statuses(),
-            checks=dispatcher.checks.list_due(household, files),
+            checks=dispatcher.checks.list_due(household, files, direct_gpus),
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_gpu_full=may_need_child and memory.is_gpu_full(),
             has_cache=settings.has_cache(),

@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import dataclasses
+import threading
+from collections.abc import Callable, Sequence
 
 import folder_paths
 
@@ -15,10 +17,12 @@ from ...errors import ClusterError
 from ...prompts.plan import Mode
 from ..core import events
 from ..core.actions import PrepareJob
+from ..core.gpus import GPU
 from ..core.job import Job, Purpose
+from ..core.pace import Change
 from ..protocol import payload
 from ..protocol.messages import JobRequest
-from . import files, job_errors, readiness_job, requests
+from . import claims, files, job_errors, memory, readiness_job, requests
 from .answers import Answers, RecentParts
 from .call_results import CallResults
 from .checks import Checks
@@ -39,8 +43,9 @@ class JobData:
 class Preparer:
     """One thread calls prepare."""
 
-    def __init__(self, checks: Checks) -> None:
+    def __init__(self, checks: Checks, read_gpus: Callable[[], Sequence[GPU]]) -> None:
         self._checks = checks
+        self._read_gpus = read_gpus
         self._epoch = 0
         self._parts = RecentParts()
         self._payloads = payload.Cache()
@@ -57,6 +62,8 @@ class Preparer:
             self._parts = RecentParts()
             self.forget_payloads()
         try:
+            if job.is_direct and (obstacle := self._find_direct_obstacle(action)):
+                return events.JobNotPrepared(job.id, obstacle, needs_agent=True)
             if job.purpose is Purpose.READINESS:
                 return self._prepare_readiness(job, data)
             if job.purpose is Purpose.LOADERS:
@@ -69,10 +76,20 @@ class Preparer:
             failure = None if is_passing else job_errors.describe_refusal(error, job.item.prompt)
             return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
 
+    def _find_direct_obstacle(self, action: PrepareJob) -> str:
+        """Has the agent leave a direct job's GPU. Returns a clause on why that job cannot run, or ""."""
+        job = action.job
+        if job.purpose is Purpose.READINESS:
+            return ""
+        if claims.free_agents_models(self._read_gpus, [job.gpu], threading.Event()):
+            return "a model of the cluster stays on that GPU"
+        file_bytes = sum(map(files.measure_models, job.plan.users_loaders.values()))
+        return memory.find_model_ram_shortage(file_bytes, action.gpu_memory_bytes) if job.pace.change is Change.FILES else ""
+
     def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
-        if not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):
+        if not job.is_direct and not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):
             return events.JobNotPrepared(job.id, "", is_gpu_full=True)
-        prompt = readiness_job.make_prompt(job.excludes)
+        prompt = readiness_job.DIRECT_PROMPT if job.is_direct else readiness_job.make_prompt(job.excludes)
         data.request = requests.make_bare_request(job, prompt, [readiness_job.TARGET])
         data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
         return events.JobPrepared(job.id)
@@ -84,7 +101,9 @@ class Preparer:
             files.check_copies(job.cut.prompt)
         if job.purpose is not Purpose.CHECK:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
-            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, data.revisions)
+            # Another GPU rounds an encoding differently, although its key is the same.
+            scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
+            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope)
             data.calls = CallResults(data.answers) if request["caches_calls"] else None
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Starts, feeds and ends one child process. No method blocks on the child."""
+"""Starts, feeds and ends one child process. Only await_exit blocks on the child."""
 
 from __future__ import annotations
 
@@ -67,11 +67,12 @@ class Child:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={**os.environ, **VARIABLES},
+            env={**os.environ, **VARIABLES, **_select_gpu(setup["gpu_uuid"])},
             creationflags=job_object.CREATION_FLAGS,
         )
         self._close_job = job_object.add_process(self._process)
         self.start_time = time.monotonic()
+        self.has_job = False  # The receiver of its messages clears it.
         self._on_message = on_message
         self._on_exit = on_exit
         self._inputs: frozenset[str] = frozenset()  # the digests of the data that it has kept from its latest job
@@ -113,6 +114,7 @@ class Child:
         for digest in inputs.keys() - self._inputs:
             self.send({"type": "input", "digest": digest}, inputs[digest])
         self._inputs = frozenset(inputs)
+        self.has_job = True
         self.send({**request, "inputs": sorted(inputs)})
 
     def cancel(self, job_id: int) -> None:
@@ -122,6 +124,10 @@ class Child:
 
     def stop(self) -> None:
         self._process.kill()
+
+    def await_exit(self, seconds: float) -> None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(seconds)
 
     def _reply(self, message: messages.Reply, payload: bytes) -> None:
         self._last_reply = time.monotonic()
@@ -163,6 +169,11 @@ class Child:
             shutil.rmtree(self._scratch, ignore_errors=True)
             self._log_reader.join(1)
             self._on_exit(self, code)
+
+
+def _select_gpu(uuid: str) -> dict[str, str]:
+    """Returns the variables that hide all other GPUs from a direct child. Numbers would differ between programs."""
+    return {"CUDA_VISIBLE_DEVICES": f"GPU-{uuid}"} if uuid else {}
 
 
 def _start_thread(function: Callable[[Any], None], pipe: IO[bytes] | None) -> threading.Thread:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The prompt of the readiness job: two steps of the demo model, which every agent has built in."""
+"""The prompt of the readiness job: two steps of the demo model, which every agent has built in, or a direct child's kernels."""
 
 from __future__ import annotations
 
@@ -12,8 +12,13 @@ from ...prompts import moves
 from ...prompts.graph import Prompt
 
 CHECK_NODE = "DistorchCheckFinite"  # exists only in a child
+KERNELS_NODE = "DistorchTestKernels"  # exists only in a direct child
 MODEL_FILE = "distorch_demo.safetensors"
 TARGET = "check"
+DIRECT_PROMPT: Prompt = {
+    "kernels": {"class_type": KERNELS_NODE, "inputs": {}},
+    TARGET: {"class_type": CHECK_NODE, "inputs": {"latent": ["kernels", 0]}},
+}
 
 
 def make_prompt(excludes: Collection[str]) -> Prompt:

@@ -23,7 +23,7 @@ Payloads = dict[str, bytes]  # By the digests of their content.
 
 
 def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobRequest:
-    """Returns a request that only runs some nodes. The sender sets its epoch, its inputs and its cap."""
+    """Returns a request that only runs some nodes. The sender sets its epoch, its inputs and its limits."""
     item = job.item
     # The copies matter, because ComfyUI's execution thread may add keys to the nodes meanwhile.
     original = {node: value.copy() for node, value in (item.prompt or prompt).items()}
@@ -47,6 +47,8 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "unexpandable": [],
         "caches_calls": False,
         "expects_replay": True,
+        "returned": job.returned_node,
+        "direct_children": 0,
     }
 
 

@@ -34,6 +34,7 @@ def read(previous: Settings = DEFAULTS) -> Settings:
         uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
         shares_images=stored.get("distorch.shareSingleImages") is True,
         prepares_next=stored.get("distorch.prepareNext") is True,
+        allows_direct_jobs=stored.get("distorch.directJobs") is not False,
         permissions=Permissions(_read_list(), _split_names(allowed.replace(",", "\n") if isinstance(allowed, str) else "")),
         gpu_choices=_parse_gpu_choices(stored.get("distorch.gpus")),
     )
@@ -68,7 +69,7 @@ def _list_flags() -> dict[str, Any]:
     return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
 
 
-def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = True) -> messages.Setup:
+def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = True, gpu_uuid: str = "") -> messages.Setup:
     """Returns the first message to a child. The flags matter because the noise of some samplers depends on the device."""
     listed = folder_paths.folder_names_and_paths.items()
     trusted = known.list_trusted_packs()
@@ -91,4 +92,5 @@ def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = 
         "certificate": certificate,
         "package": __name__.rsplit(".", 2)[0],
         "scratch": "",  # process.Child creates it.
+        "gpu_uuid": gpu_uuid,
     }

@@ -21,7 +21,7 @@ from ...forwards.forward_cache import Send
 from ...remote import Request
 from ..core import events
 from ..core.actions import Choice
-from ..core.job import ClusterFault, Job
+from ..core.job import ClusterFault, Job, Purpose
 from ..driver.answers import Answer, Answers
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
@@ -143,7 +143,7 @@ class Replay:
     def count_whole_sampling(self) -> str:
         """Notes that ComfyUI has used the job's result of a whole sampling. Returns the line that says so."""
         assert self.job is not None
-        line = f"sampled ahead on {self.job.gpu}{self._difference}"
+        line = f"sampled {'' if self.job.purpose is Purpose.CHOSEN else 'ahead '}on {self.job.gpu}{self._difference}"
         self._count_hit(line, has_other_class=True)
         return line
 

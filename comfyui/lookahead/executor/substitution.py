@@ -18,6 +18,7 @@ from ...prompts import graph
 from ...prompts.graph import Node, Prompt, ancestors, links
 from ...prompts.moves import place_loader
 from ...prompts.plan import Mode, Plan, replace_loader
+from ..core.gpus import GPU
 
 GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key
@@ -30,8 +31,14 @@ class Placement:
     gpu: str  # the only GPU that computes, or "" for all
     excludes: tuple[str, ...]  # the other nodes and devices
     on_cluster: frozenset[str]
-    is_forced: bool = False  # its samplers run even if ComfyUI has their outputs from another PC
+    chosen: GPU | None = None  # it is set if the user has chosen that GPU
     keeps_loaders: bool = False  # ComfyUI takes the results of whole calls, so it needs no model of the cluster
+    is_direct: bool = False  # that GPU runs the user's own loaders
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether its samplers run even if ComfyUI has their outputs from another PC."""
+        return self.chosen is not None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,6 +60,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     nodes = dict(prompt)
     replacements = {} if placement.keeps_loaders else plan.moves
     computing = plan.computing if placement.keeps_loaders else frozenset()
+    if placement.keeps_loaders and placement.is_forced:
+        computing = computing.union(plan.loaders)
     holders = {source for source, _ in plan.objects}
     copied: Prompt = {}
     moved: set[str] = set()
@@ -86,7 +95,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         copied = {_name_copy(node): copied.get(_name_copy(node), STUB) for node in separate}
     copies = {node: _name_copy(node) for node in separate if _name_copy(node) in copied}
     keyed_as = {**{node: node for node in plan.digests if node not in separate}, **{copy: node for node, copy in copies.items()}}
-    used = plan.moves.keys() & (placement.on_cluster if placement.keeps_loaders else moved)
+    used = plan.moves.keys() & (() if placement.is_direct else placement.on_cluster if placement.keeps_loaders else moved)
     dropped = tuple(setting for node, move in plan.moves.items() if node in used for setting in move.dropped)
     return Substitution(placement, {**nodes, **copied}, keyed_as, copies, frozenset(moved), frozenset(separate), dropped)
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import dataclasses
 import functools
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -21,7 +22,7 @@ from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
 from ..core import actions, events
-from ..core.gpus import Household
+from ..core.gpus import GPU, Household
 from ..core.job import Job
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..driver import files, survey
@@ -78,6 +79,9 @@ class Turn(progress.ProgressHandler):
             self._report_local(self._plan.obstacle)
         can_move = self._plan.moves and self._plan.targets and not must_stay
         placement = self._choose_placement(data.job if data else None) if can_move else None
+        if placement is not None and placement.is_forced and (chosen := self.request_direct_job(placement.chosen)):
+            data = chosen
+            placement = dataclasses.replace(placement, keeps_loaders=True, is_direct=True)
         if placement is not None:
             self._substitution = self._substituter.substitute(self._item, placement)
             self._fallback = None if placement.keeps_loaders else Fallback(self._item, self._substitution, self._cache)
@@ -119,12 +123,19 @@ class Turn(progress.ProgressHandler):
         """Continues a line that ends with the name of the GPU that computed in ComfyUI's place."""
         if (found := self._substitution) is None:
             return ""
-        text = ", which rounds differently" + (f" and does not apply {', '.join(found.dropped)}" if found.dropped else "")
+        text = ", which may round differently" if found.placement.is_direct else ", which rounds differently"
+        text += f" and does not apply {', '.join(found.dropped)}" if found.dropped else ""
         if not self._plan.loaders.keys() <= found.placement.on_cluster:  # Run on would compute all samplers there
             return f"{text}; another sampler of this prompt ran elsewhere"
         return f'{text}; to repeat it, open its workflow and press "Run on {found.placement.gpu}" in the distorch tab'
 
-    def _await_decision(self) -> Job | None:
+    def request_direct_job(self, gpu: GPU | None, returned_node: str = "") -> JobData | None:
+        """Has a GPU compute the running prompt as its jobs do. Returns None once that GPU is free for its agent."""
+        job = self._await_decision(events.GPUChosen(gpu, returned_node))
+        self._dispatcher.effects.await_freed_gpus()
+        return self._dispatcher.effects.jobs.get(job.id) if job else None
+
+    def _await_decision(self, question: events.Event) -> Job | None:
         """Returns the job to replay. It may first wait for that job's first step, until the user cancels the prompt."""
         while True:
             try:
@@ -132,13 +143,13 @@ class Turn(progress.ProgressHandler):
             except comfy.model_management.InterruptProcessingException:
                 self._is_cancelled = True
                 return None
-            decision = self._dispatcher.decide(events.TurnReached(), INTERRUPT_SECONDS)
+            decision = self._dispatcher.decide(question, INTERRUPT_SECONDS)
             if decision.choice is not actions.Choice.WAIT:
                 log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
                 return decision.job
 
     def _take_job(self) -> JobData | None:
-        job = self._await_decision()
+        job = self._await_decision(events.TurnReached())
         data = self._dispatcher.effects.jobs.get(job.id) if job and not self._item.run_on else None
         if job is None or data is None:
             return None
@@ -156,10 +167,10 @@ class Turn(progress.ProgressHandler):
             if job is None:
                 return None
             on_cluster = _leave_out_inputs(job.list_nodes(), nodes)
-            return Placement(job.gpu, job.excludes, on_cluster, keeps_loaders=not job.replay_reason)
+            return Placement(job.gpu, job.excludes, on_cluster, keeps_loaders=job.is_direct or not job.replay_reason, is_direct=job.is_direct)
         household = _ask(self._dispatcher.read_household) or Household()
         if chosen := household.resolve(name):
-            return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), is_forced=True)
+            return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), chosen=chosen)
         if household.others and not name:
             return Placement("", household.shared_excludes, _leave_out_inputs(nodes, nodes))
         self._report_local(household.explain_absence(name) if name else "no other GPU answers")

@@ -14,6 +14,8 @@ KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
 BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
 WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
 UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the whole call's result instead.
+RETURNED_OUTPUTS = "outputs"  # See JobRequest.returned.
+RANDOM_FUNCTIONS = ("rand", "randn")  # Of torch.
 
 
 # ComfyUI sends the following messages.
@@ -35,6 +37,7 @@ class Setup(TypedDict):
     certificate: str
     package: str  # The module name of the folder lookahead.
     scratch: str
+    gpu_uuid: str  # Of the GPU that a direct child opens, or "" for a child on ComfyUI's GPU.
 
 
 class Input(TypedDict):
@@ -62,6 +65,14 @@ class JobRequest(TypedDict):
     unexpandable: list[str]
     caches_calls: bool  # Whether it sends the results of whole calls.
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
+    returned: str  # The node whose outputs it sends under the name RETURNED_OUTPUTS, or "".
+    direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
+
+
+class Unload(TypedDict):
+    """The child drops its models and its cache after its present job."""
+
+    type: Literal["unload"]
 
 
 class Cancel(TypedDict):
@@ -77,14 +88,14 @@ class RequestError(TypedDict):
 
 
 class Reply(TypedDict):
-    """Its payload is the cluster's answer to a Request."""
+    """Its payload is the cluster's answer to a Request, or the numbers of a Draw."""
 
     type: Literal["reply"]
     call: int
     error: RequestError | None
 
 
-ToChild = Union[Input, JobRequest, Cancel, Reply]
+ToChild = Union[Input, JobRequest, Unload, Cancel, Reply]
 
 
 # A child sends the following messages. The field id names a job.
@@ -146,6 +157,19 @@ class Request(TypedDict):
     patience: float
 
 
+class Draw(TypedDict):
+    """Asks for random numbers from ComfyUI's GPU. Its payload is the state of the generator.
+
+    The Reply has those numbers and the later state, in the format of values.py.
+    """
+
+    type: Literal["draw"]
+    call: int
+    function: str  # One of RANDOM_FUNCTIONS.
+    count: int
+    dtype: str  # The name of a floating-point type in torch.
+
+
 class CallState(TypedDict):
     """A whole call has begun or ended."""
 
@@ -185,6 +209,14 @@ class ReplayNeeded(TypedDict):
     reason: str  # Completes "because of".
 
 
+class Discarded(TypedDict):
+    """The job leaves a decoding to ComfyUI."""
+
+    type: Literal["discarded"]
+    id: int
+    reason: str  # A clause.
+
+
 class Abort(TypedDict):
     type: Literal["abort"]
     call: int
@@ -213,5 +245,5 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-FromJob = Union[Active, Progress, Memory, Request, CallState, ResultPart, ReplayNeeded, CheckResult, End]
-FromChild = Union[Importing, Ready, StartFailed, Abort, FromJob]
+FromJob = Union[Active, Progress, Memory, Request, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, End]
+FromChild = Union[Importing, Ready, StartFailed, Abort, Draw, FromJob]

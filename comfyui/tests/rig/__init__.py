@@ -24,6 +24,7 @@ from .comfyui import ComfyUI
 TESTS = pathlib.Path(__file__).resolve().parents[1]
 THIS_PC = "den"
 OTHER_PC = "attic"
+SECOND_GPU = "den/cuda:1"
 SWITCH_ON = {"distorch.useOtherPCs": True}
 
 
@@ -52,8 +53,12 @@ class Cluster(test_cluster.Cluster):
 
 
 class Rig:
-    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON):
-        """packs are further files or folders for custom_nodes. Call close at the end."""
+    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False):
+        """packs are further files or folders for custom_nodes. Call close at the end.
+
+        With has_two_gpus, the only helper is a second GPU of this PC, which a direct child pretends to open.
+        """
+        self.helper = SECOND_GPU if has_two_gpus else OTHER_PC
         with contextlib.ExitStack() as self._stack:
             self.folder = pathlib.Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="distorch-rig-")))
             self.root = self.folder / "ComfyUI"
@@ -65,6 +70,7 @@ class Rig:
             self.cluster = Cluster(self.models)
             self._stack.callback(self.cluster.close)
             variables = {"DISTORCH_CONNECTION": self.cluster.line, "DISTORCH_LOCAL_NODES": THIS_PC}
+            variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""
             self.comfyui = self._start("user", [], variables)
             self._stack = self._stack.pop_all()
 
@@ -154,7 +160,7 @@ class Rig:
     def warm_up(self, prompt):
         """Runs a prompt in ComfyUI, and waits until the other PC has repeated it and is checked. Returns its result."""
         result = self.comfyui.run(prompt)
-        self.wait_for_status("the other PC has the models", lambda status: status["warm_pcs"] == [OTHER_PC])
+        self.wait_for_status("the other PC has the models", lambda status: status["warm_pcs"] == [self.helper])
         self.settle()
         return result
 

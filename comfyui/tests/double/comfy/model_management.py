@@ -54,6 +54,10 @@ def get_free_memory(dev=None, torch_free_too=False):
     return (free_bytes, 0) if torch_free_too else free_bytes
 
 
+def unload_all_models():
+    pass
+
+
 def soft_empty_cache():
     pass
 

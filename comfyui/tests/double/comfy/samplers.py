@@ -41,8 +41,10 @@ def sample_heun(*args, **kwargs):
     return sample_euler(*args, **kwargs, is_corrected=True)
 
 
-def sample_euler_ancestral(*args, **kwargs):
-    raise NotImplementedError
+def sample_euler_ancestral(model, x, *args, **kwargs):
+    """Adds noise only once. As in ComfyUI, it is drawn on the device."""
+    generator = torch.Generator(device=x.device).manual_seed(1)
+    return sample_euler(model, x + torch.randn(x.shape, device=x.device, generator=generator), *args, **kwargs)
 
 
 class KSAMPLER:

@@ -3,8 +3,10 @@
 
 """A node pack that makes sampling ahead independent of real time, and reports what the tab does not show."""
 
+import functools
 import importlib
 import math
+import os
 import sys
 import threading
 import types
@@ -12,6 +14,7 @@ import types
 import nodes
 import script
 import server
+import torch
 from aiohttp import web
 
 NODE_CLASS_MAPPINGS = {}
@@ -50,6 +53,27 @@ def record_forwards():
         return call(self, method, path, *args, **kwargs)
 
     client.call = record_and_call
+
+
+def add_gpus():
+    """Makes this PC seem to have two NVIDIA GPUs, and no other PC. The second one has other random numbers."""
+    opened = os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-first")
+    torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
+    if opened != "GPU-first":
+        sample = torch.randn
+        torch.randn = functools.wraps(sample)(lambda *args, **kwargs: sample(*args, **kwargs) * (-1 if "device" in kwargs else 1))
+        torch.randn.__code__ = torch.randn.__code__.replace(co_filename=torch.__file__)  # It stands for a kernel.
+    gpus = load("lookahead.driver.gpus")
+    read_nodes = gpus.read_nodes
+
+    def read_one_pc(previous):
+        answer = read_nodes(previous)
+        (node,) = (node for node in answer["nodes"] if node["name"] == os.environ["DISTORCH_LOCAL_NODES"])
+        listed = enumerate(("first", "second"))
+        devices = [{"name": f"cuda:{index}", "kind": "cuda", "uuid": uuid, "memory": 1 << 34, "free": 1 << 34} for index, uuid in listed]
+        return {**answer, "nodes": [{**node, "devices": devices}]}
+
+    gpus.read_nodes = read_one_pc
 
 
 def count_plans(dispatcher):
@@ -131,6 +155,8 @@ for limit in SHORT_LIMITS:
     module, _, constant = limit.rpartition(".")
     if f"{PACKAGE}.{module}" in sys.modules:
         replace(load(module), constant, HANG_SECONDS)
+if os.environ.get("RIG_HAS_TWO_GPUS"):
+    add_gpus()
 if script.name_process() == "parent":
     record_forwards()
     install(server.PromptServer.instance.routes)

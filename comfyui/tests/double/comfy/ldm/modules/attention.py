@@ -3,11 +3,13 @@
 
 """Double: the choice of the attention kernel."""
 
+import torch
+
 from ... import LocalOnly
 
 
 def optimized_attention(q, k, v, heads, **kwargs):
-    raise LocalOnly
+    return torch.nn.functional.scaled_dot_product_attention(q, k, v)
 
 
 def optimized_attention_masked(q, k, v, heads, **kwargs):

@@ -1,0 +1,86 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Runs the whole calls of a direct child, and rejects those that ComfyUI's own GPU would compute differently."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import types
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import comfy.sd
+
+from .noise import NoiseSupply
+
+UNTILED_METHODS = ("VAE.decode", "VAE.encode")
+ATTENTION_FILE = "attention.py"  # In comfy.ldm.modules.
+
+
+class TiledFallback(RuntimeError):
+    def __init__(self) -> None:
+        super().__init__("the VAE needs tiles on that GPU for lack of memory, and tiles change the image")
+
+
+class _KernelErrors(logging.Handler):
+    """ComfyUI only logs the failure of a quantised attention kernel, and continues with an unquantised one."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.ERROR)
+        self.first = ""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.filename == ATTENTION_FILE:
+            self.first = self.first or record.getMessage()
+
+
+class DirectCalls:
+    """Only the thread that executes nodes uses it."""
+
+    def __init__(self, noise: NoiseSupply, take_denial: Callable[[], str]) -> None:
+        """take_denial returns and forgets the latest action that the confinement has denied."""
+        self._noise = noise
+        self._take_denial = take_denial
+        self._forbids_tiles = False
+        self._guard_class(comfy.sd.VAE)
+
+    def _guard_class(self, cls: type) -> None:
+        """ComfyUI has a method for tiles for each kind of latent, and adds further ones."""
+        for name, method in list(vars(cls).items()):
+            if "tiled" in name and isinstance(method, types.FunctionType):
+                setattr(cls, name, self._guard_tiles(method))
+
+    def _guard_tiles(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def call_unless_fallback(*args: Any, **kwargs: Any) -> Any:
+            if self._forbids_tiles:
+                raise TiledFallback
+            return method(*args, **kwargs)
+
+        return call_unless_fallback
+
+    @contextlib.contextmanager
+    def running(self, method: str = "") -> Iterator[None]:
+        """Surrounds a call. Raises an error if its result must not be used, even if the call has succeeded."""
+        errors = _KernelErrors()
+        logging.getLogger().addHandler(errors)
+        self._forbids_tiles = method in UNTILED_METHODS
+        try:
+            with self._noise.supplying():
+                yield
+        except Exception:
+            self._check_denial()
+            raise
+        finally:
+            self._forbids_tiles = False
+            logging.getLogger().removeHandler(errors)
+        self._check_denial()
+        if errors.first:
+            raise RuntimeError(f"ComfyUI's attention kernel does not work on that GPU ({errors.first})")
+
+    def _check_denial(self) -> None:
+        if denial := self._take_denial():
+            raise PermissionError(f"it {denial}, as a compiler such as Triton does, which only the agent may run")

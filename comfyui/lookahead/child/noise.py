@@ -1,0 +1,133 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Gives a direct child the random numbers of ComfyUI's GPU, so that a seed makes the same image on every GPU.
+
+Ancestral and SDE samplers draw noise on the GPU. CUDA deals the numbers out to its threads, so for a large tensor they
+depend on the GPU's size. The generator's state does not, and so ComfyUI can repeat a draw from that state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import comfy.model_management
+import torch
+
+from ..protocol.messages import RANDOM_FUNCTIONS
+
+# These draw a number for each weight, only to round it.
+ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")
+
+
+class Drawn(NamedTuple):
+    values: torch.Tensor  # In the order of their memory.
+    state: torch.Tensor  # Of the generator afterwards.
+
+
+Ask = Callable[[str, int, torch.dtype, torch.Tensor], Drawn]  # It takes the fields and the payload of a messages.Draw.
+
+
+class UnknownDraw(RuntimeError):
+    def __init__(self) -> None:
+        super().__init__("it draws random numbers on the GPU in a way that ComfyUI's GPU cannot repeat")
+
+
+class _DefaultGenerator:
+    """The global generator of a device."""
+
+    def __init__(self, device: torch.device) -> None:
+        module = torch if device.type == "cpu" else getattr(torch, device.type)
+        self.get_state = module.get_rng_state
+        self.set_state = module.set_rng_state
+        self.initial_seed = torch.initial_seed  # torch.manual_seed seeds all devices alike.
+
+
+class NoiseSupply:
+    """Only the thread that executes nodes uses it."""
+
+    def __init__(self, ask: Ask) -> None:
+        self._ask = ask
+        self._device = comfy.model_management.get_torch_device()
+        self._generator_class = torch.Generator
+        self._default = _DefaultGenerator(self._device)
+        self._states: dict[Any, torch.Tensor] = {}  # By each watched generator, after its latest known draw.
+        # Both GPUs have given the same numbers for these functions, counts and dtypes, so ComfyUI is not asked again.
+        self._equal_draws: set[tuple[str, int, torch.dtype]] = set()
+
+    @contextlib.contextmanager
+    def supplying(self) -> Iterator[None]:
+        """Surrounds a whole call. Raises UnknownDraw if that call has used a generator of the GPU in another way."""
+        replacements: dict[str, Any] = {"Generator": self._make_generator_class()}
+        for function in RANDOM_FUNCTIONS:
+            for name in (function, f"{function}_like"):
+                replacements[name] = self._wrap(function, getattr(torch, name))
+        originals = {name: getattr(torch, name) for name in replacements}
+        self._states = {self._default: self._default.get_state()}
+        vars(torch).update(replacements)
+        try:
+            yield
+            for generator in self._states:
+                self._read_known_state(generator)
+        finally:
+            vars(torch).update(originals)
+            self._states = {}
+
+    def _make_generator_class(self) -> type:
+        real_class = self._generator_class
+
+        def create(_: type, device: Any = "cpu") -> torch.Generator:
+            generator = real_class(device)
+            if torch.device(device).type == self._device.type and not _is_rounding():
+                self._states[generator] = generator.get_state()
+            return generator
+
+        members = {"__call__": create, "__instancecheck__": lambda _, value: isinstance(value, real_class)}
+        watching: type = type("Watching", (type,), members)("Generator", (), {})
+        return watching
+
+    def _wrap(self, function: str, original: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+        @functools.wraps(original)
+        def draw(*args: Any, **kwargs: Any) -> torch.Tensor:
+            generator = kwargs.get("generator") or self._default
+            before = self._read_known_state(generator)
+            result = original(*args, **kwargs)
+            if result.device.type == self._device.type and not _is_rounding():
+                self._replace_values(function, result, generator, before)
+            # On a CPU, the generator that torch.manual_seed returns is the default one.
+            known = self._default if generator is torch.default_generator else generator
+            if known in self._states:
+                self._states[known] = known.get_state()
+            return result
+
+        return draw
+
+    def _replace_values(self, function: str, result: torch.Tensor, generator: Any, before: torch.Tensor) -> None:
+        signature = (function, result.numel(), result.dtype)
+        if signature in self._equal_draws:
+            return
+        drawn = self._ask(*signature, before)
+        own_values = result.as_strided((result.numel(),), (1,))
+        values = drawn.values.to(result.device)
+        if torch.equal(own_values, values) and torch.equal(generator.get_state(), drawn.state):
+            self._equal_draws.add(signature)
+        own_values.copy_(values)
+        generator.set_state(drawn.state)
+
+    def _read_known_state(self, generator: Any) -> torch.Tensor:
+        """Returns a generator's state. Raises UnknownDraw if it has advanced since its latest known draw or seed."""
+        state: torch.Tensor = generator.get_state()
+        if generator in self._states and not torch.equal(state, self._states[generator]):
+            seeded = self._generator_class(self._device).manual_seed(generator.initial_seed())
+            if not torch.equal(state, seeded.get_state()):
+                raise UnknownDraw
+        return state
+
+
+def _is_rounding() -> bool:
+    """Returns whether the caller's caller rounds weights."""
+    return str(sys._getframe(2).f_globals.get("__name__")).startswith(ROUNDING_MODULES)

@@ -1,0 +1,63 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Runs the running prompt as a direct job on the GPU that the user has chosen, so that it repeats that GPU's images."""
+
+from __future__ import annotations
+
+from . import events, jobs, ownership
+from .actions import Choice, Decision
+from .job import Phase, Purpose
+from .pool import CHILD, Child
+from .queued import EVERY_GPU, Running
+from .state import State
+
+LISTING_SECONDS = 15.0  # For a reading of the cluster to have a GPU that the sender has just seen.
+
+
+def decide(state: State, running: Running, event: events.GPUChosen) -> None:
+    name = EVERY_GPU if event.gpu is None else event.gpu.name
+    if name != running.chosen_gpu:
+        running.chosen_gpu = name
+        running.chosen_since = state.now
+        running.has_had_chosen_job = False
+        running.has_declined_job = False
+        state.shortage = ""  # It may be about another kind of child.
+        if earlier := state.jobs.get(running.item.plan.key):
+            jobs.drop(state, earlier, "the user has chosen a GPU for its prompt")
+        state.outbox.tick_soon()
+    is_awaited = event.gpu is not None and bool(event.gpu.uuid) and name not in state.household.others
+    if is_awaited and state.now - running.chosen_since < LISTING_SECONDS:
+        state.outbox.add(Decision(Choice.WAIT, f"{name} is not listed yet"))
+        return
+    ownership.update(state)
+    state.outbox.add(_decide(state, running, event.returned_node))
+
+
+def _decide(state: State, running: Running, returned_node: str) -> Decision:
+    gpu = running.chosen_gpu
+    plan = running.item.plan
+    if gpu not in state.pool.direct_gpus:
+        return Decision(Choice.COMPUTE, state.explain_agent(plan, gpu))
+    job = state.jobs.get(plan.key)
+    if job is not None and job.purpose is Purpose.CHOSEN:
+        is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned_node
+        return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
+    child = state.pool.find_own(gpu)
+    if obstacle := _find_obstacle(state, running, child):
+        state.refusals.add(gpu, plan.kind, obstacle)  # The next question leaves the GPU to the agent.
+    elif child is not None and child.is_idle:
+        running.has_had_chosen_job = True
+        jobs.start(state, running.item, gpu, child, Purpose.CHOSEN, "the user has chosen it")
+        state.jobs[plan.key].returned_node = returned_node
+    elif child is not None and child.job is not None and not child.job.is_done:
+        jobs.drop(state, child.job, "the running prompt needs its GPU")
+    return Decision(Choice.WAIT, f"{gpu} has yet to begin it")
+
+
+def _find_obstacle(state: State, running: Running, child: Child | None) -> str:
+    if running.has_had_chosen_job:
+        return "a job with ComfyUI's own code has ended without a result"
+    if child is None and not state.pool.may_start(state.now):
+        return f"{CHILD} has failed repeatedly"
+    return state.shortage if child is None else ""

@@ -1,0 +1,140 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The noise of a direct child, and the calls whose results it must not send."""
+
+import functools
+import logging
+import os
+import unittest
+from unittest import mock
+
+import comfy.model_management
+import comfy.sd
+import torch
+
+from comfyui.lookahead.child import launch
+from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback
+from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
+from comfyui.lookahead.driver import memory, noise
+from comfyui.lookahead.protocol import payload
+
+CPU = torch.device("cpu")
+GIB = 1 << 30
+REAL_RANDN = torch.randn
+
+
+def seeded(seed=7):
+    return torch.Generator().manual_seed(seed)
+
+
+class Noise(unittest.TestCase):
+    def setUp(self):
+        self.requests = []
+        self.sign = -1  # ComfyUI's GPU draws other numbers.
+        self.supply = NoiseSupply(self.ask)
+
+    def ask(self, function, count, dtype, state):
+        self.requests.append(count)
+        request = {"call": 1, "function": function, "count": count, "dtype": str(dtype).removeprefix("torch.")}
+        with mock.patch.multiple(torch, randn=REAL_RANDN, Generator=torch._C.Generator):  # as in ComfyUI's process
+            _, answer = noise.answer(request, state.numpy().tobytes(), CPU)
+        values, later = payload.decode(answer)
+        return Drawn(self.sign * values, later)
+
+    def test_each_step_gets_the_numbers_of_comfyuis_gpu(self):
+        with self.supply.supplying():
+            generator = seeded()
+            drawn = [torch.randn(4, 8, generator=generator) for _ in range(2)]
+        generator = seeded()
+        self.assertTrue(all(each.equal(-torch.randn(4, 8, generator=generator)) for each in drawn))
+
+    def test_the_global_generator_advances_as_in_comfyui(self):
+        torch.manual_seed(1)
+        expected = -torch.randn(32)
+        state = torch.get_rng_state()
+        torch.manual_seed(1)
+        with self.supply.supplying():
+            self.assertTrue(torch.randn_like(expected).equal(expected))
+        self.assertTrue(torch.get_rng_state().equal(state))
+
+    def test_an_equal_gpu_asks_once_for_each_size(self):
+        self.sign = 1
+        with self.supply.supplying():
+            generator = seeded()
+            for count in (32, 32, 64, 32):
+                torch.randn(count, generator=generator)
+        self.assertEqual(self.requests, [32, 64])
+
+    def test_another_way_to_draw_is_refused(self):
+        for generator in (seeded, lambda: None):
+            with self.subTest(generator), self.assertRaises(UnknownDraw), self.supply.supplying():
+                torch.empty(32).normal_(generator=generator())
+        self.assertIs(torch.randn, REAL_RANDN)
+
+    def test_the_rounding_of_weights_stays_on_its_gpu(self):
+        module = {"__name__": "comfy.float", "torch": torch}
+        with self.supply.supplying():
+            exec("generator = torch.Generator(); torch.rand(9, generator=generator); torch.randint(5, (9,), generator=generator)", module)
+        self.assertEqual(self.requests, [])
+
+    def test_comfyui_answers_a_bad_request_with_an_error(self):
+        valid = {"call": 1, "function": "randn", "count": 4, "dtype": "float32"}
+        state = seeded().get_state().numpy().tobytes()
+        for change, data in (({"function": "load"}, state), ({"dtype": "nn"}, state), ({"count": 1 << 40}, state), ({}, b"x")):
+            with self.subTest(change):
+                self.assertIn("cannot draw its noise", noise.answer({**valid, **change}, data, CPU)[0]["error"]["text"])
+
+
+class Calls(unittest.TestCase):
+    def setUp(self):
+        class VAE:
+            def decode_tiled_(self):
+                return "tiles"
+
+        self.enterContext(mock.patch.object(comfy.sd, "VAE", VAE))
+        self.denials = []
+        self.calls = DirectCalls(NoiseSupply(None), lambda: self.denials.pop() if self.denials else "")
+
+    def test_only_a_tiled_call_may_use_tiles(self):
+        with self.calls.running("VAE.decode_tiled"):
+            self.assertEqual(comfy.sd.VAE().decode_tiled_(), "tiles")
+        for method in ("VAE.decode", "VAE.encode"):
+            with self.assertRaises(TiledFallback), self.calls.running(method):
+                comfy.sd.VAE().decode_tiled_()
+
+    def test_a_compiler_is_named_although_comfyui_has_caught_its_error(self):
+        with self.assertRaisesRegex(PermissionError, "start the program gcc, as a compiler"), self.calls.running():
+            self.denials.append("tried to start the program gcc")
+
+    def test_a_quantised_attention_that_was_replaced_is_refused(self):
+        path = os.path.join("comfy", "ldm", "modules", "attention.py")
+        record = logging.LogRecord("root", logging.ERROR, path, 1, "sm75 is unsupported", (), None)
+        with mock.patch.object(logging.getLogger(), "handlers", []):
+            with self.assertRaisesRegex(RuntimeError, "sm75"), self.calls.running():
+                logging.getLogger().handle(record)
+
+
+class Resources(unittest.TestCase):
+    def test_a_child_verifies_its_gpu(self):
+        properties = mock.Mock(uuid="GPU-AB")
+        with mock.patch.object(torch.cpu, "get_device_properties", lambda _: properties, create=True):
+            launch.verify_gpu("ab")
+            self.assertRaises(launch.GPUError, launch.verify_gpu, "cd")
+        self.assertRaises(launch.GPUError, launch.verify_gpu, "ab")
+
+    def test_all_processes_together_pin_no_more_than_comfyui_alone(self):
+        with mock.patch.object(comfy.model_management, "MAX_PINNED_MEMORY", 30 * GIB, create=True):
+            limit = memory.PinnedLimit()
+            for children, expected in ((2, 10), (0, 30)):
+                limit.share(children)
+                self.assertEqual(comfy.model_management.MAX_PINNED_MEMORY, expected * GIB)
+
+    def test_weights_beyond_the_gpu_need_ram_unless_they_are_mapped(self):
+        find = functools.partial(memory.find_model_ram_shortage, gpu_bytes=8 * GIB)
+        self.enterContext(mock.patch.object(memory, "has_dynamic_vram", lambda: False))
+        with mock.patch.object(memory.psutil, "virtual_memory", lambda: mock.Mock(available=5 * GIB)):
+            self.assertEqual(find(12 * GIB), "")
+            self.assertIn("a second copy", find(13 * GIB))
+            with mock.patch.object(memory, "has_dynamic_vram", lambda: True):
+                self.assertEqual(find(13 * GIB), "")

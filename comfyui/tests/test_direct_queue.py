@@ -1,0 +1,60 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A queue on a second GPU of ComfyUI's PC, through the hooks and a real direct child."""
+
+import unittest
+
+import script
+from rig import SECOND_GPU, Rig
+from rig.workflows import LORA, STEPS, find_seed, make_prompt, make_sampler, node
+
+
+def make_ancestral_prompt():
+    """The second GPU draws other random numbers for it. Its LoRA is merged by ComfyUI's own code."""
+    lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.7)
+    return make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0], sampler_name="euler_ancestral"))
+
+
+class DirectQueue(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.rig = Rig(has_two_gpus=True)
+        cls.addClassCleanup(cls.rig.close)
+        cls.comfyui = cls.rig.comfyui
+        cls.rig.wait_for_status("the GPU has passed its test job", lambda status: status["readiness"]["state"] == "ready")
+
+    def setUp(self):
+        self.rig.warm_up(make_ancestral_prompt())
+
+    def assert_from_second_gpu(self, result):
+        self.assertIn(f"on {SECOND_GPU}", result.text, self.comfyui.read_log())
+        self.assertEqual((result.local_steps, result.cluster_steps, result.select("forward")), (0, 0, []))
+
+    def test_a_served_prompt_has_comfyuis_own_values(self):
+        prompts = [make_ancestral_prompt() for _ in range(2)]
+        _, served = self.rig.run_queue(prompts)
+        self.assert_from_second_gpu(served)
+        self.assertEqual(self.rig.read_status()["gpus"][0]["engine"], "comfyui")
+        self.comfyui.request("/free", {"free_memory": True})
+        own = self.comfyui.run(prompts[1])
+        self.assertEqual(own.local_steps, STEPS)
+        self.assertTrue(served.values.equal(own.values))
+
+    def test_run_on_uses_the_child_although_comfyui_has_the_result(self):
+        prompt = make_ancestral_prompt()
+        own = self.comfyui.run(prompt)
+        chosen = self.comfyui.run(prompt, distorch_run_on=SECOND_GPU)
+        self.assert_from_second_gpu(chosen)
+        self.assertTrue(chosen.values.equal(own.values))
+        self.assertEqual(self.rig.read_status()["records"][-1]["reason"], "you chose this GPU")
+
+    def test_cancel_ends_the_wait_for_a_chosen_gpu(self):
+        prompt = make_ancestral_prompt()
+        gate = self.comfyui.close_gate("child", find_seed(prompt), 0, script.WAIT)
+        self.addCleanup(self.comfyui.open_gate, gate)
+        prompt_id = self.comfyui.submit(prompt, distorch_run_on=SECOND_GPU)
+        self.comfyui.wait_at_gate(gate)
+        self.comfyui.request("/interrupt", {})
+        self.assertIn("execution_interrupted", self.comfyui.wait_for_result(prompt_id).messages)
+        self.assertEqual(self.rig.settle()["jobs"], 0)
