@@ -139,7 +139,7 @@ def import_packs(
     for name, path in packs.items():
         announce(name)
         confinement.take_denial()
-        with _collecting_warnings() as warnings, _discarding_writes(confinement.Denied):
+        with _collecting_warnings() as warnings, discarding_writes(confinement.Denied):
             try:
                 is_imported = loop.run_until_complete(nodes.load_custom_node(path, own_classes))
             except SystemExit:
@@ -174,8 +174,8 @@ def _collecting_warnings() -> Iterator[list[str]]:
 
 
 @contextlib.contextmanager
-def _discarding_writes(denied: type[Exception]) -> Iterator[None]:
-    """Lets a pack save its configuration while it is imported. ComfyUI has saved the same file at its own start."""
+def discarding_writes(denied: type[Exception]) -> Iterator[None]:
+    """Lets a pack save its configuration while it is imported or starts. ComfyUI has saved the same file at its own start."""
     original = builtins.open
 
     def open_or_discard(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:

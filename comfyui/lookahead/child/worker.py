@@ -38,6 +38,7 @@ from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
 from .noise import NoiseSupply
 from .pipe_client import Naming, PipeClient
+from .start_ups import StartUps
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
 
@@ -68,6 +69,7 @@ class Worker:
         endpoint_state.cluster.fixed_client = self._client
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
+        self._start_ups = StartUps(self._server.app)
         # The classic cache keeps only the outputs of the latest job.
         limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
         self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
@@ -217,6 +219,8 @@ class Worker:
             self._refuse(missing[0], "does not exist in the process that samples ahead")
             return
         self._raise_cap(job["gpu_bytes"])
+        self._start_ups.run((value["class_type"] for value in prompt.values()), lambda: self._cancelled == job["id"])
+        self._take_denial()  # A start-up's side effects have happened in ComfyUI.
         replicas.bind(job["replica"], strict=True, parts=True)
         self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}  # for the run's label on the dashboard
         extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
@@ -246,6 +250,8 @@ class Worker:
         failed_nodes = [self._failed_node] if self._failure else []
         for node in (*self._job["sampled"], *failed_nodes) if self._node else ():
             cache.set_local(node, None)
+        for node in self._job["prompt"].keys() & failed_nodes:
+            self._start_ups.forget(self._job["prompt"][node]["class_type"])
         shutil.rmtree(os.path.join(folder_paths.get_temp_directory(), OUTPUT_FOLDER), ignore_errors=True)
         comfy.model_management.soft_empty_cache()
 
