@@ -390,7 +390,7 @@ class LoadLTXTextEncoder(Loader):
 
 class LoadCheckpoint(Loader):
     DESCRIPTION = "Loads a checkpoint's diffusion model, text encoder and VAE on a distorch cluster."
-    RETURN_TYPES = ("MODEL", "CLIP", "VAE")
+    RETURN_TYPES: tuple[str, ...] = ("MODEL", "CLIP", "VAE")
     FOLDER, INPUT = "checkpoints", "ckpt_name"
 
     @classmethod
@@ -424,15 +424,29 @@ class LoadCheckpoint(Loader):
         vae_wanted = {**nodes.wanted("default", 0, inputs.get("vae_allocation", "")), **excluded}
         stored = storage.read(inputs, [file], "clip_stored_as")
         vae_dtype = nodes.DTYPES[inputs.get("vae_dtype", "default")]
+        wanted_parts = {"output_clip": "CLIP" in self.RETURN_TYPES, "output_clipvision": "CLIP_VISION" in self.RETURN_TYPES}
         with loading.loading(endpoint_state.cluster, wanted=vae_wanted, storage=stored, vae_dtype=vae_dtype):
-            loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)
-        clip, vae = loaded[1:3]
+            loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False, **wanted_parts)
+        clip, vae, vision = loaded[1:4]
+        clip_wanted = {**nodes.wanted("default", 0, inputs.get("clip_allocation", "")), **excluded}
         if clip is not None:
-            wanted = {**nodes.wanted("default", 0, inputs.get("clip_allocation", "")), **excluded}
-            LoadCLIP().attach(clip, [file], wanted)
+            LoadCLIP().attach(clip, [file], clip_wanted)
             forbid_patches_in_fp8(clip, stored)
+        if vision is not None:
+            LoadCLIPVision().attach(vision, [file], clip_wanted)
         parts.connect_vae(vae, create_deployment("vae", file.header, vae_wanted))
-        return model, clip, vae
+        outputs = {"MODEL": model, "CLIP": clip, "VAE": vae, "CLIP_VISION": vision}
+        return tuple(outputs[kind] for kind in self.RETURN_TYPES)
+
+
+class LoadUnCLIPCheckpoint(LoadCheckpoint):
+    DESCRIPTION = "Loads a checkpoint's diffusion model, text encoder, VAE and image encoder on a distorch cluster."
+    RETURN_TYPES = ("MODEL", "CLIP", "VAE", "CLIP_VISION")
+
+
+class LoadImageOnlyCheckpoint(LoadCheckpoint):
+    DESCRIPTION = "Loads a checkpoint's diffusion model, image encoder and VAE on a distorch cluster."
+    RETURN_TYPES = ("MODEL", "CLIP_VISION", "VAE")
 
 
 NODES: dict[str, tuple[type[Loader], str]] = {
@@ -440,10 +454,12 @@ NODES: dict[str, tuple[type[Loader], str]] = {
     "DistorchLoadCLIP": (LoadCLIP, "Load CLIP (distorch)"),
     "DistorchLoadCLIPVision": (LoadCLIPVision, "Load CLIP Vision (distorch)"),
     "DistorchLoadControlNet": (LoadControlNet, "Load ControlNet Model (distorch)"),
+    "DistorchLoadImageOnlyCheckpoint": (LoadImageOnlyCheckpoint, "Load Image Only Checkpoint (distorch)"),
     "DistorchLoadLatentUpscaleModel": (LoadLatentUpscaleModel, "Load Latent Upscale Model (distorch)"),
     "DistorchLoadLTXAudioVAE": (LoadLTXAudioVAE, "Load LTXV Audio VAE (distorch)"),
     "DistorchLoadLTXTextEncoder": (LoadLTXTextEncoder, "Load LTXV Audio Text Encoder (distorch)"),
     "DistorchLoadModelPatch": (LoadModelPatch, "Load Model Patch (distorch)"),
+    "DistorchLoadUnCLIPCheckpoint": (LoadUnCLIPCheckpoint, "Load unCLIP Checkpoint (distorch)"),
     "DistorchLoadUpscaleModel": (LoadUpscaleModel, "Load Upscale Model (distorch)"),
     "DistorchLoadVAE": (LoadVAE, "Load VAE (distorch)"),
 }

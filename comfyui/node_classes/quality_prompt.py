@@ -15,12 +15,13 @@ from typing import Any
 from ..cluster import DEPLOYMENT
 from ..endpoint import coded_state
 from ..errors import ClusterError
+from ..prompts import moves
 from ..prompts.graph import MODEL_TYPES, Prompt, ancestors, describe_node, links
 
 TIMER, REPORT = "DistorchTimeSampling", "DistorchCompareRenderings"
 PARALLEL_STEPS = "DistorchParallelSteps"
 PARALLEL_CLASSES = (PARALLEL_STEPS, "DistorchStepParallelSampler")
-FILE_INPUTS = {"DistorchLoadDiffusionModel": "model", "DistorchLoadCheckpoint": "ckpt_name"}  # they take state bits
+FILE_INPUTS = {moves.MODEL_LOADER: "model", **dict.fromkeys(moves.CHECKPOINT_LOADERS, "ckpt_name")}  # they take state bits
 LOADERS = (*FILE_INPUTS, "DistorchRunOnCluster")  # their first output is a MODEL of the cluster
 EXACT, METHOD = "exact", "method"
 

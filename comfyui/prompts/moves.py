@@ -20,13 +20,13 @@ from .graph import Node, Prompt
 
 TABLE_FILE = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "web", "loaders.json")
 MODEL_LOADER = "DistorchLoadDiffusionModel"
-CHECKPOINT_LOADER = "DistorchLoadCheckpoint"
-DIFFUSION_LOADERS = (MODEL_LOADER, CHECKPOINT_LOADER)
+CHECKPOINT_LOADERS = ("DistorchLoadCheckpoint", "DistorchLoadImageOnlyCheckpoint", "DistorchLoadUnCLIPCheckpoint")
+DIFFUSION_LOADERS = (MODEL_LOADER, *CHECKPOINT_LOADERS)
 EXTENSIONS = (".safetensors", ".sft", ".gguf")  # agents read no pickle files
 UPLOADING_LOADERS = ("DistorchLoadControlNet", "DistorchLoadUpscaleModel")  # they read pickle files in ComfyUI
 WEIGHT_KINDS = {  # by the pack's loader. ComfyUI's flags do not affect model patches and upscale models.
     MODEL_LOADER: (settings.MODEL,),
-    CHECKPOINT_LOADER: (settings.MODEL, settings.ENCODER, settings.VAE),
+    **dict.fromkeys(CHECKPOINT_LOADERS, (settings.MODEL, settings.ENCODER, settings.VAE)),
     "DistorchLoadControlNet": (settings.MODEL,),
     "DistorchLoadCLIP": (settings.ENCODER,),
     "DistorchLoadCLIPVision": (settings.ENCODER,),
@@ -47,7 +47,7 @@ STOCK_CLASSES = {  # by the pack's loader: ComfyUI's node that it runs, together
 # The pack's loaders run these too. But they discard the patcher, and a hand-written graph reads the file's weights.
 LOAD_FUNCTIONS = {
     MODEL_LOADER: ("comfy.sd.load_diffusion_model", "comfy.sd.load_diffusion_model_state_dict"),
-    CHECKPOINT_LOADER: ("comfy.sd.load_checkpoint_guess_config", "comfy.sd.load_state_dict_guess_config"),
+    **dict.fromkeys(CHECKPOINT_LOADERS, ("comfy.sd.load_checkpoint_guess_config", "comfy.sd.load_state_dict_guess_config")),
 }
 MERGE_METHOD = "comfy.model_patcher.ModelPatcher.patch_weight_to_device"  # the pack's patchers never run it
 

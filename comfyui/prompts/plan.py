@@ -40,6 +40,9 @@ class NodeClass:
     is_output: bool = False
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache
+    may_be_listed: bool = False  # It would be pure if the user listed it.
+    local_sockets: tuple[int, ...] = ()  # Only ComfyUI can read the values of these outputs.
+    is_pure_for: Callable[[Node], bool] | None = None  # If it is set, is_pure holds only for the nodes that it accepts.
 
 
 class Cut(NamedTuple):
@@ -76,7 +79,7 @@ class Plan:
     has_one_class: bool = False  # a loader forbids other numerics classes
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
     targets: tuple[str, ...] = ()  # the nodes that the child is asked for
-    shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)  # nodes with only data at these used sockets
+    shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)  # nodes with only data, and the sockets that the child uses
     inputs: dict[str, str] = dataclasses.field(default_factory=dict)  # shareable nodes that ComfyUI must send, with the reason
     own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
@@ -112,6 +115,11 @@ class Plan:
         """Returns the shareable nodes that use a model."""
         return [node for node in self.shareable if not self.objects.isdisjoint(links(self.child_prompt[node]).values())]
 
+    def is_data_node(self, node: str) -> bool:
+        """Returns whether the child computes a node before the samplers, only from data, and it returns only data."""
+        is_computed = node in self.shareable and self.child_prompt[node]["class_type"] != INPUT_NODE
+        return is_computed and node not in self.sampled and node not in self.list_costly()
+
     def cut(self, is_held: Callable[[str], bool], unavailable: Collection[str] = ()) -> Cut:
         """Returns the job without the nodes whose outputs ComfyUI has, and without the targets that need unavailable ones."""
         held = set(filter(is_held, self.shareable))
@@ -139,7 +147,7 @@ def find_plain_cluster_loaders(prompt: Prompt) -> Prompt:
     return {node: value for node, value in find_cluster_loaders(prompt).items() if not links(value)}
 
 
-def make_stand_in(name: str, **inputs: Any) -> Node:
+def make_stand_in(name: str, /, **inputs: Any) -> Node:
     return {"class_type": name, "inputs": inputs}
 
 

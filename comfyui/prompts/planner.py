@@ -11,6 +11,7 @@ wrong, the child's forwards differ from ComfyUI's, and are not used.
 from __future__ import annotations
 
 import collections
+import dataclasses
 import re
 from collections.abc import Container, Iterable
 from typing import Any, NamedTuple, Protocol
@@ -33,16 +34,19 @@ from .plan import (
 
 PARALLEL_STEPS = {"DistorchParallelSteps", "DistorchStepParallelSampler"}
 TENSOR_TYPES = {"LATENT", "IMAGE", "MASK", "CONDITIONING", "SIGMAS", "AUDIO", "AUDIO_ENCODER_OUTPUT"}
-DATA_TYPES = {*TENSOR_TYPES, "INT", "FLOAT", "STRING", "BOOLEAN", "COMBO"}
+DATA_TYPES = {*TENSOR_TYPES, "INT", "FLOAT", "STRING", "BOOLEAN", "COMBO", "VHS_VIDEOINFO"}
 LIGHT_TYPES = {"NOISE", "VIDEO"}  # objects that hold no model
 ADDED_MODEL_TYPES = {"CONTROL_NET", "MODEL_PATCH"}  # their weights join a recorded model's deployment
 WEIGHT_TYPES = {"MODEL", "CLIP", "VAE", "CLIP_VISION", "UPSCALE_MODEL", "LATENT_UPSCALE_MODEL", *ADDED_MODEL_TYPES}
+CONDITIONING_MODEL_TYPES = {"CONTROL_NET", "GLIGEN"}  # A CONDITIONING holds these models.
+ENCODING_TYPES = {"CONDITIONING", "CLIP_VISION_OUTPUT"}  # A model computes them, and they may count as holding it.
 RESULT_TYPES = {"LATENT", "IMAGE", "AUDIO", "VIDEO"}
 MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes that change the weights of a MODEL
 COUNTERS = re.compile("seed|index")  # the names of inputs that change with each prompt and not its duration
 LOOP_TYPE = re.compile("FLOW_CONTROL|LIST_CONTROL|LOOP")  # links the beginning of a loop to its end
 MAX_OWN_MODEL_BYTES = 1 << 30  # of the files that one node loads in a child, where they take memory from ComfyUI's GPU
 DEFAULT_STEPS = 20
+FAILS_IN_CHILD = "fails in the process that samples ahead"
 
 
 class Catalog(Protocol):
@@ -54,16 +58,23 @@ class Catalog(Protocol):
     def describe_host(self) -> moves.Host: ...
 
 
-def make_plan(prompt: Prompt, outputs: Iterable[str], catalog: Catalog, mode: Mode = Mode.EXPLICIT, refused: Container[str] = ()) -> Plan:
+def make_plan(
+    prompt: Prompt,
+    outputs: Iterable[str],
+    catalog: Catalog,
+    mode: Mode = Mode.EXPLICIT,
+    refused: Container[str] = (),
+    failing: Container[str] = (),
+) -> Plan:
     """Returns the plan of a validated prompt. outputs are the ids of the output nodes that it runs.
 
     A prompt that has one of the pack's loaders of diffusion models is always explicit. refused has the digests of
-    replacing loaders that the cluster cannot serve.
+    replacing loaders that the cluster cannot serve. failing has the classes whose data nodes fail in a child.
     """
     outputs = list(outputs)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if mode is Mode.EXPLICIT or any(value["class_type"] in moves.DIFFUSION_LOADERS for value in used.values()):
-        return _Planner(used, outputs, catalog, Mode.EXPLICIT, {}).plan()
+        return _Planner(used, outputs, catalog, Mode.EXPLICIT, {}, failing).plan()
     kept = Move(obstacle="loads a model that the cluster has refused")
     replacements = moves.find_moves(used, catalog.describe_host())
     patched = _find_patched_nodes(used, outputs, catalog)
@@ -72,7 +83,7 @@ def make_plan(prompt: Prompt, outputs: Iterable[str], catalog: Catalog, mode: Mo
             replacements[node] = kept
         elif move.patch_obstacle and node in patched:
             replacements[node] = Move(obstacle=move.patch_obstacle)
-    return _Planner(used, outputs, catalog, mode, replacements).plan()
+    return _Planner(used, outputs, catalog, mode, replacements, failing).plan()
 
 
 def _find_patched_nodes(prompt: Prompt, outputs: list[str], catalog: Catalog) -> set[str]:
@@ -87,6 +98,11 @@ def _find_patched_nodes(prompt: Prompt, outputs: list[str], catalog: Catalog) ->
     return set(ancestors(enabled, filter(merges_weights, ancestors(enabled, outputs))))
 
 
+def _classify(catalog: Catalog, node: Node) -> NodeClass:
+    kind = catalog.classify(node["class_type"])
+    return kind if kind.is_pure_for is None or kind.is_pure_for(node) else dataclasses.replace(kind, is_pure=False)
+
+
 class _Model(NamedTuple):
     """A model that a value holds."""
 
@@ -95,11 +111,14 @@ class _Model(NamedTuple):
 
 
 class _Planner:
-    def __init__(self, prompt: Prompt, outputs: list[str], catalog: Catalog, mode: Mode, found: dict[str, Move]) -> None:
+    def __init__(
+        self, prompt: Prompt, outputs: list[str], catalog: Catalog, mode: Mode, found: dict[str, Move], failing: Container[str]
+    ) -> None:
+        self.failing = failing
         self.prompt, self.catalog, self.mode = graph.drop_disabled_branches(prompt), catalog, mode
         self.moves = {node: move for node, move in found.items() if move.node}
         self.staying = {node: move.obstacle for node, move in found.items() if not move.node}
-        self.classes = {node: catalog.classify(value["class_type"]) for node, value in prompt.items()}
+        self.classes = {node: _classify(catalog, value) for node, value in prompt.items()}
         self.order = ancestors(self.prompt, outputs)
         self.needed = set(ancestors(self.prompt, outputs, self.is_lazy))
         self.sockets: dict[str, set[int]] = collections.defaultdict(set)  # the used ones, by node
@@ -115,6 +134,8 @@ class _Planner:
             for source, socket in links(value).values():
                 self.sockets[source].add(socket)
             self.trace(node)
+        for_sampling = (self.prompt[node] for node in ancestors(self.prompt, self.samplers))
+        self.sampling_links = {link for value in for_sampling for link in links(value).values()}
         for node in self.order:
             self.place(node)
 
@@ -137,8 +158,8 @@ class _Planner:
     def find_models(self, node: str, socket: int) -> frozenset[_Model]:
         """Returns the models that an output may hold. An unknown type, such as a pipe, may hold all of its node's."""
         kind, taken = self.type_of(node, socket), self.taken[node]
-        if kind == "CONDITIONING" and any(model.type == "CONTROL_NET" for model in taken):
-            return frozenset(model for model in taken if model.type in ("CONTROL_NET", "VAE"))
+        if kind == "CONDITIONING" and any(model.type in CONDITIONING_MODEL_TYPES for model in taken):
+            return frozenset(model for model in taken if model.type in (*CONDITIONING_MODEL_TYPES, "VAE"))
         if kind in DATA_TYPES or kind in LIGHT_TYPES:
             return frozenset()
         if kind in ("CLIP", "VAE"):
@@ -175,9 +196,12 @@ class _Planner:
         if is_local_loader and outputs == {"CLIP"}:
             self.absent_encoders.add(node)
             return
+        can_be_sent = node not in self.sampled and self.has_only_data(node)
+        if can_be_sent and not self.taken[node] and self.prompt[node]["class_type"] in self.failing:
+            kind = self.classes[node]
+            self.classes[node] = dataclasses.replace(kind, obstacle=kind.obstacle or FAILS_IN_CHILD)
         reason = self.find_own_obstacle(node, is_local_loader)
         reason = f"{name} {reason}" if reason else self.find_blocked_input(node)
-        can_be_sent = node not in self.sampled and self.has_only_data(node)
         local = sorted(model.loader for model in self.taken[node] if not self.is_on_cluster(model.loader))
         if not reason and can_be_sent and local:
             # ComfyUI has the model on its GPU already, so it computes the node if it may.
@@ -192,6 +216,8 @@ class _Planner:
             return self.staying.get(node) or "loads a model in ComfyUI"
         if self.moves and node in self.samplers and any(self.find_models(node, socket) for socket in self.sockets[node]):
             return "passes its model on, so it would sample twice if the other PC were lost"
+        if any((node, socket) in self.sampling_links for socket in self.classes[node].local_sockets):
+            return "has an output that only ComfyUI can read"
         return "" if node in self.moves else self.classes[node].obstacle
 
     def find_blocked_input(self, node: str) -> str:
@@ -226,7 +252,11 @@ class _Planner:
             if self.mode is Mode.OTHER_PCS and (node in self.moves or not computed_there.isdisjoint(sources)):
                 computed_there.add(node)
         allowed = (node for node in child_prompt if node not in computed_there or node in self.sampled)
-        return {node: frozenset(self.sockets[node]) for node in allowed if self.has_only_data(node)}
+        used: dict[str, set[int]] = collections.defaultdict(set)
+        for value in child_prompt.values():
+            for source, socket in links(value).values():
+                used[source].add(socket)
+        return {node: frozenset(used[node]) for node in allowed if self.has_only_data(node)}
 
     def changes_weights(self, node: str) -> bool:
         """Returns whether a node changes the weights of a diffusion model on the cluster, or loads further ones for it."""
@@ -280,7 +310,7 @@ class _Planner:
     def may_compute(self, node: str) -> bool:
         """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
         kinds = {self.type_of(node, socket) for socket in self.sockets[node]}
-        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or "CONDITIONING" in kinds
+        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or bool(kinds & ENCODING_TYPES)
         return has_data or "MODEL" in kinds and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
 
     def resolve_constants(self, node: str) -> Node:

@@ -52,6 +52,16 @@ class Classes(unittest.TestCase):
         self.assertEqual(list_pure(allowed=["my-pack"]), {"KSampler", "PreviewAny", "Declared"})
         self.assertEqual(list_pure(listed=["my-pack"]) - list_pure(), {"Styler"})
 
+    def test_the_tab_suggests_listing_only_a_node_for_which_that_helps(self):
+        listable = {name for name in CLASSES if make_catalog().classify(name).may_be_listed}
+        self.assertEqual(listable - {"Declared"}, {"Styler", "Writer"})
+
+    def test_setup_asks_about_a_skipped_pack_until_it_is_declined(self):
+        imports = Imports(gaps=("connection",), skipped=("My-Pack", "New"))
+        self.assertEqual(reasons.describe_packs(imports)["unanswered"], ["My-Pack", "New"])
+        packs = reasons.describe_packs(imports, {"my-pack"})
+        self.assertEqual((packs["unanswered"], packs["skipped"]), (["New"], ["My-Pack", "New"]))
+
     def test_gaps_limit_the_packs_and_their_native_writers(self):
         known = make_catalog(gaps=("connection",), skipped=("My-Pack",))
         self.assertEqual(known.list_trusted_packs() - {""}, {"declared", "reviewed"})

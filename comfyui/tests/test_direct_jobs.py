@@ -190,11 +190,13 @@ class Refusals(SecondGPU):
         self.assert_agent_takes_over("it has opened first")
         self.assertEqual(self.list_children(), ["second", "second", ""])
 
-    def test_a_node_without_a_model_would_fail_with_the_agent_too(self):
+    def test_a_failed_data_node_becomes_an_input_of_the_agents_jobs(self):
         words = {"words": node("OtherWildcards"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
         self.start([self.prompt(seed, **words) for seed in (1, 2, 3)])
         self.end_job(Failure("node", "OtherWildcards failed", ""), "words")
-        self.assertEqual(self.list_children(), ["second"])
+        self.assertEqual(self.list_children(), ["second", ""])
+        reason = self.state.explain_agent(self.state.window[0].plan, self.state.household.others[0])
+        self.assertEqual(reason, "node words (OtherWildcards) fails in the process that samples ahead")
 
     def test_try_again_returns_to_a_direct_child(self):
         self.run_alone()

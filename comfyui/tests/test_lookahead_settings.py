@@ -32,6 +32,7 @@ class Files(unittest.TestCase):
             ("distorch.shareSingleImages", True, {"shares_images": True}),
             ("distorch.prepareNext", True, {"prepares_next": True}),
             ("distorch.allowedPacks", "One, two", {"permissions": Permissions(allowed=frozenset({"one", "two"}))}),
+            ("distorch.declinedPacks", "One, two", {"declined_packs": frozenset({"one", "two"})}),
         ):
             with self.subTest(name):
                 self.assertIn(f'"{name}"', page)

@@ -70,6 +70,8 @@ const RECORD_APART = { name: "record_apart", values: [true, false], before: fals
 const LATER_INPUTS = {
 	DistorchLoadDiffusionModel: [PRECISION, RECORD_APART],
 	DistorchLoadCheckpoint: [RECORD_APART],
+	DistorchLoadImageOnlyCheckpoint: [RECORD_APART],
+	DistorchLoadUnCLIPCheckpoint: [RECORD_APART],
 	DistorchPlan: [PRECISION],
 };
 

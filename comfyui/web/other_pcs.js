@@ -11,6 +11,7 @@ export const USE_OTHER_PCS = "distorch.useOtherPCs";
 export const GPU_CHOICES = "distorch.gpus";
 const PREPARE_NEXT = "distorch.prepareNext";
 const ALLOWED_PACKS = "distorch.allowedPacks";
+const DECLINED_PACKS = "distorch.declinedPacks";
 const EDIT_MILLISECONDS = 500; // without a further edit, before the next prompt is reported
 // These nodes take a picture or upload a file when the page builds a prompt, which must wait for Run.
 const CAPTURING_NODES = /Webcam|Load3D|Painter|RecordAudio/;
@@ -55,10 +56,19 @@ export async function runOn(name) {
   }
 }
 
-/** @param {string[]} names The packs that the process that samples ahead may import from now on. */
-export async function allowPacks(names) {
-  await writeSetting(ALLOWED_PACKS, [readSetting(ALLOWED_PACKS), ...names].filter(Boolean).join(", "));
+/**
+ * @param {string} id A setting with names that are separated by commas.
+ * @param {string[]} names
+ */
+async function addNames(id, names) {
+  if (names.length > 0) await writeSetting(id, [readSetting(id), ...names].filter(Boolean).join(", "));
 }
+
+/** @param {string[]} names The packs that the process that samples ahead may import from now on. */
+export const allowPacks = (names) => addNames(ALLOWED_PACKS, names);
+
+/** @param {string[]} names The packs that setup does not ask about again. */
+export const declinePacks = (names) => addNames(DECLINED_PACKS, names);
 
 /**
  * @param {import("../../scripts/app.js").Graph | undefined} graph
@@ -94,6 +104,7 @@ app.registerExtension({
         "Your other GPUs, in this PC or in others, sample queued prompts of unchanged workflows. Their images differ from ComfyUI's own by rounding.",
     },
     { id: GPU_CHOICES, name: "GPUs that are switched on or off", type: "hidden", defaultValue: {} },
+    { id: DECLINED_PACKS, name: "Node packs that were not allowed during setup", type: "hidden", defaultValue: "" },
     {
       id: "distorch.shareSingleImages",
       category: ["distorch", "Queue", "Single images"],

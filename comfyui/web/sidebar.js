@@ -11,6 +11,7 @@ import { mountGPUControls } from "./gpu_controls.js";
 import { drawRetry, mountHealth } from "./health.js";
 import { allowPacks } from "./other_pcs.js";
 import { mountSetup } from "./setup.js";
+import { mountPackQuestion } from "./setup_packs.js";
 import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
 
 /**
@@ -23,7 +24,7 @@ import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
  * @typedef {{ headline: string, detail: string, rows: Row[] }} Measured
  * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
- * @typedef {{ skipped: string[], risk: string, failed: string[] }} Packs
+ * @typedef {{ skipped: string[], unanswered?: string[], risk: string, failed: string[] }} Packs
  * @typedef {{ gpus?: import("./gpu_controls.js").GPU[], other_pcs?: string[] }} OtherGPUs
  * @typedef {OtherGPUs & { note: string, prompts: Prompt[], packs?: Packs, returned?: string[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
@@ -155,7 +156,8 @@ function drawQueue(lookahead) {
 
 /** @param {Packs | undefined} packs */
 function drawPacks(packs) {
-  const { skipped = [], risk = "", failed = [] } = packs ?? {};
+  const { unanswered = [], risk = "", failed = [] } = packs ?? {};
+  const skipped = (packs?.skipped ?? []).filter((name) => !unanswered.includes(name)); // Setup asks about the others.
   if (skipped.length + failed.length === 0) return [];
   const offer = [
     element("p", "", "These packs run only in ComfyUI: ", isolated(skipped.join(", ")), "."),
@@ -276,6 +278,7 @@ function mount(container) {
   const [queue, comparison] = [element("section", ""), element("section", "")];
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const packs = element("section", "");
+  const packQuestion = mountPackQuestion();
   const controls = mountGPUControls();
   const machinesTitle = element("h3", "");
   const health = mountHealth();
@@ -307,7 +310,7 @@ function mount(container) {
   problem.role = result.role = "status";
   problem.append(element("p", "distorch-soft", "Reading the cluster…"));
   sections.hidden = true;
-  const tab = element("div", "distorch-tab", element("h2", "", "distorch"), problem, sections);
+  const tab = element("div", "distorch-tab", element("h2", "", "distorch"), packQuestion.root, problem, sections);
   container.replaceChildren(tab);
   tab.append(checking.report);
 
@@ -335,6 +338,7 @@ function mount(container) {
     checks.update(content.lookahead?.checks ?? []);
     (sections.hidden ? problem : queue).prepend(...notices);
     limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
+    packQuestion.update(content.lookahead?.packs ?? {});
     packs.replaceChildren(...drawPacks(content.lookahead?.packs));
     const returns = content.lookahead?.returned ?? [];
     if (returns.join() !== shownReturns) returned.replaceChildren(...drawReturned(returns)); // keeps the focus otherwise

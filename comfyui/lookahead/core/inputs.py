@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from . import choices, outlook, schedule
 from .queued import Queued
 from .state import State
@@ -28,6 +30,14 @@ def list_needed_soon(state: State) -> list[Queued]:
     computed = set(state.latest.plan.digests.values() if state.latest else ())  # A later prompt may add to these.
     lacking = (item for item in items if item.cut(state.held).missing)
     return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]
+
+
+def forget_failing_classes(state: State, digests: Container[str]) -> None:
+    """Lets the children run the classes of some failed nodes again, because ComfyUI may fail on those nodes too."""
+    remaining = {name: digest for name, digest in state.failing_classes.items() if digest not in digests}
+    if remaining != state.failing_classes:
+        state.failing_classes = remaining
+        state.outdate_plans()
 
 
 def give_up(state: State, item: Queued, node: str, reason: str) -> None:

@@ -141,6 +141,7 @@ def finish(state: State, job: Job) -> None:
         state.forecast.record_end(state.now, job.plan, job.gpu, job.pace)
     if _retry_with_more_memory(state, job):
         return
+    has_new_input = _leave_failed_node_to_comfyui(state, job)
     if job.has_sampled:
         state.setbacks.forget_gpu(job.gpu)
         state.failures.forget(failures.identify_work(job.plan, job.gpu))
@@ -148,6 +149,9 @@ def finish(state: State, job: Job) -> None:
             state.failures.keep(state.now, job.gpu, job.failure)
         if job.error:
             state.setbacks.report(f"a queued prompt is not sampled ahead whole: {job.error}")
+    elif has_new_input:
+        state.switch.forget_idle_warm_up(job.plan, job.gpu)
+        drop(state, job, "it starts again with an output of ComfyUI")
     elif state.switch.keep_refused_encoders(job):
         state.setbacks.report(f"ComfyUI encodes this workflow's texts for {job.gpu}, because {job.error}")
         drop(state, job, "its text encoder stays in ComfyUI")
@@ -157,6 +161,23 @@ def finish(state: State, job: Job) -> None:
         has_outage = job.cluster_fault is ClusterFault.OUTAGE
         outcome = "ended when that PC or the coordinator became unavailable" if has_outage else f"ended: {job.error}"
         fail(state, job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+
+
+def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
+    """Returns whether a job has failed in a data node. Later plans then take its class's outputs from ComfyUI.
+
+    Such a node may read something that only ComfyUI's process has, such as an upload. The next prompt has another one.
+    """
+    node = job.failed_node
+    if job.failure is None or job.failure.stage != failures.NODE or not job.plan.is_data_node(node):
+        return False
+    name = job.item.prompt[node]["class_type"]
+    state.failing_classes[name] = job.plan.digests[node]
+    state.outdate_plans(includes_latest=True)
+    if not job.has_sampled:
+        state.failures.keep(state.now, job.gpu, job.failure)
+        state.setbacks.report(f"ComfyUI runs {name} for the other GPUs from now on, because {job.error}")
+    return True
 
 
 def count_failure(state: State, job: Job) -> None:

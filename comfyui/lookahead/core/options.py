@@ -8,6 +8,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+LIST_FILE = "distorch-lookahead.txt"  # It is in ComfyUI's user directory, and has Permissions.listed.
+
 
 @dataclasses.dataclass(frozen=True)
 class Permissions:
@@ -25,6 +27,7 @@ class Settings:
     prepares_next: bool = False
     allows_direct_jobs: bool = True
     permissions: Permissions = Permissions()
+    declined_packs: frozenset[str] = frozenset()  # Setup has asked about them, and the user has not allowed them.
     gpu_choices: tuple[tuple[str, bool], ...] = ()  # Each GPU.key that the user has switched on or off.
 
 
@@ -46,3 +49,4 @@ class PlanRules:
     permissions: Permissions
     imports: Imports
     refused_loaders: frozenset[str]
+    failing_classes: frozenset[str] = frozenset()

@@ -46,7 +46,7 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
         "other_pcs": list(state.household.others),
         "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
         "returned": state.switch.list_returns(),
-        "packs": reasons.describe_packs(state.imports),
+        "packs": reasons.describe_packs(state.imports, state.settings.declined_packs),
     }
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode, Plan
-from . import child_events, events, jobs
+from . import child_events, events, inputs, jobs
 from .actions import KeepModels
 from .job import Job, Purpose
 from .state import WINDOW, State
@@ -38,6 +38,7 @@ def retry(state: State, event: events.RetryRequested) -> None:
     state.switch.forget_returns()
     _forget_failures(state)
     state.setbacks.begin_workflow()  # The note is about the forgotten failures.
+    inputs.forget_failing_classes(state, state.failing_classes.values())
     state.proofs.reset()
     state.replays.reset()
     state.outbox.tick_soon()

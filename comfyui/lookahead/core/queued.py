@@ -13,6 +13,7 @@ from ...prompts import graph
 from ...prompts.graph import Prompt
 from ...prompts.plan import Cut, Plan
 from .job import Job
+from .options import LIST_FILE
 from .pace import Pace
 
 # These are keys of a prompt's extra_data.
@@ -93,7 +94,11 @@ class Queued:
         return impossible
 
     def describe_impure(self, node: str) -> str:
-        reason = self.plan.classes[node].obstacle or "must run before a model in ComfyUI, and may have side effects"
+        kind = self.plan.classes[node]
+        reason = kind.obstacle or "must run before a model in ComfyUI, and may have side effects"
+        if kind.may_be_listed:
+            name = self.prompt[node]["class_type"]
+            reason += f". To let ComfyUI run it early, add the line {name} to {LIST_FILE} in ComfyUI's user folder"
         return f"{graph.describe_node(self.prompt, node)} {reason}"
 
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Container
 from typing import Any
 
 from .gpus import Candidates
@@ -63,12 +64,17 @@ def explain(facts: Conditions, candidates: Candidates) -> str:
     return next((text for applies, text in reasons if applies), SOONER_HERE)
 
 
-def describe_packs(imports: Imports) -> dict[str, Any]:
-    """Returns the packs that the children lack, and what allowing the skipped ones means."""
+def describe_packs(imports: Imports, declined: Container[str] = ()) -> dict[str, Any]:
+    """Returns the packs that the children lack, the risk of allowing them, and the ones that setup asks about."""
     side_effects = " or ".join(GAPS[gap] for gap in imports.gaps)
     risk = (
         f"On this system, distorch cannot stop native code that tries to {side_effects}. "
         "A node that does so could do it twice, or for a prompt that you delete. Python code is always stopped."
     )
     failed = [f"{pack} {reason}, so its nodes run only in ComfyUI." for pack, reason in imports.failed.items()]
-    return {"skipped": list(imports.skipped), "risk": risk if imports.skipped else "", "failed": failed}
+    return {
+        "skipped": list(imports.skipped),
+        "unanswered": [pack for pack in imports.skipped if pack.lower() not in declined],
+        "risk": risk if imports.skipped else "",
+        "failed": failed,
+    }

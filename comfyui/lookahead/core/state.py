@@ -81,6 +81,7 @@ class State:
 
         # These are learned from prompts and jobs.
         self.caps = Caps()
+        self.failing_classes: dict[str, str] = {}  # Each has the digest of its data node that has failed in a child.
         self.forecast = Forecast()
         self.proofs = Proofs()
         self.records = Records()
@@ -103,6 +104,7 @@ class State:
             permissions=self.settings.permissions,
             imports=self.imports,
             refused_loaders=frozenset(self.switch.refused_loaders),
+            failing_classes=frozenset(self.failing_classes),
         )
 
     def outdate_plans(self, includes_latest: bool = False) -> None:

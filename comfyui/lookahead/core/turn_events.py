@@ -184,6 +184,8 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
     _learn_times(state, running, event)
+    if not event.is_success:
+        inputs.forget_failing_classes(state, set(plan.digests.values()))
     if running.job is not None:
         jobs.drop(state, running.job, "its prompt has ended")
         if event.fallback_reason and not event.has_hits:  # A loader may fail only in ComfyUI.

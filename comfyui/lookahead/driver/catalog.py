@@ -19,7 +19,7 @@ from ...prompts.plan import NodeClass
 from ..calls import reviews
 from ..core.options import Imports, Permissions
 from ..protocol import messages
-from . import files, loader_host
+from . import data_nodes, files, loader_host
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
 REVIEWED_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_packs.json")
@@ -32,7 +32,7 @@ TEXT_GENERATOR = "TextGenerate"
 # Files of comfy_extras whose nodes train, or use the browser or the GPU outside ComfyUI's model management.
 IMPURE_MODULES = {"nodes_glsl.py", "nodes_load_3d.py", "nodes_multigpu.py", "nodes_train.py", "nodes_webcam.py"}
 IMPURE_FLAGS = ("OUTPUT_NODE", "HAS_INTERMEDIATE_OUTPUT", "NOT_IDEMPOTENT")
-PURE_OUTPUT_NODES = {"PreviewAny"}  # they only show a text
+PURE_OUTPUT_NODES = {"CreateBoundingBoxes", "PreviewAny"}  # They only show a text or boxes.
 
 
 def find_pack(file: str) -> str:
@@ -58,7 +58,7 @@ def _find_source(cls: type) -> str:
     return _find_file(sys.modules.get(cls.__module__))
 
 
-def _find_class_pack(cls: type) -> str:
+def find_class_pack(cls: type) -> str:
     """ComfyUI marks each class with its pack. A class that a pack made with type() may have any module."""
     parent, _, name = str(getattr(cls, "RELATIVE_PYTHON_MODULE", "")).partition(".")
     return name if parent == "custom_nodes" else name_pack(find_pack(_find_source(cls)))
@@ -82,7 +82,7 @@ def list_packs() -> list[str]:
 
 def read_imports(ready: messages.Ready) -> Imports:
     """Returns what a child has reported. A pack without nodes may have failed in ComfyUI too, so it is not named."""
-    with_nodes = {_find_class_pack(cls) for cls in list(nodes.NODE_CLASS_MAPPINGS.values())}
+    with_nodes = {find_class_pack(cls) for cls in list(nodes.NODE_CLASS_MAPPINGS.values())}
     failed = {pack: reason for pack, reason in ready["failed"].items() if pack in with_nodes}
     return Imports(tuple(ready["gaps"]), tuple(ready["skipped"]), failed)
 
@@ -105,7 +105,7 @@ class Catalog:
     def list_trusted_packs(self) -> set[str]:
         """Returns the lower-case names of the packs that a child imports even if its confinement has gaps."""
         classes = list(nodes.NODE_CLASS_MAPPINGS.items())
-        owners = {_find_class_pack(cls).lower() for name, cls in classes if self._is_listed(name, cls)}
+        owners = {find_class_pack(cls).lower() for name, cls in classes if self._is_listed(name, cls)}
         return {self._own_pack.lower(), *owners, *self.permissions.listed, *self.permissions.allowed, *_read_reviewed()}
 
     def classify(self, name: str) -> NodeClass:
@@ -119,19 +119,24 @@ class Catalog:
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
                 is_lazy=overrides(cls, "check_lazy_status"),
                 may_change=overrides(cls, "IS_CHANGED") or overrides(cls, "fingerprint_inputs") or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),
+                may_be_listed=bool(find_class_pack(cls)) and not _is_never_pure(name, cls) and name not in data_nodes.PURE,
+                local_sockets=data_nodes.LOCAL_SOCKETS.get(name, ()),
+                is_pure_for=data_nodes.has_no_side_effect if name in data_nodes.PURE else None,
             )
         return self._classes[name]
 
     def _is_listed(self, name: str, cls: Any) -> bool:
-        names = {name.lower(), _find_class_pack(cls).lower()}
+        names = {name.lower(), find_class_pack(cls).lower()}
         return getattr(cls, ATTRIBUTE, None) is True or not names.isdisjoint(self.permissions.listed)
 
     def _find_obstacle(self, name: str, cls: Any) -> str:
-        pack = _find_class_pack(cls)
+        pack = find_class_pack(cls)
         if forbidden := _find_prohibition(name, cls):
             return forbidden
         if name.startswith(TEXT_GENERATOR):
             return "generates text, which only ComfyUI does"
+        if name in data_nodes.OBSTACLES:
+            return data_nodes.OBSTACLES[name]
         if pack in self.imports.failed:
             return f"belongs to {pack}, which {self.imports.failed[pack]}"
         if pack in self.imports.skipped:
@@ -143,15 +148,19 @@ class Catalog:
     def _is_pure(self, name: str, cls: Any) -> bool:
         if name in PURE_OUTPUT_NODES:
             return True
-        if _find_prohibition(name, cls) or any(_has_flag(cls, flag) for flag in IMPURE_FLAGS):
+        if _is_never_pure(name, cls):
             return False
-        if pack := _find_class_pack(cls):
-            return pack == self._own_pack or self._is_listed(name, cls)
+        if pack := find_class_pack(cls):
+            return pack == self._own_pack or name in data_nodes.PURE or self._is_listed(name, cls)
         return os.path.basename(_find_source(cls)) not in IMPURE_MODULES
 
 
 def _has_flag(cls: Any, name: str) -> bool:
     return bool(getattr(cls, name, False))
+
+
+def _is_never_pure(name: str, cls: Any) -> bool:
+    return bool(_find_prohibition(name, cls)) or any(_has_flag(cls, flag) for flag in IMPURE_FLAGS)
 
 
 def _find_prohibition(name: str, cls: Any) -> str:

@@ -65,7 +65,7 @@ class Plans:
         catalog = self.find_catalog(rules)
 
         def make(mode: Mode) -> Plan:
-            return planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders)
+            return planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders, rules.failing_classes)
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)

@@ -15,12 +15,11 @@ import folder_paths
 from ... import connection
 from ...host import user_settings
 from ...setup import data_dirs
-from ..core.options import Permissions, Settings
+from ..core.options import LIST_FILE, Permissions, Settings
 from ..protocol import messages
 from . import catalog
 from .catalog import Catalog
 
-LIST_FILE = "distorch-lookahead.txt"  # in ComfyUI's user directory: one node class or pack on each line
 FOLDERS = ("input", "output", "user")
 DEFAULTS = Settings()
 
@@ -28,16 +27,20 @@ DEFAULTS = Settings()
 def read(previous: Settings = DEFAULTS) -> Settings:
     if (stored := user_settings.read()) is None:
         return dataclasses.replace(previous, permissions=dataclasses.replace(previous.permissions, listed=_read_list()))
-    allowed = stored.get("distorch.allowedPacks")
     return Settings(
         samples_ahead=stored.get("distorch.sampleAhead") is not False,
         uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
         shares_images=stored.get("distorch.shareSingleImages") is True,
         prepares_next=stored.get("distorch.prepareNext") is True,
         allows_direct_jobs=stored.get("distorch.directJobs") is not False,
-        permissions=Permissions(_read_list(), _split_names(allowed.replace(",", "\n") if isinstance(allowed, str) else "")),
+        permissions=Permissions(_read_list(), _parse_packs(stored.get("distorch.allowedPacks"))),
+        declined_packs=_parse_packs(stored.get("distorch.declinedPacks")),
         gpu_choices=_parse_gpu_choices(stored.get("distorch.gpus")),
     )
+
+
+def _parse_packs(stored: Any) -> frozenset[str]:
+    return _split_names(stored.replace(",", "\n") if isinstance(stored, str) else "")
 
 
 def _parse_gpu_choices(stored: Any) -> tuple[tuple[str, bool], ...]:

@@ -8,9 +8,10 @@ That happens for a queued prompt that needs a local text encoder, and for a runn
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from typing import Any
 
 import comfy.model_management
@@ -41,6 +42,19 @@ def is_current(held: Held, node: graph.Node, inputs: Inputs) -> bool:
 
 def find_data_sockets(outputs: Outputs) -> frozenset[int]:
     return frozenset(socket for socket, found in enumerate(outputs) if values.is_data(found))
+
+
+def make_held(outputs: Outputs, needed: Collection[int]) -> Held:
+    """Returns outputs for a child. A needed socket may have a lazy mapping, such as a video's sound, which it reads."""
+    plain = list(outputs)
+    for socket in needed:
+        with contextlib.suppress(Exception):  # ComfyUI reports the error when a node reads that value.
+            plain[socket] = [dict(value) if _is_lazy_mapping(value) else value for value in outputs[socket]]
+    return Held(plain, find_data_sockets(plain))
+
+
+def _is_lazy_mapping(value: Any) -> bool:
+    return isinstance(value, Mapping) and not isinstance(value, dict)
 
 
 def _is_same(a: Any, b: Any) -> bool:

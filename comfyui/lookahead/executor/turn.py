@@ -262,7 +262,7 @@ class Turn(progress.ProgressHandler):
             entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
             outputs = self._find_local(node) if entry is None else entry.outputs
             if outputs is not None and digest not in self._offered:
-                found[digest] = Held(outputs, local.find_data_sockets(outputs))
+                found[digest] = local.make_held(outputs, self._plan.shareable[node] if node in self._plan.inputs else ())
         self._offered.update(found)
         self._dispatcher.post(events.OutputsHeld(found))
 
@@ -277,8 +277,9 @@ class Turn(progress.ProgressHandler):
             reason = f"the output of {graph.describe_node(item.prompt, node)} is not plain data"
             try:
                 outputs = local.run_now(evaluator.evaluate(node))
-                if item.plan.digests[node] not in self._held:
-                    self._hold(item, node, Held(outputs, local.find_data_sockets(outputs)))
+                held = self._held.get(item.plan.digests[node])
+                if held is None or not item.plan.shareable[node] <= (held.sockets or frozenset()):
+                    self._hold(item, node, local.make_held(outputs, item.plan.shareable[node]))
             except Unavailable as e:
                 reason = str(e)
             except comfy.model_management.InterruptProcessingException:
@@ -304,10 +305,11 @@ class Turn(progress.ProgressHandler):
         return None
 
     def _keep(self, item: Queued, node: str, inputs: Inputs, outputs: Outputs) -> None:
-        """Keeps the work of a model, so that a text is not encoded again at its turn."""
+        """Keeps the work of a model, and the job's inputs. So a text is encoded once, and an upload is read once."""
         value = item.prompt[node]
         kind = item.plan.classes[node]
-        if not item.plan.objects.isdisjoint(graph.links(value).values()) and not kind.may_change and not kind.is_output:
+        uses_model = not item.plan.objects.isdisjoint(graph.links(value).values())
+        if (uses_model or node in item.plan.inputs) and not kind.may_change and not kind.is_output:
             sockets = local.find_data_sockets(outputs) if node in item.plan.shareable else None
             self._hold(item, node, Held(outputs, sockets, inputs, files.stamp(value)))
 

@@ -3,8 +3,9 @@
 
 """Counts the saved workflows whose samplers all run ahead with Use my other GPUs. It plans them, and runs no node.
 
-    coverage_of_workflows.py COMFYUI_DIR OBJECT_INFO_FILE FOLDER
+    coverage_of_workflows.py COMFYUI_DIR OBJECT_INFO_FILE FOLDER [--new-inputs]
 
+The second run has new seeds. With --new-inputs, it also has new texts, images, videos and sounds.
 FOLDER is the target into which the templates' package was installed, or has one folder of workflows for each author.
 public_workflows.txt lists the workflows of the published figure.
 The last line is the share: of the templates' runs, or of the workflows. Two lines before it is the share of those
@@ -36,6 +37,7 @@ UNKEYED_CLASSES = re.compile(
     "|SDPose|GLIGEN|Hypernetwork|ContextWindows|PerpNeg$"
 )
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
+MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
 
 
 def import_planner(checkout):
@@ -89,12 +91,21 @@ def find_replay_cause(workflow):
     return plan.unknown_node or next((graph.describe_node(found.prompt, node) for node in unkeyed), "")
 
 
+def reads_input(node, known):
+    """Returns whether a node loads one of the user's media files, or encodes a text."""
+    name = node["class_type"]
+    return "TextEncode" in name or ("load" in name.lower() and not MEDIA_TYPES.isdisjoint(known.classify(name).outputs))
+
+
 def find_obstacle(workflow):
     """Returns why a sampler of the second of two runs stays in ComfyUI, or ""."""
     found, known = read_workflow(workflow)
     prompt = copy.deepcopy(found.prompt)
     for node, name in found.seed_inputs:
         prompt[node]["inputs"][name] += 1
+    for node in prompt.values():
+        if HAS_NEW_INPUTS and reads_input(node, known):
+            node["inputs"]["changed"] = True
     first, second = (planner.make_plan(p, found.outputs, known, planner.Mode.OTHER_PCS) for p in (found.prompt, prompt))
     if not second.targets:
         return second.obstacle or "no sampler has a diffusion model that can move"
@@ -117,7 +128,8 @@ def list_workflows(folder):
 
 
 if __name__ == "__main__":
-    checkout, object_info, folder = sys.argv[1:]
+    checkout, object_info, folder = sys.argv[1:4]
+    HAS_NEW_INPUTS = sys.argv[4:] == ["--new-inputs"]
     OBJECT_INFO = json.loads(pathlib.Path(object_info).read_text(encoding="utf-8"))
     CLASSES, catalog, files, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)

@@ -53,6 +53,36 @@ export async function checkGPUControls(page, out) {
   await page.unroute("**/distorch/sidebar");
 }
 
+/** Tests setup's question about node packs, with the answer of a system whose confinement has gaps. */
+export async function checkPackQuestion(page, out) {
+  const question = page.locator("[data-pack-question]");
+  const packs = { skipped: [NAME, "second"], unanswered: [NAME, "second"], risk: "The remaining risk.", failed: [] };
+  const content = { machines: [], lookahead: { packs } };
+  const awaitSetting = async (id) =>
+    (await page.waitForResponse((answer) => answer.url().endsWith(`/settings/${id}`))).request().postDataJSON();
+  await page.route("**/distorch/sidebar", (route) => route.fulfill({ json: content }));
+  await question.getByText(packs.risk).waitFor();
+  assert.equal(await question.locator("img").count(), 0, "a name became markup");
+  await page.screenshot({ path: join(out, "setup-packs.png") });
+
+  await question.getByLabel(NAME).uncheck();
+  const stored = ["distorch.allowedPacks", "distorch.declinedPacks"].map(awaitSetting);
+  await question.getByRole("button", { name: "Allow the ticked packs" }).click();
+  assert.deepEqual(await Promise.all(stored), ["second", NAME]);
+
+  Object.assign(packs, { skipped: [NAME, "new"], unanswered: ["new"] });
+  await question.getByLabel("new").waitFor();
+  const declined = awaitSetting("distorch.declinedPacks");
+  await question.getByRole("button", { name: "Allow none" }).click();
+  assert.equal(await declined, `${NAME}, new`);
+
+  packs.unanswered = [];
+  await question.waitFor({ state: "hidden" });
+  await page.getByText(`${NAME}, new`).waitFor(); // The tab still offers the declined packs.
+  await page.evaluate(() => window.app.extensionManager.setting.set("distorch.allowedPacks", ""));
+  await page.unroute("**/distorch/sidebar");
+}
+
 export async function checkSetupScreens(page, out) {
   const root = page.locator("[data-setup-state]");
   let answer = { status: 403, body: "This is not possible from another PC." };

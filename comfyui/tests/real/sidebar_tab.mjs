@@ -7,7 +7,7 @@ import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch, press } from "../../../test/page/harness/browser.mjs";
-import { checkGPUControls, checkSetupGuard, checkSetupScreens } from "./setup_screens.mjs";
+import { checkGPUControls, checkPackQuestion, checkSetupGuard, checkSetupScreens } from "./setup_screens.mjs";
 
 const { url, prompt, line, lineFile, out } = JSON.parse(readFileSync(0, "utf8"));
 const secret = JSON.parse(Buffer.from(line.split(".")[1], "base64url")).t;
@@ -53,6 +53,7 @@ try {
   await tab.locator("b", { hasText: "test-f32" }).waitFor(); // an operator's deployment stays
 
   await checkGPUControls(page, out);
+  await checkPackQuestion(page, out);
 
   writeFileSync(lineFile, "<b>no line</b>");
   await tab.getByText("does not hold a connection line").waitFor();

@@ -29,6 +29,7 @@ WHOLE_WORKFLOWS = (
     Workflow("checkpoints/xl", loras=(("lokr", 0.6), ("dora", 1.0)), patches=("FreeU_V2", "RescaleCFG"), cfg=3.0),
     Workflow("checkpoints/xl", patches=("ModelSamplingDiscrete", "PerturbedAttentionGuidance"), sampler="ddim"),
 )
+VISION_WORKFLOWS = (scenarios.build_unclip, scenarios.build_image_to_video)
 WRONG_GUESSES = ("seed", "strength", "guidance", "merge", "noise", "method")  # See packs/guesses.py.
 
 
@@ -110,7 +111,7 @@ class ServedPrompts(unittest.TestCase):
         self.assertTrue(is_enough, "too few seeds were served")
 
     def test_whole_calls_use_no_model_in_comfyui(self):
-        for workflow in WHOLE_WORKFLOWS:
+        for workflow in (*WHOLE_WORKFLOWS, *VISION_WORKFLOWS):
             with self.subTest(workflow):
                 repeated = self.home.run_on_attic(workflow)
                 prepared = self.home.run_prepared(workflow)

@@ -112,6 +112,38 @@ class Workflow:
         return model, clip, vae
 
 
+def build_unclip(g):
+    """Adds a workflow whose checkpoint also has an image encoder."""
+    loader = g.add("unCLIPCheckpointLoader", ckpt_name="unclip.safetensors")[0]
+    seen = g.add("CLIPVisionEncode", clip_vision=[loader, 3], image=_add_image(g), crop="center")
+    text = g.add("CLIPTextEncode", clip=[loader, 1], text="a red circle")
+    positive = g.add("unCLIPConditioning", conditioning=text, clip_vision_output=seen, strength=1.0, noise_augmentation=0.1)
+    empty = g.add("EmptyLatentImage", width=SIDE, height=SIDE, batch_size=1, tag=g.tag)
+    return _sample_and_decode(g, loader, positive, text, empty)
+
+
+def build_image_to_video(g):
+    """Adds a workflow whose checkpoint has an image encoder instead of a text encoder."""
+    loader = g.add("ImageOnlyCheckpointLoader", ckpt_name="video.safetensors")[0]
+    prepared = g.add(
+        "SVD_img2vid_Conditioning", clip_vision=[loader, 1], init_image=_add_image(g), vae=[loader, 2], width=SIDE,
+        height=SIDE, video_frames=2, motion_bucket_id=127, fps=6, augmentation_level=0.0,
+    )[0]  # fmt: skip
+    return _sample_and_decode(g, loader, [prepared, 0], [prepared, 1], [prepared, 2])
+
+
+def _add_image(g):
+    return g.add("EmptyImage", width=SIDE, height=SIDE, batch_size=1, color=255, tag=g.tag)
+
+
+def _sample_and_decode(g, loader, positive, negative, empty):
+    latent = g.add(
+        "KSampler", model=[loader, 0], positive=positive, negative=negative, latent_image=empty, seed=1, steps=2,
+        cfg=3.0, sampler_name="euler", scheduler="normal", denoise=1.0,
+    )  # fmt: skip
+    return latent, g.add("VAEDecode", samples=latent, vae=[loader, 2])
+
+
 @dataclasses.dataclass(frozen=True)
 class Scenario:
     seed: int

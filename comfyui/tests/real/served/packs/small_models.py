@@ -31,15 +31,33 @@ VAE = {
     "num_res_blocks": 1, "attn_resolutions": [], "dropout": 0.0,
 }  # fmt: skip
 CLIP = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 3, "num_attention_heads": 2}
+VISION = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2, "projection_dim": 1024}
+UNCLIP_UNET = {**UNET, "context_dim": 64, "adm_in_channels": 2048}
+VIDEO_UNET = {
+    **UNET, "in_channels": 8, "context_dim": 1024, "adm_in_channels": 768, "use_temporal_resblock": True,
+    "use_temporal_attention": True, "extra_ff_mix_layer": True, "use_spatial_context": True,
+    "merge_strategy": "learned_with_images", "merge_factor": 0.0, "video_kernel_size": [3, 1, 1],
+}  # fmt: skip
 RANK = 4
 LORA_SIZE = 0.3  # the norm of a difference, relative to its weight's
 STOCK_CLIP = comfy.clip_model.CLIPTextModel.__init__
+STOCK_VISION = comfy.clip_model.CLIPVisionModelProjection.__init__
 STOCK_VAE = comfy.sd.AutoencoderKL
 
 
 class SmallXL(comfy.supported_models.SDXL):
     unet_config = {name: UNET[name] for name in ("model_channels", "context_dim", "adm_in_channels")}
     unet_extra_config = {"num_heads": -1, "num_head_channels": 16}
+
+
+class SmallUnCLIP(comfy.supported_models.SD21UnclipH):
+    unet_config = {name: UNCLIP_UNET[name] for name in SmallXL.unet_config}
+    unet_extra_config = SmallXL.unet_extra_config
+
+
+class SmallVideo(comfy.supported_models.SVD_img2vid):
+    unet_config = {name: VIDEO_UNET[name] for name in SmallXL.unet_config}
+    unet_extra_config = SmallXL.unet_extra_config
 
 
 def log_use(load):
@@ -54,7 +72,8 @@ def log_use(load):
     return log_and_load
 
 
-comfy.supported_models.models.append(SmallXL)
+comfy.supported_models.models.extend((SmallXL, SmallUnCLIP, SmallVideo))
+comfy.clip_model.CLIPVisionModelProjection.__init__ = lambda self, config, *args: STOCK_VISION(self, {**config, **VISION}, *args)
 comfy.clip_model.CLIPTextModel.__init__ = lambda self, config, *args: STOCK_CLIP(self, {**config, **CLIP}, *args)
 comfy.sd.AutoencoderKL = lambda ddconfig, embed_dim, **_: STOCK_VAE(ddconfig={**ddconfig, **VAE}, embed_dim=embed_dim)
 comfy.model_management.load_models_gpu = log_use(comfy.model_management.load_models_gpu)
@@ -98,6 +117,31 @@ def add_prefix(prefix, weights):
     return {prefix + name: t for name, t in weights.items()}
 
 
+def draw_image_encoder():
+    """Returns a narrow ViT-L with OpenCLIP's names, as checkpoints store it."""
+    width = VISION["hidden_size"]
+    shapes = {"class_embedding": (width,), "conv1.weight": (width, 3, 14, 14), "positional_embedding": (257, width)}
+    shapes["proj"] = (width, VISION["projection_dim"])
+    layers = {"ln_pre.": (width,), "ln_post.": (width,)}
+    for number in range(24):
+        block = f"transformer.resblocks.{number}."
+        layers.update({block + name: (width,) for name in ("ln_1.", "ln_2.")})
+        layers.update({block + name: (width, width) for name in ("attn.out_proj.", "mlp.c_fc.", "mlp.c_proj.")})
+        layers[block + "attn.in_proj_"] = (3 * width, width)
+    for name, shape in layers.items():
+        shapes.update({name + "weight": shape, name + "bias": shape[:1]})
+    return {name: (name.endswith("weight") and len(shape) == 1) + 0.1 * torch.randn(shape) for name, shape in shapes.items()}
+
+
+def draw_vision_checkpoint(config):
+    config.set_inference_dtype(torch.float32, None)
+    tensors = config.process_unet_state_dict_for_saving(draw_weights(config.get_model({}, "").diffusion_model))
+    tensors.update(config.process_vae_state_dict_for_saving(draw_weights(comfy.sd.AutoencoderKL({"z_channels": 4}, 4))))
+    if target := config.clip_target():
+        tensors.update(config.process_clip_state_dict_for_saving(draw_weights(target.clip())))
+    return {**tensors, **add_prefix(config.clip_vision_prefix, draw_image_encoder())}
+
+
 def draw_files(demo):
     """Returns the tensors of each file, by its path in ComfyUI's model folder without the extension."""
     flux = {name: t.float() * (1 + 0.05 * torch.randn(t.shape)) for name, t in load_file(demo).items()}
@@ -129,6 +173,8 @@ def draw_files(demo):
     for family, weights in targets.items():
         for kind in ("lora", "loha", "lokr", "dora", "diff"):
             files[f"loras/{family}_{kind}"] = draw_lora(kind, weights)
+    files["checkpoints/unclip"] = draw_vision_checkpoint(SmallUnCLIP(UNCLIP_UNET))
+    files["checkpoints/video"] = draw_vision_checkpoint(SmallVideo(VIDEO_UNET))
     return files
 
 
