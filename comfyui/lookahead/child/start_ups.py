@@ -45,11 +45,11 @@ class _WatchedLoop(asyncio.SelectorEventLoop):
         self._thread_work: set[asyncio.Future[Any]] = set()
         super().__init__()
 
-    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
         self._quiet_slices = 0
         return super().call_soon(callback, *args, context=context)
 
-    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
         future = super().run_in_executor(executor, func, *args)
         self._thread_work.add(future)
         future.add_done_callback(self._thread_work.discard)
