@@ -5,9 +5,10 @@
 // files in the store under a lease, loads the stages that plans assign to the node, and serves
 // them.
 //
-// Agent connects four subsystems, each with its own state and locks: internal/modelfiles finds,
+// Agent connects five subsystems, each with its own state and locks: internal/modelfiles finds,
 // hashes and copies checkpoints, internal/rates measures device speeds, internal/kerneltrials knows
-// the usable fused kernels, and internal/loader loads and frees stages as plans change.
+// the usable fused kernels, internal/loader loads and frees stages as plans change, and internal/guest
+// runs the processes of direct jobs.
 //
 // The commands and tests import this package. It must not import the coordinator or placement: an
 // agent executes a plan or reports why it cannot, and makes no placement decisions. Run owns every
@@ -33,6 +34,7 @@ import (
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/examine"
+	"github.com/distorch/distorch/agent/internal/guest"
 	"github.com/distorch/distorch/agent/internal/kerneltrials"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/internal/planmodel"
@@ -74,6 +76,8 @@ type Config struct {
 	BesideComfyUI bool
 	// Sharing says when the node leaves the PC to its owner.
 	Sharing Sharing
+	// DirectJobs says which clients may run jobs with this PC's ComfyUI.
+	DirectJobs DirectJobs
 
 	// Machine is the network state of this process. It may be nil.
 	Machine node.Machine
@@ -163,6 +167,7 @@ type Agent struct {
 	serve      *serve.Server
 	devices    []*localDevice // in the engine's order
 	files      *modelfiles.Manager
+	guests     *guest.Host
 	rates      *rates.Meter
 	kernels    *kerneltrials.Manager
 	losses     chan struct{} // holds a token when a device was lost
@@ -261,6 +266,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	pb.RegisterNodeServiceServer(a.node.Server(), &nodeService{agent: a})
 	pb.RegisterFilesServer(a.node.Server(), &fileService{Path: a.files.LocalPath, Authorize: authorize})
 	pb.RegisterFileCacheServer(a.node.Server(), &cacheService{files: a.files})
+	pb.RegisterGuestsServer(a.node.Server(), &guestService{agent: a})
 	if cfg.Support != nil {
 		pb.RegisterSupportServer(a.node.Server(), cfg.Support)
 	}
@@ -295,6 +301,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 	for _, u := range a.devices {
 		devices = append(devices, u.info)
 	}
+	a.guests = a.newGuestHost()
 	a.kernels = a.newKernelTrials()
 	uploads, _ := cfg.Brought.(rates.UploadFolder)
 	a.rates = rates.New(rates.Config{
@@ -311,7 +318,7 @@ func (a *Agent) mayRecalibrate() (bool, <-chan struct{}) {
 	if ended := a.files.Transferring(); ended != nil {
 		return false, ended
 	}
-	return a.serve.Idle()
+	return a.isIdle()
 }
 
 // openDonor creates both sides of offloading to other nodes: the donor and the owner.

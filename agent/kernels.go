@@ -24,7 +24,7 @@ type KernelResult = kerneltrials.Result
 func (a *Agent) newKernelTrials() *kerneltrials.Manager {
 	cfg := kerneltrials.Config{
 		Session: a.session, Acquire: a.acquireDevice, Publish: a.publishDevice,
-		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() },
+		Idle: a.isIdle,
 	}
 	if a.cfg.Kernels != nil {
 		cfg.Results = func(ctx context.Context, s torch.KernelSession) []KernelResult {

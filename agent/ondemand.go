@@ -114,6 +114,7 @@ func (a *Agent) acquireForLoad(ctx context.Context, seats []store.Seat) (release
 		}
 		loading = append(loading, u)
 		u.loads.Add(1)
+		a.guests.Stop(ctx, name)
 		if err := a.openReleasedDevice(ctx, u); err != nil {
 			release()
 			if ctx.Err() == nil {

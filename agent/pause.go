@@ -91,6 +91,7 @@ func (p *pauser) run(ctx context.Context, g *errgroup.Group) {
 			Input: in, UsedGPUs: use.gpus, LoadedGPUs: a.listLoadedGPUs(), IsUnwatched: !p.isWatching.Load(),
 		})
 		hasGPUChanged := a.setOtherUses(gpuPauses, !in.IsExempt && pause.Cause == "")
+		a.pauseGuests(pause.Cause != "")
 		if before := p.latest.Swap(&pause); before == nil || *before != pause {
 			if pause.Cause != "" {
 				a.log.Info("node paused", "reason", pause.Detail, "finishing", pause.IsFinishing)

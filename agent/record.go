@@ -52,6 +52,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Kv8:                   true,
 		Islands:               true,
 		AdmitsByCost:          true,
+		DirectJobs:            &pb.DirectJobs{HasCommand: len(a.cfg.DirectJobs.Command) > 0, Clients: a.cfg.DirectJobs.Clients},
 	}
 	a.describeAddress(r)
 	if fixed := a.cfg.FixedRates; fixed != nil {

@@ -110,6 +110,15 @@ class _Connection(http.client.HTTPConnection):
             raise
 
 
+class _UpgradeResponse(http.client.HTTPResponse):
+    """It reads its header without a buffer, which would swallow the first bytes of the new protocol."""
+
+    def begin(self):
+        self.fp = self.fp.detach()
+        super().begin()
+        self.fp = io.BufferedReader(self.fp)
+
+
 def elsewhere(addresses) -> bool:
     """Whether a cluster is on another machine: one on this machine has not moved."""
     return any(host != "localhost" and not host.startswith("127.") and host != "::1" for host, _ in addresses)
@@ -164,6 +173,13 @@ class Client:
     def send(self, method: str, path: str, value, timeout: float = 30, call: Call | None = None, patience: float = 0):
         body = json.dumps(value).encode()
         return _object(self.call(method, path, body, {"Content-Type": "application/json"}, timeout, patience, call))
+
+    def upgrade(self, path: str, protocol: str, timeout: float) -> ssl.SSLSocket:
+        """Returns the socket of a request that has switched to a protocol. The caller must close it."""
+        answer = self.call("GET", path, headers={"Connection": "Upgrade", "Upgrade": protocol}, timeout=timeout)
+        if not isinstance(answer, ssl.SSLSocket):
+            raise ClusterError(f"the cluster has not switched to {protocol}; connect to it without a proxy", "internal")
+        return answer
 
     def call(
         self, method, path, body=b"", headers=None, timeout: float = 30, patience: float = 0, call: Call | None = None, read=None
@@ -306,8 +322,13 @@ class Client:
             conn.sock.settimeout(timeout)
             headers = {"Authorization": "Bearer " + self.connection.token, **(headers or {})}
             conn.request(method, path, body=body() if callable(body) else body or None, headers=headers)
+            conn.response_class = _UpgradeResponse if "Upgrade" in headers else http.client.HTTPResponse
             answer = conn.getresponse()
             self._learn(answer.getheader("Distorch-Coordinators") or "")
+            if answer.status == http.HTTPStatus.SWITCHING_PROTOCOLS and "Upgrade" in headers:
+                sock = conn.sock
+                conn.sock = None  # so that closing the connection leaves the socket open
+                return answer.status, sock
             if read is not None and answer.status < 400:
                 return answer.status, _stream(answer, read)
             return answer.status, _read(answer, method)

@@ -64,6 +64,12 @@ type Config struct {
 	ListCopies func(ctx context.Context, address, node string, req *pb.ListCopiesRequest) (*pb.ListCopiesResponse, error)
 	// DeleteCopies has an agent delete a model from its file cache.
 	DeleteCopies func(ctx context.Context, address, node string, req *pb.DeleteCopiesRequest) (*pb.DeleteCopiesResponse, error)
+	// RunGuest opens the stream to a new guest child of an agent.
+	RunGuest func(ctx context.Context, address, node string) (pb.Guests_RunClient, error)
+	// IdentifyFiles has an agent describe files of its model folders.
+	IdentifyFiles func(ctx context.Context, address, node string, req *pb.IdentifyFilesRequest) (*pb.IdentifyFilesResponse, error)
+	// CheckFiles asks an agent which files its guest children would find.
+	CheckFiles func(ctx context.Context, address, node string, req *pb.CheckFilesRequest) (*pb.CheckFilesResponse, error)
 	// Hash has an agent hash its whole file of a model, and reports the progress.
 	Hash func(ctx context.Context, address, node string, req *pb.HashRequest, progress func(*pb.HashProgress) error) error
 	// Fetch has an agent copy a model from other nodes, and reports the progress.

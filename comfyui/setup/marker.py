@@ -15,6 +15,7 @@ from .. import connection
 from ..host import private_file
 
 FILE = "distorch-setup.json"
+GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guest children that its agent starts
 RESULT_FILES = ("distorch-checks.json", "distorch-times.json", "distorch-gpu-times.json")  # of higher layers
 
 
@@ -49,6 +50,10 @@ def list_created_files() -> list[str]:
 def delete(with_results: bool) -> None:
     for name in (FILE, *(RESULT_FILES if with_results else ())):
         _find_file(name).unlink(missing_ok=True)
+
+
+def find_guest_file() -> pathlib.Path:
+    return _find_file(GUEST_FILE).absolute()
 
 
 def _find_file(name: str = FILE) -> pathlib.Path:

@@ -16,7 +16,7 @@ import folder_paths
 
 from ..endpoint import state as endpoint_state
 from ..host.running_prompt import CHILD_VARIABLE
-from . import visibility
+from . import marker, visibility
 from .guard import local_only
 from .readiness_screen import apply_readiness
 from .supervisor import Supervisor
@@ -83,4 +83,13 @@ def describe_comfyui() -> dict[str, Any]:
         "comfyui": getattr(folder_paths, "base_path", os.path.dirname(folder_paths.__file__)),
         "folders": {kind: [os.path.abspath(path) for path in entry[0]] for kind, entry in listed if kind != "custom_nodes"},
         "comfyui_url": f"{scheme}://{host}:{args.port}" if host else "",
+        "guest_command": build_guest_command(),
     }
+
+
+def build_guest_command() -> list[str]:
+    """Returns the command with which this PC's agent starts a guest child, also while ComfyUI is not running."""
+    pack = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    program = os.path.join(pack, "lookahead", "child", "program.py")
+    flags = ["-B", "-s"] if sys.flags.no_user_site else ["-B"]
+    return [sys.executable, *flags, program, "--guest", str(marker.find_guest_file())]

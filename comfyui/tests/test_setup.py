@@ -374,3 +374,6 @@ class Routes(unittest.TestCase):
             sys.modules["comfy.cli_args"] = mock.Mock(args=mock.Mock(listen=listen, port=81, tls_keyfile=None))
             found = routes.describe_comfyui()
             self.assertEqual((found["comfyui_url"], found["folders"], found["python"]), (url, {"vae": [str(HERE)]}, sys.executable))
+        python, *_, child, flag, description = found["guest_command"]
+        expected = os.path.join(folder_paths.get_user_directory(), "distorch-guest.json")
+        self.assertEqual((python, os.path.isfile(child), flag, description), (sys.executable, True, "--guest", expected))

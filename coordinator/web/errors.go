@@ -42,6 +42,11 @@ const (
 	CodePaused          Code = "paused" // the request can be served when paused nodes resume
 	CodeDeadline        Code = "deadline"
 	CodeInternal        Code = "internal"
+
+	CodeNotAllowed      Code = "not_allowed"      // a node's owner has not allowed the client's direct jobs
+	CodeNoComfyUI       Code = "no_comfyui"       // a node cannot start a guest child
+	CodeOldAgent        Code = "old_agent"        // a node does not know direct jobs
+	CodeFileUnavailable Code = "file_unavailable" // a file cannot be supplied to a node
 )
 
 // statusCanceled is nginx's for a client that closed its request.
@@ -54,13 +59,14 @@ func (c Code) Status() int {
 		return http.StatusBadRequest
 	case CodeUnauthenticated:
 		return http.StatusUnauthorized
-	case CodeForbidden:
+	case CodeForbidden, CodeNotAllowed:
 		return http.StatusForbidden
 	case CodeNotFound:
 		return http.StatusNotFound
 	case CodeTimeout:
 		return http.StatusRequestTimeout
-	case CodeConflict, CodeMissingBlobs, CodeMissingState, CodeUnplaced, CodeOutOfMemory:
+	case CodeConflict, CodeMissingBlobs, CodeMissingState, CodeUnplaced, CodeOutOfMemory,
+		CodeNoComfyUI, CodeOldAgent, CodeFileUnavailable:
 		return http.StatusConflict
 	case CodeTooLarge:
 		return http.StatusRequestEntityTooLarge
@@ -98,6 +104,9 @@ var errCanceled = errors.New("the forward was canceled by its client")
 func asError(err error) *Error {
 	if e, ok := errors.AsType[*Error](err); ok {
 		return e
+	}
+	if e, ok := errors.AsType[*coordinator.GuestError](err); ok {
+		return &Error{Code(e.Code), e.Message, e.Details}
 	}
 	message := err.Error()
 	if s, ok := status.FromError(err); ok {

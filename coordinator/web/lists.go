@@ -42,9 +42,10 @@ type nodeView struct {
 
 	// CoordinatorHost is the machine's host name, if the node runs in this coordinator's process.
 	CoordinatorHost string    `json:"coordinator_host,omitempty"`
-	Condition       string    `json:"condition,omitempty"` // why it cannot help: see package problems
-	Version         string    `json:"version,omitempty"`   // of its agent
-	Link            *linkView `json:"link,omitempty"`      // nil until it has been measured
+	Condition       string    `json:"condition,omitempty"`   // why it cannot help: see package problems
+	Version         string    `json:"version,omitempty"`     // of its agent
+	Link            *linkView `json:"link,omitempty"`        // nil until it has been measured
+	DirectJobs      string    `json:"direct_jobs,omitempty"` // for the calling client
 }
 
 type linkView struct {
@@ -69,7 +70,7 @@ type deviceView struct {
 	OtherUse     string `json:"other_use,omitempty"`  // gpu_busy or comfyui while another program uses it
 }
 
-func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
+func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 	all, err := s.cfg.Control.ListNodes(r.Context(), &pb.ListNodesRequest{})
 	if err != nil {
 		return err
@@ -86,6 +87,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 		taken := coordinator.Taken(n.Record.Id, deployed.Deployments)
 		v := nodeView{Name: n.Record.Name, ID: n.Record.Id, NodeName: n.Record.Name, NodeID: n.Record.Id, Address: n.Record.Address, State: "ready", Devices: []deviceView{}, Models: append([]string{}, n.Models...)}
 		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
+		v.DirectJobs = coordinator.DirectJobsOf(n.Record, c.Name)
 		if rate := n.GetLink().GetNicBytesPerSecond(); rate > 0 {
 			v.Link = &linkView{BytesPerSecond: rate, LatencySeconds: n.GetLink().GetLatency().AsDuration().Seconds()}
 		}

@@ -373,6 +373,76 @@ paths:
         "404": {$ref: "#/components/responses/NotFound"}
         "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
+  /v1/nodes/{name}/child:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: Start a guest child for direct jobs, and turn the connection into its stream. Scope run.
+      parameters:
+        - {name: device, in: query, required: true, schema: {type: string}, description: "the device's name, such as cuda:0"}
+        - {name: Upgrade, in: header, required: true, schema: {enum: [distorch-child/1]}}
+      responses:
+        "101":
+          description: Frames follow in both directions. The child ends with the connection.
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/nodes/{name}/files:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: Have files of the client's PC hashed, and copied to a node for direct jobs. Repeat it until they are ready. Scope deploy.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                files:
+                  type: array
+                  maxItems: 32
+                  items:
+                    type: object
+                    required: [path]
+                    additionalProperties: false
+                    properties:
+                      path: {type: string, description: "absolute, on the client's PC"}
+                      real_path: {type: string, description: the same without links}
+      responses:
+        "200":
+          description: The state of the files.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ready, files]
+                additionalProperties: false
+                properties:
+                  ready: {type: boolean, description: The node has all of them.}
+                  files:
+                    description: In the order of the request. An entry is empty until its file is hashed.
+                    type: array
+                    items:
+                      type: object
+                      additionalProperties: false
+                      properties:
+                        digest: {type: string}
+                        bytes: {type: integer}
+                        modified_ns: {type: integer, description: the modification time of the hashed version}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/nodes/{name}:
     parameters:
       - {$ref: "#/components/parameters/Name"}
@@ -2405,7 +2475,7 @@ components:
           required: [code, message]
           additionalProperties: false
           properties:
-            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, missing_state, unplaced, out_of_memory, too_large, quota_exceeded, no_space, canceled, busy, unavailable, paused, deadline, internal]}
+            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, missing_state, unplaced, out_of_memory, too_large, quota_exceeded, no_space, canceled, busy, unavailable, paused, deadline, internal, not_allowed, no_comfyui, old_agent, file_unavailable]}
             message: {type: string, minLength: 1}
             details: {type: object, properties: {fault: {$ref: "#/components/schemas/Fault"}}}
     Fault:
@@ -2485,6 +2555,7 @@ components:
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
         condition: {type: string, description: "why the node cannot help: unreachable, paused or gpu_unused"}
         version: {type: string, description: the version of its agent}
+        direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of the calling client; absent for an older agent"}
         link:
           description: Its network, once that has been measured.
           type: object

@@ -254,7 +254,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/v1/tokens", operator: "distorch token list"},
 		{method: "POST", pattern: "/v1/tokens", operator: "distorch token create --client NAME"},
 		{method: "DELETE", pattern: "/v1/tokens/{name}", operator: "distorch token revoke NAME"},
-	}, slices.Concat(s.dashboardRoutes(), s.farmRoutes(), s.streamRoutes())...)
+	}, slices.Concat(s.dashboardRoutes(), s.farmRoutes(), s.streamRoutes(), s.guestRoutes())...)
 }
 
 func (s *Server) handler(rt route) http.HandlerFunc {

@@ -9,13 +9,9 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/distorch/distorch/internal/base/child"
 )
-
-// secretName matches the names of variables that may hold credentials, or lead to them.
-var secretName = regexp.MustCompile(`(?i)TOKEN(_|$)|SECRET|PASSW|PASSPHRASE|CREDENTIAL|KEYS?(_|$)|(^|_)(AUTH|PASS|COOKIE)(_|$)|^KUBECONFIG$`)
-
-// urlWithUser matches a URL with a user name or a password, such as that of a proxy.
-var urlWithUser = regexp.MustCompile(`://[^/\s]*@`)
 
 // allocatorVariable matches the names of the variables that configure PyTorch's GPU allocator.
 var allocatorVariable = regexp.MustCompile(`(?i)^PYTORCH_(CUDA_|HIP_)?ALLOC_CONF$`)
@@ -53,7 +49,7 @@ func environment(threads int) []string {
 	out := append([]string{"TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL=1"}, allocatorSettings()...)
 	for _, kv := range os.Environ() {
 		name, value, _ := strings.Cut(kv, "=")
-		if strings.HasPrefix(name, "PYTHON") || strings.HasPrefix(name, "DISTORCH_") || secretName.MatchString(name) || urlWithUser.MatchString(value) {
+		if strings.HasPrefix(name, "PYTHON") || child.MayHoldSecret(name, value) {
 			continue
 		}
 		if allocatorVariable.MatchString(name) {

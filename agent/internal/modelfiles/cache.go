@@ -51,7 +51,7 @@ func (b *backgroundCopy) abort(model string) {
 }
 
 // fetchInBackground is fetch for a copy that no request waits for. It transfers nothing unless the
-// file's size in bytes fits beside the copies in keep and those that this node's stages use.
+// file's size in bytes fits beside the copies in keep and those that this node's stages and guest children use.
 func (m *Manager) fetchInBackground(ctx context.Context, want Ref, size uint64, keep []string, report func(*pb.WeightsCopy) error) (path string, err error) {
 	if m.cfg.Cache == nil {
 		return "", errors.New("this node has no file cache; set models.cache")
@@ -66,7 +66,7 @@ func (m *Manager) fetchInBackground(ctx context.Context, want Ref, size uint64, 
 		return "", err
 	}
 	hasEvicted, err := m.cfg.Cache.MakeSpace(sums, int64(size), func(model string) bool {
-		return slices.Contains(keep, model) || m.hashes.useOf(model).isLocal
+		return slices.Contains(keep, model) || m.hashes.isInUse(model)
 	})
 	if hasEvicted {
 		m.withdrawDeleted(ctx)
@@ -99,21 +99,21 @@ func (m *Manager) ListCopies() (out []*pb.CachedCopy) {
 		out = append(out, &pb.CachedCopy{
 			Node: m.cfg.NodeName, NodeId: m.cfg.NodeID, Model: naming.Printable(c.Model), Name: naming.Printable(c.Name), State: state,
 			TotalBytes: uint64(c.TotalBytes), CopiedBytes: uint64(c.CopiedBytes), DiskBytes: uint64(c.DiskBytes),
-			UsedUnix: c.Used.Unix(), InUse: isLocal,
+			UsedUnix: c.Used.Unix(), InUse: m.hashes.isInUse(c.Model),
 		})
 	}
 	return out
 }
 
 // DeleteCopies deletes a model's copies from the file cache and returns them. It stops their
-// background copy, and refuses if a stage on this node uses the model.
+// background copy, and refuses if a stage or a guest child on this node uses the model.
 func (m *Manager) DeleteCopies(ctx context.Context, model string) ([]*pb.CachedCopy, error) {
 	copies := slices.DeleteFunc(m.ListCopies(), func(c *pb.CachedCopy) bool { return c.Model != model })
 	if len(copies) == 0 {
 		return nil, nil
 	}
 	if copies[0].InUse {
-		return nil, errors.New("a deployment there uses it; first unload ComfyUI's models and execution cache, or run `distorch undeploy` with a name from `distorch deployments`")
+		return nil, errors.New("a deployment or a direct job there uses it; first unload ComfyUI's models and execution cache, or run `distorch undeploy` with a name from `distorch deployments`")
 	}
 	m.background.abort(model)
 	defer m.withdrawDeleted(ctx)

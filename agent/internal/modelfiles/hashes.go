@@ -40,6 +40,7 @@ type hashIndex struct {
 
 	uses        map[string]fileUse // by model or LoRA
 	planUpdates int                // calls of setPlans
+	pins        map[string]int     // the number of guest children that use a model or LoRA
 
 	damaged  []*weights.DamagedError // cached copies that wait for repair
 	repaired map[string]time.Time    // time of the last repair, by model
@@ -61,6 +62,7 @@ type fileState struct {
 	onDemand    bool      // see catalog.Entry.HashOnDemand
 	requested   bool      // a client has asked for the file's header
 	wasActive   bool      // its hashing began while a plan used it
+	isAwaited   bool      // a direct job waits for its digest
 
 	partial content.Partial // owned by HashFiles
 }

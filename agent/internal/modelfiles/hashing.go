@@ -72,7 +72,7 @@ func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) er
 	if !hasChanged {
 		return err
 	}
-	if other := m.hashes.next(); other != nil && m.hashes.isMoreUrgent(other, s) || !isActive && m.hashes.useOf(s.model).isActive() {
+	if other := m.hashes.next(); other != nil && m.hashes.isMoreUrgent(other, s) || !isActive && m.hashes.isActive(s) {
 		return errNowActive
 	}
 	return nil
@@ -115,6 +115,13 @@ func (c *hashIndex) beginHashing(s *fileState) (isActive bool) {
 	defer c.mu.Unlock()
 	s.wasActive = c.priorityOf(s).isActive()
 	return s.wasActive
+}
+
+// isActive reports whether a plan or a direct job waits for a file's hashes.
+func (c *hashIndex) isActive(s *fileState) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.priorityOf(s).isActive()
 }
 
 // isMoreUrgent reports whether a should interrupt the hashing of b. Only a file in use does, because

@@ -86,8 +86,7 @@ func (c *hashIndex) useOf(model string) fileUse {
 
 // isWanted reports whether a load's download must not evict the cached copy of a model or LoRA.
 func (c *hashIndex) isWanted(model string) bool {
-	u := c.useOf(model)
-	return u.isActive() || u.isLocal
+	return c.useOf(model).isActive() || c.isInUse(model)
 }
 
 // priorityOf returns the use that decides when a file is hashed. The caller holds mu.
@@ -96,7 +95,7 @@ func (c *hashIndex) priorityOf(s *fileState) fileUse {
 	if s.requested {
 		u.urgency = max(u.urgency, requested)
 	}
-	if s.wasActive { // an encoder is evicted before it is hashed, and other nodes still need it
+	if s.wasActive || s.isAwaited { // an encoder is evicted before it is hashed, and other nodes still need it
 		u.urgency = max(u.urgency, activePart)
 	}
 	return u

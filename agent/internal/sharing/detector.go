@@ -30,6 +30,7 @@ type Sample struct {
 	HasOwnWork  bool         // the agent has used the GPU since the previous sample
 	IsMeasuring bool         // a calibration or trial runs, whose memory counts as another program's
 	IsSlowed    bool         // forwards are slow because the GPU is full
+	Guest       *GuestUsage  // nil unless a guest child has the GPU
 }
 
 // GPUDetector recognises another program's work on one GPU. The zero value is ready.
@@ -41,12 +42,13 @@ type GPUDetector struct {
 	hasRead             bool
 	used, others        tensor.Bytes // at the last call of readOthers
 	baseline            tensor.Bytes // of other programs when the GPU was last idle
+	guest               guestMemory
 }
 
 // Observe reports whether another program uses the GPU. readOthers returns the memory of other programs. It may
 // start a process, so it is called only after a change.
 func (d *GPUDetector) Observe(s Sample, readOthers func() tensor.Bytes) bool {
-	if s.HasOwnWork || s.IsMeasuring {
+	if s.HasOwnWork || s.IsMeasuring || s.Guest != nil && s.Guest.HasWorked {
 		d.workedAt = s.At
 	}
 	if s.IsMeasuring {
@@ -54,14 +56,12 @@ func (d *GPUDetector) Observe(s Sample, readOthers func() tensor.Bytes) bool {
 		return false
 	}
 	isBusy, isIdle := s.Percent >= busyPercent, s.At.Sub(d.workedAt) >= settleTime
-	// A reading during the agent's own allocations may be wrong, so a suspicious one is repeated.
-	if !d.hasRead || max(s.Used-d.used, d.used-s.Used) > memoryNoise || !isIdle && !d.busySince.IsZero() {
-		d.used, d.others = s.Used, readOthers()
+	growth := d.guest.observe(s, isIdle && !isBusy)
+	if s.Guest == nil {
+		growth = d.measureGrowth(s, isIdle, isBusy, readOthers)
+	} else {
+		d.hasRead = false // readOthers counts the child as another program.
 	}
-	if !d.hasRead || isIdle && !isBusy {
-		d.hasRead, d.baseline = true, d.others
-	}
-	growth := d.others - d.baseline
 	if hasGrown := growth >= gameMemory || s.IsSlowed && growth > memoryNoise; !isBusy || !isIdle && !hasGrown {
 		d.busySince = time.Time{}
 		return false
@@ -70,4 +70,16 @@ func (d *GPUDetector) Observe(s Sample, readOthers func() tensor.Bytes) bool {
 		d.busySince = s.At
 	}
 	return s.At.Sub(d.busySince) >= busyTime
+}
+
+// measureGrowth returns how much memory other programs have taken since the GPU was last idle.
+func (d *GPUDetector) measureGrowth(s Sample, isIdle, isBusy bool, readOthers func() tensor.Bytes) tensor.Bytes {
+	// A reading during the agent's own allocations may be wrong, so a suspicious one is repeated.
+	if !d.hasRead || max(s.Used-d.used, d.used-s.Used) > memoryNoise || !isIdle && !d.busySince.IsZero() {
+		d.used, d.others = s.Used, readOthers()
+	}
+	if !d.hasRead || isIdle && !isBusy {
+		d.hasRead, d.baseline = true, d.others
+	}
+	return d.others - d.baseline
 }

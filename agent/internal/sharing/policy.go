@@ -5,7 +5,7 @@
 // WatchGPUs and WatchComfyUI collect their input. UnloadComfyUI gets the GPU's memory back from the owner's idle
 // ComfyUI.
 //
-// Only package agent imports it.
+// Only the packages agent and guest import it.
 package sharing
 
 import (

@@ -13,6 +13,7 @@ import (
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/child"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -51,7 +52,7 @@ func readLoads(ctx context.Context, program string, args []string, report func(s
 	if err != nil || cmd.Start() != nil {
 		return
 	}
-	defer endWithParent(cmd.Process.Pid)()
+	defer child.EndWithParent(cmd.Process.Pid)()
 	context.AfterFunc(ctx, func() { _ = out.Close() }) // A wrapper script's child may keep the pipe open.
 	timeout := time.AfterFunc(outputTimeout, cancel)
 	defer timeout.Stop()

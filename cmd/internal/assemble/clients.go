@@ -34,6 +34,15 @@ func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
 	c.FileHeader = unaryCall(n, pb.NewFilesClient, pb.FilesClient.Header)
 	c.ListCopies = unaryCall(n, pb.NewFileCacheClient, pb.FileCacheClient.List)
 	c.DeleteCopies = unaryCall(n, pb.NewFileCacheClient, pb.FileCacheClient.Delete)
+	c.IdentifyFiles = unaryCall(n, pb.NewGuestsClient, pb.GuestsClient.IdentifyFiles)
+	c.CheckFiles = unaryCall(n, pb.NewGuestsClient, pb.GuestsClient.CheckFiles)
+	c.RunGuest = func(ctx context.Context, address, id string) (pb.Guests_RunClient, error) {
+		conn, err := n.Host().Dial(address, transport.NodeID(id))
+		if err != nil {
+			return nil, err
+		}
+		return pb.NewGuestsClient(conn).Run(ctx)
+	}
 	c.Hash = streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Hash)
 	c.Fetch = streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Fetch)
 	readTensor := streamingCall(n, pb.NewFilesClient, pb.FilesClient.ReadTensor)

@@ -34,7 +34,7 @@ func (c closing) Run() int {
 }
 
 func TestMain(m *testing.M) {
-	if childMain() {
+	if guestMain() || childMain() {
 		return
 	}
 	os.Setenv(config.TestRatesEnv, "fixed")

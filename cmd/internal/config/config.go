@@ -240,7 +240,18 @@ type Agent struct {
 	AutoPauseComfyPort int `mapstructure:"auto_pause_comfy_port"`
 	// Ask that ComfyUI to unload its models when it is idle and the cluster needs the GPU's memory.
 	// A client or a worker of the cluster is never asked.
-	UnloadComfyUI bool `mapstructure:"unload_comfyui"`
+	UnloadComfyUI bool       `mapstructure:"unload_comfyui"`
+	DirectJobs    DirectJobs `mapstructure:"direct_jobs"`
+}
+
+// DirectJobs configures the jobs that other PCs run with this PC's ComfyUI.
+type DirectJobs struct {
+	// Program and arguments that start a guest child, which runs direct jobs with this PC's ComfyUI. In a
+	// variable, it may be a JSON array. If empty, none runs. `distorch setup` sets it on a sharing PC.
+	Command []string `mapstructure:"command"`
+	// Names of the clients that may send direct jobs to this node. If empty, no client may. The button
+	// *Allow ComfyUI jobs* sets it.
+	Clients []string `mapstructure:"clients"`
 }
 
 // Torch configures the PyTorch engine.

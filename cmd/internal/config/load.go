@@ -4,6 +4,7 @@
 package config
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -234,7 +235,7 @@ func (c *Config) expand() {
 // quotedKey is how the decoder names the key of a value and what it wants.
 var quotedKey = regexp.MustCompile(`^'([a-z0-9_.]+)' (?:cannot parse value as '(\w+)')?`)
 
-// listHook splits a list from an environment variable at its commas.
+// listHook splits a list from an environment variable at its commas. A JSON array allows commas in its items.
 func listHook(from, to reflect.Type, value any) (any, error) {
 	if from.Kind() != reflect.String || to.Kind() != reflect.Slice {
 		return value, nil
@@ -242,6 +243,11 @@ func listHook(from, to reflect.Type, value any) (any, error) {
 	text := reflect.ValueOf(value).String()
 	if text == "" {
 		return []string{}, nil
+	}
+	if strings.HasPrefix(text, `["`) {
+		var items []string
+		err := json.Unmarshal([]byte(text), &items)
+		return items, err
 	}
 	return strings.Split(text, ","), nil
 }

@@ -5,6 +5,7 @@ package setup
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -30,6 +31,9 @@ import (
 // stopTimeout is how long a child may take to exit before it is killed.
 const stopTimeout = 10 * time.Second
 
+// jobClientsKey is the setting that holds the consent to direct jobs.
+const jobClientsKey = "agent.direct_jobs.clients"
+
 // isConfigured reports whether the user has set a key.
 func (o Options) isConfigured(key string) bool {
 	source := o.Config.Origin(key).Source
@@ -37,7 +41,7 @@ func (o Options) isConfigured(key string) bool {
 }
 
 func (s *localSystem) specifyChild(ctx context.Context, stored storedState) childSpec {
-	spec := childSpec{role: stored.Role, comfyUI: stored.ComfyUI}
+	spec := childSpec{role: stored.Role, comfyUI: stored.ComfyUI, allowsJobs: stored.JobConsent == flow.Allowed}
 	if info, err := os.Stat(s.programPath()); err == nil {
 		spec.build = info.ModTime().UnixNano()
 	}
@@ -64,6 +68,12 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cm
 		settings["agent.torch.python"], settings["models.path_files"] = c.Python, filepath.Join(s.folder(), modelPathsFile)
 		if u, err := url.Parse(c.URL); err == nil && spec.role == flow.Second {
 			settings["agent.auto_pause_comfy_port"] = u.Port()
+		}
+		if command, err := json.Marshal(c.GuestCommand); err == nil && c.canRunJobs() && spec.role == flow.Second {
+			settings["agent.direct_jobs.command"] = string(command)
+			if spec.allowsJobs {
+				settings[jobClientsKey] = clientName
+			}
 		}
 		dir := c.Dir
 		if (catalog.Folders{ComfyUI: dir}).Check() != nil {

@@ -39,7 +39,7 @@ var createdFiles = []fileGroup{
 	{"Cached copies of models", []string{"weights", "fetched", "patches", "blobs", "built-in"}},
 	{"Keys, cluster state, measurements and logs", slices.Concat(identity.MemberFiles(), []string{
 		"removed.json", "removals.pb", "join-token", "etcd", "etcd.removed-*", "leading", "copies", "history", "results", ".snapshot-*", ".restore-*",
-		"calibration", "content", "recent.log", "agent.json", "health.json", "up-flags.json", "paused", "pause-status.json",
+		"calibration", "content", "guest-scratch", "recent.log", "agent.json", "health.json", "up-flags.json", "paused", "pause-status.json",
 		backup.OthersFile, advertise.CoordinatorFile, advertise.AgentFile,
 	}, daemonLocks)},
 }

@@ -37,6 +37,8 @@ type fakeState struct {
 	gpus               []string
 	networkSetting     string
 	isOnLoopback       bool // the latest child was
+	allowsJobs         bool // the latest child did
+	hasJobSetting      bool
 
 	starts, children, joins, invitations, firewallChecks int
 }
@@ -74,6 +76,7 @@ func (p *fakePC) get() fakeState { return p.set(func(*fakeState) {}) }
 
 func (p *fakePC) readMembership() flow.Role                   { return p.get().membership }
 func (p *fakePC) findExternal() string                        { return p.get().external }
+func (p *fakePC) hasJobSetting() bool                         { return p.get().hasJobSetting }
 func (p *fakePC) isPaused() bool                              { return p.get().isPaused }
 func (p *fakePC) startsAtLogin() bool                         { return p.get().hasLogin }
 func (p *fakePC) discover(context.Context) []flow.Inviter     { return p.get().inviters }
@@ -124,7 +127,7 @@ func (p *fakePC) specifyChild(_ context.Context, s storedState) childSpec {
 	if s.listensOnLoopback() {
 		return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: loopbackAddress}
 	}
-	return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: p.get().address}
+	return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: p.get().address, allowsJobs: s.JobConsent == flow.Allowed}
 }
 
 func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
@@ -135,6 +138,7 @@ func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
 		p.t.Error("two children run at once")
 	}
 	p.set(func(s *fakeState) { s.isOnLoopback = spec.address == loopbackAddress })
+	p.set(func(s *fakeState) { s.allowsJobs = spec.allowsJobs })
 	<-ctx.Done()
 	p.set(func(s *fakeState) { s.children-- })
 	return childExit{}

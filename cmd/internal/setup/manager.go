@@ -117,7 +117,7 @@ func (m *manager) handle(request Request, comfyUI *ComfyUI) Reply {
 	if comfyUI != nil {
 		m.recordComfyUI(comfyUI)
 	}
-	if comfyUI != nil && m.stored.ComfyUI == nil {
+	if comfyUI != nil && m.stored.ComfyUI == nil || comfyUI.canRunJobs() && !m.stored.ComfyUI.canRunJobs() {
 		m.stored.ComfyUI = comfyUI // the supervisor restarts the child with it
 		if m.facts.Dialog.Step == flow.AskingToInstall {
 			m.begin(flow.Preparing, flow.Retry, m.runRole)
@@ -143,6 +143,8 @@ func (m *manager) describe(isPage bool) screen.Screen {
 	f.Role, f.Inviter, f.HasPeers, f.HasComfyUI = s.Role, s.Inviter, s.HasPeers, s.ComfyUI != nil
 	f.IsPage, f.IsPaused, f.StartsAtLogin = isPage, m.system.isPaused(), m.system.startsAtLogin()
 	f.IsSinglePC = s.listensOnLoopback()
+	f.CanRunJobs = s.ComfyUI.canRunJobs() && !m.system.hasJobSetting()
+	f.JobConsent = s.JobConsent
 	f.NetworkSetting = m.system.findNetworkSetting()
 	if step := f.Dialog.Step; !f.Child.IsRunning && (step == flow.Idle || step == flow.Opening) {
 		f.External = m.system.findExternal()
@@ -191,6 +193,12 @@ func (m *manager) act(request Request) error {
 		}
 	case flow.Pause, flow.Resume:
 		return m.system.setPaused(id == flow.Pause)
+	case flow.AllowJobs:
+		m.stored.JobConsent = flow.Allowed // The supervisor restarts the child with it.
+		return m.save()
+	case flow.DeclineJobs:
+		m.stored.JobConsent = flow.Declined
+		return m.save()
 	case flow.Autostart:
 		return m.system.setStartAtLogin(!m.system.startsAtLogin())
 	case flow.AllowFirewall:
@@ -281,6 +289,11 @@ func (m *manager) store(change func(*storedState)) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	change(&m.stored)
+	return m.save()
+}
+
+// save writes the stored state. It requires m.mu.
+func (m *manager) save() error {
 	if err := writeJSON(m.folder, stateFile, m.stored); err != nil {
 		return fmt.Errorf("cannot save the setup in %s: %w; %s", m.folder, err, writeAdvice)
 	}

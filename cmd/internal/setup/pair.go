@@ -125,7 +125,11 @@ func (m *manager) shareWith(address string) func(context.Context) error {
 			m.search(ctx, false)
 			return ctx.Err()
 		}
-		if err := m.store(func(s *storedState) { s.Role, s.Inviter, s.HasPeers = flow.Second, inviter, true }); err != nil {
+		err = m.store(func(s *storedState) {
+			s.Role, s.Inviter, s.HasPeers = flow.Second, inviter, true
+			s.JobConsent = ""
+		})
+		if err != nil {
 			return err
 		}
 		m.update(ctx, func(*flow.Facts) { m.begin(flow.Preparing, flow.Retry, m.runRole) })

@@ -32,7 +32,12 @@ type ComfyUI struct {
 	Dir     string              `json:"comfyui"`
 	Folders map[string][]string `json:"folders"` // by kind
 	URL     string              `json:"comfyui_url"`
+	// GuestCommand starts a guest child. It is empty for a node pack without direct jobs.
+	GuestCommand []string `json:"guest_command,omitempty"`
 }
+
+// canRunJobs reports whether a ComfyUI, which may be nil, can run direct jobs.
+func (c *ComfyUI) canRunJobs() bool { return c != nil && len(c.GuestCommand) > 0 }
 
 // storedState is the content of stateFile. The node pack reads its role before the first click.
 type storedState struct {
@@ -44,6 +49,8 @@ type storedState struct {
 	ComfyUI    *ComfyUI  `json:"comfyui,omitempty"`    // for a start at login
 	// IsSinglePC is true from "Use this PC's GPUs" until another PC has joined.
 	IsSinglePC bool `json:"single_pc,omitempty"`
+	// JobConsent is the answer to whether the first PC may send direct jobs. It ends with the pairing.
+	JobConsent flow.Consent `json:"job_consent,omitempty"`
 	// isInviting is true while a single PC waits for another one. It is not saved, so a restart closes the network.
 	isInviting bool
 }

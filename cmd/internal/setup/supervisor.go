@@ -27,6 +27,8 @@ type childSpec struct {
 	comfyUI *ComfyUI
 	address string // empty: the configured one
 	build   int64  // modification time of the program's copy, in Unix nanoseconds
+	// allowsJobs is true if the first PC's ComfyUI may send direct jobs.
+	allowsJobs bool
 }
 
 // childExit describes why a child has ended.

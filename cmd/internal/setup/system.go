@@ -33,6 +33,8 @@ type system interface {
 	hasLoopbackCluster() bool
 	// findNetworkSetting returns flow.Facts.NetworkSetting.
 	findNetworkSetting() string
+	// hasJobSetting reports whether the user has set the clients of direct jobs.
+	hasJobSetting() bool
 	isPaused() bool
 	setPaused(bool) error
 	startsAtLogin() bool
@@ -123,6 +125,8 @@ func (s *localSystem) findExternal() string {
 	}
 	return ""
 }
+
+func (s *localSystem) hasJobSetting() bool { return s.isConfigured(jobClientsKey) }
 
 func (s *localSystem) isPaused() bool { return pausefile.Dir(s.Config.DataDir).IsRequested() }
 

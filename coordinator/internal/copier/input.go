@@ -107,6 +107,16 @@ func originalContent(st *store.State, file string) (content string) {
 	return content
 }
 
+// HasDifferentOriginals reports whether the model folders hold several contents under one id. No copy of it starts.
+func HasDifferentOriginals(st *store.State, file string) bool {
+	for node := range st.Nodes {
+		if h := st.Holders[store.NodeOf{Of: file, Node: node}].Value; !h.GetCached() && h.GetContent() != "" {
+			return originalContent(st, file) == ""
+		}
+	}
+	return false
+}
+
 // describeFile returns the nodes that have a file. The cached copy of a replaced file does not count.
 func describeFile(st *store.State, file string) (f copyplan.File) {
 	content := originalContent(st, file)

@@ -3,8 +3,8 @@
 
 // Package child launches and stops child processes that write their output to a log file.
 //
-// Quickstart, the benchmarks and the chaos and Kubernetes suites use it. It imports nothing of
-// distorch. One goroutine waits for each process, and the caller of Start must call Stop or Kill.
+// Quickstart, the benchmarks and the chaos and Kubernetes suites use it. The agent starts its processes
+// itself, with Detach, EndWithParent and MayHoldSecret. The package imports nothing of distorch. One goroutine waits for each process, and the caller of Start must call Stop or Kill.
 // A child gets no signals from the terminal, so that its parent can stop it in order. On Linux it
 // gets SIGTERM when its parent dies.
 package child
@@ -43,7 +43,7 @@ func Start(name string, cmd *exec.Cmd, log string, start func(*exec.Cmd) error) 
 	}
 	defer f.Close() // the child has its own descriptor
 	cmd.Stdout, cmd.Stderr = f, f
-	detach(cmd)
+	Detach(cmd)
 	if start == nil {
 		start = (*exec.Cmd).Start
 	}

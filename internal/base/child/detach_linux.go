@@ -9,7 +9,8 @@ import (
 	"syscall"
 )
 
-func detach(cmd *exec.Cmd) {
+// Detach keeps the terminal's signals from a command, and sends it SIGTERM when the thread that starts it ends.
+func Detach(cmd *exec.Cmd) {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}
 	}

@@ -10,7 +10,8 @@ import (
 	"os/exec"
 )
 
-func detach(*exec.Cmd) {}
+// Detach does nothing on this system.
+func Detach(*exec.Cmd) {}
 
 // terminate kills: this system has no signal for a graceful shutdown.
 func terminate(p *os.Process) error { return p.Kill() }

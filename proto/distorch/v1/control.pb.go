@@ -83,7 +83,7 @@ func (x BlockTier_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BlockTier_Kind.Descriptor instead.
 func (BlockTier_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33, 0}
 }
 
 type Observed_State int32
@@ -138,7 +138,7 @@ func (x Observed_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Observed_State.Descriptor instead.
 func (Observed_State) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50, 0}
 }
 
 type Finding_Severity int32
@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -1134,21 +1134,22 @@ type NodeRecord struct {
 	// members, or pipelines, by a device each. 2: the first two also on devices that are no
 	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
 	// 4: also compute the keys and values that only an omitted stream of tokens reads.
-	Sharing            uint32     `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	Ranks              bool       `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                                          // its devices may share the weights of a stage's blocks
-	PinnedMemoryBytes  *uint64    `protobuf:"varint,510,opt,name=pinned_memory_bytes,json=pinnedMemoryBytes,proto3,oneof" json:"pinned_memory_bytes,omitempty"` // of its RAM that may be pinned; absent: no limit
-	Kv8                bool       `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                                              // as a member it gives K and V in 8 bits where a stage says so
-	Islands            bool       `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                                      // its devices may share weights with those of other nodes, as members
-	EvictsToRam        bool       `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`                         // it keeps the stages of Eviction.in_ram in its RAM
-	KeepsGroupWeights  bool       `protobuf:"varint,910,opt,name=keeps_group_weights,json=keepsGroupWeights,proto3" json:"keeps_group_weights,omitempty"`       // it keeps its weights when it joins or leaves a sequence-parallel stage
-	EvictsPartly       bool       `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
-	Replicas           bool       `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                                    // its stages keep serving when on-demand replicas join or leave their plan
-	AdmitsByCost       bool       `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
-	BackgroundCopies   bool       `protobuf:"varint,900,opt,name=background_copies,json=backgroundCopies,proto3" json:"background_copies,omitempty"`            // it accepts FetchRequest.background
-	Pause              *NodePause `protobuf:"bytes,920,opt,name=pause,proto3" json:"pause,omitempty"`                                                           // absent: the node is not paused
-	PreviousAddress    string     `protobuf:"bytes,921,opt,name=previous_address,json=previousAddress,proto3" json:"previous_address,omitempty"`                // host:port before the last change of address; empty: none is known
-	AddressChangedUnix int64      `protobuf:"varint,922,opt,name=address_changed_unix,json=addressChangedUnix,proto3" json:"address_changed_unix,omitempty"`    // by the node's clock
-	Problems           []*Finding `protobuf:"bytes,923,rep,name=problems,proto3" json:"problems,omitempty"`                                                     // what the node itself knows to limit its use
+	Sharing            uint32      `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
+	Ranks              bool        `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                                          // its devices may share the weights of a stage's blocks
+	PinnedMemoryBytes  *uint64     `protobuf:"varint,510,opt,name=pinned_memory_bytes,json=pinnedMemoryBytes,proto3,oneof" json:"pinned_memory_bytes,omitempty"` // of its RAM that may be pinned; absent: no limit
+	Kv8                bool        `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                                              // as a member it gives K and V in 8 bits where a stage says so
+	Islands            bool        `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                                      // its devices may share weights with those of other nodes, as members
+	EvictsToRam        bool        `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`                         // it keeps the stages of Eviction.in_ram in its RAM
+	KeepsGroupWeights  bool        `protobuf:"varint,910,opt,name=keeps_group_weights,json=keepsGroupWeights,proto3" json:"keeps_group_weights,omitempty"`       // it keeps its weights when it joins or leaves a sequence-parallel stage
+	EvictsPartly       bool        `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
+	Replicas           bool        `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                                    // its stages keep serving when on-demand replicas join or leave their plan
+	AdmitsByCost       bool        `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
+	BackgroundCopies   bool        `protobuf:"varint,900,opt,name=background_copies,json=backgroundCopies,proto3" json:"background_copies,omitempty"`            // it accepts FetchRequest.background
+	Pause              *NodePause  `protobuf:"bytes,920,opt,name=pause,proto3" json:"pause,omitempty"`                                                           // absent: the node is not paused
+	PreviousAddress    string      `protobuf:"bytes,921,opt,name=previous_address,json=previousAddress,proto3" json:"previous_address,omitempty"`                // host:port before the last change of address; empty: none is known
+	AddressChangedUnix int64       `protobuf:"varint,922,opt,name=address_changed_unix,json=addressChangedUnix,proto3" json:"address_changed_unix,omitempty"`    // by the node's clock
+	Problems           []*Finding  `protobuf:"bytes,923,rep,name=problems,proto3" json:"problems,omitempty"`                                                     // what the node itself knows to limit its use
+	DirectJobs         *DirectJobs `protobuf:"bytes,970,opt,name=direct_jobs,json=directJobs,proto3" json:"direct_jobs,omitempty"`                               // absent: the agent does not serve Guests
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1498,6 +1499,66 @@ func (x *NodeRecord) GetProblems() []*Finding {
 	return nil
 }
 
+func (x *NodeRecord) GetDirectJobs() *DirectJobs {
+	if x != nil {
+		return x.DirectJobs
+	}
+	return nil
+}
+
+// DirectJobs says for which clients an agent runs guest children.
+type DirectJobs struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	HasCommand    bool                   `protobuf:"varint,1,opt,name=has_command,json=hasCommand,proto3" json:"has_command,omitempty"`
+	Clients       []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"` // names
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DirectJobs) Reset() {
+	*x = DirectJobs{}
+	mi := &file_distorch_v1_control_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DirectJobs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DirectJobs) ProtoMessage() {}
+
+func (x *DirectJobs) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DirectJobs.ProtoReflect.Descriptor instead.
+func (*DirectJobs) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *DirectJobs) GetHasCommand() bool {
+	if x != nil {
+		return x.HasCommand
+	}
+	return false
+}
+
+func (x *DirectJobs) GetClients() []string {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
 // NodePause says why a node leaves its devices to the PC's owner.
 type NodePause struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1511,7 +1572,7 @@ type NodePause struct {
 
 func (x *NodePause) Reset() {
 	*x = NodePause{}
-	mi := &file_distorch_v1_control_proto_msgTypes[9]
+	mi := &file_distorch_v1_control_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1584,7 @@ func (x *NodePause) String() string {
 func (*NodePause) ProtoMessage() {}
 
 func (x *NodePause) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[9]
+	mi := &file_distorch_v1_control_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1597,7 @@ func (x *NodePause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePause.ProtoReflect.Descriptor instead.
 func (*NodePause) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{9}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodePause) GetCause() string {
@@ -1581,7 +1642,7 @@ type LostDevice struct {
 
 func (x *LostDevice) Reset() {
 	*x = LostDevice{}
-	mi := &file_distorch_v1_control_proto_msgTypes[10]
+	mi := &file_distorch_v1_control_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1593,7 +1654,7 @@ func (x *LostDevice) String() string {
 func (*LostDevice) ProtoMessage() {}
 
 func (x *LostDevice) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[10]
+	mi := &file_distorch_v1_control_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1606,7 +1667,7 @@ func (x *LostDevice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostDevice.ProtoReflect.Descriptor instead.
 func (*LostDevice) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{10}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LostDevice) GetName() string {
@@ -1666,7 +1727,7 @@ type SeenDevice struct {
 
 func (x *SeenDevice) Reset() {
 	*x = SeenDevice{}
-	mi := &file_distorch_v1_control_proto_msgTypes[11]
+	mi := &file_distorch_v1_control_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1739,7 @@ func (x *SeenDevice) String() string {
 func (*SeenDevice) ProtoMessage() {}
 
 func (x *SeenDevice) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[11]
+	mi := &file_distorch_v1_control_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1752,7 @@ func (x *SeenDevice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeenDevice.ProtoReflect.Descriptor instead.
 func (*SeenDevice) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{11}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SeenDevice) GetVendor() string {
@@ -1796,7 +1857,7 @@ type PeerLink struct {
 
 func (x *PeerLink) Reset() {
 	*x = PeerLink{}
-	mi := &file_distorch_v1_control_proto_msgTypes[12]
+	mi := &file_distorch_v1_control_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1808,7 +1869,7 @@ func (x *PeerLink) String() string {
 func (*PeerLink) ProtoMessage() {}
 
 func (x *PeerLink) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[12]
+	mi := &file_distorch_v1_control_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1821,7 +1882,7 @@ func (x *PeerLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerLink.ProtoReflect.Descriptor instead.
 func (*PeerLink) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{12}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PeerLink) GetNode() string {
@@ -1862,7 +1923,7 @@ type LinkRecord struct {
 
 func (x *LinkRecord) Reset() {
 	*x = LinkRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[13]
+	mi := &file_distorch_v1_control_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1874,7 +1935,7 @@ func (x *LinkRecord) String() string {
 func (*LinkRecord) ProtoMessage() {}
 
 func (x *LinkRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[13]
+	mi := &file_distorch_v1_control_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1887,7 +1948,7 @@ func (x *LinkRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkRecord.ProtoReflect.Descriptor instead.
 func (*LinkRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{13}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LinkRecord) GetNode() string {
@@ -1945,7 +2006,7 @@ type LeftRecord struct {
 
 func (x *LeftRecord) Reset() {
 	*x = LeftRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[14]
+	mi := &file_distorch_v1_control_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2018,7 @@ func (x *LeftRecord) String() string {
 func (*LeftRecord) ProtoMessage() {}
 
 func (x *LeftRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[14]
+	mi := &file_distorch_v1_control_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2031,7 @@ func (x *LeftRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeftRecord.ProtoReflect.Descriptor instead.
 func (*LeftRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{14}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LeftRecord) GetName() string {
@@ -2011,7 +2072,7 @@ type RemovedRecord struct {
 
 func (x *RemovedRecord) Reset() {
 	*x = RemovedRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[15]
+	mi := &file_distorch_v1_control_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2023,7 +2084,7 @@ func (x *RemovedRecord) String() string {
 func (*RemovedRecord) ProtoMessage() {}
 
 func (x *RemovedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[15]
+	mi := &file_distorch_v1_control_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2036,7 +2097,7 @@ func (x *RemovedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemovedRecord.ProtoReflect.Descriptor instead.
 func (*RemovedRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{15}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RemovedRecord) GetName() string {
@@ -2080,7 +2141,7 @@ type CordonRecord struct {
 
 func (x *CordonRecord) Reset() {
 	*x = CordonRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[16]
+	mi := &file_distorch_v1_control_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2092,7 +2153,7 @@ func (x *CordonRecord) String() string {
 func (*CordonRecord) ProtoMessage() {}
 
 func (x *CordonRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[16]
+	mi := &file_distorch_v1_control_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2105,7 +2166,7 @@ func (x *CordonRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRecord.ProtoReflect.Descriptor instead.
 func (*CordonRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{16}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CordonRecord) GetName() string {
@@ -2164,7 +2225,7 @@ type BlameRecord struct {
 
 func (x *BlameRecord) Reset() {
 	*x = BlameRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[17]
+	mi := &file_distorch_v1_control_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2176,7 +2237,7 @@ func (x *BlameRecord) String() string {
 func (*BlameRecord) ProtoMessage() {}
 
 func (x *BlameRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[17]
+	mi := &file_distorch_v1_control_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2189,7 +2250,7 @@ func (x *BlameRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlameRecord.ProtoReflect.Descriptor instead.
 func (*BlameRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{17}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BlameRecord) GetNode() string {
@@ -2291,7 +2352,7 @@ type WeightEntry struct {
 
 func (x *WeightEntry) Reset() {
 	*x = WeightEntry{}
-	mi := &file_distorch_v1_control_proto_msgTypes[18]
+	mi := &file_distorch_v1_control_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2303,7 +2364,7 @@ func (x *WeightEntry) String() string {
 func (*WeightEntry) ProtoMessage() {}
 
 func (x *WeightEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[18]
+	mi := &file_distorch_v1_control_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2316,7 +2377,7 @@ func (x *WeightEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightEntry.ProtoReflect.Descriptor instead.
 func (*WeightEntry) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{18}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WeightEntry) GetName() string {
@@ -2374,7 +2435,7 @@ type ModelRecord struct {
 
 func (x *ModelRecord) Reset() {
 	*x = ModelRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[19]
+	mi := &file_distorch_v1_control_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2386,7 +2447,7 @@ func (x *ModelRecord) String() string {
 func (*ModelRecord) ProtoMessage() {}
 
 func (x *ModelRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[19]
+	mi := &file_distorch_v1_control_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2399,7 +2460,7 @@ func (x *ModelRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelRecord.ProtoReflect.Descriptor instead.
 func (*ModelRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{19}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ModelRecord) GetId() string {
@@ -2536,7 +2597,7 @@ type HolderRecord struct {
 
 func (x *HolderRecord) Reset() {
 	*x = HolderRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[20]
+	mi := &file_distorch_v1_control_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2609,7 @@ func (x *HolderRecord) String() string {
 func (*HolderRecord) ProtoMessage() {}
 
 func (x *HolderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[20]
+	mi := &file_distorch_v1_control_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2622,7 @@ func (x *HolderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HolderRecord.ProtoReflect.Descriptor instead.
 func (*HolderRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{20}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HolderRecord) GetModel() string {
@@ -2702,7 +2763,7 @@ type FileName struct {
 
 func (x *FileName) Reset() {
 	*x = FileName{}
-	mi := &file_distorch_v1_control_proto_msgTypes[21]
+	mi := &file_distorch_v1_control_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2775,7 @@ func (x *FileName) String() string {
 func (*FileName) ProtoMessage() {}
 
 func (x *FileName) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[21]
+	mi := &file_distorch_v1_control_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2788,7 @@ func (x *FileName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileName.ProtoReflect.Descriptor instead.
 func (*FileName) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{21}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FileName) GetFolder() string {
@@ -2762,7 +2823,7 @@ type FileNameHistory struct {
 
 func (x *FileNameHistory) Reset() {
 	*x = FileNameHistory{}
-	mi := &file_distorch_v1_control_proto_msgTypes[22]
+	mi := &file_distorch_v1_control_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2774,7 +2835,7 @@ func (x *FileNameHistory) String() string {
 func (*FileNameHistory) ProtoMessage() {}
 
 func (x *FileNameHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[22]
+	mi := &file_distorch_v1_control_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2787,7 +2848,7 @@ func (x *FileNameHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileNameHistory.ProtoReflect.Descriptor instead.
 func (*FileNameHistory) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{22}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FileNameHistory) GetUses() []*FileNameUse {
@@ -2809,7 +2870,7 @@ type FileNameUse struct {
 
 func (x *FileNameUse) Reset() {
 	*x = FileNameUse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[23]
+	mi := &file_distorch_v1_control_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2821,7 +2882,7 @@ func (x *FileNameUse) String() string {
 func (*FileNameUse) ProtoMessage() {}
 
 func (x *FileNameUse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[23]
+	mi := &file_distorch_v1_control_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2834,7 +2895,7 @@ func (x *FileNameUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileNameUse.ProtoReflect.Descriptor instead.
 func (*FileNameUse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{23}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FileNameUse) GetName() string {
@@ -2870,7 +2931,7 @@ type HolderCopy struct {
 
 func (x *HolderCopy) Reset() {
 	*x = HolderCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	mi := &file_distorch_v1_control_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2882,7 +2943,7 @@ func (x *HolderCopy) String() string {
 func (*HolderCopy) ProtoMessage() {}
 
 func (x *HolderCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	mi := &file_distorch_v1_control_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2895,7 +2956,7 @@ func (x *HolderCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HolderCopy.ProtoReflect.Descriptor instead.
 func (*HolderCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{24}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *HolderCopy) GetPath() string {
@@ -2930,7 +2991,7 @@ type ContentBlock struct {
 
 func (x *ContentBlock) Reset() {
 	*x = ContentBlock{}
-	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	mi := &file_distorch_v1_control_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2942,7 +3003,7 @@ func (x *ContentBlock) String() string {
 func (*ContentBlock) ProtoMessage() {}
 
 func (x *ContentBlock) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	mi := &file_distorch_v1_control_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2955,7 +3016,7 @@ func (x *ContentBlock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContentBlock.ProtoReflect.Descriptor instead.
 func (*ContentBlock) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{25}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ContentBlock) GetName() string {
@@ -2984,7 +3045,7 @@ type Pin struct {
 
 func (x *Pin) Reset() {
 	*x = Pin{}
-	mi := &file_distorch_v1_control_proto_msgTypes[26]
+	mi := &file_distorch_v1_control_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2996,7 +3057,7 @@ func (x *Pin) String() string {
 func (*Pin) ProtoMessage() {}
 
 func (x *Pin) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[26]
+	mi := &file_distorch_v1_control_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3009,7 +3070,7 @@ func (x *Pin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Pin.ProtoReflect.Descriptor instead.
 func (*Pin) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Pin) GetNode() string {
@@ -3062,7 +3123,7 @@ type LoRA struct {
 
 func (x *LoRA) Reset() {
 	*x = LoRA{}
-	mi := &file_distorch_v1_control_proto_msgTypes[27]
+	mi := &file_distorch_v1_control_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3074,7 +3135,7 @@ func (x *LoRA) String() string {
 func (*LoRA) ProtoMessage() {}
 
 func (x *LoRA) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[27]
+	mi := &file_distorch_v1_control_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3087,7 +3148,7 @@ func (x *LoRA) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoRA.ProtoReflect.Descriptor instead.
 func (*LoRA) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LoRA) GetId() string {
@@ -3166,7 +3227,7 @@ type RecordedModel struct {
 
 func (x *RecordedModel) Reset() {
 	*x = RecordedModel{}
-	mi := &file_distorch_v1_control_proto_msgTypes[28]
+	mi := &file_distorch_v1_control_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3178,7 +3239,7 @@ func (x *RecordedModel) String() string {
 func (*RecordedModel) ProtoMessage() {}
 
 func (x *RecordedModel) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[28]
+	mi := &file_distorch_v1_control_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3191,7 +3252,7 @@ func (x *RecordedModel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordedModel.ProtoReflect.Descriptor instead.
 func (*RecordedModel) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RecordedModel) GetBlocks() []byte {
@@ -3235,7 +3296,7 @@ type RecordedFile struct {
 
 func (x *RecordedFile) Reset() {
 	*x = RecordedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[29]
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3247,7 +3308,7 @@ func (x *RecordedFile) String() string {
 func (*RecordedFile) ProtoMessage() {}
 
 func (x *RecordedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[29]
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3260,7 +3321,7 @@ func (x *RecordedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordedFile.ProtoReflect.Descriptor instead.
 func (*RecordedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RecordedFile) GetId() string {
@@ -3340,7 +3401,7 @@ type DeploymentSpec struct {
 
 func (x *DeploymentSpec) Reset() {
 	*x = DeploymentSpec{}
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3352,7 +3413,7 @@ func (x *DeploymentSpec) String() string {
 func (*DeploymentSpec) ProtoMessage() {}
 
 func (x *DeploymentSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3365,7 +3426,7 @@ func (x *DeploymentSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentSpec.ProtoReflect.Descriptor instead.
 func (*DeploymentSpec) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeploymentSpec) GetName() string {
@@ -3629,7 +3690,7 @@ type StageForecast struct {
 
 func (x *StageForecast) Reset() {
 	*x = StageForecast{}
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3641,7 +3702,7 @@ func (x *StageForecast) String() string {
 func (*StageForecast) ProtoMessage() {}
 
 func (x *StageForecast) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3654,7 +3715,7 @@ func (x *StageForecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageForecast.ProtoReflect.Descriptor instead.
 func (*StageForecast) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StageForecast) GetComputeSeconds() float64 {
@@ -3789,7 +3850,7 @@ type BlockTier struct {
 
 func (x *BlockTier) Reset() {
 	*x = BlockTier{}
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3801,7 +3862,7 @@ func (x *BlockTier) String() string {
 func (*BlockTier) ProtoMessage() {}
 
 func (x *BlockTier) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3814,7 +3875,7 @@ func (x *BlockTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockTier.ProtoReflect.Descriptor instead.
 func (*BlockTier) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BlockTier) GetFirstBlock() uint32 {
@@ -3946,7 +4007,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3958,7 +4019,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3971,7 +4032,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Stage) GetNode() string {
@@ -4217,7 +4278,7 @@ type Rank struct {
 
 func (x *Rank) Reset() {
 	*x = Rank{}
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4229,7 +4290,7 @@ func (x *Rank) String() string {
 func (*Rank) ProtoMessage() {}
 
 func (x *Rank) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4242,7 +4303,7 @@ func (x *Rank) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rank.ProtoReflect.Descriptor instead.
 func (*Rank) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Rank) GetDevice() string {
@@ -4296,7 +4357,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4308,7 +4369,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4321,7 +4382,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Member) GetNode() string {
@@ -4453,7 +4514,7 @@ type Forecast struct {
 
 func (x *Forecast) Reset() {
 	*x = Forecast{}
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4465,7 +4526,7 @@ func (x *Forecast) String() string {
 func (*Forecast) ProtoMessage() {}
 
 func (x *Forecast) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4478,7 +4539,7 @@ func (x *Forecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forecast.ProtoReflect.Descriptor instead.
 func (*Forecast) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Forecast) GetStepSeconds() float64 {
@@ -4556,7 +4617,7 @@ type Speedup struct {
 
 func (x *Speedup) Reset() {
 	*x = Speedup{}
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4568,7 +4629,7 @@ func (x *Speedup) String() string {
 func (*Speedup) ProtoMessage() {}
 
 func (x *Speedup) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4581,7 +4642,7 @@ func (x *Speedup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Speedup.ProtoReflect.Descriptor instead.
 func (*Speedup) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Speedup) GetNodeName() string {
@@ -4619,7 +4680,7 @@ type ComfyUIAlone struct {
 
 func (x *ComfyUIAlone) Reset() {
 	*x = ComfyUIAlone{}
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4631,7 +4692,7 @@ func (x *ComfyUIAlone) String() string {
 func (*ComfyUIAlone) ProtoMessage() {}
 
 func (x *ComfyUIAlone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4644,7 +4705,7 @@ func (x *ComfyUIAlone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyUIAlone.ProtoReflect.Descriptor instead.
 func (*ComfyUIAlone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ComfyUIAlone) GetNodeName() string {
@@ -4693,7 +4754,7 @@ type UnusedNode struct {
 
 func (x *UnusedNode) Reset() {
 	*x = UnusedNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4705,7 +4766,7 @@ func (x *UnusedNode) String() string {
 func (*UnusedNode) ProtoMessage() {}
 
 func (x *UnusedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4718,7 +4779,7 @@ func (x *UnusedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedNode.ProtoReflect.Descriptor instead.
 func (*UnusedNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UnusedNode) GetNode() string {
@@ -4753,7 +4814,7 @@ type NodeLoss struct {
 
 func (x *NodeLoss) Reset() {
 	*x = NodeLoss{}
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4765,7 +4826,7 @@ func (x *NodeLoss) String() string {
 func (*NodeLoss) ProtoMessage() {}
 
 func (x *NodeLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4778,7 +4839,7 @@ func (x *NodeLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoss.ProtoReflect.Descriptor instead.
 func (*NodeLoss) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *NodeLoss) GetNode() string {
@@ -4813,7 +4874,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4825,7 +4886,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4838,7 +4899,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Certificate) GetOptimal() bool {
@@ -4881,7 +4942,7 @@ type BarredNode struct {
 
 func (x *BarredNode) Reset() {
 	*x = BarredNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4893,7 +4954,7 @@ func (x *BarredNode) String() string {
 func (*BarredNode) ProtoMessage() {}
 
 func (x *BarredNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4906,7 +4967,7 @@ func (x *BarredNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BarredNode.ProtoReflect.Descriptor instead.
 func (*BarredNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *BarredNode) GetNode() string {
@@ -5035,7 +5096,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5047,7 +5108,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5060,7 +5121,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Plan) GetDeployment() string {
@@ -5414,7 +5475,7 @@ type Eviction struct {
 
 func (x *Eviction) Reset() {
 	*x = Eviction{}
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5426,7 +5487,7 @@ func (x *Eviction) String() string {
 func (*Eviction) ProtoMessage() {}
 
 func (x *Eviction) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5439,7 +5500,7 @@ func (x *Eviction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Eviction.ProtoReflect.Descriptor instead.
 func (*Eviction) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Eviction) GetReason() string {
@@ -5490,7 +5551,7 @@ type ClaimRecord struct {
 
 func (x *ClaimRecord) Reset() {
 	*x = ClaimRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5502,7 +5563,7 @@ func (x *ClaimRecord) String() string {
 func (*ClaimRecord) ProtoMessage() {}
 
 func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5515,7 +5576,7 @@ func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRecord.ProtoReflect.Descriptor instead.
 func (*ClaimRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ClaimRecord) GetClients() []string {
@@ -5551,7 +5612,7 @@ type Demand struct {
 
 func (x *Demand) Reset() {
 	*x = Demand{}
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5563,7 +5624,7 @@ func (x *Demand) String() string {
 func (*Demand) ProtoMessage() {}
 
 func (x *Demand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5576,7 +5637,7 @@ func (x *Demand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Demand.ProtoReflect.Descriptor instead.
 func (*Demand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Demand) GetReady() uint32 {
@@ -5612,7 +5673,7 @@ type FreeRecord struct {
 
 func (x *FreeRecord) Reset() {
 	*x = FreeRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5624,7 +5685,7 @@ func (x *FreeRecord) String() string {
 func (*FreeRecord) ProtoMessage() {}
 
 func (x *FreeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5637,7 +5698,7 @@ func (x *FreeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreeRecord.ProtoReflect.Descriptor instead.
 func (*FreeRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *FreeRecord) GetDeploymentId() string {
@@ -5666,7 +5727,7 @@ type CacheStatus struct {
 
 func (x *CacheStatus) Reset() {
 	*x = CacheStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5678,7 +5739,7 @@ func (x *CacheStatus) String() string {
 func (*CacheStatus) ProtoMessage() {}
 
 func (x *CacheStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5691,7 +5752,7 @@ func (x *CacheStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheStatus.ProtoReflect.Descriptor instead.
 func (*CacheStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CacheStatus) GetLocation() string {
@@ -5745,7 +5806,7 @@ type Observed struct {
 
 func (x *Observed) Reset() {
 	*x = Observed{}
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5757,7 +5818,7 @@ func (x *Observed) String() string {
 func (*Observed) ProtoMessage() {}
 
 func (x *Observed) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5770,7 +5831,7 @@ func (x *Observed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Observed.ProtoReflect.Descriptor instead.
 func (*Observed) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Observed) GetDeployment() string {
@@ -5920,7 +5981,7 @@ type WeightsCopy struct {
 
 func (x *WeightsCopy) Reset() {
 	*x = WeightsCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5932,7 +5993,7 @@ func (x *WeightsCopy) String() string {
 func (*WeightsCopy) ProtoMessage() {}
 
 func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5945,7 +6006,7 @@ func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightsCopy.ProtoReflect.Descriptor instead.
 func (*WeightsCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *WeightsCopy) GetCopiedBytes() uint64 {
@@ -6001,7 +6062,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6013,7 +6074,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6026,7 +6087,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TokenRecord) GetId() string {
@@ -6111,7 +6172,7 @@ type ClientRecord struct {
 
 func (x *ClientRecord) Reset() {
 	*x = ClientRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6123,7 +6184,7 @@ func (x *ClientRecord) String() string {
 func (*ClientRecord) ProtoMessage() {}
 
 func (x *ClientRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6136,7 +6197,7 @@ func (x *ClientRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientRecord.ProtoReflect.Descriptor instead.
 func (*ClientRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ClientRecord) GetName() string {
@@ -6203,7 +6264,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6215,7 +6276,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6228,7 +6289,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *CreateTokenRequest) GetTtl() *durationpb.Duration {
@@ -6277,7 +6338,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6289,7 +6350,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6302,7 +6363,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -6327,7 +6388,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6339,7 +6400,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6352,7 +6413,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
 }
 
 type ListTokensResponse struct {
@@ -6364,7 +6425,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6376,7 +6437,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6389,7 +6450,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListTokensResponse) GetClients() []*ClientRecord {
@@ -6408,7 +6469,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6420,7 +6481,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6433,7 +6494,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RevokeTokenRequest) GetClient() string {
@@ -6451,7 +6512,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6463,7 +6524,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6476,7 +6537,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
 type ListNodesRequest struct {
@@ -6488,7 +6549,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6500,7 +6561,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6513,7 +6574,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -6539,7 +6600,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6551,7 +6612,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6564,7 +6625,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -6636,7 +6697,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6648,7 +6709,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6661,7 +6722,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -6706,7 +6767,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6718,7 +6779,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6731,7 +6792,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -6780,7 +6841,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6792,7 +6853,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6805,7 +6866,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -6841,7 +6902,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6853,7 +6914,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6866,7 +6927,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -6896,7 +6957,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6908,7 +6969,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6921,7 +6982,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -6953,7 +7014,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6965,7 +7026,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6978,7 +7039,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -7038,7 +7099,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7050,7 +7111,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7063,7 +7124,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -7122,7 +7183,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7134,7 +7195,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7147,7 +7208,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -7207,7 +7268,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7219,7 +7280,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7232,7 +7293,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -7287,7 +7348,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7299,7 +7360,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7312,7 +7373,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -7387,7 +7448,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7399,7 +7460,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7412,7 +7473,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -7480,7 +7541,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7492,7 +7553,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7505,7 +7566,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -7523,7 +7584,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7535,7 +7596,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7548,7 +7609,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -7564,7 +7625,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7576,7 +7637,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7589,7 +7650,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -7631,7 +7692,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7643,7 +7704,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7656,7 +7717,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -7691,7 +7752,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7703,7 +7764,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7716,7 +7777,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -7747,7 +7808,7 @@ type ListModelsRequest struct {
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7759,7 +7820,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7772,7 +7833,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -7818,7 +7879,7 @@ type ModelStatus struct {
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7830,7 +7891,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7843,7 +7904,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -7913,7 +7974,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7925,7 +7986,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7938,7 +7999,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -8015,7 +8076,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8027,7 +8088,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8040,7 +8101,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -8067,7 +8128,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8079,7 +8140,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8092,7 +8153,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -8159,7 +8220,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8171,7 +8232,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8184,7 +8245,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -8237,7 +8298,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8249,7 +8310,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8262,7 +8323,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -8321,7 +8382,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8333,7 +8394,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8346,7 +8407,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -8395,7 +8456,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8407,7 +8468,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8420,7 +8481,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -8456,7 +8517,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8468,7 +8529,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8481,7 +8542,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -8524,7 +8585,7 @@ type StreamPlanOptions struct {
 
 func (x *StreamPlanOptions) Reset() {
 	*x = StreamPlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8536,7 +8597,7 @@ func (x *StreamPlanOptions) String() string {
 func (*StreamPlanOptions) ProtoMessage() {}
 
 func (x *StreamPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8549,7 +8610,7 @@ func (x *StreamPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamPlanOptions.ProtoReflect.Descriptor instead.
 func (*StreamPlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *StreamPlanOptions) GetDecoder() string {
@@ -8591,7 +8652,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8603,7 +8664,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8616,7 +8677,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -8699,7 +8760,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8711,7 +8772,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8724,7 +8785,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -8800,7 +8861,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8812,7 +8873,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8825,7 +8886,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -8852,7 +8913,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8864,7 +8925,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8877,7 +8938,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -8921,7 +8982,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8933,7 +8994,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8946,7 +9007,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -9073,7 +9134,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9085,7 +9146,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9098,7 +9159,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -9137,7 +9198,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9149,7 +9210,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9162,7 +9223,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -9225,7 +9286,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9237,7 +9298,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9250,7 +9311,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -9360,7 +9421,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9372,7 +9433,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9385,7 +9446,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *StageStats) GetNode() string {
@@ -9616,7 +9677,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9628,7 +9689,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9641,7 +9702,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -9717,7 +9778,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9729,7 +9790,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9742,7 +9803,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -9769,7 +9830,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9781,7 +9842,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9794,7 +9855,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -9820,7 +9881,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9832,7 +9893,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9845,7 +9906,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -9863,7 +9924,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9875,7 +9936,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9888,7 +9949,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 type VersionRequest struct {
@@ -9899,7 +9960,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9911,7 +9972,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9924,7 +9985,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 type VersionResponse struct {
@@ -9939,7 +10000,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9951,7 +10012,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9964,7 +10025,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -10008,7 +10069,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10020,7 +10081,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10033,7 +10094,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -10088,7 +10149,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10100,7 +10161,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10113,7 +10174,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -10218,7 +10279,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10230,7 +10291,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10243,7 +10304,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -10276,7 +10337,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10288,7 +10349,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10301,7 +10362,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -10319,7 +10380,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10331,7 +10392,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10344,7 +10405,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
 }
 
 type ListComfyWorkersResponse struct {
@@ -10357,7 +10418,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10369,7 +10430,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10382,7 +10443,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -10408,7 +10469,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[110]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10420,7 +10481,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[110]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10433,7 +10494,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -10451,7 +10512,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[111]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10463,7 +10524,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[111]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10476,7 +10537,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
 }
 
 // EventsRequest asks for what has happened.
@@ -10494,7 +10555,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[112]
+	mi := &file_distorch_v1_control_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10506,7 +10567,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[112]
+	mi := &file_distorch_v1_control_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10519,7 +10580,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -10583,7 +10644,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[113]
+	mi := &file_distorch_v1_control_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10595,7 +10656,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[113]
+	mi := &file_distorch_v1_control_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10608,7 +10669,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{113}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -10692,7 +10753,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[114]
+	mi := &file_distorch_v1_control_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10704,7 +10765,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[114]
+	mi := &file_distorch_v1_control_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10717,7 +10778,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{114}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -10839,7 +10900,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xb0\r\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xeb\r\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -10888,11 +10949,18 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05pause\x18\x98\a \x01(\v2\x16.distorch.v1.NodePauseR\x05pause\x12*\n" +
 	"\x10previous_address\x18\x99\a \x01(\tR\x0fpreviousAddress\x121\n" +
 	"\x14address_changed_unix\x18\x9a\a \x01(\x03R\x12addressChangedUnix\x121\n" +
-	"\bproblems\x18\x9b\a \x03(\v2\x14.distorch.v1.FindingR\bproblems\x1a9\n" +
+	"\bproblems\x18\x9b\a \x03(\v2\x14.distorch.v1.FindingR\bproblems\x129\n" +
+	"\vdirect_jobs\x18\xca\a \x01(\v2\x17.distorch.v1.DirectJobsR\n" +
+	"directJobs\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
-	"\x14_pinned_memory_bytes\"v\n" +
+	"\x14_pinned_memory_bytes\"G\n" +
+	"\n" +
+	"DirectJobs\x12\x1f\n" +
+	"\vhas_command\x18\x01 \x01(\bR\n" +
+	"hasCommand\x12\x18\n" +
+	"\aclients\x18\x02 \x03(\tR\aclients\"v\n" +
 	"\tNodePause\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1d\n" +
@@ -11837,7 +11905,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 123)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 124)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -11851,289 +11919,291 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*UnlikeRows)(nil),                // 9: distorch.v1.UnlikeRows
 	(*DevicePeer)(nil),                // 10: distorch.v1.DevicePeer
 	(*NodeRecord)(nil),                // 11: distorch.v1.NodeRecord
-	(*NodePause)(nil),                 // 12: distorch.v1.NodePause
-	(*LostDevice)(nil),                // 13: distorch.v1.LostDevice
-	(*SeenDevice)(nil),                // 14: distorch.v1.SeenDevice
-	(*PeerLink)(nil),                  // 15: distorch.v1.PeerLink
-	(*LinkRecord)(nil),                // 16: distorch.v1.LinkRecord
-	(*LeftRecord)(nil),                // 17: distorch.v1.LeftRecord
-	(*RemovedRecord)(nil),             // 18: distorch.v1.RemovedRecord
-	(*CordonRecord)(nil),              // 19: distorch.v1.CordonRecord
-	(*BlameRecord)(nil),               // 20: distorch.v1.BlameRecord
-	(*WeightEntry)(nil),               // 21: distorch.v1.WeightEntry
-	(*ModelRecord)(nil),               // 22: distorch.v1.ModelRecord
-	(*HolderRecord)(nil),              // 23: distorch.v1.HolderRecord
-	(*FileName)(nil),                  // 24: distorch.v1.FileName
-	(*FileNameHistory)(nil),           // 25: distorch.v1.FileNameHistory
-	(*FileNameUse)(nil),               // 26: distorch.v1.FileNameUse
-	(*HolderCopy)(nil),                // 27: distorch.v1.HolderCopy
-	(*ContentBlock)(nil),              // 28: distorch.v1.ContentBlock
-	(*Pin)(nil),                       // 29: distorch.v1.Pin
-	(*LoRA)(nil),                      // 30: distorch.v1.LoRA
-	(*RecordedModel)(nil),             // 31: distorch.v1.RecordedModel
-	(*RecordedFile)(nil),              // 32: distorch.v1.RecordedFile
-	(*DeploymentSpec)(nil),            // 33: distorch.v1.DeploymentSpec
-	(*StageForecast)(nil),             // 34: distorch.v1.StageForecast
-	(*BlockTier)(nil),                 // 35: distorch.v1.BlockTier
-	(*Stage)(nil),                     // 36: distorch.v1.Stage
-	(*Rank)(nil),                      // 37: distorch.v1.Rank
-	(*Member)(nil),                    // 38: distorch.v1.Member
-	(*Forecast)(nil),                  // 39: distorch.v1.Forecast
-	(*Speedup)(nil),                   // 40: distorch.v1.Speedup
-	(*ComfyUIAlone)(nil),              // 41: distorch.v1.ComfyUIAlone
-	(*UnusedNode)(nil),                // 42: distorch.v1.UnusedNode
-	(*NodeLoss)(nil),                  // 43: distorch.v1.NodeLoss
-	(*Certificate)(nil),               // 44: distorch.v1.Certificate
-	(*BarredNode)(nil),                // 45: distorch.v1.BarredNode
-	(*Plan)(nil),                      // 46: distorch.v1.Plan
-	(*Eviction)(nil),                  // 47: distorch.v1.Eviction
-	(*ClaimRecord)(nil),               // 48: distorch.v1.ClaimRecord
-	(*Demand)(nil),                    // 49: distorch.v1.Demand
-	(*FreeRecord)(nil),                // 50: distorch.v1.FreeRecord
-	(*CacheStatus)(nil),               // 51: distorch.v1.CacheStatus
-	(*Observed)(nil),                  // 52: distorch.v1.Observed
-	(*WeightsCopy)(nil),               // 53: distorch.v1.WeightsCopy
-	(*TokenRecord)(nil),               // 54: distorch.v1.TokenRecord
-	(*ClientRecord)(nil),              // 55: distorch.v1.ClientRecord
-	(*CreateTokenRequest)(nil),        // 56: distorch.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),       // 57: distorch.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),         // 58: distorch.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),        // 59: distorch.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),        // 60: distorch.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),       // 61: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 62: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 63: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 64: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 65: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 66: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 67: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 68: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 69: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 70: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 71: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 72: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 73: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 74: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 75: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 76: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 77: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 78: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 79: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 80: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 81: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 82: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 83: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 84: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 85: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 86: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 87: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 88: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 89: distorch.v1.PlanRequest
-	(*StreamPlanOptions)(nil),         // 90: distorch.v1.StreamPlanOptions
-	(*PlanOptions)(nil),               // 91: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 92: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 93: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 94: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 95: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 96: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 97: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 98: distorch.v1.TierStats
-	(*StageStats)(nil),                // 99: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 100: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 101: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 102: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 103: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 104: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 105: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 106: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 107: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 108: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 109: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 110: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 111: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 112: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 113: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 114: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 115: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 116: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 117: distorch.v1.EventsResponse
-	nil,                               // 118: distorch.v1.Workload.DimsEntry
-	nil,                               // 119: distorch.v1.Rates.DequantiseBytesPerSecondEntry
-	nil,                               // 120: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 121: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 122: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 123: distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	nil,                               // 124: distorch.v1.Plan.KernelsEntry
-	nil,                               // 125: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 126: google.protobuf.Duration
-	(*Model)(nil),                     // 127: distorch.v1.Model
-	(*NodeFault)(nil),                 // 128: distorch.v1.NodeFault
+	(*DirectJobs)(nil),                // 12: distorch.v1.DirectJobs
+	(*NodePause)(nil),                 // 13: distorch.v1.NodePause
+	(*LostDevice)(nil),                // 14: distorch.v1.LostDevice
+	(*SeenDevice)(nil),                // 15: distorch.v1.SeenDevice
+	(*PeerLink)(nil),                  // 16: distorch.v1.PeerLink
+	(*LinkRecord)(nil),                // 17: distorch.v1.LinkRecord
+	(*LeftRecord)(nil),                // 18: distorch.v1.LeftRecord
+	(*RemovedRecord)(nil),             // 19: distorch.v1.RemovedRecord
+	(*CordonRecord)(nil),              // 20: distorch.v1.CordonRecord
+	(*BlameRecord)(nil),               // 21: distorch.v1.BlameRecord
+	(*WeightEntry)(nil),               // 22: distorch.v1.WeightEntry
+	(*ModelRecord)(nil),               // 23: distorch.v1.ModelRecord
+	(*HolderRecord)(nil),              // 24: distorch.v1.HolderRecord
+	(*FileName)(nil),                  // 25: distorch.v1.FileName
+	(*FileNameHistory)(nil),           // 26: distorch.v1.FileNameHistory
+	(*FileNameUse)(nil),               // 27: distorch.v1.FileNameUse
+	(*HolderCopy)(nil),                // 28: distorch.v1.HolderCopy
+	(*ContentBlock)(nil),              // 29: distorch.v1.ContentBlock
+	(*Pin)(nil),                       // 30: distorch.v1.Pin
+	(*LoRA)(nil),                      // 31: distorch.v1.LoRA
+	(*RecordedModel)(nil),             // 32: distorch.v1.RecordedModel
+	(*RecordedFile)(nil),              // 33: distorch.v1.RecordedFile
+	(*DeploymentSpec)(nil),            // 34: distorch.v1.DeploymentSpec
+	(*StageForecast)(nil),             // 35: distorch.v1.StageForecast
+	(*BlockTier)(nil),                 // 36: distorch.v1.BlockTier
+	(*Stage)(nil),                     // 37: distorch.v1.Stage
+	(*Rank)(nil),                      // 38: distorch.v1.Rank
+	(*Member)(nil),                    // 39: distorch.v1.Member
+	(*Forecast)(nil),                  // 40: distorch.v1.Forecast
+	(*Speedup)(nil),                   // 41: distorch.v1.Speedup
+	(*ComfyUIAlone)(nil),              // 42: distorch.v1.ComfyUIAlone
+	(*UnusedNode)(nil),                // 43: distorch.v1.UnusedNode
+	(*NodeLoss)(nil),                  // 44: distorch.v1.NodeLoss
+	(*Certificate)(nil),               // 45: distorch.v1.Certificate
+	(*BarredNode)(nil),                // 46: distorch.v1.BarredNode
+	(*Plan)(nil),                      // 47: distorch.v1.Plan
+	(*Eviction)(nil),                  // 48: distorch.v1.Eviction
+	(*ClaimRecord)(nil),               // 49: distorch.v1.ClaimRecord
+	(*Demand)(nil),                    // 50: distorch.v1.Demand
+	(*FreeRecord)(nil),                // 51: distorch.v1.FreeRecord
+	(*CacheStatus)(nil),               // 52: distorch.v1.CacheStatus
+	(*Observed)(nil),                  // 53: distorch.v1.Observed
+	(*WeightsCopy)(nil),               // 54: distorch.v1.WeightsCopy
+	(*TokenRecord)(nil),               // 55: distorch.v1.TokenRecord
+	(*ClientRecord)(nil),              // 56: distorch.v1.ClientRecord
+	(*CreateTokenRequest)(nil),        // 57: distorch.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),       // 58: distorch.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),         // 59: distorch.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),        // 60: distorch.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),        // 61: distorch.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),       // 62: distorch.v1.RevokeTokenResponse
+	(*ListNodesRequest)(nil),          // 63: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 64: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 65: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 66: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 67: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 68: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 69: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 70: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 71: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 72: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 73: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 74: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 75: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 76: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 77: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 78: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 79: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 80: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 81: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 82: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 83: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 84: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 85: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 86: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 87: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 88: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 89: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 90: distorch.v1.PlanRequest
+	(*StreamPlanOptions)(nil),         // 91: distorch.v1.StreamPlanOptions
+	(*PlanOptions)(nil),               // 92: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 93: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 94: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 95: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 96: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 97: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 98: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 99: distorch.v1.TierStats
+	(*StageStats)(nil),                // 100: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 101: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 102: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 103: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 104: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 105: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 106: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 107: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 108: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 109: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 110: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 111: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 112: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 113: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 114: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 115: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 116: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 117: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 118: distorch.v1.EventsResponse
+	nil,                               // 119: distorch.v1.Workload.DimsEntry
+	nil,                               // 120: distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	nil,                               // 121: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 122: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 123: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 124: distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	nil,                               // 125: distorch.v1.Plan.KernelsEntry
+	nil,                               // 126: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 127: google.protobuf.Duration
+	(*Model)(nil),                     // 128: distorch.v1.Model
+	(*NodeFault)(nil),                 // 129: distorch.v1.NodeFault
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	118, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	119, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
-	119, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	120, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
 	4,   // 3: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 4: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	10,  // 5: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	9,   // 6: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	8,   // 7: distorch.v1.Device.kernels:type_name -> distorch.v1.KernelTrial
 	7,   // 8: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	120, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
-	13,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
-	14,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	12,  // 12: distorch.v1.NodeRecord.pause:type_name -> distorch.v1.NodePause
-	69,  // 13: distorch.v1.NodeRecord.problems:type_name -> distorch.v1.Finding
-	126, // 14: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	126, // 15: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
-	15,  // 16: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	126, // 17: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	126, // 18: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	127, // 19: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
-	21,  // 20: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	121, // 21: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
-	28,  // 22: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
-	27,  // 23: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
-	24,  // 24: distorch.v1.HolderRecord.names:type_name -> distorch.v1.FileName
-	26,  // 25: distorch.v1.FileNameHistory.uses:type_name -> distorch.v1.FileNameUse
-	28,  // 26: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	122, // 27: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
-	32,  // 28: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
-	3,   // 29: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
-	29,  // 30: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
-	30,  // 31: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
-	31,  // 32: distorch.v1.DeploymentSpec.recorded:type_name -> distorch.v1.RecordedModel
-	0,   // 33: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
-	34,  // 34: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
-	35,  // 35: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
-	38,  // 36: distorch.v1.Stage.members:type_name -> distorch.v1.Member
-	37,  // 37: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
-	35,  // 38: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
-	34,  // 39: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
-	3,   // 40: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
-	36,  // 41: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
-	39,  // 42: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
-	42,  // 43: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
-	43,  // 44: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
-	44,  // 45: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
-	45,  // 46: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
-	30,  // 47: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
-	46,  // 48: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
-	40,  // 49: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
-	41,  // 50: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	123, // 51: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	124, // 52: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
-	31,  // 53: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
-	47,  // 54: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
-	46,  // 55: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	36,  // 56: distorch.v1.Eviction.replicas:type_name -> distorch.v1.Stage
-	49,  // 57: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
-	1,   // 58: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	53,  // 59: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	126, // 60: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	126, // 61: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	126, // 62: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	55,  // 63: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 64: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	16,  // 65: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	64,  // 66: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	69,  // 67: distorch.v1.NodeStatus.problems:type_name -> distorch.v1.Finding
-	63,  // 68: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	65,  // 69: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 70: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	126, // 71: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	69,  // 72: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	70,  // 73: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	126, // 74: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	126, // 75: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	126, // 76: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	73,  // 77: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	79,  // 78: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	22,  // 79: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	82,  // 80: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	53,  // 81: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	81,  // 82: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	87,  // 83: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	33,  // 84: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	91,  // 85: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	90,  // 86: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
-	46,  // 87: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	92,  // 88: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	33,  // 89: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	33,  // 90: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	33,  // 91: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	33,  // 92: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	46,  // 93: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	52,  // 94: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	99,  // 95: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	95,  // 96: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	96,  // 97: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	125, // 98: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	97,  // 99: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	96,  // 100: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	51,  // 101: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	128, // 102: distorch.v1.DeploymentStatus.fault:type_name -> distorch.v1.NodeFault
-	0,   // 103: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	126, // 104: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	126, // 105: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	126, // 106: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 107: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	98,  // 108: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	126, // 109: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	126, // 110: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	100, // 111: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	95,  // 112: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	107, // 113: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	108, // 114: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	108, // 115: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	116, // 116: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	105, // 117: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	56,  // 118: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	58,  // 119: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	60,  // 120: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	62,  // 121: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	67,  // 122: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	68,  // 123: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	72,  // 124: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	75,  // 125: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	77,  // 126: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	80,  // 127: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	83,  // 128: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	85,  // 129: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	89,  // 130: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	93,  // 131: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	101, // 132: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	103, // 133: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	109, // 134: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	111, // 135: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	113, // 136: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	115, // 137: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	106, // 138: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	57,  // 139: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	59,  // 140: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	61,  // 141: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	66,  // 142: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	15,  // 143: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	71,  // 144: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	74,  // 145: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	76,  // 146: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	78,  // 147: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	88,  // 148: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	84,  // 149: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	86,  // 150: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	92,  // 151: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	94,  // 152: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	102, // 153: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	104, // 154: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	110, // 155: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	112, // 156: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	114, // 157: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	117, // 158: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	138, // [138:159] is the sub-list for method output_type
-	117, // [117:138] is the sub-list for method input_type
-	117, // [117:117] is the sub-list for extension type_name
-	117, // [117:117] is the sub-list for extension extendee
-	0,   // [0:117] is the sub-list for field type_name
+	121, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	14,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
+	15,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
+	13,  // 12: distorch.v1.NodeRecord.pause:type_name -> distorch.v1.NodePause
+	70,  // 13: distorch.v1.NodeRecord.problems:type_name -> distorch.v1.Finding
+	12,  // 14: distorch.v1.NodeRecord.direct_jobs:type_name -> distorch.v1.DirectJobs
+	127, // 15: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	127, // 16: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	16,  // 17: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
+	127, // 18: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	127, // 19: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	128, // 20: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	22,  // 21: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
+	122, // 22: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	29,  // 23: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
+	28,  // 24: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
+	25,  // 25: distorch.v1.HolderRecord.names:type_name -> distorch.v1.FileName
+	27,  // 26: distorch.v1.FileNameHistory.uses:type_name -> distorch.v1.FileNameUse
+	29,  // 27: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
+	123, // 28: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	33,  // 29: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
+	3,   // 30: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
+	30,  // 31: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
+	31,  // 32: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
+	32,  // 33: distorch.v1.DeploymentSpec.recorded:type_name -> distorch.v1.RecordedModel
+	0,   // 34: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
+	35,  // 35: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
+	36,  // 36: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
+	39,  // 37: distorch.v1.Stage.members:type_name -> distorch.v1.Member
+	38,  // 38: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
+	36,  // 39: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
+	35,  // 40: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
+	3,   // 41: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
+	37,  // 42: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
+	40,  // 43: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
+	43,  // 44: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
+	44,  // 45: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
+	45,  // 46: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
+	46,  // 47: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
+	31,  // 48: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
+	47,  // 49: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
+	41,  // 50: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
+	42,  // 51: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
+	124, // 52: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	125, // 53: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	32,  // 54: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
+	48,  // 55: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
+	47,  // 56: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
+	37,  // 57: distorch.v1.Eviction.replicas:type_name -> distorch.v1.Stage
+	50,  // 58: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
+	1,   // 59: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	54,  // 60: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	127, // 61: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	127, // 62: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	127, // 63: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	56,  // 64: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	11,  // 65: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	17,  // 66: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	65,  // 67: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	70,  // 68: distorch.v1.NodeStatus.problems:type_name -> distorch.v1.Finding
+	64,  // 69: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	66,  // 70: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 71: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	127, // 72: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	70,  // 73: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	71,  // 74: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	127, // 75: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	127, // 76: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	127, // 77: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	74,  // 78: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	80,  // 79: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	23,  // 80: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	83,  // 81: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	54,  // 82: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	82,  // 83: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	88,  // 84: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	34,  // 85: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	92,  // 86: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	91,  // 87: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
+	47,  // 88: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	93,  // 89: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	34,  // 90: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	34,  // 91: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	34,  // 92: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	34,  // 93: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	47,  // 94: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	53,  // 95: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	100, // 96: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	96,  // 97: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	97,  // 98: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	126, // 99: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	98,  // 100: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	97,  // 101: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	52,  // 102: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	129, // 103: distorch.v1.DeploymentStatus.fault:type_name -> distorch.v1.NodeFault
+	0,   // 104: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	127, // 105: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	127, // 106: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	127, // 107: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 108: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	99,  // 109: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	127, // 110: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	127, // 111: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	101, // 112: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	96,  // 113: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	108, // 114: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	109, // 115: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	109, // 116: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	117, // 117: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	106, // 118: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	57,  // 119: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	59,  // 120: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	61,  // 121: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	63,  // 122: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	68,  // 123: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	69,  // 124: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	73,  // 125: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	76,  // 126: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	78,  // 127: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	81,  // 128: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	84,  // 129: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	86,  // 130: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	90,  // 131: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	94,  // 132: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	102, // 133: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	104, // 134: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	110, // 135: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	112, // 136: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	114, // 137: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	116, // 138: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	107, // 139: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	58,  // 140: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	60,  // 141: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	62,  // 142: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	67,  // 143: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	16,  // 144: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	72,  // 145: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	75,  // 146: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	77,  // 147: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	79,  // 148: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	89,  // 149: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	85,  // 150: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	87,  // 151: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	93,  // 152: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	95,  // 153: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	103, // 154: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	105, // 155: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	111, // 156: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	113, // 157: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	115, // 158: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	118, // 159: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	139, // [139:160] is the sub-list for method output_type
+	118, // [118:139] is the sub-list for method input_type
+	118, // [118:118] is the sub-list for extension type_name
+	118, // [118:118] is the sub-list for extension extendee
+	0,   // [0:118] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -12150,7 +12220,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   123,
+			NumMessages:   124,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

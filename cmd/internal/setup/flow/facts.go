@@ -41,6 +41,9 @@ const (
 	Remove        = "remove"
 	ConfirmRemove = "confirm-remove"
 
+	AllowJobs   = "allow-jobs"
+	DeclineJobs = "decline-jobs"
+
 	RemovePC        = "remove-pc"
 	ConfirmRemovePC = "confirm-remove-pc"
 )
@@ -142,4 +145,8 @@ type Facts struct {
 	IsSinglePC bool
 	// NetworkSetting names a setting of the user that opens a port of a single PC nevertheless.
 	NetworkSetting string
+
+	// CanRunJobs is true if this PC's ComfyUI can run direct jobs, and no setting of the user decides for whom.
+	CanRunJobs bool
+	JobConsent Consent
 }

@@ -34,7 +34,7 @@ func describeStatus(f Facts) (s screen.Screen) {
 	case f.Role == First:
 		s = addNodes(describeFirst(f), f)
 	default:
-		s = addNodes(describeSecond(f), f)
+		s = offerDirectJobs(addNodes(describeSecond(f), f), f)
 	}
 	if f.Role == First && isAlone(f) {
 		s.Actions = append(s.Actions, button(ShareGPU, "Share this GPU instead"))

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package sharing
+package child
 
 import (
 	"unsafe"
@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sys/windows"
 )
 
-// endWithParent puts a child into a job object, so that it ends if this process is killed. The child also works
+// EndWithParent puts a child into a job object, so that it ends if this process is killed. The child also works
 // without that, so errors are ignored.
-func endWithParent(pid int) (release func()) {
+func EndWithParent(pid int) (release func()) {
 	job, err := windows.CreateJobObject(nil, nil)
 	if err != nil {
 		return func() {}

@@ -1,0 +1,85 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package setup
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+)
+
+func TestConsentToDirectJobs(t *testing.T) {
+	current := &ComfyUI{Python: os.Args[0], GuestCommand: []string{"python", "program.py"}}
+	simulate(t, fakeState{inviters: onlyDen}, func(t *testing.T, pc *fakePC) {
+		expect := func(u user, isAsked, allowsJobs bool) {
+			t.Helper()
+			s := u.see(screen.Ready, "Sharing with den").Screen
+			requireEqual(t, "the question", flow.Offers(s, flow.AllowJobs) && flow.Offers(s, flow.DeclineJobs), isAsked)
+			requireEqual(t, "the agent's consent", pc.get().allowsJobs, allowsJobs)
+		}
+		u := pc.open(pack) // It has no command, as in an earlier release.
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "")
+		u.requireRefusal(flow.AllowJobs, "")
+		u.Close()
+
+		u = pc.open(current)
+		expect(u, true, false)
+		u.click("Not now", screen.Ready, "no access to this PC's images")
+		u.Close()
+		u = pc.open(current)
+		expect(u, false, false)
+		u.click("Allow ComfyUI jobs", screen.Ready, "")
+		u.Close()
+
+		u = pc.open(nil) // as at login
+		expect(u, false, true)
+		u.click("Allow ComfyUI jobs", screen.Ready, "")
+		expect(u, false, false)
+		u.click("Allow ComfyUI jobs", screen.Ready, "")
+
+		pc.set(func(s *fakeState) { s.crash = &childExit{reason: exitRemoved} })
+		u.Close()
+		u = pc.open(current)
+		u.see(screen.Failed, "no longer paired")
+		pc.set(func(s *fakeState) { s.crash = nil })
+		u.click("Pair again", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "")
+		expect(u, true, false)
+		pc.set(func(s *fakeState) { s.hasJobSetting = true })
+		expect(u, false, false)
+	})
+}
+
+func TestAgentGetsTheSettingsOfDirectJobs(t *testing.T) {
+	comfyUI := &ComfyUI{Dir: t.TempDir(), GuestCommand: []string{`C:\Doe, Jane\python.exe`, "--guest"}}
+	for name, c := range map[string]struct {
+		stored           storedState
+		command, clients []string
+	}{
+		"allowed":    {storedState{Role: flow.Second, JobConsent: flow.Allowed}, comfyUI.GuestCommand, []string{clientName}},
+		"unanswered": {storedState{Role: flow.Second}, comfyUI.GuestCommand, nil},
+		"declined":   {storedState{Role: flow.Second, JobConsent: flow.Declined}, comfyUI.GuestCommand, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newLocalSystem(t)
+			c.stored.ComfyUI = comfyUI
+			for _, variable := range s.buildCommand(t.Context(), s.specifyChild(t.Context(), c.stored)).Env {
+				if name, value, _ := strings.Cut(variable, "="); strings.Contains(name, "DIRECT_JOBS") {
+					t.Setenv(name, value)
+				}
+			}
+			cfg, err := config.Load(nil, "")
+			requireEqual(t, "error", err, nil)
+			if got := cfg.Agent.DirectJobs; !slices.Equal(got.Command, c.command) || !slices.Equal(got.Clients, c.clients) {
+				t.Errorf("the agent has %+v", got)
+			}
+		})
+	}
+}

@@ -1,0 +1,42 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package flow
+
+import (
+	"cmp"
+
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+)
+
+// Consent is the owner's answer to the question about direct jobs. It is empty until the owner has answered.
+type Consent string
+
+// The answers.
+const (
+	Allowed  Consent = "allowed"
+	Declined Consent = "declined"
+)
+
+const allowJobsLabel = "Allow ComfyUI jobs"
+
+// offerDirectJobs adds the question about direct jobs to a sharing PC's screen, or a checkbox once it is answered.
+func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
+	if !f.CanRunJobs {
+		return s
+	}
+	s.Text += " With ComfyUI jobs, " + cmp.Or(f.Inviter, "your other PC") + " may run ComfyUI's own nodes on this PC, " +
+		"which is usually faster. It gets no access to this PC's images, workflows or history."
+	if f.JobConsent == "" {
+		s.Actions = append([]screen.Action{primaryButton(AllowJobs, allowJobsLabel), button(DeclineJobs, "Not now")},
+			s.Actions...)
+		return s
+	}
+	// Each state has its own id, so that a late click cannot allow jobs that another window has just forbidden.
+	box := screen.Action{ID: AllowJobs, Label: allowJobsLabel, Checked: new(f.JobConsent == Allowed)}
+	if f.JobConsent == Allowed {
+		box.ID = DeclineJobs
+	}
+	s.Actions = append(s.Actions, box)
+	return s
+}

@@ -1,0 +1,142 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/model/naming"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport"
+)
+
+// guestStartTimeout is how long an agent may take to end an earlier guest child and to start the next one.
+const guestStartTimeout = 20 * time.Second
+
+// GuestError is the refusal of a request for direct jobs. Its code is one of the HTTPS endpoint.
+type GuestError struct {
+	Code    string
+	Message string
+	Details map[string]any // may be nil
+}
+
+func (e *GuestError) Error() string { return e.Message }
+
+// DirectJobsOf returns whether a node runs a client's direct jobs: accepted, not_allowed or no_comfyui. It returns ""
+// for an agent that is too old.
+func DirectJobsOf(n *pb.NodeRecord, client string) string {
+	switch jobs := n.GetDirectJobs(); {
+	case jobs == nil:
+		return ""
+	case !jobs.GetHasCommand():
+		return "no_comfyui"
+	case !slices.Contains(jobs.GetClients(), client):
+		return "not_allowed"
+	}
+	return "accepted"
+}
+
+// checkGuestService returns a *GuestError for an agent that does not know direct jobs.
+func checkGuestService(n *pb.NodeRecord) error {
+	if n.GetDirectJobs() != nil {
+		return nil
+	}
+	return &GuestError{Code: "old_agent", Message: n.GetName() + " has a version of distorch without direct jobs; upgrade it"}
+}
+
+// OpenGuest starts a guest child on a node's device for the client of OnBehalf, and returns the stream of its frames.
+// Idle models of the model cache leave that device first. The end of ctx ends the stream and the child. One goroutine
+// may read while another writes. Errors are *GuestError or gRPC's.
+func (c *Coordinator) OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
+	st, id, err := c.readWithNode(ctx, node)
+	if err != nil {
+		return nil, err
+	}
+	n := st.Nodes[id].Value
+	if err := checkGuestService(n); err != nil {
+		return nil, err
+	}
+	if n.GetStopping() || st.Cordons[id].Value != nil {
+		return nil, status.Errorf(codes.Unavailable, "%s is stopping or cordoned, and takes no new work", n.GetName())
+	}
+	// The agent decides on the consent. A client that it will refuse must not evict anything.
+	isListed := slices.ContainsFunc(n.GetDevices(), func(d *pb.Device) bool { return d.GetName() == device })
+	if isListed && DirectJobsOf(n, clientOf(ctx)) == "accepted" {
+		_, err := c.FreeDevices(ctx, FreeRequest{UnloadModels: true}, []string{n.GetName() + "/" + device})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return c.startGuest(ctx, n, device)
+}
+
+// startGuest calls the agent, and waits for it to accept the stream.
+func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, device string) (io.ReadWriter, error) {
+	if c.cfg.RunGuest == nil {
+		return nil, agentError(agents.ErrUnconfigured)
+	}
+	ctx, cancel := context.WithCancelCause(ctx) // After a success, the caller's context ends it.
+	defer time.AfterFunc(guestStartTimeout, func() { cancel(errors.New("it does not answer")) }).Stop()
+	stream, err := c.cfg.RunGuest(ctx, n.GetAddress(), n.GetId())
+	var answer *pb.GuestOutput
+	if err == nil {
+		_ = stream.Send(&pb.GuestInput{Client: clientOf(ctx), Device: naming.Printable(device)}) // Recv has the error.
+		answer, err = stream.Recv()
+	}
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return nil, describeUnreachable(n, context.Cause(ctx))
+	case err != nil:
+		return nil, describeUnreachable(n, err)
+	case answer.GetRefusal() != "":
+		message := clusterstate.Truncate(naming.Printable(answer.GetMessage()), maxErrorBytes)
+		if !slices.Contains([]string{"not_allowed", "no_comfyui", "not_found", "paused", "busy"}, answer.GetRefusal()) {
+			return nil, status.Error(codes.Unavailable, message)
+		}
+		return nil, &GuestError{Code: answer.GetRefusal(), Message: message}
+	}
+	return &guestStream{stream: stream}, nil
+}
+
+// describeUnreachable returns the error of a failed call to an agent.
+func describeUnreachable(n *pb.NodeRecord, err error) error {
+	return status.Error(codes.Unavailable, fmt.Sprintf("cannot call the agent of %s at %s: %s; run `distorch doctor` there",
+		n.GetName(), n.GetAddress(), transport.Reason(err)))
+}
+
+// guestStream presents the messages of Guests.Run as bytes.
+type guestStream struct {
+	stream pb.Guests_RunClient
+	unread []byte // of the latest message
+}
+
+func (s *guestStream) Read(data []byte) (int, error) {
+	for len(s.unread) == 0 {
+		message, err := s.stream.Recv()
+		if err != nil {
+			return 0, err
+		}
+		s.unread = message.GetData()
+	}
+	n := copy(data, s.unread)
+	s.unread = s.unread[n:]
+	return n, nil
+}
+
+func (s *guestStream) Write(data []byte) (int, error) {
+	if err := s.stream.Send(&pb.GuestInput{Data: data}); err != nil {
+		return 0, err
+	}
+	return len(data), nil
+}

@@ -1,0 +1,139 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/base/backoff"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+const (
+	// guestProtocol is the value of the header Upgrade that opens a stream to a guest child.
+	guestProtocol = "distorch-child/1"
+	// guestStallTimeout ends a stream when its client or its child takes nothing of the bytes that wait for it.
+	guestStallTimeout = 2 * time.Minute
+	guestBufferBytes  = 256 << 10
+)
+
+func (s *Server) guestRoutes() []route {
+	return []route{
+		{method: "GET", pattern: "/v1/nodes/{name}/child", scope: coordinator.ScopeRun, serve: s.openGuest},
+		{method: "POST", pattern: "/v1/nodes/{name}/files", scope: coordinator.ScopeDeploy, serve: s.provideFiles},
+	}
+}
+
+// guestControl is the optional part of Control that serves direct jobs.
+type guestControl interface {
+	OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
+	ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error)
+}
+
+var _ guestControl = (*coordinator.Coordinator)(nil)
+
+// provideFiles responds with the state of a client's files on a node, and starts the missing copies.
+func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) error {
+	control, ok := s.cfg.Control.(guestControl)
+	if !ok {
+		return noRoute(r)
+	}
+	var b struct {
+		Files []struct {
+			Path     string `json:"path"`
+			RealPath string `json:"real_path"`
+		} `json:"files"`
+	}
+	if err := s.readJSON(w, r, "the request for files", &b); err != nil {
+		return err
+	}
+	var files []*pb.LocalFile
+	for _, f := range b.Files {
+		files = append(files, &pb.LocalFile{Path: f.Path, RealPath: f.RealPath})
+	}
+	provision, err := control.ProvideFiles(r.Context(), r.PathValue("name"), files)
+	if err != nil {
+		return err
+	}
+	writeJSON(w, http.StatusOK, provision)
+	return nil
+}
+
+// openGuest turns the request's connection into the stream of a new guest child.
+func (s *Server) openGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
+	control, ok := s.cfg.Control.(guestControl)
+	if !ok {
+		return noRoute(r)
+	}
+	device := r.URL.Query().Get("device")
+	if device == "" || !strings.EqualFold(r.Header.Get("Upgrade"), guestProtocol) {
+		return fail(CodeBadRequest, "the request needs the parameter device and the header Upgrade: %s; "+
+			"a proxy must pass that header on", guestProtocol)
+	}
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	child, err := control.OpenGuest(ctx, r.PathValue("name"), device)
+	if err != nil {
+		return err
+	}
+	conn, buffered, err := http.NewResponseController(w).Hijack()
+	if err != nil {
+		return err
+	}
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	defer cancel()
+	workers.Go(func() {
+		for backoff.Sleep(ctx, tokenCheckInterval) {
+			if _, err := s.authenticate(r, coordinator.ScopeRun); err != nil {
+				cancel()
+			}
+		}
+		abortConnection(conn)
+	})
+	workers.Go(func() {
+		defer cancel()
+		copyUnlessStalled(child, buffered, cancel)
+		// Closing a socket with unread bytes resets it, and the client could then lose the last frame.
+		_, _ = io.Copy(io.Discard, buffered)
+	})
+	response := "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: " + guestProtocol + "\r\n\r\n"
+	copyUnlessStalled(conn, io.MultiReader(strings.NewReader(response), child), cancel)
+	closeWrite(conn)
+	backoff.Sleep(ctx, s.limits.Stall) // The client closes its side when it has read all.
+	return nil
+}
+
+// copyUnlessStalled copies until either side fails or ends. It calls onStall, which must interrupt the write, when a
+// write takes guestStallTimeout.
+func copyUnlessStalled(dst io.Writer, src io.Reader, onStall func()) {
+	buffer := make([]byte, guestBufferBytes)
+	for {
+		n, err := src.Read(buffer)
+		if n > 0 {
+			stall := time.AfterFunc(guestStallTimeout, onStall)
+			_, writeErr := dst.Write(buffer[:n])
+			stall.Stop()
+			if writeErr != nil {
+				return
+			}
+		}
+		if err != nil {
+			return
+		}
+	}
+}
+
+func closeWrite(conn net.Conn) {
+	if half, ok := conn.(interface{ CloseWrite() error }); ok {
+		_ = half.CloseWrite() // The connection is closed later in any case.
+	}
+}
