@@ -113,8 +113,7 @@ def set_option(process, **options):
 
 
 DATA_CHANGES = {
-    "noise": lambda p: p.arguments["noise"].view(-1)[-1:].add_(1e-6),
-    "latent": lambda p: p.arguments["latent_image"].view(-1)[7:8].add_(1),
+    "noise's shape": lambda p: p.arguments.update(noise=torch.ones(1, 16, 2, 8)),
     "latent's shape": lambda p: p.arguments.update(latent_image=torch.zeros(1, 16, 2, 8)),
     "latent's type": lambda p: p.arguments.update(latent_image=torch.zeros(1, 16, 4, 4, dtype=torch.int32)),
     "mask": lambda p: p.arguments.update(denoise_mask=torch.ones(1, 1, 4, 4)),
@@ -325,21 +324,33 @@ class Results(unittest.TestCase):
     def capture(self, function, **arguments):
         """Returns a sampling that runs a function, and its result."""
 
-        def sample(guider, sigmas, callback=None):
+        def sample(guider, sigmas, noise, latent_image, callback=None):
             return function(callback)
 
         self.model = types.SimpleNamespace(process_latent_out=lambda x0: x0 * 2)
         guider = types.SimpleNamespace(model_patcher=types.SimpleNamespace(model=self.model))
-        call = call_cache.Call(keys.SAMPLING, sample, (guider,), {"sigmas": torch.tensor([14.6, 0.03, 0.0]), **arguments})
+        tensors = {"sigmas": torch.tensor([14.6, 0.03, 0.0]), "noise": torch.tensor([2.0, 0.0]), "latent_image": torch.zeros(2)}
+        call = call_cache.Call(keys.SAMPLING, sample, (guider,), {**tensors, **arguments})
         return call, results.capture(call, keys.Key("", ""))[1]
 
     def test_sigmas_may_differ_only_in_their_last_bits(self):
         call, result = self.capture(lambda _: 1)
-        call.kwargs["sigmas"] = torch.nextafter(result["sigmas"], torch.tensor(0.0))
+        call.kwargs["sigmas"] = torch.nextafter(call.kwargs["sigmas"], torch.tensor(0.0))
         self.assertEqual(results.find_other_data(call, result), "")
         for sigmas in ([14.6, 0.030001, 0.0], [14.6, 0.03, 1e-9]):
             call.kwargs["sigmas"] = torch.tensor(sigmas)
             self.assertEqual(results.find_other_data(call, result), "other sigmas")
+
+    def test_noise_and_latent_may_differ_only_in_their_last_bits(self):
+        for name, values, difference in (
+            ("noise", [2.0000002, 1e-7], ""),
+            ("noise", [2.0, 1e-5], "other noise"),
+            ("noise", [float("inf"), 0.0], "other noise"),
+            ("latent_image", [0.0, 1e-9], "another latent"),
+        ):
+            call, result = self.capture(lambda _: 1)
+            call.kwargs[name] = torch.tensor(values)
+            self.assertEqual(results.find_other_data(call, result), difference)
 
     def test_a_call_that_draws_needs_the_same_generator_and_advances_it(self):
         torch.manual_seed(1)

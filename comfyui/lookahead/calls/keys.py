@@ -25,6 +25,8 @@ log = logging.getLogger("distorch")
 
 SAMPLING = "CFGGuider.sample"
 ENTRY_METHODS = ("encode_token_weights", "encode", "decode")  # ComfyUI calls them on a model, beside forward.
+# Another GPU or CPU may round these tensors of a sampling differently, so results.py compares their values.
+ROUNDED_ARGUMENTS = ("sigmas", "noise", "latent_image")
 MAX_SEARCHES = 32  # The size of the cache of reachability searches.
 
 
@@ -41,6 +43,11 @@ def bind(call: Call) -> inspect.BoundArguments:
     return arguments
 
 
+def list_parts(value: Any) -> list[torch.Tensor]:
+    """Returns a tensor, or those of a latent with both video and audio."""
+    return list(value.unbind()) if value.is_nested else [value]
+
+
 class Keys:
     """Computes keys. Only the thread that executes nodes uses it."""
 
@@ -49,10 +56,11 @@ class Keys:
         self._searches: collections.OrderedDict[Any, Surroundings] = collections.OrderedDict()
 
     def compute(self, call: Call) -> Key:
-        """Returns a call's key, or raises NoKey. It omits the values of sigmas, which results.py compares."""
+        """Returns a call's key, or raises NoKey. It omits the values of ROUNDED_ARGUMENTS."""
         describer = Describer(self._tracker.find_history)
         described, surroundings = self._describe(call, describer)
-        return Key(digest_description(describer.data), digest_description(described), surroundings)
+        data = [describer.data, _outline_inputs(call) if call.method == SAMPLING else None]
+        return Key(digest_description(data), digest_description(described), surroundings)
 
     def find_obstacle(self, call: Call) -> str:
         """Returns why a call has no key, or "" if it has one. It reads no tensor."""
@@ -116,6 +124,16 @@ def _list_arguments(call: Call) -> list[Any]:
     return [[value for value in call.args if not isinstance(value, type)], call.kwargs]
 
 
+def _outline(value: Any) -> list[Any]:
+    return [[part.dtype, part.shape] for part in list_parts(value)]
+
+
+def _outline_inputs(call: Call) -> list[Any]:
+    """Stands for a sampling's noise and latent in the digest of its data."""
+    arguments = bind(call).arguments
+    return [arguments.get("seed"), _outline(arguments["noise"]), _outline(arguments["latent_image"])]
+
+
 def _list_sampling_arguments(call: Call) -> list[Any]:
     arguments = dict(bind(call).arguments)
     guider = arguments.pop("self")
@@ -123,7 +141,8 @@ def _list_sampling_arguments(call: Call) -> list[Any]:
     if callback is not None and not known_code.is_comfyui_code(callback):  # It may need every step, or change one.
         raise NoKey(known_code.describe(callback))
     del arguments["disable_pbar"]
-    arguments["sigmas"] = [arguments["sigmas"].dtype, arguments["sigmas"].shape]
+    for name in ROUNDED_ARGUMENTS:
+        arguments[name] = _outline(arguments[name])
     members = {name: value for name, value in vars(guider).items() if name != "conds"}  # A sampling makes those itself.
     if members.get("model_options") is guider.model_patcher.model_options:
         del members["model_options"]

@@ -15,7 +15,9 @@ from ...forwards.call_cache import Call
 from . import keys, surroundings
 
 # ComfyUI computes a schedule on the GPU once it has loaded the model, and a GPU rounds exp differently from a CPU.
-MAX_SIGMA_ERROR = 16 * torch.finfo(torch.float32).eps  # relative
+# Two kinds of CPU also differ in the last bits of noise, and of a resized latent.
+MAX_ROUNDING = 16 * torch.finfo(torch.float32).eps  # relative to a sigma, or to the largest value of another tensor
+DIFFERENCES = {"sigmas": "other sigmas", "noise": "other noise", "latent_image": "another latent"}
 # These methods return objects of ComfyUI's classes. ComfyUI also accepts a tuple from a node.
 VISION_METHOD = "ClipVisionModel.encode_image"
 NODE_SUFFIX = ".execute"
@@ -27,7 +29,7 @@ class Result(TypedDict):
     value: Any
     surroundings: surroundings.Description
     generators: dict[str, list[torch.Tensor]]  # The states before and after the call, of those that it has used.
-    sigmas: torch.Tensor | None
+    rounded: dict[str, list[torch.Tensor]]  # The parts of keys.ROUNDED_ARGUMENTS.
     last_step: list[Any]  # The arguments of the callback's last call.
     denoised: list[torch.Tensor]  # See _convert_last_step.
     report: dict[str, Any]  # For the line below a sampler.
@@ -47,10 +49,11 @@ def _read_generators() -> dict[str, torch.Tensor]:
 def capture(call: Call, key: keys.Key) -> tuple[Any, Result]:
     """Runs a call. Returns its value, and the result from which another process can get that value."""
     last_step: list[Any] = []
-    sigmas = None
+    rounded = {}
     if call.method == keys.SAMPLING:
         arguments = keys.bind(call)
-        sigmas = arguments.arguments["sigmas"].to("cpu", copy=True)
+        for name in keys.ROUNDED_ARGUMENTS:
+            rounded[name] = [part.to("cpu", copy=True) for part in keys.list_parts(arguments.arguments[name])]
         callback = arguments.arguments["callback"]
 
         def keep_step(*step: Any) -> Any:
@@ -67,7 +70,7 @@ def capture(call: Call, key: keys.Key) -> tuple[Any, Result]:
         "value": _pack(call, value),
         "surroundings": key.surroundings,
         "generators": used,
-        "sigmas": sigmas,
+        "rounded": rounded,
         "last_step": last_step,
         "denoised": _convert_last_step(call, last_step),
         "report": {},
@@ -79,8 +82,7 @@ def _convert_last_step(call: Call, last_step: list[Any]) -> list[torch.Tensor]:
     convert = getattr(call.args[0].model_patcher.model, "process_latent_out", None) if last_step else None
     if convert is None:
         return []
-    denoised = convert(last_step[1].cpu())
-    return list(denoised.unbind()) if denoised.is_nested else [denoised]
+    return keys.list_parts(convert(last_step[1].cpu()))
 
 
 def leaves_other_state(call: Call, result: Result) -> bool:
@@ -92,15 +94,23 @@ def leaves_other_state(call: Call, result: Result) -> bool:
 
 def find_other_data(call: Call, result: Result) -> str:
     """Compares the inputs that a key does not cover. Returns their name if they differ, and otherwise ""."""
-    if result["sigmas"] is not None:
-        sigmas = keys.bind(call).arguments["sigmas"].cpu()
-        if not torch.allclose(sigmas, result["sigmas"], rtol=MAX_SIGMA_ERROR, atol=0.0):
-            return "other sigmas"
+    for name in keys.ROUNDED_ARGUMENTS if call.method == keys.SAMPLING else ():
+        parts = keys.list_parts(keys.bind(call).arguments[name])
+        others = result["rounded"][name]
+        if len(parts) != len(others) or not all(_is_close(name, own.cpu(), other) for own, other in zip(parts, others)):
+            return DIFFERENCES[name]
     states = _read_generators() if result["generators"] else {}
     for name, (before, _) in result["generators"].items():
         if name not in states or not torch.equal(states[name], before):
             return "other random numbers"
     return ""
+
+
+def _is_close(name: str, own: torch.Tensor, other: torch.Tensor) -> bool:
+    if own.shape != other.shape or torch.equal(own, other):
+        return own.shape == other.shape
+    scale = own.abs() if name == "sigmas" else own.abs().max()
+    return bool(((own - other).abs() <= MAX_ROUNDING * scale).all() and scale.isfinite().all())
 
 
 def apply(call: Call, result: Result) -> None:
