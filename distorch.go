@@ -46,6 +46,6 @@ var GoldenCases embed.FS
 //
 //go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
 //go:embed comfyui/[^t]*/*.py comfyui/lookahead/*/*.py
-//go:embed comfyui/recording/operations.txt comfyui/lookahead/*/reviewed_*.json
+//go:embed comfyui/recording/operations.txt comfyui/lookahead/*/reviewed_*.json comfyui/lookahead/protocol/guest_nodes.txt
 //go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
 var NodePack embed.FS

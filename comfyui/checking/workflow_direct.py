@@ -9,7 +9,7 @@ from typing import Any
 
 from ..errors import ClusterError
 from ..lookahead.driver.preparation import JobData
-from ..lookahead.protocol.messages import RETURNED_OUTPUTS
+from ..lookahead.protocol.messages import name_outputs
 from .workflow_measures import Times
 from .workflow_plan import Repetition
 
@@ -17,7 +17,7 @@ from .workflow_plan import Repetition
 def read_result(repetition: Repetition, data: JobData) -> tuple[list[Any], Times]:
     """Returns the images and the times of a job that has ended. It raises ClusterError."""
     job = data.job
-    outputs = data.calls.read(RETURNED_OUTPUTS) if data.calls else None
+    outputs = data.calls.read(name_outputs(repetition.image[0])) if data.calls else None
     if data.calls is None or outputs is None:
         raise ClusterError(job.error or "it has made no image; check with a workflow that has ComfyUI's own decoder")
     times = Times(loading=job.pace.last_report - job.pace.start)

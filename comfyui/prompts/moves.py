@@ -73,6 +73,7 @@ class Move:
     name_output: int | None = None  # the socket of an output with the file's name
     name: str = ""
     patch_obstacle: str = ""  # becomes the obstacle if a LoRA or a merge changes the loader's weights
+    is_wrapped: bool = False  # another pack's code takes part in the loader
 
 
 @functools.cache
@@ -103,8 +104,9 @@ def find_moves(prompt: Prompt, host: Host = PLAIN_HOST) -> dict[str, Move]:
 
 def _make_move(prompt: Prompt, node: str, entry: dict[str, Any], host: Host) -> Move:
     values = {name: graph.read_constant(prompt, node, name) for name in prompt[node]["inputs"]}
-    if obstacle := _find_obstacle(values, entry) or _find_foreign_code(prompt[node]["class_type"], entry, host):
-        return Move(obstacle=obstacle)
+    foreign_code = _find_foreign_code(prompt[node]["class_type"], entry, host)
+    if obstacle := _find_obstacle(values, entry) or foreign_code:
+        return Move(obstacle=obstacle, is_wrapped=bool(foreign_code))
     others = {name: value for name, value in values.items() if name not in (*entry["files"], "type")}
     try:
         translation = settings.translate(WEIGHT_KINDS.get(entry["to"], ()), others, host.flags)

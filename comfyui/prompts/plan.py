@@ -37,6 +37,7 @@ class NodeClass:
     obstacle: str = ""  # why no child may run it; completes a sentence that begins with the node
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
     leaves_models_unchanged: bool = False  # it is known to write into no weight and no module of its models
+    is_for_guests: bool = False  # another PC accepts it in a direct job
     is_output: bool = False
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache
@@ -88,6 +89,8 @@ class Plan:
     computing: frozenset[str] = frozenset()  # the nodes before the samplers that may compute data with such a model
     users_loaders: Prompt = dataclasses.field(default_factory=dict)  # the replaced ones of child_prompt, without links
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
+    guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
+    guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run it
 
     @property
     def is_empty(self) -> bool:

@@ -16,7 +16,7 @@ import re
 from collections.abc import Container, Iterable
 from typing import Any, NamedTuple, Protocol
 
-from . import graph, moves
+from . import graph, guests, moves
 from .graph import Node, Prompt, ancestors, links
 from .moves import Move
 from .plan import (
@@ -351,6 +351,9 @@ class _Planner:
         outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
         unused = ((node, socket) for node in self.sampled for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node])
         inputs = {node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs}
+        users_loaders = {node: self.resolve_constants(node) for node in child_prompt if node in self.moves}
+        shareable = self.find_shareable(child_prompt)
+        division = guests.divide({**child_prompt, **users_loaders}, targets, self.classes, users_loaders, shareable)
         return Plan(
             mode=self.mode,
             digests=self.digests,
@@ -369,15 +372,17 @@ class _Planner:
             has_one_class=any(self.prompt[loader]["inputs"].get("numerics") == "one" for loader in diffusion),
             child_prompt=child_prompt,
             targets=tuple(targets),
-            shareable=self.find_shareable(child_prompt),
+            shareable=shareable,
             inputs=inputs,
             own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
             key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt]]),
             obstacle=obstacle,
             unknown_node=self.find_unknown_node(),
             computing=frozenset(filter(self.may_compute, set(self.list_model_users()) - self.sampled)),
-            users_loaders={node: self.resolve_constants(node) for node in child_prompt if node in self.moves},
+            users_loaders=users_loaders,
             direct_obstacle=self.find_direct_obstacle(child_prompt, inputs),
+            guest_inputs=division.inputs,
+            guest_obstacle=division.obstacle,
         )
 
 

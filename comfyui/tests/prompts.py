@@ -11,7 +11,7 @@ from comfyui.prompts.plan import Mode, NodeClass
 
 
 def pure(*outputs, **fields):
-    return NodeClass(outputs, is_pure=True, leaves_models_unchanged=True, **fields)
+    return NodeClass(outputs, is_pure=True, leaves_models_unchanged=True, is_for_guests=True, **fields)
 
 
 CLASSES = {

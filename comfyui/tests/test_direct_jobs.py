@@ -205,13 +205,58 @@ class Refusals(SecondGPU):
         self.assertEqual(self.list_children()[-1], "second")
 
 
+class Guests(Script):
+    SETTINGS = SWITCH_ON
+
+    def setUp(self):
+        super().setUp()
+        self.household = Household((make_gpu(accepts_guests=True),))
+
+    def read_gpu(self):
+        return self.read_tab()["gpus"][0]
+
+    def test_its_child_on_this_pc_serves_both_owners(self):
+        self.start(self.prompts(3))
+        self.assertTrue(self.job.is_guest)
+        self.end_job(COMPILER)
+        self.assertFalse(self.job.is_direct)
+        self.assertEqual([action.gpu_uuid for action in self.list_actions(actions.StartChild)], [""])
+        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest("attic")])
+        self.assertTrue(self.read_gpu()["can_retry"])
+
+    def test_a_pause_is_no_reason_for_the_agent(self):
+        self.start(self.prompts(3))
+        self.end_job(Failure("paused", "that PC is paused", ""))
+        self.assertEqual(self.read_gpu()["engine"], "comfyui")
+
+    def test_a_missing_key_there_does_not_make_the_workflow_a_replay(self):
+        self.start(self.prompts(3))
+        self.report(events.ReplayNeeded(self.job.id, "the replaced comfy.lora.calculate_weight"))
+        self.end_job()
+        self.assertEqual((self.job.is_direct, self.job.replay_reason), (False, ""))
+
+    def test_another_comfyui_is_tried_again_when_its_pc_returns(self):
+        self.warm_up()
+        self.report(events.GuestRefused("attic", "its ComfyUI differs"))
+        self.assertIn("its ComfyUI differs", self.read_gpu()["engine_text"])
+        present = self.household
+        for self.household in (Household(), present):  # noqa: B020
+            self.tick()
+        self.assertEqual(self.read_gpu()["engine"], "comfyui")
+
+    def test_an_idle_guest_ends_with_its_child(self):
+        self.warm_up()
+        self.wait(pool.IDLE_SECONDS + 1)
+        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest("attic")])
+
+
 class RunOn(SecondGPU):
     def choose(self, nodes=None):
         self.take_prompt(nodes or self.prompt(1), extra_data={RUN_ON_KEY: NAME})
         return self.ask_again()
 
-    def ask_again(self, returned_node=""):
-        decision = self.ask(events.GPUChosen(SECOND, returned_node), actions.Decision)
+    def ask_again(self, returned=None):
+        decision = self.ask(events.GPUChosen(SECOND, returned), actions.Decision)
         self.tick()
         return decision.choice
 
@@ -230,12 +275,12 @@ class RunOn(SecondGPU):
     def test_a_check_waits_for_the_end(self):
         self.warm_up()
         self.take_prompt(self.prompt(1), extra_data={RUN_ON_KEY: NAME})
-        self.ask_again("decode")
-        self.assertEqual(self.job.returned_node, "decode")
+        self.ask_again(("decode", 0))
+        self.assertEqual(self.job.returned, ("decode", 0))
         self.step(here=False, there=True)
-        self.assertIs(self.ask_again("decode"), actions.Choice.WAIT)
+        self.assertIs(self.ask_again(("decode", 0)), actions.Choice.WAIT)
         self.end_job()
-        self.assertIs(self.ask_again("decode"), actions.Choice.USE_JOB)
+        self.assertIs(self.ask_again(("decode", 0)), actions.Choice.USE_JOB)
 
     def test_the_agent_repeats_the_images_that_it_has_made(self):
         self.warm_up()

@@ -117,9 +117,9 @@ class FinalNodes(unittest.TestCase):
     def setUp(self):
         self.cluster, self.kept, self.naming = mock.Mock(**{"call.return_value": b"video"}), [], pipe_client.Naming()
         self.enterContext(mock.patch("ssl.SSLContext"))
-        self.client = pipe_client.PipeClient("", lambda message, data: parent.start(message, data, lambda _, body, *__: self.kept.append(body)))
+        self.client = pipe_client.PipeClient("", pipe_client.Questions(lambda message, data: parent.start(message, data, lambda _, body, *__: self.kept.append(body))))
         self.addCleanup(self.client.close)
-        self.reply = mock.Mock(wraps=self.client.receive)
+        self.reply = mock.Mock(wraps=self.client.questions.receive)
         parent = relay.Relay(lambda: self.cluster, self.reply)
 
     def forward(self, digest):
@@ -204,8 +204,8 @@ class Replays(case.Connected):
             routes.append(message.get("path"))
             parent.start(message, bytes(data), lambda key, answer, *rest: self.answers.add(key, answer, *rest))
 
-        client = self.cluster.fixed_client = pipe_client.PipeClient(real.connection.ca, send)
-        parent, forwards_state.forward_cache.handler = relay.Relay(lambda: real, client.receive), pipe_client.Naming()
+        client = self.cluster.fixed_client = pipe_client.PipeClient(real.connection.ca, pipe_client.Questions(send))
+        parent, forwards_state.forward_cache.handler = relay.Relay(lambda: real, client.questions.receive), pipe_client.Naming()
         try:
             yield routes
         finally:

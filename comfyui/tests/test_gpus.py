@@ -174,6 +174,34 @@ class OwnGPU(Case):
         self.assertEqual(Household(listed).shared_excludes, ("den-2/cuda:0",))
 
 
+class DirectJobs(Case):
+    def test_only_nvidias_gpus_with_uuids_get_a_direct_child(self):
+        for devices, uuid in (
+            ((make_device(0), make_device(1)), make_uuid(2)),
+            ((make_device(0), make_device(1, kind="rocm")), ""),
+            ((make_device(0), make_device(1, 0, model=RTX_3060)), ""),
+        ):
+            (gpu,) = self.list_gpus(make_node("den", *devices))
+            self.assertEqual((gpu.uuid, bool(gpu.direct_obstacle)), (uuid, not uuid))
+
+    def test_a_direct_child_is_not_taken_for_a_game(self):
+        answer = make_answer(make_node("den", make_device(0), make_device(1, other_use="gpu_busy")))
+        for of_children, is_on in ((frozenset(), False), (frozenset([make_uuid(2)]), True)):
+            (gpu,) = gpus.list_gpus(answer, {}, gpus.Usage(FIRST, (), of_children))
+            self.assertEqual(gpu.is_on, is_on)
+
+    def test_the_tab_says_what_would_make_another_pc_faster(self):
+        for fields, own, text in (
+            ({"direct_jobs": "accepted"}, FIRST, ""),
+            ({"direct_jobs": "accepted"}, None, "both GPUs are NVIDIA's"),
+            ({"direct_jobs": "not_allowed"}, FIRST, 'press "Allow ComfyUI jobs"'),
+            ({"direct_jobs": "no_comfyui"}, FIRST, "the same ComfyUI as here"),
+            ({}, FIRST, "An update"),
+        ):
+            (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)
+            self.assertEqual((gpu.accepts_guests, text in gpu.direct_obstacle), (not text, True))
+
+
 class Listing(Case):
     def test_each_reason_reaches_the_tab(self):
         key = f"attic/GPU-{make_uuid(1)}"

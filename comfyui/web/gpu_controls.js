@@ -3,12 +3,13 @@
 
 // The sidebar's switch, with a checkbox and a button for each GPU other than ComfyUI's own.
 
-import { GPU_CHOICES, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { GPU_CHOICES, post, readSetting, runOn, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 import { drawButton, element, isolated, redrawOnChange } from "./sidebar_elements.js";
 
 /**
- * @typedef {{ is_local: boolean, is_on: boolean, is_used: boolean, reason: string, engine_text: string }} GPUState
- * @typedef {GPUState & { key: string, name: string, model: string }} GPU
+ * @typedef {{ is_local: boolean, is_on: boolean, is_used: boolean, reason: string }} GPUState
+ * @typedef {{ engine_text: string, can_retry: boolean }} GPUEngine
+ * @typedef {GPUState & GPUEngine & { key: string, name: string, model: string }} GPU
  */
 
 /** @returns {Record<string, unknown>} */
@@ -18,7 +19,8 @@ function readChoices() {
 }
 
 /** @param {GPU} gpu */
-function drawGPU({ key, name, model, is_local: isLocal, is_on: isOn, is_used: isUsed, reason, engine_text: engine }) {
+function drawGPU(gpu) {
+  const { key, name, model, is_local: isLocal, is_on: isOn, is_used: isUsed, reason } = gpu;
   const box = Object.assign(document.createElement("input"), { type: "checkbox", checked: isOn });
   box.onchange = () =>
     writeSetting(GPU_CHOICES, { ...readChoices(), [key]: box.checked }).catch(() => {
@@ -26,13 +28,14 @@ function drawGPU({ key, name, model, is_local: isLocal, is_on: isOn, is_used: is
     });
   // The name is unique, so it tells two GPUs of one model apart.
   const title = element("span", "", element("b", "", isolated(name)), isLocal ? " · this PC" : "");
-  const details = [model, isUsed ? engine : reason].filter(Boolean);
+  const details = [model, isUsed ? gpu.engine_text : reason].filter(Boolean);
   const row = element(
     "div",
     "distorch-gpu",
     element("label", "distorch-switch", box, title),
     ...details.map((text) => element("p", "distorch-soft", isolated(text))),
   );
+  if (isUsed && gpu.can_retry) row.append(drawButton("Try ComfyUI's code again", () => post("/distorch/retry", {})));
   row.dataset.gpu = key;
   return row;
 }

@@ -128,12 +128,12 @@ app.registerExtension({
     {
       id: "distorch.directJobs",
       category: ["distorch", "Queue", "Direct jobs"],
-      name: "Run ComfyUI's own code on this PC's other GPUs",
+      name: "Run ComfyUI's own code on other GPUs",
       type: "boolean",
       defaultValue: true,
       sortOrder: 0,
       tooltip:
-        "A further NVIDIA GPU in this PC computes with ComfyUI's own models and kernels. If this is off, distorch's agent computes there, as on other PCs.",
+        "Your other NVIDIA GPUs compute with ComfyUI's own models and kernels, where their PC has the same ComfyUI. If this is off, distorch's agent computes there.",
     },
     {
       id: ALLOWED_PACKS,

@@ -110,7 +110,7 @@ class CallRecorder:
             with self._direct.running(call.method) if self._direct else contextlib.nullcontext():
                 value, result = results.capture(call, key) if key.whole else (call.run(), None)
         except TiledFallback as error:
-            if self._node not in job["final"] or self._node == job["returned"]:
+            if self._node not in job["final"] or self._node in job["returned"]:
                 raise
             self._report({"type": "discarded", "id": job["id"], "reason": str(error)}, b"")
             self._report({**state, "key": "", "has_ended": True}, b"")

@@ -56,8 +56,10 @@ def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.Abstrac
     flags = vars(cli_args.args)
     flags.update(setup["flags"])
     flags.update(CHILD_FLAGS)
-    if not setup["gpu_uuid"]:
+    if not setup["is_direct"]:
         flags.update(CAPPED_FLAGS)
+    if setup["fast"] is not None:
+        flags["fast"] = set(cli_args.parser.parse_args(["--fast", *setup["fast"]]).fast)
     flags.update(front_end_root=work_folder, temp_directory=work_folder)  # the start-up empties the temporary folder
     flags["verbose"] = cli_args.parser.get_default("verbose")  # it also names the log files
     own_values = {name: flags[name] for name in START_FLAGS if name in flags}

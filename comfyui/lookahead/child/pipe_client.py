@@ -33,13 +33,52 @@ class Withheld(Exception):
     """Ends a final node, because ComfyUI has stored the answer to its only forward, or will run it itself."""
 
 
+class Questions:
+    """The messages of a child that wait for a reply. Any thread may use it."""
+
+    def __init__(self, send: Callable[[messages.FromChild, bytes], None]) -> None:
+        self.numbers = itertools.count(1)
+        self._send = send
+        self._replies: dict[int, concurrent.futures.Future[tuple[messages.Reply, bytes]]] = {}
+
+    def ask(self, request: messages.Request | messages.Draw, data: bytes, call: Call) -> tuple[messages.Reply, bytes]:
+        number = request["call"]
+        call.check()
+        reply = self._replies[number] = concurrent.futures.Future()
+        try:
+            self._send(request, data)
+            for _ in interrupt.until_done([reply]):
+                if call.cancelled.is_set():
+                    self._send({"type": "abort", "call": number}, b"")
+                    call.check()
+            return reply.result()
+        finally:
+            del self._replies[number]
+
+    def receive(self, reply: messages.Reply, data: bytes) -> None:
+        if (waiting := self._replies.get(reply["call"])) and not waiting.done():
+            waiting.set_result((reply, data))
+
+    def draw(self, function: str, count: int, dtype: torch.dtype, state: torch.Tensor) -> Drawn:
+        """Returns random numbers from ComfyUI's GPU."""
+        request: messages.Draw = {
+            "type": "draw",
+            "call": next(self.numbers),
+            "function": function,
+            "count": count,
+            "dtype": str(dtype).removeprefix("torch."),
+        }
+        reply, answer = self.ask(request, state.numpy().tobytes(), Call())
+        if error := reply["error"]:
+            raise RuntimeError(error["text"])
+        return Drawn(*payload.decode(answer))
+
+
 class PipeClient(Client):
-    def __init__(self, certificate: str, send: Callable[[messages.FromChild, bytes], None]) -> None:
+    def __init__(self, certificate: str, questions: Questions) -> None:
         super().__init__(Connection((("ComfyUI", 0),), certificate, "", "ComfyUI"))
         self.job_id = 0
-        self._send = send
-        self._numbers = itertools.count(1)
-        self._replies: dict[int, concurrent.futures.Future[tuple[messages.Reply, bytes]]] = {}
+        self.questions = questions
 
     def call(
         self,
@@ -58,51 +97,19 @@ class PipeClient(Client):
         request: messages.Request = {
             "type": "request",
             "id": self.job_id,
-            "call": next(self._numbers),
+            "call": next(self.questions.numbers),
             "method": method,
             "path": path,
             "headers": headers or {},
             "timeout": timeout,
             "patience": patience,
         }
-        reply, answer = self._ask_parent(request, data, call or Call())
+        reply, answer = self.questions.ask(request, data, call or Call())
         if error := reply["error"]:
             raise (Unreachable if error["is_unreachable"] else ClusterError)(error["text"], error["code"], error["details"])
         if WITHHOLD_HEADER in (headers or {}):
             raise Withheld
         return read(io.BytesIO(answer).readinto, len(answer)) if read else bytearray(answer)
-
-    def draw(self, function: str, count: int, dtype: torch.dtype, state: torch.Tensor) -> Drawn:
-        """Returns random numbers from ComfyUI's GPU."""
-        request: messages.Draw = {
-            "type": "draw",
-            "call": next(self._numbers),
-            "function": function,
-            "count": count,
-            "dtype": str(dtype).removeprefix("torch."),
-        }
-        reply, answer = self._ask_parent(request, state.numpy().tobytes(), Call())
-        if error := reply["error"]:
-            raise RuntimeError(error["text"])
-        return Drawn(*payload.decode(answer))
-
-    def _ask_parent(self, request: messages.Request | messages.Draw, data: bytes, call: Call) -> tuple[messages.Reply, bytes]:
-        number = request["call"]
-        call.check()
-        reply = self._replies[number] = concurrent.futures.Future()
-        try:
-            self._send(request, data)
-            for _ in interrupt.until_done([reply]):
-                if call.cancelled.is_set():
-                    self._send({"type": "abort", "call": number}, b"")
-                    call.check()
-            return reply.result()
-        finally:
-            del self._replies[number]
-
-    def receive(self, reply: messages.Reply, data: bytes) -> None:
-        if waiting := self._replies.get(reply["call"]):
-            waiting.set_result((reply, data))
 
 
 def _describe_sizes(value: Any) -> Any:

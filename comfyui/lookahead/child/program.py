@@ -4,6 +4,7 @@
 """The program of a child process. It confines itself, starts ComfyUI with launch.py, and then runs worker.py.
 
 It has the parent's flags and folders. It opens no port, database file or log file, and runs no pack's start script.
+With the arguments --guest FILE, this PC's agent has started it for another PC, and guest_setup.py makes its setup.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from typing import IO, TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from ..protocol import messages
 
+GUEST_FLAG = "--guest"
 PR_SET_PDEATHSIG = 1
 IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
 # Constants of the Windows API.
@@ -73,6 +75,47 @@ def read_until_closed(channel: Any, incoming: IO[bytes], inbox: Inbox) -> None:
         os._exit(0)
 
 
+def read_as_guest(channel: Any, rules: Any, incoming: IO[bytes], inbox: Inbox) -> None:
+    """Does the same for messages from another PC. It also ends the process if one of them breaks the rules."""
+    input_sizes: list[int] = []  # Since the last job.
+    try:
+        while True:
+            is_control, message, payload = channel.receive_frame(incoming)
+            if is_control:
+                inbox.put(({"type": "control", "message": message}, b""))
+                continue
+            rules.check_envelope(message)
+            if message["type"] == "job":
+                input_sizes = []
+            elif message["type"] == "input":
+                input_sizes.append(len(payload))
+                rules.check_inputs(input_sizes)
+            inbox.put((message, payload))
+    except ValueError as error:
+        print(f"the other PC's message is refused: {error}", file=sys.stderr, flush=True)
+        os._exit(1)
+    finally:
+        os._exit(0)
+
+
+def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> Any:
+    """Reads the first messages of this PC's agent and of the other PC, and returns a messages.Setup."""
+    is_control, host, _ = channel.receive_frame(incoming)
+    if not is_control:
+        raise ValueError("only distorch's agent can start a guest")
+    hello, _ = channel.receive(incoming)
+    rules.check_hello(hello)
+    guest_setup = load_module("distorch_guest_setup", "lookahead", "child", "guest_setup.py")
+    setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
+    guest_setup.apply_precision(setup, hello, rules.PRECISION_FLAGS)
+    return setup
+
+
+@functools.cache
+def load_confinement() -> Any:
+    return load_module("distorch_confinement", "confinement", "__init__.py")
+
+
 def lower_priority() -> None:
     """Lowers the CPU priority of the calling thread alone. Linux does not let a process raise it again."""
     if sys.platform == "linux":
@@ -97,10 +140,10 @@ def describe_start_failure(error: BaseException, stage: str) -> messages.StartFa
 
 
 def start_worker(
-    setup: messages.Setup, launch: Any, start_reading: Callable[[], None], send: Callable[..., None]
+    setup: messages.Setup, launch: Any, start_reading: Callable[[], None], send: Callable[..., None], is_guest: bool
 ) -> tuple[Any, messages.Ready]:
     """Returns the worker, and its first message."""
-    confinement = load_module("distorch_confinement", "confinement", "__init__.py")
+    confinement = load_confinement()
     gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"])
     start_reading()  # a thread that started before the confinement would stay free
     gc.disable()  # imports make few cycles, and each full collection visits all modules
@@ -110,15 +153,20 @@ def start_worker(
     with concurrent.futures.ThreadPoolExecutor(1, initializer=lower_priority) as background:
         background.submit(launch.start_comfyui, setup, confinement.work_folder(setup["scratch"]), loop).result()
     packs = {name: path for name, path in setup["packs"].items() if not gaps or name in setup["trusted"]}
-    failed = launch.import_packs(packs, confinement, loop, lambda name: send({"type": "importing", "pack": name}))
+
+    def announce(pack: str) -> None:
+        if not is_guest:  # Another PC does not learn the owner's packs.
+            send({"type": "importing", "pack": pack})
+
+    failed = launch.import_packs(packs, confinement, loop, announce)
     gc.enable()
     if (own_failure := failed.get(setup["own_pack"])) is not None:
         raise ImportError(f"distorch's node pack {own_failure['reason']}\n{own_failure['traceback']}")
-    send({"type": "importing", "pack": ""})  # a later failure is not the last pack's
+    announce("")  # a later failure is not the last pack's
     if setup["gpu_uuid"]:
         launch.verify_gpu(setup["gpu_uuid"])
     module = importlib.import_module(setup["package"] + ".child.worker")
-    worker = module.Worker(send, setup["certificate"], confinement.take_denial, bool(setup["gpu_uuid"]))
+    worker = module.Worker(send, setup, confinement.take_denial, is_guest)
     return worker, {
         "type": "ready",
         "ram_bytes": 0,  # The worker measures it.
@@ -136,12 +184,19 @@ def main() -> None:
     channel = load_module("distorch_channel", "lookahead", "protocol", "channel.py")
     launch = load_module("distorch_launch", "lookahead", "child", "launch.py")
     incoming, outgoing = take_pipes()
-    setup, _ = channel.receive(incoming)
     inbox: Inbox = queue.SimpleQueue()
-    reader = threading.Thread(target=read_until_closed, args=(channel, incoming, inbox), daemon=True)
     send = functools.partial(channel.send, outgoing)
+    is_guest = sys.argv[1:2] == [GUEST_FLAG]
     try:
-        worker, ready = start_worker(setup, launch, reader.start, send)
+        if is_guest:
+            rules = load_module("distorch_guest_rules", "lookahead", "protocol", "guest.py")
+            setup = read_guest_setup(channel, rules, incoming, sys.argv[2])
+            read = functools.partial(read_as_guest, channel, rules, incoming, inbox)
+        else:
+            setup, _ = channel.receive(incoming)
+            read = functools.partial(read_until_closed, channel, incoming, inbox)
+        reader = threading.Thread(target=read, daemon=True)
+        worker, ready = start_worker(setup, launch, reader.start, send, is_guest)
     except launch.GPUError as error:
         send(describe_start_failure(error.__cause__, "gpu"))
     except BaseException as error:  # ComfyUI's start-up may also call sys.exit

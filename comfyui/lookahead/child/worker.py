@@ -12,7 +12,7 @@ import os
 import queue
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import comfy.model_management
@@ -25,32 +25,33 @@ from ... import sharing
 from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...forwards import state as forwards_state
-from ...host import running_prompt
+from ...host import running_prompt, values
 from ...prompts import graph, plan
 from .. import state as lookahead_state
 from ..calls import interception
 from ..core import failures
-from ..driver import files, job_errors, memory, readiness_job, survey
+from ..driver import files, job_errors, memory, readiness_job, sources, survey
 from ..executor import user_prompt
-from ..protocol import messages, payload
+from ..protocol import guest, messages, payload
 from . import stand_ins
 from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
+from .guest_gate import Gate
 from .noise import NoiseSupply
-from .pipe_client import Naming, PipeClient
+from .pipe_client import Naming, PipeClient, Questions
 from .start_ups import StartUps
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
 
-Inbox = queue.SimpleQueue[tuple[messages.ToChild, bytes]]
+Inbox = queue.SimpleQueue[tuple[Any, bytes]]  # It has a messages.ToChild, or a guest's message from its agent.
 
 
 class Worker:
     def __init__(
-        self, send: Callable[[messages.FromChild, bytes], None], certificate: str, take_denial: Callable[[], str], is_direct: bool
+        self, send: Callable[..., None], setup: messages.Setup, take_denial: Callable[[], str], is_guest: bool
     ) -> None:
-        """take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
-        self._is_direct = is_direct
+        """send is channel.send. take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
+        self._is_direct = setup["is_direct"]
         self._pinned_limit = memory.PinnedLimit()
         self._send = send
         self._send_lock = threading.Lock()
@@ -65,8 +66,11 @@ class Worker:
         self._gpu_bytes = 0  # the cap of this job so far
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
         self._has_listed_parts = False  # in this job
-        self._client = PipeClient(certificate, self.report)
+        self._questions = Questions(self.report)
+        self._client = None if self._is_direct else PipeClient(setup["certificate"], self._questions)
         endpoint_state.cluster.fixed_client = self._client
+        self._gate = Gate(self._send_control) if is_guest else None
+        known_classes = set(nodes.NODE_CLASS_MAPPINGS)
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
         self._start_ups = StartUps(self._server.app)
@@ -77,10 +81,11 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
-        call_keys = interception.install(files.stamp)
-        direct = DirectCalls(NoiseSupply(self._client.draw), take_denial) if is_direct else None
+        call_keys = interception.install(self._gate.identify_files if self._gate else files.identify)
+        direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None
         if direct is not None:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
+        self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         recorder = CallRecorder(call_keys, self.report, direct)
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
@@ -108,8 +113,7 @@ class Worker:
                 if not isinstance(error, comfy.model_management.InterruptProcessingException):
                     self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
                 raise
-            if unique_id == self._job["returned"]:
-                send_in_parts(self.report, self._job_id, messages.RETURNED_OUTPUTS, result[0])
+            self._report_usage(is_working=True)
             self.report({"type": "active", "id": self._job_id, "passed": [unique_id]})
             return result
 
@@ -152,19 +156,28 @@ class Worker:
         """Runs one job after another until the process ends."""
         jobs: queue.SimpleQueue[tuple[messages.JobRequest | messages.Unload, dict[str, bytes]]] = queue.SimpleQueue()
         threading.Thread(target=self._read, args=(inbox, jobs), daemon=True).start()
-        self.report({**ready, "ram_bytes": memory.measure_own_ram()})
+        if self._gate is None:
+            self.report({**ready, "ram_bytes": memory.measure_own_ram()})
+        else:
+            self.report({"type": "ready", "sources": sources.describe()})  # type: ignore[arg-type]
         while True:
             job, inputs = jobs.get()
             if job["type"] == "unload":
                 self._unload()
+                self._report_usage(is_working=False)
                 continue
+            if (admitted := self._admit(job)) is None:
+                continue
+            job = admitted
+            self._report_usage(is_working=True)
             if job["epoch"] != self._epoch:
                 self._unload()
             self._pinned_limit.share(job["direct_children"])
             self._job = job
             self._job_id = job["id"]
             self._epoch = job["epoch"]
-            self._client.job_id = job["id"]
+            if self._client is not None:
+                self._client.job_id = job["id"]
             self._node = ""
             self._failure = None
             self._gpu_bytes = 0
@@ -172,6 +185,25 @@ class Worker:
             self._run(job, inputs)
             self.report(self._describe_end())
             self._clean_up()
+            self._report_usage(is_working=False)
+
+    def _admit(self, job: Any) -> messages.JobRequest | None:
+        """Returns None for another PC's job that this one has refused."""
+        try:
+            return job if self._gate is None else self._gate.admit(job, self._own_classes)
+        except guest.Refused as refusal:
+            failure = job_errors.describe_error(refusal, "")
+            failure.update({"stage": failures.PREPARE, "summary": "that PC has refused the job", "error": str(refusal)})
+            self.report({"type": "end", "id": job["id"], "failure": failure, "finished": [], "failed_node": ""})
+            return None
+
+    def _report_usage(self, is_working: bool) -> None:
+        if self._gate is not None:
+            self._gate.report_usage(is_working)
+
+    def _send_control(self, message: Mapping[str, Any]) -> None:
+        with self._send_lock:
+            self._send(message, is_control=True)
 
     def _unload(self) -> None:
         """Does what ComfyUI does for POST /free."""
@@ -193,7 +225,9 @@ class Worker:
         while True:
             message, data = inbox.get()
             if message["type"] == "reply":
-                self._client.receive(message, data)
+                self._questions.receive(message, data)
+            elif message["type"] == "control" and self._gate is not None:
+                self._gate.receive_control(message["message"])
             elif message["type"] == "cancel":
                 self._cancelled = message["id"]
                 self._interrupt_if_ended()
@@ -230,6 +264,15 @@ class Worker:
         for event, details in self._executor.status_messages:
             if event in ("execution_error", "execution_interrupted"):
                 self._refuse(details["node_id"], "failed", details.get("exception_message", "interrupted"))
+        if self._failure is None:
+            self._return_outputs(job)
+
+    def _return_outputs(self, job: messages.JobRequest) -> None:
+        for node, sockets in job["returned"].items():
+            if (entry := self._executor.caches.outputs.get_local(node)) is not None:
+                outputs = [listed if socket in sockets else [] for socket, listed in enumerate(entry.outputs)]
+                if values.is_data(outputs):
+                    send_in_parts(self.report, job["id"], messages.name_outputs(node), outputs)
 
     def _check_denial(self) -> None:
         """Ends the job even if the node has caught the error, because it would have done something else in ComfyUI."""
@@ -272,4 +315,5 @@ class Worker:
             self._has_listed_parts = True
             for target in survey.find_parts(self._job["prompt"], self._executor.caches.outputs):
                 threading.Thread(target=replicas.list_replicas, args=(target,), kwargs={"refresh": True}, daemon=True).start()
+        self._report_usage(is_working=True)
         self.report({"type": "progress", "id": self._job_id, "node": self._node, "value": value, "total": total})

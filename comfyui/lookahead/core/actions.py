@@ -107,6 +107,20 @@ class UnloadChild(Action):
 
 
 @dataclass(frozen=True)
+class UnloadGuest(Action):
+    """Does the same for a guest child."""
+
+    gpu: str
+
+
+@dataclass(frozen=True)
+class CloseGuest(Action):
+    """Ends the guest child on another PC's GPU, if there is one. A job's driver starts it."""
+
+    gpu: str
+
+
+@dataclass(frozen=True)
 class PrepareJob(Action):
     """The driver answers with JobPrepared or JobNotPrepared."""
 

@@ -14,6 +14,7 @@ from .job import Job, Phase, Purpose
 from .options import Imports
 from .pace import Loaded
 from .pool import Loss
+from .refusals import ALL_KINDS
 from .state import State
 
 MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
@@ -43,6 +44,15 @@ def note_exit(state: State, event: events.ChildExited) -> None:
     if child := state.pool.children.get(event.child):
         apply_loss(state, state.pool.note_exit(state.now, child, event.code, event.output))
         state.outbox.tick_soon()
+
+
+def refuse_guests(state: State, event: events.GuestRefused) -> None:
+    state.refusals.add(event.gpu, ALL_KINDS, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
+
+
+def note_closed_guest(state: State, event: events.GuestClosed) -> None:
+    if child := state.pool.find_own(event.gpu):
+        child.loaded = Loaded()
 
 
 def apply_loss(state: State, loss: Loss) -> None:
@@ -134,7 +144,10 @@ def note_answer(state: State, event: events.AnswerReceived) -> None:
 
 
 def require_replay(state: State, event: events.ReplayNeeded) -> None:
-    if job := _note_progress(state, event.job):
+    job = _note_progress(state, event.job)
+    if job is not None and job.is_guest:
+        jobs.distrust_guest(state, job, event.reason)
+    elif job is not None:
         jobs.require_replay(state, job.plan, event.reason)
 
 

@@ -135,8 +135,8 @@ def list_early_copies(state: State) -> list[tuple[Plan, str]]:
         return []
     plan = latest.plan
     is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())
-    with_agent = (gpu for gpu in state.list_idle_others() if not state.is_direct(plan, gpu))
-    cold = (gpu for gpu in with_agent if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
+    needing_files = (gpu for gpu in state.list_idle_others() if gpu not in state.pool.local_direct_gpus)
+    cold = (gpu for gpu in needing_files if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
     return [(plan, gpu) for gpu in cold if is_queued or state.needs_idle_warm_up(gpu)]
 
 

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from ...prompts.graph import Link
 from . import events, jobs, ownership
 from .actions import Choice, Decision
 from .job import Phase, Purpose
@@ -26,30 +27,30 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
         if earlier := state.jobs.get(running.item.plan.key):
             jobs.drop(state, earlier, "the user has chosen a GPU for its prompt")
         state.outbox.tick_soon()
-    is_awaited = event.gpu is not None and bool(event.gpu.uuid) and name not in state.household.others
+    is_awaited = event.gpu is not None and event.gpu.takes_direct_jobs and name not in state.household.others
     if is_awaited and state.now - running.chosen_since < LISTING_SECONDS:
         state.outbox.add(Decision(Choice.WAIT, f"{name} is not listed yet"))
         return
     ownership.update(state)
-    state.outbox.add(_decide(state, running, event.returned_node))
+    state.outbox.add(_decide(state, running, event.returned))
 
 
-def _decide(state: State, running: Running, returned_node: str) -> Decision:
+def _decide(state: State, running: Running, returned: Link | None) -> Decision:
     gpu = running.chosen_gpu
     plan = running.item.plan
     if gpu not in state.pool.direct_gpus:
         return Decision(Choice.COMPUTE, state.explain_agent(plan, gpu))
     job = state.jobs.get(plan.key)
     if job is not None and job.purpose is Purpose.CHOSEN:
-        is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned_node
+        is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
-    child = state.pool.find_own(gpu)
+    child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
     if obstacle := _find_obstacle(state, running, child):
         state.refusals.add(gpu, plan.kind, obstacle)  # The next question leaves the GPU to the agent.
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True
         jobs.start(state, running.item, gpu, child, Purpose.CHOSEN, "the user has chosen it")
-        state.jobs[plan.key].returned_node = returned_node
+        state.jobs[plan.key].returned = returned
     elif child is not None and child.job is not None and not child.job.is_done:
         jobs.drop(state, child.job, "the running prompt needs its GPU")
     return Decision(Choice.WAIT, f"{gpu} has yet to begin it")
@@ -58,6 +59,6 @@ def _decide(state: State, running: Running, returned_node: str) -> Decision:
 def _find_obstacle(state: State, running: Running, child: Child | None) -> str:
     if running.has_had_chosen_job:
         return "a job with ComfyUI's own code has ended without a result"
-    if child is None and not state.pool.may_start(state.now):
-        return f"{CHILD} has failed repeatedly"
-    return state.shortage if child is None else ""
+    if child is not None or running.chosen_gpu in state.pool.guest_gpus and state.pool.list_relaying():
+        return ""
+    return state.shortage if state.pool.may_start(state.now) else f"{CHILD} has failed repeatedly"

@@ -56,6 +56,10 @@ def _set_household(state: State, household: Household) -> None:
     were_on = {gpu.name for gpu in state.household.gpus if gpu.is_on}
     switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on and gpu.is_excludable}
     state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
+    had_guests = {gpu.name for gpu in state.household.gpus if gpu.accepts_guests}
+    for gpu in household.gpus:
+        if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
+            state.refusals.forget_gpu(gpu.name)
     state.household = household
     if state.running is not None and state.running.gpu in household.excluded:
         state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} has failed a check"))

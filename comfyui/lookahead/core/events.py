@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from ...prompts.graph import Link
 from .failures import Failure
 from .gpus import GPU, Candidates, Household
 from .job import ClusterFault, Job
@@ -135,6 +136,21 @@ class ChildExited(Event):
     output: tuple[str, ...] = ()
 
 
+@dataclass(frozen=True)
+class GuestRefused(Event):
+    """A guest child cannot start, or has other code than this PC."""
+
+    gpu: str
+    reason: str  # A clause.
+
+
+@dataclass(frozen=True)
+class GuestClosed(Event):
+    """A guest child has ended, with its models. The next job starts another one."""
+
+    gpu: str
+
+
 # The driver or a child has reported about a job.
 
 
@@ -242,7 +258,7 @@ class GPUChosen(Event):
     """
 
     gpu: GPU | None  # None for all GPUs together.
-    returned_node: str = ""  # See Job. With it, the decision is to wait until the job has ended.
+    returned: Link | None = None  # See Job. With it, the decision is to wait until the job has ended.
 
 
 @dataclass(frozen=True)

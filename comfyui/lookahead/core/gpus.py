@@ -47,12 +47,17 @@ class GPU:
     is_duplicate: bool = False  # Another agent of its PC lists it too.
     is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
-    direct_obstacle: str = "it is in another PC"  # A clause on why uuid is empty.
+    accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
+    direct_obstacle: str = "it is in another PC"  # A clause on why neither of these is set.
 
     @property
     def is_withheld(self) -> bool:
         """Whether even the work that the coordinator places must stay off it."""
         return not self.is_on or self.is_claimed or self.is_duplicate
+
+    @property
+    def takes_direct_jobs(self) -> bool:
+        return bool(self.uuid) or self.accepts_guests
 
     @property
     def holds_agents_model(self) -> bool:

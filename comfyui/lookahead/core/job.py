@@ -9,6 +9,7 @@ import dataclasses
 import enum
 from typing import TYPE_CHECKING
 
+from ...prompts.graph import Link
 from ...prompts.plan import Cut, Plan
 from .failures import Failure
 from .pace import Pace
@@ -63,7 +64,9 @@ class Job:
     phase: Phase = Phase.PREPARING
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
     is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
-    returned_node: str = ""  # The node whose outputs its child sends to ComfyUI, for Check with my workflow.
+    is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
+    device: str = ""  # The name of its GPU on that GPU's PC.
+    returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
     has_other_class: bool = False  # The GPU rounds differently from the first replica.
     replay_reason: str = ""  # See Replays.find_reason.
     subject: object = None  # What a readiness job or a check is about. The core only compares it.

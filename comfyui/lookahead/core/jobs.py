@@ -29,6 +29,8 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
         job.excludes = state.household.shared_excludes
     job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
     job.is_direct = gpu in state.pool.direct_gpus
+    job.is_guest = gpu in state.pool.guest_gpus
+    job.device = chosen.device if chosen else ""
     if job.is_direct:
         job.cut = cut.with_loaders(item.plan.users_loaders)
     else:
@@ -102,10 +104,19 @@ def leave_to_agent(state: State, job: Job, reason: str) -> None:
     _withdraw(state, job, reason)
 
 
+def distrust_guest(state: State, job: Job, reason: str) -> None:
+    """Leaves a workflow to the agent, because a guest's calls have no keys or other ones. That PC may be the cause."""
+    for other in [other for other in state.jobs.values() if other.gpu == job.gpu and other.plan.kind == job.plan.kind]:
+        if other.is_guest:
+            leave_to_agent(state, other, f"of {reason}")
+
+
 def could_agent_succeed(job: Job) -> bool:
     """Returns whether a direct job has failed, other than in a node that uses no model and so fails in any child."""
     if not job.is_direct or job.failure is None:
         return False
+    if job.is_guest:  # Any node may fail only on that PC.
+        return job.failure.stage not in failures.OUTAGE_STAGES
     value = job.cut.prompt.get(job.failed_node)
     if value is None or job.failed_node in job.plan.moves or job.purpose is Purpose.CHOSEN:
         return True

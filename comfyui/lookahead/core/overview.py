@@ -13,10 +13,12 @@ from . import failures, health, outlook, reasons
 from .forecast import HERE
 from .gpus import GPU
 from .queued import Queued
+from .refusals import ALL_KINDS
 from .state import State
 
 MAX_RECORDS = 10  # The tab shows so many.
 SILENT_SECONDS = 30.0  # After so long without a message or a request, a child is not loading a model on the cluster.
+DIRECT = "It computes with ComfyUI's own code."
 SILENT_CHILD = (
     "The process that samples ahead hangs, or runs a slow node. It restarts after five minutes without progress."
 )
@@ -66,14 +68,9 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "is_used": not absence,
         "reason": health.write_sentence(absence, state) if absence else "",
         "engine": "agent" if agent_reason else "comfyui",
-        "engine_text": _describe_engine(gpu, agent_reason),
+        "engine_text": f"distorch's agent computes on it, because {agent_reason}." if agent_reason else DIRECT,
+        "can_retry": bool(state.refusals.find_reason(gpu.name, plan.kind if plan else ALL_KINDS)),
     }
-
-
-def _describe_engine(gpu: GPU, agent_reason: str) -> str:
-    if not agent_reason:
-        return "It computes with ComfyUI's own code."
-    return f"distorch's agent computes on it, because {agent_reason}." if gpu.is_local else ""
 
 
 def _explain(state: State, texts: Texts) -> str:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives each further GPU of ComfyUI's PC to one owner at a time: a direct child, or the agent.
+"""Gives each other GPU to one owner at a time: a direct child, which is a guest on another PC, or the agent.
 
 State.explain_agent decides which of the two computes a workflow there, so that its images can be repeated. A GPU takes
 only the prompts of its present owner. It changes hands when none of those is waiting, because that restarts its child.
@@ -12,21 +12,28 @@ from __future__ import annotations
 from ...prompts.plan import Mode, Plan, find_cluster_node
 from . import jobs
 from .gpus import GPU
+from .pace import Loaded
 from .queued import EVERY_GPU
 from .state import State
 
 
 def update(state: State) -> None:
-    selectable = [gpu for gpu in state.household.usable if gpu.uuid]
+    selectable = [gpu for gpu in state.household.usable if gpu.takes_direct_jobs]
     direct = {gpu.name for gpu in selectable if _belongs_to_child(state, gpu)}
+    guests = {gpu.name for gpu in selectable if gpu.accepts_guests} & direct
     for name in sorted(direct ^ state.pool.direct_gpus):
         reason = "a direct child takes its GPU" if name in direct else "its GPU is needed for other work"
         for job in [job for job in (*state.list_active_jobs(), *state.tests) if job.gpu == name]:
             jobs.drop(state, job, reason)
-        if child := state.pool.find_own(name):
+        state.pool.close_guest(name)
+        child = state.pool.find_own(name)
+        if child is not None and name in guests | state.pool.guest_gpus:  # It serves both owners.
+            child.loaded = Loaded()
+        elif child is not None:
             state.pool.stop(child, reason)
         state.outbox.tick_soon()
     state.pool.direct_gpus = direct
+    state.pool.guest_gpus = guests
     for gpu in selectable:
         if state.latest is not None and state.may_take(state.latest.plan, gpu.name):
             state.switch.follow_owner(state.latest.plan, gpu.name, gpu.name in direct)

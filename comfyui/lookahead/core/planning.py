@@ -130,7 +130,8 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         child_events.apply_loss(state, loss)
     direct_gpus = _list_wanted_direct(state, wanted)
     without_child = [gpu for gpu in direct_gpus if pool.find_own(gpu.name) is None]
-    wanted_relaying = max(0, wanted - len(direct_gpus))
+    is_guest_chosen = state.running is not None and state.running.chosen_gpu in pool.guest_gpus
+    wanted_relaying = max(int(is_guest_chosen), wanted - len(direct_gpus))
     if without_child:
         state.shortage = tick.ram_shortage
     elif wanted_relaying > len(pool.list_relaying()):
@@ -154,9 +155,9 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
 def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
     """Returns the GPUs that need a direct child now. One that the running prompt waits for always does."""
     chosen = state.running.chosen_gpu if state.running else ""
-    listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.direct_gpus]
+    listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.local_direct_gpus]
     listed.sort(key=lambda gpu: gpu.name != chosen)
-    return listed[: max(max_count, int(chosen in state.pool.direct_gpus))]
+    return listed[: max(max_count, int(chosen in state.pool.local_direct_gpus))]
 
 
 def _start_direct_child(state: State, gpu: GPU) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from . import failures
-from .actions import CancelJob, Outbox, SendJob, StartChild, StopChild, Topic, UnloadChild
+from .actions import CancelJob, CloseGuest, Outbox, SendJob, StartChild, StopChild, Topic, UnloadChild, UnloadGuest
 from .events import ChildStatus
 from .failures import Failure, backoff_seconds
 from .gpus import GPU
@@ -94,6 +94,7 @@ class Pool:
         """history gets the failures of the children themselves."""
         self.children: dict[int, Child] = {}
         self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
+        self.guest_gpus: set[str] = set()  # Those of them that are in other PCs. Each also needs a relaying child here.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._history = history
@@ -108,8 +109,12 @@ class Pool:
     def list_idle(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_idle]
 
+    @property
+    def local_direct_gpus(self) -> set[str]:
+        return self.direct_gpus - self.guest_gpus
+
     def list_relaying(self) -> list[Child]:
-        """Returns the children that send their forwards to an agent."""
+        """Returns the children on ComfyUI's GPU, which send their forwards to an agent or prepare a guest's data."""
         return [child for child in self.children.values() if not child.is_direct]
 
     def list_direct(self) -> list[Child]:
@@ -142,12 +147,14 @@ class Pool:
             child.loaded = Loaded()
             if child.is_direct and child.has_had_job:
                 self._outbox.add(UnloadChild(child.id))
+            elif child.gpu in self.guest_gpus:
+                self._outbox.add(UnloadGuest(child.gpu))
 
     def choose_child(self, gpu: str, gpus_in_use: Collection[str] = ()) -> Child | None:
         """Returns the idle child for a GPU's next job. It takes another GPU's child only if no new one is coming."""
         if (own := self.find_own(gpu)) is not None:
             return own if own.is_idle else None
-        if gpu in self.direct_gpus:
+        if gpu in self.local_direct_gpus:
             return None
         idle = [child for child in self.list_relaying() if child.is_idle]
         idle.sort(key=lambda child: (bool(child.gpu), child.idle_since))
@@ -193,6 +200,10 @@ class Pool:
         uuid = direct_gpu.uuid if direct_gpu else ""
         self._outbox.add(StartChild(child.id, not self._has_native_start_failure, reason, uuid))
 
+    def close_guest(self, gpu: str) -> None:
+        if gpu in self.guest_gpus:
+            self._outbox.add(CloseGuest(gpu))
+
     def stop(self, child: Child, reason: str) -> None:
         self._remove(child, reason)
 
@@ -230,6 +241,8 @@ class Pool:
 
     def reserve(self, child: Child, job: Job) -> None:
         child.job = job
+        if job.gpu and job.gpu != child.gpu:
+            self.close_guest(child.gpu)
         if job.gpu and (job.gpu != child.gpu or job.purpose is Purpose.READINESS):
             child.gpu = job.gpu
             child.loaded = Loaded()
@@ -241,8 +254,8 @@ class Pool:
         self._outbox.add(SendJob(job, child.id, gpu_bytes, len(self.list_direct())))
 
     def note_progress(self, now: float, child: Child) -> None:
-        if child.is_working:
-            child.expect_message(now, DIRECT_PROGRESS_SECONDS if child.is_direct else START_SECONDS)
+        if child.job is not None and child.is_working:
+            child.expect_message(now, DIRECT_PROGRESS_SECONDS if child.job.is_direct else START_SECONDS)
 
     def cancel(self, now: float, job: Job, reason: str) -> None:
         """Ends an unfinished job. Its child stays busy until it has confirmed that."""
@@ -252,7 +265,7 @@ class Pool:
         if child is not None and job.phase is Phase.PREPARING:
             child.job = None
         elif child is not None:
-            child.expect_message(now, DIRECT_CANCEL_SECONDS if child.is_direct else CANCEL_SECONDS)
+            child.expect_message(now, DIRECT_CANCEL_SECONDS if job.is_direct else CANCEL_SECONDS)
             self._outbox.add(CancelJob(job, child.id, reason))
         job.phase = Phase.CANCELLED
         job.error = job.error or "it was cancelled"
@@ -281,7 +294,7 @@ class Pool:
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
             return Loss(None, child.importing, pack_reason)
-        if child.is_direct and failed_job is not None:  # The agent gets such jobs from now on.
+        if failed_job is not None and failed_job.is_direct:  # The agent gets such jobs from now on.
             failed_job.failure = failure
         else:
             self._count_failure(now, None if child.is_direct else _identify_work(child.job), failure)
@@ -291,6 +304,7 @@ class Pool:
         """Returns the job that fails with that child."""
         del self.children[child.id]
         self._outbox.add(StopChild(child.id, reason, child.is_direct))
+        self.close_guest(child.gpu)
         if child.job is None or child.job.is_done:
             return None
         child.job.phase = Phase.FAILED

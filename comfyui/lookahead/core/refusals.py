@@ -25,6 +25,8 @@ class Refusals:
         return self._reasons.get((gpu, ALL_KINDS)) or self._reasons.get((gpu, kind), "")
 
     def add(self, gpu: str, kind: str, reason: str) -> None:
+        if self.find_reason(gpu, kind):
+            return
         self._reasons[gpu, kind] = reason
         self._reasons = dict(list(self._reasons.items())[-MAX_REASONS:])
         subject = "all jobs" if kind == ALL_KINDS else "this workflow"
@@ -34,6 +36,9 @@ class Refusals:
         self._start_failures[gpu] += 1
         if self._start_failures[gpu] >= MAX_START_FAILURES:
             self.add(gpu, ALL_KINDS, reason)
+
+    def forget_gpu(self, gpu: str) -> None:
+        self._reasons = {key: reason for key, reason in self._reasons.items() if key[0] != gpu}
 
     def reset(self) -> None:
         self._reasons = {}

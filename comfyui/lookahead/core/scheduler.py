@@ -26,6 +26,8 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ChildReady: child_events.note_ready,
     events.ChildStartFailed: child_events.note_failed_start,
     events.ChildExited: child_events.note_exit,
+    events.GuestRefused: child_events.refuse_guests,
+    events.GuestClosed: child_events.note_closed_guest,
     events.JobPrepared: child_events.send_job,
     events.JobNotPrepared: child_events.refuse_job,
     events.JobActive: child_events.note_activity,

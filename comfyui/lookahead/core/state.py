@@ -29,7 +29,7 @@ from .switch import Switch
 from .workflows import Demand, Models, Workflows
 
 WINDOW = 32  # So many queued prompts are considered.
-NO_DIRECT_JOBS = 'the setting "Run ComfyUI\'s own code on this PC\'s other GPUs" is off'
+NO_DIRECT_JOBS = 'the setting "Run ComfyUI\'s own code on other GPUs" is off'
 
 
 class State:
@@ -196,7 +196,7 @@ class State:
     def explain_agent(self, plan: Plan | None, gpu: str) -> str:
         """Returns a clause on why a GPU's agent computes a plan, or "" if a direct child does. None is any plan."""
         listed = self.household.find(gpu)
-        if listed is None or not listed.uuid:
+        if listed is None or not listed.takes_direct_jobs:
             return listed.direct_obstacle if listed else "it is not listed"
         if not self.settings.allows_direct_jobs or not self.settings.samples_ahead:
             return NO_DIRECT_JOBS if self.settings.samples_ahead else "nothing is sampled ahead"
@@ -204,7 +204,8 @@ class State:
             return self.refusals.find_reason(gpu, ALL_KINDS)
         if cause := self.replays.find_reason(plan):
             return f"of {cause}"
-        return plan.direct_obstacle or self.refusals.find_reason(gpu, plan.kind)
+        guest_obstacle = plan.guest_obstacle if listed.accepts_guests else ""
+        return plan.direct_obstacle or guest_obstacle or self.refusals.find_reason(gpu, plan.kind)
 
     def is_direct(self, plan: Plan | None, gpu: str) -> bool:
         return not self.explain_agent(plan, gpu)

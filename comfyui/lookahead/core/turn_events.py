@@ -147,7 +147,11 @@ def decide_after_miss(state: State, running: Running, event: events.ForwardDiffe
 
 def note_missed_call(state: State, running: Running, event: events.CallMissed) -> None:
     plan = running.item.plan
-    if not event.has_other_data or state.replays.count_wrong_inputs(plan):
+    if event.has_other_data and not state.replays.count_wrong_inputs(plan):
+        return
+    if running.job is not None and running.job.is_guest:
+        jobs.distrust_guest(state, running.job, event.reason)
+    else:
         jobs.require_replay(state, plan, event.reason)
 
 

@@ -18,7 +18,7 @@ from ...prompts.moves import Host
 from ...prompts.plan import NodeClass
 from ..calls import reviews
 from ..core.options import Imports, Permissions
-from ..protocol import messages
+from ..protocol import guest, messages
 from . import data_nodes, files, loader_host
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
@@ -62,6 +62,12 @@ def find_class_pack(cls: type) -> str:
     """ComfyUI marks each class with its pack. A class that a pack made with type() may have any module."""
     parent, _, name = str(getattr(cls, "RELATIVE_PYTHON_MODULE", "")).partition(".")
     return name if parent == "custom_nodes" else name_pack(find_pack(_find_source(cls)))
+
+
+def find_class_path(cls: type | None) -> str:
+    """Returns the path of the pack that has registered a node class, or "" for one of ComfyUI's."""
+    pack = find_class_pack(cls) if cls else ""
+    return next((path for path in list_packs() if name_pack(path) == pack), "") if pack else ""
 
 
 @functools.cache
@@ -116,6 +122,7 @@ class Catalog:
                 obstacle=self._find_obstacle(name, cls),
                 is_pure=self._is_pure(name, cls),
                 leaves_models_unchanged=reviews.is_known_node(name, cls),
+                is_for_guests=name in guest.read_node_classes(),
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
                 is_lazy=overrides(cls, "check_lazy_status"),
                 may_change=overrides(cls, "IS_CHANGED") or overrides(cls, "fingerprint_inputs") or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),

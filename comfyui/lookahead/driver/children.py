@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import dataclasses
 import functools
 import logging
@@ -44,6 +45,8 @@ class Children:
     def __init__(
         self, post: Callable[[events.Event], object], jobs: Mapping[int, JobData], budget: Budget, checks: Checks
     ) -> None:
+        # By job: it gets the end of the nodes that a child runs for a guest, which is not the end of that job.
+        self.data_ends: dict[int, concurrent.futures.Future[messages.End]] = {}
         self._post = post
         self._jobs = jobs
         self._budget = budget
@@ -103,8 +106,10 @@ class Children:
 
     def _receive(self, child_id: int, child: Child, message: messages.FromChild, body: bytes) -> None:
         self._note_work(child_id)
+        if message["type"] == "end":
+            child.has_job = False
         if message["type"] == "draw":
-            child.send(*noise.answer(message, body, self._device))
+            child.send(*self.draw(message, body))
         elif message["type"] == "abort":
             child.relay.cancel(message["call"])
         elif message["type"] == "request":
@@ -116,7 +121,17 @@ class Children:
         elif message["type"] == "failed":
             failure = failures.parse_failure({**message, "summary": pool.START_SUMMARIES[message["stage"]]})
             self._post(events.ChildStartFailed(child_id, dataclasses.replace(failure, output=tuple(child.output))))
-        elif message["type"] == "active" or message["type"] == "call" or message["type"] == "part":
+        elif message["type"] == "end" and (end := self.data_ends.pop(message["id"], None)) is not None:
+            end.set_result(message)
+        else:
+            self.note_job_message(message, body)
+
+    def draw(self, message: messages.Draw, state: bytes) -> tuple[messages.Reply, bytes]:
+        return noise.answer(message, state, self._device)
+
+    def note_job_message(self, message: messages.AboutJob, body: bytes) -> None:
+        """Handles a report of a child, or of a guest child on another PC."""
+        if message["type"] == "active" or message["type"] == "call" or message["type"] == "part":
             self._note_activity(message, body)
         elif message["type"] == "replay":
             self._post(events.ReplayNeeded(message["id"], message["reason"]))
@@ -129,7 +144,6 @@ class Children:
         elif message["type"] == "repeated":
             self._note_check_result(message)
         else:
-            child.has_job = False
             cause = failures.parse_failure(message["failure"]) if message["failure"] else None
             self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
 

@@ -113,14 +113,14 @@ def _free_claimed(
 
 
 def free_agents_models(read_gpus: Callable[[], Sequence[GPU]], names: Collection[str], is_over: threading.Event) -> list[str]:
-    """Has the agent's models leave some GPUs of this PC. Returns those that still hold one. It raises ClusterError.
+    """Has the agent's models leave some GPUs. Returns those that still hold one. It raises ClusterError.
 
     The request is repeated, because the coordinator skips a model until a cancelled forward has ended.
     """
     attempt = 0
     while True:
         occupied = [gpu for gpu in read_gpus() if gpu.name in names and gpu.holds_agents_model]
-        devices = [gpu.name for gpu in occupied]
+        devices = [f"{gpu.node}/{gpu.device}" for gpu in occupied]
         if not occupied or attempt == MAX_FREE_REQUESTS or is_over.wait(RETRY_SECONDS if attempt else 0):
             return devices
         # The models leave RAM too, which ComfyUI needs now. An older coordinator can only free all GPUs.

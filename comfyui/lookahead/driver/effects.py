@@ -21,6 +21,7 @@ from . import memory, stored_times
 from .catalog import Catalog
 from .checks import Checks
 from .children import EXIT_SECONDS, Children
+from .guests import Guests
 from .preparation import JobData, Preparer
 from .task_thread import TaskThread
 
@@ -51,6 +52,7 @@ class Effects:
         self.forwards: Forwards | None = None  # ComfyUI's execution thread sets it.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
+        self.guests = Guests(post, self.children)
         self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog
@@ -95,6 +97,10 @@ class Effects:
         elif isinstance(action, actions.StopChild):
             log.debug("distorch: child %d ends: %s", action.child, action.reason)
             self.children.stop(action)
+        elif isinstance(action, actions.CloseGuest):
+            self.guests.close(action.gpu)
+        elif isinstance(action, actions.UnloadGuest):
+            self.guests.unload(action.gpu)
         elif isinstance(action, actions.UnloadChild):
             if child := self.children.find(action.child):
                 child.send({"type": "unload"})
@@ -103,7 +109,9 @@ class Effects:
         elif isinstance(action, actions.SendJob):
             self._send(action)
         elif isinstance(action, actions.CancelJob):
-            if child := self.children.find(action.child):
+            if action.job.is_guest:
+                self.guests.cancel(action.job.id)
+            elif child := self.children.find(action.child):
                 child.cancel(action.job.id)
         elif isinstance(action, actions.DiscardJob):
             if data := self.jobs.pop(action.job.id, None):
@@ -153,7 +161,10 @@ class Effects:
         if child is not None and data.request is not None:
             data.request["gpu_bytes"] = action.gpu_bytes
             data.request["direct_children"] = action.direct_children
-            child.send_job(data.request, data.payloads)
+            if action.job.is_guest:
+                self.guests.start(action, data, data.request)
+            else:
+                child.send_job(data.request, data.payloads)
         data.request = None
         data.payloads = {}
 

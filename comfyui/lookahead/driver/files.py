@@ -79,6 +79,17 @@ def stamp(node: graph.Node) -> Stamps:
     return {path: value for reference in references for path, value in stamp_reference(reference).items()}
 
 
+def identify_reference(reference: Reference) -> str:
+    """Returns a digest of the stamps of the files that a reference may mean, or "" if there is none."""
+    stamps = stamp_reference(reference)
+    return graph.digest(stamps) if stamps else ""
+
+
+def identify(node: graph.Node) -> list[str]:
+    """Identifies a node's files for the key of a call. It has no path, because a guest child on another PC gets it."""
+    return sorted(filter(None, map(identify_reference, list_references(node["inputs"].values()))))
+
+
 def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
     """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError.
 

@@ -24,7 +24,13 @@ NO_GPU = "it has no GPU"
 MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
 OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update distorch"
 # These are the reasons for which the agent computes on a GPU of this PC.
-NOT_NVIDIA = "ComfyUI's own code runs on a further GPU only if both GPUs are NVIDIA's and report a UUID"
+NOT_NVIDIA = "ComfyUI's own code runs on another GPU only if both GPUs are NVIDIA's and report a UUID"
+# These are the same for another PC, by its field direct_jobs.
+GUEST_OBSTACLES = {
+    "not_allowed": 'that PC does not allow ComfyUI jobs. They are faster, so press "Allow ComfyUI jobs" in its distorch tab',
+    "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
+}
+OLD_AGENT = "distorch is too old for ComfyUI's own code there or on the coordinator. An update makes it faster"
 NO_WHOLE_CALLS = "this ComfyUI is too new or too old for whole calls"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
 OTHER_USE_SECONDS = 150.0  # The agent keeps that code for two minutes, and needs some seconds to notice a change.
@@ -80,11 +86,14 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
         if endpoint_state.machine.is_local(node) or not node.get("devices"):
             continue
         if len(accelerators) == 1:
-            gpus.append(dataclasses.replace(_describe_gpu(answer, node, accelerators[0], choices), name=node["name"]))
+            listed = [dataclasses.replace(_describe_gpu(answer, node, accelerators[0], choices), name=node["name"])]
         elif accelerators and answer.get("excludes_devices"):
-            gpus += [_describe_gpu(answer, node, device, choices) for device in accelerators]
+            listed = [_describe_gpu(answer, node, device, choices) for device in accelerators]
         else:
-            gpus.append(_describe_pc(answer, node, choices, has_gpu))
+            listed = [_describe_pc(answer, node, choices, has_gpu)]
+        for gpu in listed:
+            obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
+            gpus.append(dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle))
     return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
 
 
@@ -171,6 +180,20 @@ def _find_direct_obstacle(gpu: Traits, own: Sequence[Traits]) -> str:
     """own has the agents' entries for ComfyUI's GPU. Only CUDA selects a GPU by the UUID that PyTorch reports."""
     if not own or any(each.kind != "cuda" or not each.uuid for each in (gpu, *own)):
         return NOT_NVIDIA
+    return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
+
+
+def _find_guest_obstacle(node: Node, name: str, own: Traits | None) -> str:
+    """A guest needs ComfyUI's kind of device, because the samplers of each kind draw other noise."""
+    device = next(each for each in node["devices"] if each["name"] == name)
+    if device not in list_accelerators(node):
+        is_alike = own is None
+    else:
+        is_alike = own is not None and own.kind in ("cuda", "cpu") and device.get("kind") == "cuda"
+    if not is_alike:
+        return NOT_NVIDIA
+    if node.get("direct_jobs") != "accepted":
+        return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), OLD_AGENT)
     return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
 
 

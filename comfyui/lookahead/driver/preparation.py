@@ -79,12 +79,14 @@ class Preparer:
     def _find_direct_obstacle(self, action: PrepareJob) -> str:
         """Has the agent leave a direct job's GPU. Returns a clause on why that job cannot run, or ""."""
         job = action.job
-        if job.purpose is Purpose.READINESS:
+        if job.purpose is Purpose.READINESS or job.is_guest:  # The coordinator frees a guest's GPU.
             return ""
         if claims.free_agents_models(self._read_gpus, [job.gpu], threading.Event()):
             return "a model of the cluster stays on that GPU"
+        if job.pace.change is not Change.FILES:
+            return ""
         file_bytes = sum(map(files.measure_models, job.plan.users_loaders.values()))
-        return memory.find_model_ram_shortage(file_bytes, action.gpu_memory_bytes) if job.pace.change is Change.FILES else ""
+        return memory.find_model_ram_shortage(file_bytes, action.gpu_memory_bytes)
 
     def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
         if not job.is_direct and not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):

@@ -47,7 +47,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "unexpandable": [],
         "caches_calls": False,
         "expects_replay": True,
-        "returned": job.returned_node,
+        "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
     }
 

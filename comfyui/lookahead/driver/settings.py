@@ -95,5 +95,7 @@ def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = 
         "certificate": certificate,
         "package": __name__.rsplit(".", 2)[0],
         "scratch": "",  # process.Child creates it.
+        "is_direct": bool(gpu_uuid),
         "gpu_uuid": gpu_uuid,
+        "fast": None,
     }

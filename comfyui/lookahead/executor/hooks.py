@@ -24,7 +24,7 @@ from ..calls.keys import Keys
 from ..core import events, queued
 from ..core.gpus import find_node
 from ..core.queued import Inputs, Outputs, Queued
-from ..driver import files
+from ..driver import files, guest_offer
 from ..driver.dispatcher import Dispatcher
 from ..driver.plans import Entry
 from . import cache_keys, local, user_prompt
@@ -81,7 +81,7 @@ class Hooks:
         self._cache: Any = lambda: None  # a weak reference; ComfyUI replaces it when the user frees memory
 
     def install(self) -> None:
-        self._keys = interception.install(files.stamp)
+        self._keys = interception.install(files.identify)
         executor = execution.PromptExecutor
         queue_updated = self._server.queue_updated
         execute = executor.execute
@@ -130,6 +130,8 @@ class Hooks:
 
         async def start_planning(_: Any) -> None:
             self.dispatcher.start()
+            with _logging_errors():
+                guest_offer.write(self.dispatcher.find_catalog())
 
         if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
             self._server.app.on_startup.append(start_planning)

@@ -129,9 +129,9 @@ class Turn(progress.ProgressHandler):
             return f"{text}; another sampler of this prompt ran elsewhere"
         return f'{text}; to repeat it, open its workflow and press "Run on {found.placement.gpu}" in the distorch tab'
 
-    def request_direct_job(self, gpu: GPU | None, returned_node: str = "") -> JobData | None:
+    def request_direct_job(self, gpu: GPU | None, returned: graph.Link | None = None) -> JobData | None:
         """Has a GPU compute the running prompt as its jobs do. Returns None once that GPU is free for its agent."""
-        job = self._await_decision(events.GPUChosen(gpu, returned_node))
+        job = self._await_decision(events.GPUChosen(gpu, returned))
         self._dispatcher.effects.await_freed_gpus()
         return self._dispatcher.effects.jobs.get(job.id) if job else None
 

@@ -16,24 +16,37 @@ from typing import IO, Any
 LENGTHS = struct.Struct("<QQ")
 MAX_MESSAGE_BYTES = 64 << 20
 MAX_PAYLOAD_BYTES = 1 << 31  # as for an answer of the cluster
+CONTROL_BIT = 1 << 63  # In the first length. It marks a message to or from the agent that has started a guest child.
 
 
-def send(pipe: IO[bytes], message: Mapping[str, Any], payload: bytes = b"") -> None:
+def send(pipe: IO[bytes], message: Mapping[str, Any], payload: bytes = b"", is_control: bool = False) -> None:
     text = json.dumps(message).encode()
-    pipe.write(LENGTHS.pack(len(text), len(payload)) + text)
+    pipe.write(LENGTHS.pack(len(text) | CONTROL_BIT * is_control, len(payload)) + text)
     pipe.write(payload)
     pipe.flush()
 
 
 def receive(pipe: IO[bytes]) -> tuple[Any, bytes]:
     """Returns the next of messages.py and its payload. Raises EOFError at the end, and ValueError for other content."""
-    message_bytes, payload_bytes = LENGTHS.unpack(_read(pipe, LENGTHS.size))
+    is_control, message, payload = receive_frame(pipe)
+    if is_control:
+        raise ValueError("a message for an agent has arrived")
+    return message, payload
+
+
+def receive_frame(pipe: IO[bytes]) -> tuple[bool, Any, bytes]:
+    """Is like receive, but also accepts a control message, and first returns whether it is one."""
+    first_length, payload_bytes = LENGTHS.unpack(_read(pipe, LENGTHS.size))
+    message_bytes = first_length & ~CONTROL_BIT
     if message_bytes > MAX_MESSAGE_BYTES or payload_bytes > MAX_PAYLOAD_BYTES:
         raise ValueError(f"a message of {message_bytes} bytes with a payload of {payload_bytes} bytes is too large")
-    message = json.loads(_read(pipe, message_bytes))
+    try:
+        message = json.loads(_read(pipe, message_bytes))
+    except RecursionError:
+        raise ValueError("a message is nested too deeply") from None
     if not isinstance(message, dict):
         raise ValueError("a message is not a JSON object")
-    return message, _read(pipe, payload_bytes)
+    return first_length != message_bytes, message, _read(pipe, payload_bytes)
 
 
 def _read(pipe: IO[bytes], size: int) -> bytes:

@@ -14,7 +14,6 @@ KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
 BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
 WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
 UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the whole call's result instead.
-RETURNED_OUTPUTS = "outputs"  # See JobRequest.returned.
 RANDOM_FUNCTIONS = ("rand", "randn")  # Of torch.
 
 
@@ -37,7 +36,9 @@ class Setup(TypedDict):
     certificate: str
     package: str  # The module name of the folder lookahead.
     scratch: str
-    gpu_uuid: str  # Of the GPU that a direct child opens, or "" for a child on ComfyUI's GPU.
+    is_direct: bool
+    gpu_uuid: str  # Of the GPU that a direct child opens. It is empty for a guest on a PC without a GPU.
+    fast: list[str] | None  # The values of --fast, if they are not those of argv.
 
 
 class Input(TypedDict):
@@ -65,8 +66,42 @@ class JobRequest(TypedDict):
     unexpandable: list[str]
     caches_calls: bool  # Whether it sends the results of whole calls.
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
-    returned: str  # The node whose outputs it sends under the name RETURNED_OUTPUTS, or "".
+    returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
+
+
+def name_outputs(node: str) -> str:
+    """Returns the name of the result that has a returned node's outputs."""
+    return f"outputs {node}"
+
+
+class Hello(TypedDict):
+    """A guest child gets it instead of a Setup. guest.py has the rules for this message and the next."""
+
+    type: Literal["hello"]
+    flags: list[str]  # The precision flags that are set.
+    fast: list[str]
+
+
+class GuestFile(TypedDict):
+    digest: str  # Of its content.
+    identity: str  # It stands for the sender's file in the keys of calls.
+
+
+class GuestJob(TypedDict):
+    """A guest child gets it instead of a JobRequest, whose fields of the same names it has."""
+
+    type: Literal["job"]
+    id: int
+    epoch: str
+    prompt: Prompt
+    targets: list[str]
+    inputs: list[str]
+    sampled: list[str]
+    final: list[str]
+    returned: dict[str, list[int]]
+    caches_calls: bool
+    files: dict[str, GuestFile]  # By the names in its nodes.
 
 
 class Unload(TypedDict):
@@ -104,6 +139,23 @@ ToChild = Union[Input, JobRequest, Unload, Cancel, Reply]
 class Importing(TypedDict):
     type: Literal["importing"]
     pack: str  # Empty after the last pack.
+
+
+class Sources(TypedDict):
+    """Identifies the code of a ComfyUI by digests."""
+
+    comfyui: str
+    version: str  # Only for messages.
+    distorch: str
+    device: str  # The type of its GPU.
+    classes: dict[str, str]  # By each class of guest_nodes.txt that it has: that of its pack, or "" for ComfyUI's own.
+
+
+class GuestReady(TypedDict):
+    """A guest child sends it instead of Ready, which would name its owner's packs and folders."""
+
+    type: Literal["ready"]
+    sources: Sources
 
 
 class Ready(TypedDict):
@@ -245,5 +297,5 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-FromJob = Union[Active, Progress, Memory, Request, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, End]
-FromChild = Union[Importing, Ready, StartFailed, Abort, Draw, FromJob]
+AboutJob = Union[Active, Progress, Memory, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, End]
+FromChild = Union[Importing, Ready, StartFailed, Abort, Draw, Request, AboutJob]

@@ -11,9 +11,12 @@ step, the clock stands still, so the other PC is forecast to finish each later p
 import contextlib
 import functools
 import json
+import os
 import pathlib
 import shutil
+import sys
 import tempfile
+from unittest import mock
 
 import script
 import test_cluster
@@ -33,9 +36,20 @@ class Cluster(test_cluster.Cluster):
 
     names = THIS_PC, OTHER_PC
 
-    def __init__(self, models):
+    def __init__(self, models, guest_command=()):
+        """With a command, the other PC accepts direct jobs."""
         self._shared_models = models
+        self._guest_command = list(map(str, guest_command))
         super().__init__()
+
+    def run(self, name, *args):
+        variables = {}
+        if name == OTHER_PC and self._guest_command:
+            variables["DISTORCH_AGENT_DIRECT_JOBS_COMMAND"] = json.dumps(self._guest_command)
+            variables["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "tests"
+            variables.update(RIG_IS_OTHER_PC="1", OMP_NUM_THREADS="1")
+        with mock.patch.dict(os.environ, variables):
+            return super().run(name, *args)
 
     def write_models(self):
         pathlib.Path(self.models).rmdir()
@@ -53,10 +67,11 @@ class Cluster(test_cluster.Cluster):
 
 
 class Rig:
-    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False):
+    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False, accepts_guests=False):
         """packs are further files or folders for custom_nodes. Call close at the end.
 
         With has_two_gpus, the only helper is a second GPU of this PC, which a direct child pretends to open.
+        With accepts_guests, the other PC starts guest children from the same ComfyUI.
         """
         self.helper = SECOND_GPU if has_two_gpus else OTHER_PC
         with contextlib.ExitStack() as self._stack:
@@ -67,7 +82,9 @@ class Rig:
             self._flags = flags
             self._install([*(TESTS / "rig" / "packs").glob("*.py"), *map(pathlib.Path, packs)])
             self.write_settings(settings)
-            self.cluster = Cluster(self.models)
+            program = self.root / "custom_nodes" / "distorch" / "lookahead" / "child" / "program.py"
+            command = [sys.executable, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
+            self.cluster = Cluster(self.models, command if accepts_guests else ())
             self._stack.callback(self.cluster.close)
             variables = {"DISTORCH_CONNECTION": self.cluster.line, "DISTORCH_LOCAL_NODES": THIS_PC}
             variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""

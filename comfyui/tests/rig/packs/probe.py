@@ -55,14 +55,26 @@ def record_forwards():
     client.call = record_and_call
 
 
+def change_noise():
+    """Gives the device other random numbers, and changes the last bit of the CPU's."""
+    original = torch.randn
+
+    @functools.wraps(original)
+    def draw(*args, **kwargs):
+        values = original(*args, **kwargs)
+        is_on_other_pc = "RIG_IS_OTHER_PC" in os.environ
+        return -values if "device" in kwargs else values.nextafter(2 * values) if is_on_other_pc else values
+
+    draw.__code__ = draw.__code__.replace(co_filename=torch.__file__)  # It stands for a kernel.
+    torch.randn = draw
+
+
 def add_gpus():
     """Makes this PC seem to have two NVIDIA GPUs, and no other PC. The second one has other random numbers."""
     opened = os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-first")
     torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
     if opened != "GPU-first":
-        sample = torch.randn
-        torch.randn = functools.wraps(sample)(lambda *args, **kwargs: sample(*args, **kwargs) * (-1 if "device" in kwargs else 1))
-        torch.randn.__code__ = torch.randn.__code__.replace(co_filename=torch.__file__)  # It stands for a kernel.
+        change_noise()
     gpus = load("lookahead.driver.gpus")
     read_nodes = gpus.read_nodes
 
@@ -155,6 +167,8 @@ for limit in SHORT_LIMITS:
     module, _, constant = limit.rpartition(".")
     if f"{PACKAGE}.{module}" in sys.modules:
         replace(load(module), constant, HANG_SECONDS)
+if "RIG_IS_OTHER_PC" in os.environ:
+    change_noise()
 if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
 if script.name_process() == "parent":

@@ -1,0 +1,105 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Admits another PC's jobs in a guest child, and is that child's only way to model files."""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import comfy.model_management
+import folder_paths
+import nodes
+import torch
+
+from ...prompts import graph, moves
+from ..core.options import Imports, Permissions
+from ..driver import catalog, files, memory
+from ..protocol import guest, messages
+from ..protocol.guest import Refused
+
+ANSWER_SECONDS = 600.0  # For the agent to verify files.
+
+
+class Gate:
+    """Only the thread that executes nodes uses it, except for receive_control."""
+
+    def __init__(self, send_control: Callable[[Mapping[str, Any]], None]) -> None:
+        self._send_control = send_control
+        self._answers: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
+        self._files: dict[str, messages.GuestFile] = {}  # By name. The child's cache may hold models of all these.
+        self._paths: dict[str, str] = {}  # By name, for the running job.
+        self._changes = 0  # How often a name has meant another file than before.
+        folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
+        folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
+
+    def receive_control(self, message: Mapping[str, Any]) -> None:
+        if message["type"] == "paths":
+            self._answers.put(message["paths"] or {})
+
+    def identify_files(self, node: graph.Node) -> list[str]:
+        """Returns what files.identify returns on the sender's PC, whose files have the same content."""
+        names = (reference.name for reference in files.list_references(node["inputs"].values()))
+        return sorted(self._files[name]["identity"] for name in names if name in self._paths)
+
+    def admit(self, job: dict[str, Any], own_classes: frozenset[str]) -> messages.JobRequest:
+        """Returns the request for a messages.GuestJob, or raises Refused."""
+        guest.check_job(job, own_classes)
+        prompt = job["prompt"]
+        _check_code(prompt)
+        self._find_files(job["files"])
+        return {
+            "type": "job",
+            "id": job["id"],
+            "epoch": f"{self._changes} {job['epoch']}",
+            "prompt": prompt,
+            "original": {node: dict(value) for node, value in prompt.items()},
+            "targets": job["targets"],
+            "extra_data": {},
+            "inputs": job["inputs"],
+            "own_model_bytes": 0,
+            "gpu_bytes": 0,
+            "replica": "",
+            "sampled": job["sampled"],
+            "final": {node: node for node in job["final"]},
+            "saving": [],
+            "unexpandable": list(prompt),
+            "caches_calls": job["caches_calls"],
+            "expects_replay": False,
+            "returned": job["returned"],
+            "direct_children": 1,  # The owner's ComfyUI may run too.
+        }
+
+    def _find_files(self, wanted: dict[str, messages.GuestFile]) -> None:
+        self._paths = {}
+        if len(self._files) > guest.MAX_FILES or any(self._files.get(name, file) != file for name, file in wanted.items()):
+            self._changes += 1
+            self._files = {}
+        self._files.update(wanted)
+        self._send_control({"type": "find", "digests": sorted({file["digest"] for file in wanted.values()})})
+        found = self._answers.get(timeout=ANSWER_SECONDS)
+        for name, file in wanted.items():
+            if not found.get(file["digest"], "").lower().endswith(guest.FILE_EXTENSIONS):
+                raise Refused(f"it has no verified copy of {name}")
+        self._paths = {name: found[file["digest"]] for name, file in wanted.items()}
+
+    def report_usage(self, is_working: bool) -> None:
+        """Tells the agent which load and memory of the GPU are not those of the owner's programs."""
+        device = comfy.model_management.get_torch_device()
+        gpu_bytes = 0
+        if device.type == "cuda":
+            models = filter(None, comfy.model_management.loaded_models()) if memory.has_dynamic_vram() else ()
+            gpu_bytes = memory.CONTEXT_BYTES + torch.cuda.memory_reserved(device) + sum(each.loaded_size() for each in models)
+        self._send_control({"type": "usage", "is_working": is_working, "gpu_bytes": int(gpu_bytes)})
+
+
+def _check_code(prompt: graph.Prompt) -> None:
+    """Raises Refused if one of this PC's packs would load a model differently. No key could notice that."""
+    for node, value in prompt.items():
+        if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS:
+            raise Refused(f"its ComfyUI lacks {graph.describe_node(prompt, node)}")
+    for node, move in moves.find_moves(prompt, catalog.Catalog(Permissions(), Imports()).describe_host()).items():
+        if move.is_wrapped:
+            raise Refused(f"{graph.describe_node(prompt, node)} is changed by a node pack of that PC")

@@ -1,0 +1,42 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Builds the setup of a guest child from its own PC's ComfyUI. The other PC chooses only the precision flags.
+
+The child loads this file before it imports PyTorch, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+PACKS_FOLDER = "custom_nodes"
+
+
+def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[str, Any]:
+    """Returns a messages.Setup, and sets this process's variables. host is the agent's first message."""
+    with open(offer_path, encoding="utf-8") as file:
+        offer = json.load(file)
+    setup: dict[str, Any] = offer["setup"]
+    os.environ.update(offer["variables"])
+    uuid = host["gpu_uuid"].lower().removeprefix("gpu-")
+    if uuid:
+        os.environ["CUDA_VISIBLE_DEVICES"] = f"GPU-{uuid}"
+    empty = os.path.join(work_folder, "models")
+    listed = setup["model_folders"].items()
+    setup["model_folders"] = {kind: entry if kind == PACKS_FOLDER else [[empty], entry[1]] for kind, entry in listed}
+    setup["folders"] = {name: os.path.join(work_folder, name) for name in setup["folders"]}
+    for folder in (empty, *setup["folders"].values()):
+        os.makedirs(folder, exist_ok=True)
+    setup["secret_files"] += host["secret_files"]
+    setup.update(scratch=host["scratch"], gpu_uuid=uuid, is_direct=True)
+    return setup
+
+
+def apply_precision(setup: dict[str, Any], hello: Mapping[str, Any], precision_flags: Sequence[str]) -> None:
+    """Replaces the precision flags of this PC's ComfyUI by those of a checked messages.Hello."""
+    setup["flags"].update({name: name in hello["flags"] for name in precision_flags})
+    setup["fast"] = hello["fast"]

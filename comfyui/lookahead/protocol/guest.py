@@ -1,0 +1,142 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What a PC may ask of a guest child on another PC. The sender follows these rules, and the guest enforces them.
+
+The guest loads this file before it imports PyTorch, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from typing import Any
+
+NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
+FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
+MAX_NODES = 1000  # Of a job, as are the next three.
+MAX_FILES = 256
+MAX_INPUTS = 256
+MAX_INPUT_BYTES = 2 << 30
+MAX_NAME_CHARACTERS = 1024
+MAX_DEPTH = 16  # Of a node's nested inputs.
+# These flags of ComfyUI change weights or precision, so they are the sender's. All others are the guest's own.
+PRECISION_FLAGS = tuple(
+    "force_fp32 force_fp16 fp32_unet fp64_unet bf16_unet fp16_unet fp8_e4m3fn_unet fp8_e5m2_unet fp8_e8m0fnu_unet "
+    "fp16_vae fp32_vae bf16_vae fp8_e4m3fn_text_enc fp8_e5m2_text_enc fp16_text_enc fp32_text_enc bf16_text_enc "
+    "fp16_intermediates supports_fp8_compute use_sage_attention use_ck_attention force_upcast_attention "
+    "dont_upcast_attention deterministic".split()
+)
+FAST_FEATURES = ("autotune", "cublas_ops", "fp16_accumulation", "fp8_matrix_mult")  # The values of --fast.
+_DIGEST = re.compile(r"[0-9A-Za-z:-]{1,128}")
+
+
+class Refused(ValueError):
+    """A message breaks the rules. The text is a clause."""
+
+
+@functools.cache
+def read_node_classes() -> frozenset[str]:
+    with open(NODES_FILE, encoding="utf-8") as file:
+        return frozenset(line.strip() for line in file if line.strip() and not line.startswith("#"))
+
+
+def check_hello(message: dict[str, Any]) -> None:
+    """Raises Refused unless the first message is a messages.Hello."""
+    if message.get("type") != "hello":
+        raise Refused("the first message is no greeting")
+    for field, allowed in (("flags", PRECISION_FLAGS), ("fast", FAST_FEATURES)):
+        for name in _read_names(message, field, len(allowed)):
+            if name not in allowed:
+                raise Refused(f"the flag {name} is not accepted")
+
+
+def check_envelope(message: dict[str, Any]) -> None:
+    """Raises Refused unless a later message has a known type, and the fields by which it is routed."""
+    kind = message.get("type")
+    if kind in ("job", "cancel"):
+        _read(message, "id", int)
+    elif kind == "input":
+        _check_digest(message.get("digest"))
+    elif kind == "reply":
+        _read(message, "call", int)
+        if message.setdefault("error", None) is not None:
+            _read(_read(message, "error", dict), "text", str)
+    elif kind != "unload":
+        raise Refused("a message has an unknown type")
+
+
+def check_inputs(sizes: list[int]) -> None:
+    """Raises Refused if the payloads before a job are too many or too large."""
+    if len(sizes) > MAX_INPUTS or sum(sizes) > MAX_INPUT_BYTES:
+        raise Refused(f"a job has more than {MAX_INPUTS} inputs, or more than {MAX_INPUT_BYTES >> 30} GiB of them")
+
+
+def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
+    """Raises Refused unless a messages.GuestJob is valid. own_classes are the nodes that exist only in a child."""
+    prompt = _read(job, "prompt", dict)
+    if len(prompt) > MAX_NODES:
+        raise Refused(f"a job has more than {MAX_NODES} nodes")
+    for node in prompt.values():
+        _check_node(node, prompt, own_classes)
+    _read(job, "epoch", str)
+    _read(job, "caches_calls", bool)
+    for digest in _read_names(job, "inputs", MAX_INPUTS):
+        _check_digest(digest)
+    returned = _read(job, "returned", dict)
+    named = [*returned, *(node for field in ("targets", "sampled", "final") for node in _read_names(job, field, MAX_NODES))]
+    if not prompt.keys() >= set(named):
+        raise Refused("a job names a node that it lacks")
+    if not all(type(sockets) is list and all(type(each) is int for each in sockets) for sockets in returned.values()):
+        raise Refused("the field returned is malformed")
+    _check_files(_read(job, "files", dict))
+
+
+def _check_node(node: Any, prompt: dict[str, Any], own_classes: frozenset[str]) -> None:
+    if type(node) is not dict or node.keys() != {"class_type", "inputs"}:
+        raise Refused("a node has other fields than class_type and inputs")
+    name = _read(node, "class_type", str)
+    if name not in read_node_classes() and name not in own_classes:
+        raise Refused(f"the node class {name[:MAX_NAME_CHARACTERS]} is not accepted")
+    for value in _read(node, "inputs", dict).values():
+        _check_depth(value, MAX_DEPTH)
+        is_link = type(value) is list and len(value) == 2 and type(value[0]) is str
+        if is_link and (value[0] not in prompt or type(value[1]) is not int or value[1] < 0):
+            raise Refused("an input is linked to an output that the job lacks")
+
+
+def _check_depth(value: Any, depth: int) -> None:
+    if type(value) in (dict, list):
+        if not depth:
+            raise Refused("an input is nested too deeply")
+        for inner in value.values() if type(value) is dict else value:
+            _check_depth(inner, depth - 1)
+
+
+def _check_files(files: dict[str, Any]) -> None:
+    if len(files) > MAX_FILES:
+        raise Refused(f"a job has more than {MAX_FILES} files")
+    for name, file in files.items():
+        if len(name) > MAX_NAME_CHARACTERS or not name.lower().endswith(FILE_EXTENSIONS):
+            raise Refused(f"{name[:MAX_NAME_CHARACTERS]} is no safetensors or GGUF file")
+        for field in ("digest", "identity"):
+            _check_digest(file.get(field) if type(file) is dict else None)
+
+
+def _check_digest(value: Any) -> None:
+    if type(value) is not str or not _DIGEST.fullmatch(value):
+        raise Refused("a digest is malformed")
+
+
+def _read(message: dict[str, Any], field: str, kind: type) -> Any:
+    if type(message.get(field)) is not kind:
+        raise Refused(f"the field {field} is missing or malformed")
+    return message[field]
+
+
+def _read_names(message: dict[str, Any], field: str, max_count: int) -> list[str]:
+    names: list[Any] = _read(message, field, list)
+    if len(names) > max_count or not all(type(name) is str and len(name) <= MAX_NAME_CHARACTERS for name in names):
+        raise Refused(f"the field {field} is too long or malformed")
+    return names

@@ -1,0 +1,88 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A queue on another PC's own ComfyUI, through a real coordinator, agent and guest child.
+
+That PC's device draws other noise than this one's, and its CPU's noise differs in the last bit.
+"""
+
+import unittest
+
+from rig import OTHER_PC, Rig
+from rig.scene import measure_error
+from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_lora
+
+MAX_ROUNDING = 1e-5
+
+
+def make_guest_prompt(text="a circle", **nodes):
+    """Its text comes from a node pack, which only this PC may run."""
+    lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.7)
+    sampler = make_sampler(model=["lora", 0], sampler_name="euler_ancestral")
+    return make_prompt(**{"lora": lora, "sampler": sampler, "text": node("Text", text=text), **nodes})
+
+
+class GuestScene(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.rig = Rig(accepts_guests=True)
+        cls.addClassCleanup(cls.rig.close)
+        cls.comfyui = cls.rig.comfyui
+
+    def setUp(self):
+        self.rig.warm_up(make_guest_prompt())
+
+    def read_engine(self):
+        return self.rig.read_status()["gpus"][0]["engine_text"]
+
+    def count_forwards(self):
+        return sum(event["kind"] == "forward" for event in self.comfyui.read_events())
+
+    def serve(self, prompt):
+        """Requires the other PC to make ComfyUI's own image. Returns whether a guest has made it."""
+        before = self.count_forwards()
+        _, served = self.rig.run_queue([make_guest_prompt(), prompt])
+        self.assertIn(f"on {OTHER_PC}", served.text, self.comfyui.read_log())
+        self.assertEqual(served.local_steps, 0)
+        self.assertLess(measure_error(served.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+        return self.count_forwards() == before
+
+
+class GuestQueue(GuestScene):
+    def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
+        self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+
+
+class GuestChanges(GuestScene):
+    def test_run_on_uses_the_guest(self):
+        before = self.count_forwards()
+        result = self.comfyui.run(make_guest_prompt("a ring"), distorch_run_on=OTHER_PC)
+        self.assertIn(f"sampled on {OTHER_PC}", result.text)
+        self.assertEqual((result.local_steps, self.count_forwards()), (0, before))
+
+    def test_a_replaced_file_is_loaded_again(self):
+        write_lora(self.rig.models / "loras" / LORA, seed=1)
+        self.rig.warm_up(make_guest_prompt())
+        self.rig.alone.request("/free", {"free_memory": True})
+        self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+
+    def test_the_guest_returns_with_its_pc(self):
+        self.rig.lose_other_pc()
+        self.assertEqual(self.comfyui.run(make_guest_prompt()).local_steps, STEPS)
+        self.rig.restart_other_pc()
+        self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+
+    def test_another_comfyui_leaves_the_jobs_to_the_agent(self):
+        source = self.rig.root / "comfy" / "samplers.py"
+        original = source.read_bytes()
+        self.addCleanup(self.restart_with, source, original.replace(b"\n", b"\r\n"))  # as Git writes it on Windows
+        self.restart_with(source, original + b"# A later commit.\n")
+        self.rig.run_queue([make_guest_prompt(), make_guest_prompt()])
+        self.assertIn("its ComfyUI differs", self.read_engine())
+        self.rig.warm_up(make_guest_prompt())
+        self.assertFalse(self.serve(make_guest_prompt()))
+
+    def restart_with(self, source, content):
+        self.rig.lose_other_pc()
+        source.write_bytes(content)
+        self.rig.restart_other_pc()
