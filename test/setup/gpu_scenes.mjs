@@ -8,6 +8,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
+import { guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
 import { onePC } from "./gpu_single_pc.mjs";
 
@@ -239,4 +240,5 @@ export const scenes = {
   "full-first-gpu": fullFirstGPU,
   "missing-name": missingName,
   restart,
+  guest,
 };

@@ -5,7 +5,8 @@
 
 import assert from "node:assert/strict";
 import { countServed } from "./gpu_checks.mjs";
-import { Household, runScript } from "./gpu_household.mjs";
+import { checkDirectImages, makeAncestralPrompts } from "./gpu_direct.mjs";
+import { Household } from "./gpu_household.mjs";
 import { poll } from "./gpu_pc.mjs";
 
 // ComfyUI gets the second GPU and calls it cuda:0. For the agent, that is the name of the other GPU.
@@ -13,16 +14,6 @@ const models = ["rtx3060", "rtx3090"];
 const comfyUIsGPU = 1;
 const helpersGPU = 0;
 const helper = "loft/cuda:0";
-const steps = 8;
-
-/** Returns prompts of klein whose sampler draws noise on the GPU, where the two models have different numbers. */
-function makeAncestralPrompts(household, count) {
-  const prompts = household.makePrompts("klein", count, steps);
-  const selectors = prompts.flatMap(Object.values).filter((node) => node.class_type === "KSamplerSelect");
-  assert.ok(selectors.length, "the template has another sampler; update the scene");
-  for (const { inputs } of selectors) inputs.sampler_name = "euler_ancestral";
-  return prompts;
-}
 
 /** Runs a queue of klein. At each poll, the agent must hold nothing on ComfyUI's GPU, and no port may be open. */
 function runWatchedQueue(household, count) {
@@ -54,22 +45,6 @@ function readHelper(pc) {
     [[helper, "NVIDIA GeForce RTX 3060", true]],
   );
   return gpus[0];
-}
-
-/** Requires a served image, ComfyUI's own, that of Run on and that of the workflow's check to have equal pixels. */
-async function checkDirectImages(household, served) {
-  const pc = household.den;
-  const run = async (extra) => {
-    const { prompt_id: id } = pc.call("/prompt", { prompt: served.prompt, extra_data: extra });
-    return (await pc.awaitFiles([id]))[0];
-  };
-  const own = await run({ distorch_check: [] });
-  const { problem, rows } = pc.call("/distorch/workflow-check");
-  assert.equal(problem, "");
-  assert.deepEqual([rows[1].name, rows[1].text], [helper, "Every pixel is equal."], JSON.stringify(rows[1]));
-  const chosen = await run({ distorch_run_on: helper });
-  assert.ok(pc.readLog().includes(`this prompt was sampled on ${helper}`), "Run on has not used the direct child");
-  assert.deepEqual(JSON.parse(runScript("compare.py", own, served.file, chosen)), [0, 0]);
 }
 
 /** Has the agent take the GPU from the direct child, and serve a prompt. */
@@ -108,10 +83,7 @@ export async function onePC(paired) {
     assert.ok(served >= 2, `${helper} served only ${served} of 8`);
     assert.ok(pc.findGPUProcess("child", helpersGPU)?.hasWeights, "no direct child has weights on the other GPU");
     assert.equal(pc.findChild(), undefined, "a child has opened ComfyUI's GPU");
-    await checkDirectImages(
-      household,
-      results.find((result) => result.isServed),
-    );
+    await checkDirectImages(household, results);
     await checkAgent(household);
 
     pc.call("/settings", { "distorch.gpus": { [readHelper(pc).key]: false } });

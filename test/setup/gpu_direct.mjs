@@ -1,0 +1,69 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// What `make test-household` requires of direct jobs, and the scene `guest`, in which attic runs them for den.
+
+import assert from "node:assert/strict";
+import { readdirSync } from "node:fs";
+import { join } from "node:path";
+import { countServed } from "./gpu_checks.mjs";
+import { runScript } from "./gpu_household.mjs";
+import { poll } from "./gpu_pc.mjs";
+
+const steps = 8;
+
+/** Returns prompts of klein whose sampler draws noise on the GPU, where two models of GPU have different numbers. */
+export function makeAncestralPrompts(household, count) {
+  const prompts = household.makePrompts("klein", count, steps);
+  const selectors = prompts.flatMap(Object.values).filter((node) => node.class_type === "KSamplerSelect");
+  assert.ok(selectors.length, "the template has another sampler; update the scene");
+  for (const { inputs } of selectors) inputs.sampler_name = "euler_ancestral";
+  return prompts;
+}
+
+/** Requires a served image, ComfyUI's own, that of Run on and that of the workflow's check to have equal pixels. */
+export async function checkDirectImages(household, results) {
+  const { den, helper } = household;
+  const served = results.find((result) => result.isServed);
+  const run = async (extra) => {
+    const { prompt_id: id } = den.call("/prompt", { prompt: served.prompt, extra_data: extra });
+    return (await den.awaitFiles([id]))[0];
+  };
+  const chosen = await run({ distorch_run_on: helper });
+  const line = `this prompt was sampled on ${helper}, which may round`;
+  await poll("Run on to use the direct child", () => den.readLog().includes(line), 5000);
+  const own = await run({ distorch_check: [] });
+  const { problem, rows } = den.call("/distorch/workflow-check");
+  assert.equal(problem, "");
+  assert.deepEqual([rows[1].name, rows[1].text], [helper, "Every pixel is equal."], JSON.stringify(rows[1]));
+  assert.deepEqual(JSON.parse(runScript("compare.py", own, served.file, chosen)), [0, 0]);
+}
+
+/** It comes last, because attic's own prompt pauses attic for two minutes. */
+export async function guest(household) {
+  const { den, attic } = household;
+  const readEngine = () => den.call("/distorch/sidebar").lookahead.gpus[0] ?? {};
+  const listOwnersFiles = () => readdirSync(join(attic.comfyUI, "output"), { recursive: true });
+  assert.match(readEngine().engine_text, /press "Allow ComfyUI jobs"/);
+  const ownersFiles = listOwnersFiles();
+  const history = attic.call("/history");
+  await attic.click("Allow ComfyUI jobs");
+  await poll("attic to take direct jobs", () => readEngine().engine === "comfyui" && readEngine().is_used);
+  await household.warmUp("klein");
+  const { results } = await household.runQueue(makeAncestralPrompts(household, 8));
+  const served = countServed(results);
+  assert.ok(served >= 3, `attic served only ${served} of 8. ${readEngine().engine_text}`);
+  assert.ok(attic.findChild()?.hasWeights, `no guest child has weights. ${readEngine().engine_text}`);
+  await checkDirectImages(household, results);
+  assert.deepEqual([listOwnersFiles(), attic.call("/history")], [ownersFiles, history]);
+
+  const [prompt] = household.makePrompts("klein", 1, 3 * steps);
+  const { prompt_id: id } = den.call("/prompt", { prompt, extra_data: { distorch_run_on: "attic" } });
+  await poll("the job's first step", () => den.call("/distorch/sidebar").lookahead.prompts[0]?.step);
+  await attic.awaitFiles(attic.queue(household.makePrompts("sdxl", 1, 2 * steps)));
+  await den.awaitFiles([id]);
+  const { machine, reason } = den.call("/distorch/sidebar").lookahead.records.at(-1);
+  assert.deepEqual([machine, /paused/.test(reason)], ["", true], reason);
+  await poll("the guest child to end", () => !attic.findChild());
+  return `attic served ${served} of 8 with ComfyUI's own pixels, and stopped when its owner pressed Run`;
+}
