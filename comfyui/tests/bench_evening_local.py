@@ -8,6 +8,7 @@ of a call and the shapes of its results. Each call then sleeps, and returns valu
 Models of the cluster, and a child that sends its forwards there, are left unchanged.
 
 local-gpu.json in the base directory names the simulated PC (pc.py), ComfyUI's GPU in it, and the folder of traces.
+A guest child on another PC gets that PC in the variable EVENING_GUEST_PC.
 local-gpu.txt gets a line for each read, load, trace and call, except from a direct child, which cannot write it.
 """
 
@@ -77,7 +78,7 @@ class GPU:
 
     def __init__(self) -> None:
         config = json.loads((BASE / "local-gpu.json").read_text(encoding="utf-8"))
-        self.pc = tracing.pc.PC(config["pc"])
+        self.pc = tracing.pc.PC(os.environ.get("EVENING_GUEST_PC", config["pc"]))
         self.settings = self.pc.settings()
         uuids = [tracing.pc.gpu_uuid(index) for index in range(len(self.settings.gpus))]
         self.index = uuids.index(SELECTED_UUID) if IS_CHILD else config["gpu"]

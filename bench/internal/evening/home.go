@@ -5,6 +5,7 @@ package evening
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -28,6 +29,8 @@ const (
 	grainNodes = "comfyui/tests/bench_evening_grain.py"
 	// maxPCs is the number of hosts in each household's network.
 	maxPCs = 4
+	// clientName is that of ComfyUI's token.
+	clientName = "bench"
 )
 
 // pcName returns the name of a household's PC. ComfyUI runs on PC 0.
@@ -43,6 +46,8 @@ type eveningHome struct {
 	files   string        // has all model files, including those that no PC has yet
 	mounted string        // the second PC's folder of copies, or ""
 	line    string        // ComfyUI's connection line
+
+	hasGuests bool // The PCs after the first one have ComfyUI too, and run direct jobs.
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
@@ -110,6 +115,13 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 	if err != nil {
 		return err
 	}
+	if h.hasGuests && host > 0 {
+		variables, err := h.describeGuests(name)
+		if err != nil {
+			return err
+		}
+		env = append(env, variables...)
+	}
 	h.Agents = append(h.Agents, name)
 	if !hasFiles {
 		if err := h.mountCopies(ctx, filepath.Join(h.dir, name, "weights")); err != nil {
@@ -132,6 +144,17 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 	return copyFolder(shared, own)
 }
 
+// describeGuests returns the variables with which a PC's agent starts guest children from the first PC's ComfyUI.
+func (h *eveningHome) describeGuests(pc string) ([]string, error) {
+	program := h.inComfyUI("custom_nodes/distorch/lookahead/child/program.py")
+	command, err := json.Marshal([]string{h.options.Python, "-B", program, "--guest", h.inComfyUI("user/distorch-guest.json")})
+	return []string{
+		"DISTORCH_AGENT_DIRECT_JOBS_COMMAND=" + string(command),
+		"DISTORCH_AGENT_DIRECT_JOBS_CLIENTS=" + clientName,
+		"EVENING_GUEST_PC=" + h.gpuFolder(pc), // for the stand-in of ComfyUI's models
+	}, err
+}
+
 // copyFolder copies a folder. Only the owner can read the copy, as an agent requires of its data directory.
 func copyFolder(to, from string) error {
 	return errors.Join(os.MkdirAll(to, 0o700), os.CopyFS(to, os.DirFS(from)))
@@ -151,7 +174,7 @@ func (h *eveningHome) mountCopies(ctx context.Context, dir string) error {
 
 // connectComfyUI starts ComfyUI on the first PC, and reads the defaults of the node pack's loaders.
 func (h *eveningHome) connectComfyUI(ctx context.Context) error {
-	line, err := h.Cluster.Command(ctx, "token", "create", "--client", "bench")
+	line, err := h.Cluster.Command(ctx, "token", "create", "--client", clientName)
 	if err != nil {
 		return err
 	}

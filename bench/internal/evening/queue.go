@@ -85,6 +85,7 @@ func (s dispatchScene) runWithDistorch(
 	if err != nil {
 		return queueResult{}, err
 	}
+	h.hasGuests = !s.hasOnlyAgents
 	if err := h.startWithFiles(ctx, s.pcs, s.workload.listFiles()); err != nil {
 		return queueResult{}, err
 	}

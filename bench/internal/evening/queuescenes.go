@@ -18,6 +18,8 @@ type dispatchScene struct {
 	workload    workload
 	prompts     int
 
+	hasOnlyAgents bool // The other PCs have no ComfyUI.
+
 	// These are the targets. A zero value is none.
 	minGain      float64 // distorch's speed ÷ that of ComfyUI alone
 	minShare     float64 // distorch's speed ÷ the dispatcher's
@@ -49,6 +51,18 @@ func dispatchScenes() []dispatchScene {
 			pcs: twoPCs, workload: workload{model: "klein", variants: 7}, prompts: 6, minServed: 2,
 		},
 		{name: "klein-32", title: "klein, two PCs", pcs: twoPCs, workload: klein, prompts: 32, minShare: 0.95},
+		{
+			name: "one-pc-32", title: "klein, two equal GPUs in one PC",
+			pcs: []simulatedPC{{rtx3060, rtx3060}}, workload: klein, prompts: 32, minShare: 0.95,
+		},
+		{
+			name: "agent-klein", title: "klein, a second PC without ComfyUI",
+			pcs: twoPCs, workload: klein, prompts: 32, hasOnlyAgents: true, minShare: 0.88,
+		},
+		{
+			name: "agent-sdxl", title: "SDXL with a LoRA, a second PC without ComfyUI",
+			pcs: twoPCs, workload: workload{model: "sdxl"}, prompts: 16, hasOnlyAgents: true, minShare: 0.88,
+		},
 		{
 			name: "sdxl", title: "SDXL with a LoRA, two PCs",
 			pcs: twoPCs, workload: workload{model: "sdxl"}, prompts: 16, minShare: 0.95,
