@@ -8,6 +8,8 @@ the cluster's answers to its forwards. At the prompt's turn, ComfyUI runs every 
 a digest of its inputs. A child that has computed something else has only wasted an idle GPU's time. A second executor
 in ComfyUI's own process would be unsafe, because progress, interrupts and the random generator are global.
 
+A direct child computes on its GPU itself, with ComfyUI's own models. docs/concepts/direct-jobs.md describes that.
+
 The folders, each of which imports only earlier ones:
 
     core      makes every decision, without I/O, threads or a clock

@@ -16,7 +16,7 @@ from ..host import private_file
 
 FILE = "distorch-setup.json"
 GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guest children that its agent starts
-RESULT_FILES = ("distorch-checks.json", "distorch-times.json", "distorch-gpu-times.json")  # of higher layers
+RESULT_FILES = ("distorch-checks.json", "distorch-times.json", "distorch-gpu-times.json", GUEST_FILE)  # of higher layers
 
 
 @dataclasses.dataclass(frozen=True)

@@ -27,7 +27,7 @@ INTERRUPTIONS = {
     "paused": failures.Failure("paused", "that PC is paused", ""),
     "gpu_needed": failures.Failure("connection", "the cluster needs that GPU for other work", ""),
     "replaced": LOST,
-    "not_allowed": failures.Failure("paused", "that PC no longer allows ComfyUI jobs", ""),
+    "stalled": LOST,
 }
 
 

@@ -10,16 +10,14 @@ import json
 import logging
 import os
 
-import folder_paths
-
 from ... import connection
 from ...host import private_file
+from ...setup import marker
 from . import process, settings
 from .catalog import Catalog
 
 log = logging.getLogger("distorch")
 
-FILE = "distorch-guest.json"  # In ComfyUI's user directory.
 # ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
 VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "CUBLAS_WORKSPACE_CONFIG")
 
@@ -30,7 +28,7 @@ def write(known: Catalog) -> None:
     setup["secret_files"] = connection.list_secret_files()  # The agent adds its own, which lie beside the model copies.
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ} | process.VARIABLES
     text = json.dumps({"setup": setup, "variables": variables}, indent=1)
-    path = os.path.join(folder_paths.get_user_directory(), FILE)
+    path = str(marker.find_guest_file())
     with contextlib.suppress(OSError, ValueError), open(path, encoding="utf-8") as file:
         if file.read() == text:
             return
