@@ -124,7 +124,7 @@ class Edges(unittest.TestCase):
                 self.assertTrue(channel.receive(stream.reader) == ({"type": "echo"}, payload))
         length, _ = struct.unpack("<QQ", stream.reader.read(16))
         closed = json.loads(stream.reader.read(length ^ CONTROL_BIT))
-        self.assertEqual((closed["code"], closed["exit_code"], closed["output"]), ("exited", 1, ["the last words"]))
+        self.assertEqual((closed["code"], closed["exit_code"], "last words" in str(closed)), ("exited", 1, False))
         self.assertEqual(stream.reader.read(1), b"")
 
     def test_close_unblocks_the_reader_and_fails_the_writer(self):

@@ -230,7 +230,7 @@ func TestLifeOfAChild(t *testing.T) {
 	}
 	<-r.gpuRequests
 	p.input.Write(encodeFrame("exit", nil))
-	if m := p.expectClosed(Exited); m.ExitCode != 3 || len(m.Output) != 2 || m.Output[1] != "last line" {
+	if m := p.expectClosed(Exited); m.ExitCode != 3 || len(m.Output) > 0 {
 		t.Errorf("the exit code is %d, with %d lines", m.ExitCode, len(m.Output))
 	}
 }

@@ -20,7 +20,7 @@ import (
 const (
 	// exitTimeout is how long a child that has closed its output may take to exit. Killing it would hide its exit code.
 	exitTimeout = time.Second
-	// maxOutputBytes is the part of the standard error that is kept. It fits a control frame even if JSON escapes all.
+	// maxOutputBytes is the part of the standard error that is kept.
 	maxOutputBytes = 8 << 10
 )
 

@@ -83,13 +83,15 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	s.deleteScratch(scratch)
 	cause := context.Cause(running)
 	h.cfg.Log.Info("guest child ended", "client", s.client, "device", s.device, "reason", cause, "exit_code", p.exitCode)
+	if p.exitCode > 0 { // The client gets no output, which has the owner's folders and node packs.
+		h.cfg.Log.Warn("guest child failed", "device", s.device, "output", p.stderr.listLines())
+	}
 	reason, hasReason := errors.AsType[*Error](cause)
 	if !hasReason || errors.Is(err, errCutOff) {
 		return nil
 	}
 	frame, err := encodeControl(map[string]any{
 		"type": "closed", "code": reason.Code, "message": reason.Message, "exit_code": p.exitCode,
-		"output": p.stderr.listLines(),
 	})
 	if err == nil {
 		_, err = stream.Output.Write(frame)
