@@ -175,7 +175,8 @@ class CheckTurn(Turn):
     def _render(self, own: Rendering, prompt: graph.Prompt, gpu: GPU | None) -> _Rendered:
         """Renders as that GPU's jobs do: in a direct child, or with the loaders in prompt."""
         found = own.repetition
-        data = self.request_direct_job(gpu, found.image)
+        is_in_job = found.image[0] in found.plan.child_prompt  # A decoder that stays in ComfyUI is not.
+        data = self.request_direct_job(gpu if is_in_job else None, found.image)
         if self._is_cancelled:
             raise comfy.model_management.InterruptProcessingException
         names = {node: found.plan.moves[node].name for node in found.list_model_loaders()}

@@ -107,6 +107,12 @@ class Plan:
         return f"{self.mode.name} {self.shape}"
 
     @functools.cached_property
+    def structure(self) -> str:
+        """Is equal for prompts that run the same code with the same diffusion models, whatever their sizes."""
+        nodes = {(value["class_type"], str(value["inputs"].get("sampler_name"))) for value in self.child_prompt.values()}
+        return graph.digest([sorted(self.models), sorted(nodes)])
+
+    @functools.cached_property
     def sampler_digests(self) -> frozenset[str]:
         return frozenset(self.digests[node] for node in self.loaders)
 

@@ -113,6 +113,7 @@ def set_option(process, **options):
 
 
 DATA_CHANGES = {
+    "seed": lambda p: p.arguments.update(seed=2),
     "noise's shape": lambda p: p.arguments.update(noise=torch.ones(1, 16, 2, 8)),
     "latent's shape": lambda p: p.arguments.update(latent_image=torch.zeros(1, 16, 2, 8)),
     "latent's type": lambda p: p.arguments.update(latent_image=torch.zeros(1, 16, 4, 4, dtype=torch.int32)),
@@ -121,7 +122,6 @@ DATA_CHANGES = {
     "pooled text": lambda p: p.options["pooled_output"].zero_(),
 }
 OTHER_CHANGES = {
-    "seed": lambda p: p.arguments.update(seed=2),
     "steps": lambda p: p.arguments.update(sigmas=torch.tensor([1.0, 0.0])),
     "sampler": lambda p: p.arguments.update(sampler=comfy.samplers.sampler_object("heun")),
     "sampler's option": lambda p: p.arguments["sampler"].extra_options.update(eta=0.5),

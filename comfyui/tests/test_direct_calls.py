@@ -3,7 +3,6 @@
 
 """The noise of a direct child, and the calls whose results it must not send."""
 
-import functools
 import logging
 import os
 import unittest
@@ -14,8 +13,8 @@ import comfy.sd
 import torch
 
 from comfyui.lookahead.child import launch
-from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback
-from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
+from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback, check_finite
+from comfyui.lookahead.child.noise import Drawn, NoiseSupply, TooManyDraws, UnknownDraw
 from comfyui.lookahead.driver import memory, noise
 from comfyui.lookahead.protocol import payload
 
@@ -72,6 +71,21 @@ class Noise(unittest.TestCase):
                 torch.empty(32).normal_(generator=generator())
         self.assertIs(torch.randn, REAL_RANDN)
 
+    def test_a_new_seed_does_not_hide_another_way_to_draw(self):
+        with self.assertRaises(UnknownDraw), self.supply.supplying():
+            torch.empty(32).normal_()
+            torch.manual_seed(1)
+
+    def test_a_brownian_tree_is_too_slow_only_on_an_unequal_gpu(self):
+        def draw_tree():
+            with self.supply.supplying():
+                for seed in range(100):
+                    torch.randn(32, generator=seeded(seed))
+
+        self.assertRaises(TooManyDraws, draw_tree)
+        self.sign = 1
+        draw_tree()
+
     def test_the_rounding_of_weights_stays_on_its_gpu(self):
         module = {"__name__": "comfy.float", "torch": torch}
         with self.supply.supplying():
@@ -103,6 +117,11 @@ class Calls(unittest.TestCase):
             with self.assertRaises(TiledFallback), self.calls.running(method):
                 comfy.sd.VAE().decode_tiled_()
 
+    def test_a_result_must_be_finite(self):
+        check_finite(([torch.ones(2), {"mask": torch.ones(2, dtype=torch.int64), "none": torch.ones(0)}], None))
+        for wrong in (float("nan"), float("inf")):
+            self.assertRaises(ArithmeticError, check_finite, (None, {"cond": torch.tensor([0.0, wrong]).half()}))
+
     def test_a_compiler_is_named_although_comfyui_has_caught_its_error(self):
         with self.assertRaisesRegex(PermissionError, "start the program gcc, as a compiler"), self.calls.running():
             self.denials.append("tried to start the program gcc")
@@ -130,11 +149,11 @@ class Resources(unittest.TestCase):
                 limit.share(children)
                 self.assertEqual(comfy.model_management.MAX_PINNED_MEMORY, expected * GIB)
 
-    def test_weights_beyond_the_gpu_need_ram_unless_they_are_mapped(self):
-        find = functools.partial(memory.find_model_ram_shortage, gpu_bytes=8 * GIB)
+    def test_weights_need_ram_unless_they_are_mapped(self):
+        find = memory.find_model_ram_shortage
         self.enterContext(mock.patch.object(memory, "has_dynamic_vram", lambda: False))
         with mock.patch.object(memory.psutil, "virtual_memory", lambda: mock.Mock(available=5 * GIB)):
-            self.assertEqual(find(12 * GIB), "")
-            self.assertIn("a second copy", find(13 * GIB))
+            self.assertEqual(find(4 * GIB), "")
+            self.assertIn("a second copy", find(5 * GIB))
             with mock.patch.object(memory, "has_dynamic_vram", lambda: True):
                 self.assertEqual(find(13 * GIB), "")

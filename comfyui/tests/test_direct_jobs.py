@@ -8,7 +8,7 @@ import dataclasses
 from prompts import node, prompt, sampler
 from scripted import NO_RAM, STEPS, SWITCH_ON, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, pool
+from comfyui.lookahead.core import actions, events, ownership, pool, refusals
 from comfyui.lookahead.core.failures import Failure
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.job import Purpose
@@ -56,6 +56,7 @@ class Jobs(SecondGPU):
     def test_it_needs_no_memory_on_comfyuis_gpu_but_shares_its_pinned_ram(self):
         self.facts["is_gpu_full"] = True
         self.start(self.prompts(3))
+        self.tick()
         reserve = self.list_actions(actions.ReserveMemory)[-1]
         self.assertEqual((reserve.starting_children, reserve.children, reserve.direct_children), (0, 0, 1))
         self.assertEqual(self.list_actions(actions.SendJob)[-1].direct_children, 1)
@@ -112,6 +113,26 @@ class Ownership(SecondGPU):
         self.assertEqual(self.list_children(), ["second"])
         self.assertEqual({job.plan.unknown_node for job in self.list_sent()}, {""})
 
+    def test_single_prompts_of_two_workflows_restart_no_child(self):
+        self.warm_up()
+        for seed in range(4):
+            self.begin((self.prompt if seed % 2 else self.replayed_prompt)(seed))
+            self.step()
+            self.end()
+            self.wait(30)
+        self.assertEqual(self.list_children(), ["second"])
+        self.begin(self.replayed_prompt(9))
+        self.end()
+        self.tick()
+        self.wait(ownership.SETTLE_SECONDS)
+        self.assertEqual(self.list_children(), ["second", ""])
+
+    def test_a_replay_takes_its_gpu_back(self):
+        self.warm_up()
+        self.take_prompt(self.replayed_prompt(1))
+        self.post(events.TurnPlaced(None, NAME, is_delegated=True))
+        self.assert_freed()
+
     def test_a_prompt_with_distorchs_loaders_gets_the_gpu_before_it_runs(self):
         self.run_alone()
         self.assertTrue(self.job.is_sent)
@@ -166,6 +187,31 @@ class Refusals(SecondGPU):
         self.assert_agent_takes_over("start the program gcc")
         self.assertIs(self.job.item, item)
 
+    def test_another_size_is_not_tried_again(self):
+        self.run_alone()
+        self.end_job(COMPILER)
+        self.start([self.prompt(seed, sampler=sampler(seed=seed, steps=9)) for seed in (1, 2, 3)])
+        self.assertEqual(self.list_children(), ["second", ""])
+
+    def test_a_lack_of_memory_is_forgotten_once(self):
+        for is_retried in (True, False):
+            self.run_alone()
+            self.end_job(Failure("child_memory", "it ran out of memory", ""))
+            self.make_ready()
+            self.end_job()
+            self.now += refusals.TEMPORARY_SECONDS
+            self.begin(self.prompt(1))
+            self.tick()
+            self.assertEqual("out of memory" not in self.read_engine(), is_retried)
+            self.end()
+            self.wait(ownership.SETTLE_SECONDS)
+
+    def test_a_sampling_stays_usable_if_its_decoder_fails(self):
+        self.start(self.prompts(3))
+        job = self.job
+        self.report(events.JobEnded(job.id, COMPILER, "decode", frozenset(["sampler"])))
+        self.assertIn(job, self.state.jobs.values())
+
     def test_a_crash(self):
         self.start(self.prompts(3))
         self.report(events.ChildExited(self.child, -11))
@@ -189,6 +235,7 @@ class Refusals(SecondGPU):
             self.report(events.ChildStartFailed(self.child, Failure("gpu", "it cannot open it", "it has opened first")))
         self.assert_agent_takes_over("it has opened first")
         self.assertEqual(self.list_children(), ["second", "second", ""])
+        self.assertEqual([start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True])
 
     def test_a_failed_data_node_becomes_an_input_of_the_agents_jobs(self):
         words = {"words": node("OtherWildcards"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
@@ -297,4 +344,5 @@ class RunOn(SecondGPU):
         self.facts["ram_shortage"] = NO_RAM
         self.choose()
         self.assertIn(actions.Choice.COMPUTE, [self.ask_again() for _ in range(3)])
-        self.assertIn(NO_RAM, self.read_engine())
+        self.assertIn(NO_RAM, self.read_tab()["note"])
+        self.assertEqual(self.read_tab()["gpus"][0]["engine"], "comfyui")

@@ -8,18 +8,24 @@ import copy
 import io
 import json
 import os
+import queue
 import random
 import tempfile
+import threading
+import types
 import unittest
 from unittest import mock
 
+import comfy.cli_args  # noqa: F401 (a link reads its flags)
 import folder_paths
 import nodes
 import prompts
+import torch
 from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.lookahead.child import guest_gate, guest_setup
-from comfyui.lookahead.driver import guest_requests, sources
+from comfyui.lookahead.core import failures
+from comfyui.lookahead.driver import guest_link, guest_requests, sources
 from comfyui.lookahead.protocol import channel, guest
 from comfyui.prompts.plan import INPUT_NODE
 
@@ -131,6 +137,8 @@ class Setup(unittest.TestCase):
             "model_folders": {"loras": [["/models"], [".sft"]], "custom_nodes": [["/packs"], []]},
             "folders": {"input": "/input", "output": "/output", "user": "/user"},
             "secret_files": ["/line"],
+            "path": ["/user/ComfyUI"],
+            "packs": {},
         }
         with open(offer := os.path.join(folder, "offer"), "w", encoding="utf-8") as file:
             json.dump({"setup": own, "variables": {}}, file)
@@ -139,12 +147,13 @@ class Setup(unittest.TestCase):
         for path in (*setup["folders"].values(), *setup["model_folders"]["loras"][0]):
             self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
         self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
-        self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/key"]))
+        self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/input", "/output", "/key"]))
 
 
 class Gate(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.dict(vars(folder_paths)))
+        self.enterContext(mock.patch.object(torch, "load", torch.load))
         self.paths = {FILE["digest"]: "/copies/1.safetensors", "sha256:other": "/copies/2.safetensors"}
         self.gate = guest_gate.Gate(lambda _: self.gate.receive_control({"type": "paths", "paths": self.paths}))
 
@@ -170,8 +179,61 @@ class Gate(unittest.TestCase):
             pass
 
         wrapper.__code__ = wrapper.__code__.replace(co_filename="/elsewhere/pack.py")
-        with mock.patch.object(nodes.UNETLoader, "run", wrapper):
-            self.assertRaisesRegex(guest.Refused, "changed by a node pack", self.admit)
+        for cls, reason in ((nodes.UNETLoader, "changed by a node pack"), (nodes.KSampler, "unreviewed code")):
+            with mock.patch.object(cls, "run", wrapper):
+                self.assertRaisesRegex(guest.Refused, reason, self.admit)
+
+    def test_no_loader_reaches_the_pickle_reader(self):
+        self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
+
+
+class Reports(unittest.TestCase):
+    """The first PC's side of the connection."""
+
+    STEP = {"type": "progress", "id": 1, "node": "sampler", "value": 1, "total": 4}
+    END = {"type": "end", "id": 1, "failed_node": "", "finished": ["loader"], "failure": None}
+    DRAW = {"type": "draw", "call": 1, "function": "randn", "count": 4, "dtype": "float32"}
+
+    def receive(self, *reports):
+        """Returns the reports that a link passes on, and its failure. Nothing replies to them."""
+        pipe = io.BytesIO()
+        for report in reports:
+            channel.send(pipe, report)
+        pipe.seek(0)
+        links = queue.SimpleQueue()
+        has_job = threading.Event()
+        reader = types.SimpleNamespace(read=lambda size: has_job.wait() and pipe.read(size))
+        stream = types.SimpleNamespace(reader=reader, writer=io.BytesIO(), close=lambda: None)
+        passed = []
+        guest_link.Link(stream, lambda _, message, __: passed.append(message), links.put).send_job(JOB, {})
+        has_job.set()
+        return passed, links.get(timeout=120).failure
+
+    def test_only_reports_about_the_running_job_pass(self):
+        self.assertEqual(self.receive(self.STEP, self.END), ([self.STEP, self.END], guest_link.LOST))
+        for *good, bad in (
+            ({**self.STEP, "id": 2},),
+            ({**self.STEP, "total": float("nan")},),
+            ({"type": "request", "id": 1},),
+            ({"type": "replay", "id": 1, "reason": "x" * 2000},),
+            (self.END, self.STEP),
+            (self.END, self.DRAW),
+            (self.DRAW, self.DRAW),
+        ):
+            with self.subTest(bad):
+                passed, failure = self.receive(*good, bad)
+                self.assertEqual((passed, failure.summary), (good, "that PC has sent a malformed message"))
+
+    def test_random_changes_of_a_report_are_refused_or_valid(self):
+        rng = random.Random(int(os.environ.get("RAPID_SEED", 1)))
+        failed = {**self.END, "failure": dict.fromkeys(("stage", "summary", "error", "traceback"), "text")}
+        for _ in range(3000):
+            valid = copy.deepcopy(rng.choice((self.STEP, failed)))
+            report = mutate(valid, rng)
+            with contextlib.suppress(guest.Refused):
+                guest.check_report(report := {**(report if isinstance(report, dict) else {}), "type": valid["type"]}, JOB["prompt"])
+                self.assertGreaterEqual(report.get("total", 0) + report.get("value", 0), 0)
+                self.assertIsInstance(failures.parse_failure(report.get("failure") or failed["failure"]).text, str)
 
 
 class Code(unittest.TestCase):

@@ -59,13 +59,13 @@ class Transport(unittest.TestCase):
         self.unstored.append(self.recorder.note_forward(request))
 
     def call(self, value, node_id=SAMPLED_NODE, method="VAE.decode", uses_cluster=True):
-        def compute(sigmas=None, callback=None):
+        def compute(sigmas, noise, latent_image=None, callback=None):
             if uses_cluster:
                 self.forward()
             return value
 
         with self.recorder.running_node(self.job, node_id):
-            self.assertIs(call_cache.intercept(method, compute)(sigmas=torch.ones(2)), value)
+            self.assertIs(call_cache.intercept(method, compute)(*[torch.ones(2)] * 3), value)
         return self.calls.find_call(node_id, 0)
 
     def test_a_large_result_travels_in_parts_and_is_verified(self):

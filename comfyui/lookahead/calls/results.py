@@ -131,6 +131,8 @@ def _pack(call: Call, value: Any) -> Any:
 def unpack(call: Call, result: Result) -> Any:
     """Returns the call's value."""
     value = result["value"]
+    if call.method == keys.SAMPLING and not all(isinstance(part, torch.Tensor) for part in keys.list_parts(value)):
+        raise TypeError("a sampling's result is no latent")
     if call.method == VISION_METHOD:
         output = sys.modules["comfy.clip_vision"].Output()
         vars(output).update(value)

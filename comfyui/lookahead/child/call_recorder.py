@@ -20,7 +20,7 @@ from ...remote import Request
 from ..calls import keys, results
 from ..calls.description import NoKey
 from ..protocol import messages
-from .direct_calls import DirectCalls, TiledFallback
+from .direct_calls import DirectCalls, TiledFallback, check_finite
 from .pipe_client import Withheld
 
 PART_BYTES = 32 << 20  # So neither process holds a further copy of a decoded video.
@@ -117,6 +117,8 @@ class CallRecorder:
             raise Withheld from None
         finally:
             self._call = None
+        if self._direct is not None and result is not None:
+            check_finite(result["value"])
         has_result = False
         # Without a request, a relaying child has computed it on ComfyUI's GPU with a small model of its own.
         if result is not None and (self._direct is not None or running.last_request is not None):

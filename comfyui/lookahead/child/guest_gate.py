@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import comfy.model_management
 import folder_paths
@@ -15,6 +15,7 @@ import nodes
 import torch
 
 from ...prompts import graph, moves
+from ..calls import reviews
 from ..core.options import Imports, Permissions
 from ..driver import catalog, files, memory
 from ..protocol import guest, messages
@@ -34,6 +35,7 @@ class Gate:
         self._changes = 0  # How often a name has meant another file than before.
         folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
         folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
+        torch.load = _refuse_pickle  # ComfyUI's loaders call it for any file that is not named safetensors.
 
     def receive_control(self, message: Mapping[str, Any]) -> None:
         if message["type"] == "paths":
@@ -48,7 +50,7 @@ class Gate:
         """Returns the request for a messages.GuestJob, or raises Refused."""
         guest.check_job(job, own_classes)
         prompt = job["prompt"]
-        _check_code(prompt)
+        _check_code(prompt, own_classes)
         self._find_files(job["files"])
         return {
             "type": "job",
@@ -69,7 +71,7 @@ class Gate:
             "caches_calls": job["caches_calls"],
             "expects_replay": False,
             "returned": job["returned"],
-            "direct_children": 1,  # The owner's ComfyUI may run too.
+            "direct_children": 0,  # A prompt of the owner's ComfyUI ends this process.
         }
 
     def _find_files(self, wanted: dict[str, messages.GuestFile]) -> None:
@@ -95,11 +97,19 @@ class Gate:
         self._send_control({"type": "usage", "is_working": is_working, "gpu_bytes": int(gpu_bytes)})
 
 
-def _check_code(prompt: graph.Prompt) -> None:
-    """Raises Refused if one of this PC's packs would load a model differently. No key could notice that."""
+def _refuse_pickle(*args: Any, **kwargs: Any) -> NoReturn:
+    raise Refused("a job may not load a pickle file")
+
+
+def _check_code(prompt: graph.Prompt, own_classes: frozenset[str]) -> None:
+    """Raises Refused if one of this PC's packs has changed a node, which could then do more than its listed class."""
     for node, value in prompt.items():
-        if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS:
+        name = value["class_type"]
+        if name not in nodes.NODE_CLASS_MAPPINGS:
             raise Refused(f"its ComfyUI lacks {graph.describe_node(prompt, node)}")
+        is_known = reviews.is_known_node(name, nodes.NODE_CLASS_MAPPINGS[name])
+        if not is_known and name not in own_classes and not moves.has_replacement(name):
+            raise Refused(f"{graph.describe_node(prompt, node)} has unreviewed code on that PC")
     for node, move in moves.find_moves(prompt, catalog.Catalog(Permissions(), Imports()).describe_host()).items():
         if move.is_wrapped:
             raise Refused(f"{graph.describe_node(prompt, node)} is changed by a node pack of that PC")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -28,12 +29,20 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     empty = os.path.join(work_folder, "models")
     listed = setup["model_folders"].items()
     setup["model_folders"] = {kind: entry if kind == PACKS_FOLDER else [[empty], entry[1]] for kind, entry in listed}
+    needed = [work_folder, sys.executable, *setup["path"], *setup["packs"].values()]
+    setup["secret_files"] += [folder for folder in setup["folders"].values() if not _holds_any(folder, needed)]
     setup["folders"] = {name: os.path.join(work_folder, name) for name in setup["folders"]}
     for folder in (empty, *setup["folders"].values()):
         os.makedirs(folder, exist_ok=True)
     setup["secret_files"] += host["secret_files"]
+    setup["flags"]["gpu_only"] = False  # The sender would get its results on the GPU.
     setup.update(scratch=host["scratch"], gpu_uuid=uuid, is_direct=True)
     return setup
+
+
+def _holds_any(folder: str, paths: Sequence[str]) -> bool:
+    prefix = os.path.join(os.path.realpath(folder), "")
+    return any(os.path.join(os.path.realpath(path), "").startswith(prefix) for path in paths)
 
 
 def apply_precision(setup: dict[str, Any], hello: Mapping[str, Any], precision_flags: Sequence[str]) -> None:

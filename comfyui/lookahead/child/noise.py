@@ -22,6 +22,8 @@ from ..protocol.messages import RANDOM_FUNCTIONS
 
 # These draw a number for each weight, only to round it.
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")
+# That ask ComfyUI in one call. The SDE samplers whose names end in _gpu make a new one for each of a thousand draws.
+MAX_GENERATORS = 32
 
 
 class Drawn(NamedTuple):
@@ -35,6 +37,11 @@ Ask = Callable[[str, int, torch.dtype, torch.Tensor], Drawn]  # It takes the fie
 class UnknownDraw(RuntimeError):
     def __init__(self) -> None:
         super().__init__("it draws random numbers on the GPU in a way that ComfyUI's GPU cannot repeat")
+
+
+class TooManyDraws(RuntimeError):
+    def __init__(self) -> None:
+        super().__init__("its sampler draws noise dozens of times per step, and that GPU's numbers differ from ComfyUI's")
 
 
 class _DefaultGenerator:
@@ -56,6 +63,7 @@ class NoiseSupply:
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
         self._states: dict[Any, torch.Tensor] = {}  # By each watched generator, after its latest known draw.
+        self._asking: set[Any] = set()  # The generators for which this call has asked ComfyUI.
         # Both GPUs have given the same numbers for these functions, counts and dtypes, so ComfyUI is not asked again.
         self._equal_draws: set[tuple[str, int, torch.dtype]] = set()
 
@@ -63,6 +71,7 @@ class NoiseSupply:
     def supplying(self) -> Iterator[None]:
         """Surrounds a whole call. Raises UnknownDraw if that call has used a generator of the GPU in another way."""
         replacements: dict[str, Any] = {"Generator": self._make_generator_class()}
+        replacements["manual_seed"] = self._check_before(torch.manual_seed)
         for function in RANDOM_FUNCTIONS:
             for name in (function, f"{function}_like"):
                 replacements[name] = self._wrap(function, getattr(torch, name))
@@ -76,6 +85,17 @@ class NoiseSupply:
         finally:
             vars(torch).update(originals)
             self._states = {}
+            self._asking = set()
+
+    def _check_before(self, seed: Callable[[int], Any]) -> Callable[[int], Any]:
+        """A new seed would hide an unknown draw."""
+
+        @functools.wraps(seed)
+        def check_and_seed(*args: Any, **kwargs: Any) -> Any:
+            self._read_known_state(self._default)
+            return seed(*args, **kwargs)
+
+        return check_and_seed
 
     def _make_generator_class(self) -> type:
         real_class = self._generator_class
@@ -110,6 +130,9 @@ class NoiseSupply:
         signature = (function, result.numel(), result.dtype)
         if signature in self._equal_draws:
             return
+        self._asking.add(generator)
+        if len(self._asking) > MAX_GENERATORS:
+            raise TooManyDraws
         drawn = self._ask(*signature, before)
         own_values = result.as_strided((result.numel(),), (1,))
         values = drawn.values.to(result.device)

@@ -136,7 +136,10 @@ def disable_power_throttling() -> None:
 def describe_start_failure(error: BaseException, stage: str) -> messages.StartFailed:
     """Returns the last message of a child that cannot start."""
     text = "".join(traceback.format_exception(error))
-    return {"type": "failed", "stage": stage, "error": f"{type(error).__name__}: {error}", "traceback": text}
+    cause = f"{type(error).__name__}: {error}"
+    if isinstance(error, SystemExit):
+        cause += " (ComfyUI exits if it lacks the package for a flag such as --use-sage-attention)"
+    return {"type": "failed", "stage": stage, "error": cause, "traceback": text}
 
 
 def start_worker(
@@ -202,7 +205,10 @@ def main() -> None:
     except BaseException as error:  # ComfyUI's start-up may also call sys.exit
         send(describe_start_failure(error, "start"))
     else:
-        worker.serve(inbox, ready)
+        try:
+            worker.serve(inbox, ready)
+        except BaseException:
+            traceback.print_exc()
     os._exit(1)  # a pack's thread could keep the process alive
 
 

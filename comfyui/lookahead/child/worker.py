@@ -32,7 +32,7 @@ from ..calls import interception
 from ..core import failures
 from ..driver import files, job_errors, memory, readiness_job, sources, survey
 from ..executor import user_prompt
-from ..protocol import guest, messages, payload
+from ..protocol import messages, payload
 from . import stand_ins
 from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
@@ -42,6 +42,8 @@ from .pipe_client import Naming, PipeClient, Questions
 from .start_ups import StartUps
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
+GUEST_IDLE_SECONDS = 900.0  # Its sender usually ends it sooner.
+MAX_WAITING_JOBS = 2  # An honest sender has one, and perhaps an Unload.
 
 Inbox = queue.SimpleQueue[tuple[Any, bytes]]  # It has a messages.ToChild, or a guest's message from its agent.
 
@@ -161,7 +163,7 @@ class Worker:
         else:
             self.report({"type": "ready", "sources": sources.describe()})  # type: ignore[arg-type]
         while True:
-            job, inputs = jobs.get()
+            job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
             if job["type"] == "unload":
                 self._unload()
                 self._report_usage(is_working=False)
@@ -191,7 +193,7 @@ class Worker:
         """Returns None for another PC's job that this one has refused."""
         try:
             return job if self._gate is None else self._gate.admit(job, self._own_classes)
-        except guest.Refused as refusal:
+        except Exception as refusal:  # Another PC may send any values.
             failure = job_errors.describe_error(refusal, "")
             failure.update({"stage": failures.PREPARE, "summary": "that PC has refused the job", "error": str(refusal)})
             self.report({"type": "end", "id": job["id"], "failure": failure, "finished": [], "failed_node": ""})
@@ -234,8 +236,11 @@ class Worker:
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
             elif message["type"] == "unload":
-                jobs.put((message, {}))
+                if jobs.qsize() < MAX_WAITING_JOBS:
+                    jobs.put((message, {}))
             else:
+                if self._gate is not None and jobs.qsize() > MAX_WAITING_JOBS:
+                    os._exit(1)
                 self.report({"type": "active", "id": message["id"], "passed": []})
                 jobs.put((message, inputs))
                 inputs = {}
@@ -270,7 +275,7 @@ class Worker:
     def _return_outputs(self, job: messages.JobRequest) -> None:
         for node, sockets in job["returned"].items():
             if (entry := self._executor.caches.outputs.get_local(node)) is not None:
-                outputs = [listed if socket in sockets else [] for socket, listed in enumerate(entry.outputs)]
+                outputs: list[list[Any]] = [listed if socket in sockets else [] for socket, listed in enumerate(entry.outputs)]
                 if values.is_data(outputs):
                     send_in_parts(self.report, job["id"], messages.name_outputs(node), outputs)
 

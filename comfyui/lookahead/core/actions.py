@@ -127,7 +127,6 @@ class PrepareJob(Action):
     job: Job
     sent: Mapping[str, Outputs]  # By node: the outputs that the child gets from ComfyUI.
     epoch: int  # A child drops its cache when this changes.
-    gpu_memory_bytes: int = 0  # Of the job's GPU.
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from .job import Job, Phase, Purpose
 from .options import Imports
 from .pace import Loaded
 from .pool import Loss
-from .refusals import ALL_KINDS
+from .refusals import ALL_WORK
 from .state import State
 
 MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
@@ -47,7 +47,7 @@ def note_exit(state: State, event: events.ChildExited) -> None:
 
 
 def refuse_guests(state: State, event: events.GuestRefused) -> None:
-    state.refusals.add(event.gpu, ALL_KINDS, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
+    state.refusals.add(event.gpu, ALL_WORK, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
 
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
@@ -88,8 +88,8 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
         return
     job = child.job
     job.failure = event.failure
-    if event.needs_agent or job.is_direct and job.purpose is Purpose.CHOSEN:
-        jobs.leave_to_agent(state, job, event.error)
+    if event.needs_agent:
+        jobs.leave_to_agent(state, job, event.error, is_temporary=True)
     elif job.purpose.is_for_prompt:
         jobs.count_failure(state, job)
         jobs.fail(state, job, f"cannot start: {event.error}")

@@ -22,6 +22,7 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
         running.chosen_gpu = name
         running.chosen_since = state.now
         running.has_had_chosen_job = False
+        running.chosen_obstacle = ""
         running.has_declined_job = False
         state.shortage = ""  # It may be about another kind of child.
         if earlier := state.jobs.get(running.item.plan.key):
@@ -39,16 +40,18 @@ def _decide(state: State, running: Running, returned: Link | None) -> Decision:
     gpu = running.chosen_gpu
     plan = running.item.plan
     if gpu not in state.pool.direct_gpus:
-        return Decision(Choice.COMPUTE, state.explain_agent(plan, gpu))
+        return Decision(Choice.COMPUTE, running.chosen_obstacle or state.explain_agent(plan, gpu))
     job = state.jobs.get(plan.key)
     if job is not None and job.purpose is Purpose.CHOSEN:
         is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
     child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
     if obstacle := _find_obstacle(state, running, child):
-        state.refusals.add(gpu, plan.kind, obstacle)  # The next question leaves the GPU to the agent.
+        running.chosen_obstacle = obstacle  # The next question leaves the GPU to the agent.
+        state.setbacks.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True
+        state.outbox.log(f"this prompt waits for {gpu}, which may first copy and load its models")
         jobs.start(state, running.item, gpu, child, Purpose.CHOSEN, "the user has chosen it")
         state.jobs[plan.key].returned = returned
     elif child is not None and child.job is not None and not child.job.is_done:

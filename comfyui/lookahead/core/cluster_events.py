@@ -94,6 +94,7 @@ def _forget_outdated_failures(state: State) -> None:
     """A GPU gets new attempts with another driver or version, and with clearly more memory if it was full."""
     if not state.is_comfyui_idle:  # Until the next queue, the tab shows the cause.
         state.failures.forget_expired(state.now)
+        state.refusals.forget_expired(state.now)
     for gpu in state.household.gpus:
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue

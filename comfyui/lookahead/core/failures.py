@@ -34,6 +34,7 @@ NODE = "node"  # a node runs in a child
 WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.
 OUTAGE_STAGES = ("connection", "paused")
+COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 # These may pass when a PC has more free memory.
 FULL_GPU_STAGES = ("plan", "memory")
 RAM = "ram"  # The GPUs of one PC lack RAM. Nothing reports the end of that, so such failures expire.

@@ -29,7 +29,7 @@ def list_gpus(state: State) -> tuple[GPU, ...]:
 
 
 def identify(state: State, gpu: GPU) -> proofs.Subject:
-    return gpu.identity, state.settings.permissions
+    return gpu.identity, state.settings.permissions, gpu.name in state.pool.direct_gpus
 
 
 def is_tested_now(state: State, gpu: str) -> bool:

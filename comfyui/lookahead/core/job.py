@@ -9,7 +9,7 @@ import dataclasses
 import enum
 from typing import TYPE_CHECKING
 
-from ...prompts.graph import Link
+from ...prompts.graph import Link, ancestors
 from ...prompts.plan import Cut, Plan
 from .failures import Failure
 from .pace import Pace
@@ -98,6 +98,12 @@ class Job:
     @property
     def has_sampled(self) -> bool:
         return self.phase in (Phase.FINISHED, Phase.FINISHED_IN_PART)
+
+    @property
+    def has_failed_here(self) -> bool:
+        """Whether a guest's job has failed in one of the nodes that prepare its data on ComfyUI's PC."""
+        prompt = self.plan.child_prompt
+        return self.failed_node in ancestors(prompt, self.plan.guest_inputs)
 
     def list_nodes(self) -> list[str]:
         """Returns the nodes that the child has run, or is expected to."""

@@ -5,18 +5,21 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from ...prompts import graph
 from ...prompts.plan import Cut, Mode, Plan
 from . import failures
 from .actions import DiscardJob, PrepareJob
-from .job import ClusterFault, Job, Purpose
+from .job import ClusterFault, Job, Phase, Purpose
 from .pace import Loaded, Pace
 from .pool import Child
 from .queued import Held, Queued
-from .refusals import ALL_KINDS
+from .refusals import ALL_WORK, TEMPORARY_SECONDS
 from .state import State
+
+TEMPORARY_STAGES = (failures.CHILD_MEMORY, failures.COPY)  # A direct job may later succeed after these.
 
 
 def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, reason: str) -> Job:
@@ -42,8 +45,7 @@ def prepare(state: State, job: Job, child: Child, held: Mapping[str, Held]) -> N
     """Reserves a child for a job, and has the driver make its request."""
     sent = {node: held[job.plan.digests[node]].outputs for node in job.cut.sent}
     state.pool.reserve(child, job)
-    gpu = state.household.find(job.gpu)
-    state.outbox.add(PrepareJob(job, sent, state.epoch, gpu.memory_bytes if gpu else 0))
+    state.outbox.add(PrepareJob(job, sent, state.epoch))
 
 
 def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, reason: str) -> None:
@@ -80,7 +82,7 @@ def drop_kind(state: State, kind: str, reason: str) -> None:
 def require_replay(state: State, plan: Plan, reason: str) -> None:
     """Has ComfyUI replay the present and later jobs of a workflow with the cluster's loaders."""
     state.replays.require(plan, reason)
-    for job in [job for job in state.jobs.values() if job.plan.kind == plan.kind]:
+    for job in [job for job in state.jobs.values() if job.plan.structure == plan.structure]:
         job.replay_reason = job.replay_reason or reason
         if job.is_direct:  # It has no answers to single forwards.
             _withdraw(state, job, f"only the agent can compute it, because of {reason}")
@@ -89,6 +91,8 @@ def require_replay(state: State, plan: Plan, reason: str) -> None:
 def _withdraw(state: State, job: Job, reason: str) -> None:
     """Ends a direct job without a backoff, so that the agent can take its prompt at once."""
     state.switch.forget_gpu(job.plan, job.gpu)
+    if child := state.pool.find_own(job.gpu):
+        child.loaded = Loaded()
     if state.running is not None and state.running.job is job:
         state.pool.cancel(state.now, job, reason)  # The prompt can use the results that have arrived.
     else:
@@ -96,18 +100,23 @@ def _withdraw(state: State, job: Job, reason: str) -> None:
     state.outbox.tick_soon()
 
 
-def leave_to_agent(state: State, job: Job, reason: str) -> None:
-    """Has the agent compute all jobs like a direct one that has failed."""
+def leave_to_agent(state: State, job: Job, reason: str, is_temporary: bool = False) -> None:
+    """Has the agent compute all jobs like a direct one that has failed. A finished sampling is still used."""
+    is_temporary |= job.failure is not None and job.failure.stage in TEMPORARY_STAGES
+    work = ALL_WORK if job.purpose is Purpose.READINESS else job.plan.structure
+    state.refusals.add(job.gpu, work, reason, state.now + TEMPORARY_SECONDS if is_temporary else math.inf)
     if job.failure is not None:
         state.failures.keep(state.now, job.gpu, job.failure)
-    state.refusals.add(job.gpu, ALL_KINDS if job.purpose is Purpose.READINESS else job.plan.kind, reason)
-    _withdraw(state, job, reason)
+    if job.phase is Phase.FINISHED_IN_PART:
+        state.switch.forget_gpu(job.plan, job.gpu)
+    else:
+        _withdraw(state, job, reason)
 
 
 def distrust_guest(state: State, job: Job, reason: str) -> None:
     """Leaves a workflow to the agent, because a guest's calls have no keys or other ones. That PC may be the cause."""
-    for other in [other for other in state.jobs.values() if other.gpu == job.gpu and other.plan.kind == job.plan.kind]:
-        if other.is_guest:
+    for other in list(state.jobs.values()):
+        if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
             leave_to_agent(state, other, f"of {reason}")
 
 
@@ -115,10 +124,10 @@ def could_agent_succeed(job: Job) -> bool:
     """Returns whether a direct job has failed, other than in a node that uses no model and so fails in any child."""
     if not job.is_direct or job.failure is None:
         return False
-    if job.is_guest:  # Any node may fail only on that PC.
+    if job.is_guest and not job.has_failed_here:  # Any node may fail only on that PC.
         return job.failure.stage not in failures.OUTAGE_STAGES
     value = job.cut.prompt.get(job.failed_node)
-    if value is None or job.failed_node in job.plan.moves or job.purpose is Purpose.CHOSEN:
+    if value is None or job.failed_node in job.plan.moves:
         return True
     return not job.plan.objects.isdisjoint(graph.links(value).values())
 

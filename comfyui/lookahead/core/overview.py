@@ -13,7 +13,7 @@ from . import failures, health, outlook, reasons
 from .forecast import HERE
 from .gpus import GPU
 from .queued import Queued
-from .refusals import ALL_KINDS
+from .refusals import ALL_WORK
 from .state import State
 
 MAX_RECORDS = 10  # The tab shows so many.
@@ -69,7 +69,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "reason": health.write_sentence(absence, state) if absence else "",
         "engine": "agent" if agent_reason else "comfyui",
         "engine_text": f"distorch's agent computes on it, because {agent_reason}." if agent_reason else DIRECT,
-        "can_retry": bool(state.refusals.find_reason(gpu.name, plan.kind if plan else ALL_KINDS)),
+        "can_retry": bool(state.refusals.find_reason(gpu.name, plan.structure if plan else ALL_WORK)),
     }
 
 

@@ -13,8 +13,11 @@ from ...prompts.plan import Mode, Plan, find_cluster_node
 from . import jobs
 from .gpus import GPU
 from .pace import Loaded
+from .pool import Child
 from .queued import EVERY_GPU
 from .state import State
+
+SETTLE_SECONDS = 120.0
 
 
 def update(state: State) -> None:
@@ -45,7 +48,9 @@ def _belongs_to_child(state: State, gpu: GPU) -> bool:
     if (running := state.running) is not None:
         plan = running.item.plan
         if running.chosen_gpu == name:
-            return state.is_direct(plan, name)
+            return state.is_direct(plan, name) and not running.chosen_obstacle
+        if running.gpu == name:  # Its replay sends the missing forwards to the agent.
+            return False
         if running.chosen_gpu == EVERY_GPU or plan.mode is Mode.SHARED or find_cluster_node(running.item.prompt):
             return False  # The coordinator may place a model on any GPU.
     if not state.settings.uses_other_gpus and not (state.latest and state.latest.run_on):
@@ -53,22 +58,29 @@ def _belongs_to_child(state: State, gpu: GPU) -> bool:
     child = state.pool.find_own(name)
     if child is not None and child.job is not None and not child.job.is_done:
         return is_direct
-    owners = {state.is_direct(plan, name) for plan in _list_next_plans(state, name)}
+    if not state.is_direct(None, name):
+        return False
+    owners = {state.is_direct(plan, name) for plan in _list_next_plans(state, name, child)}
     if owners:
         return is_direct if is_direct in owners else not is_direct
     if state.latest is not None:
-        return is_direct and state.is_direct(state.latest.plan, name)
+        return is_direct
     # Before the first prompt, only a readiness job would run, which must not evict a model.
-    return state.is_direct(None, name) and (is_direct or not gpu.holds_agents_model)
+    return is_direct or not gpu.holds_agents_model
 
 
-def _list_next_plans(state: State, gpu: str) -> list[Plan]:
-    """Returns the plans of the prompts that have no job yet, and otherwise that of the latest prompt."""
+def _list_next_plans(state: State, gpu: str, child: Child | None) -> list[Plan]:
+    """Returns the plans of the prompts that have no job yet, and otherwise that of the latest prompt.
+
+    A user may alternate between two workflows, so a single prompt takes no loaded GPU from its owner at once.
+    """
 
     def is_candidate(plan: Plan) -> bool:
         return bool(plan.targets) and state.may_try(plan, gpu)
 
     items = [*state.list_waiting(), *state.list_open_guess()]
     waiting = [item.plan for item in items if state.is_eligible(item) and not state.has_job(item)]
-    latest = [state.latest.plan] if state.latest else []
+    has_settled = state.is_comfyui_idle and state.now - state.last_prompt_end >= SETTLE_SECONDS
+    is_loaded = child is not None and bool(child.loaded.files)
+    latest = [state.latest.plan] if state.latest and (has_settled or not is_loaded) else []
     return list(filter(is_candidate, waiting)) or list(filter(is_candidate, latest))

@@ -42,7 +42,8 @@ def plan(state: State, tick: events.Tick) -> None:
     _run_loaders(state)
     _free_unused_gpus(state)
     _tidy_after_queue(state)
-    state.outbox.add(FollowCopies(early_copies, [job.gpu for job in state.jobs.values() if job.is_loading]))
+    loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose is Purpose.CHOSEN]
+    state.outbox.add(FollowCopies(early_copies, loading))
     state.outbox.add(TickAfter(_choose_interval(state)))
 
 
@@ -171,7 +172,8 @@ def _reserve_memory(state: State, children: int) -> None:
     items = [*state.list_waiting(), *state.list_open_guess(), *(job.item for job in state.list_active_jobs())]
     needed = (state.caps.find(item.plan.kind, item.plan.own_model_bytes) for item in items)
     starting = children - sum(child.is_ready for child in state.pool.list_relaying())
-    reserve = ReserveMemory(starting, children, max(needed, default=caps.WORKING_BYTES), len(state.pool.list_direct()))
+    job_bytes = max(needed, default=caps.WORKING_BYTES)
+    reserve = ReserveMemory(starting, children, job_bytes, state.pool.count_loaded_direct())
     if reserve != state.reserve:
         state.reserve = reserve
         state.outbox.add(reserve)

@@ -99,7 +99,8 @@ class Pool:
         self._outbox = outbox
         self._history = history
         self._ids = itertools.count(1)
-        self._has_native_start_failure = False  # A child could not open the GPU, or has crashed at its start.
+        # A child for these could not open its GPU, or has crashed at its start. "" stands for all relaying children.
+        self._native_start_failures: set[str] = set()
         self._failure_count = 0
         self._next_start = 0.0
 
@@ -119,6 +120,10 @@ class Pool:
 
     def list_direct(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_direct]
+
+    def count_loaded_direct(self) -> int:
+        """Returns how many direct children hold models, or are about to."""
+        return sum(child.job is not None or bool(child.loaded.files) for child in self.list_direct())
 
     @property
     def ready_count(self) -> int:
@@ -198,7 +203,7 @@ class Pool:
         self.children[child.id] = child
         self.has_started = True
         uuid = direct_gpu.uuid if direct_gpu else ""
-        self._outbox.add(StartChild(child.id, not self._has_native_start_failure, reason, uuid))
+        self._outbox.add(StartChild(child.id, child.gpu not in self._native_start_failures, reason, uuid))
 
     def close_guest(self, gpu: str) -> None:
         if gpu in self.guest_gpus:
@@ -231,7 +236,8 @@ class Pool:
         """A direct child's failure does not count against the others, which leave its GPU to the agent."""
         self._remove(child, failure.summary)
         self.has_started = False
-        self._has_native_start_failure |= failure.stage == failures.GPU
+        if failure.stage == failures.GPU:
+            self._native_start_failures.add(child.gpu)
         if child.is_direct:
             return Loss(direct_gpu=child.gpu, failure=failure)
         self._count_failure(now, failures.CHILD, failure)
@@ -251,7 +257,7 @@ class Pool:
         child.expect_message(now, ACCEPT_SECONDS)
         child.has_had_job = True
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
-        self._outbox.add(SendJob(job, child.id, gpu_bytes, len(self.list_direct())))
+        self._outbox.add(SendJob(job, child.id, gpu_bytes, self.count_loaded_direct()))
 
     def note_progress(self, now: float, child: Child) -> None:
         if child.job is not None and child.is_working:
@@ -285,7 +291,8 @@ class Pool:
         output = () if child.has_seen_prompt else child.status.output
         failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, output)
         if not child.is_ready and not child.importing:
-            self._has_native_start_failure |= verb == "crashes"
+            if verb == "crashes":
+                self._native_start_failures.add(child.gpu)
             return self.fail_start(now, child, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
         failed_job = self._remove(child, failure.text)
         if child.importing:

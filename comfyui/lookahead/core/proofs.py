@@ -19,7 +19,7 @@ from .options import Permissions
 PLAN = Plan()  # The plan of every readiness job.
 FULL_RETRY_SECONDS = 5.0  # Between two looks at a GPU that is too full for the demo model.
 
-Subject = tuple[Identity, Permissions]  # A proof is about these.
+Subject = tuple[Identity, Permissions, bool]  # A proof is about these, and about whether its job was direct.
 
 
 @dataclasses.dataclass(frozen=True)

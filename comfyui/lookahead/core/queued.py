@@ -116,6 +116,7 @@ class Running:
     chosen_gpu: str = ""  # The one that the user has chosen, or EVERY_GPU while all compute together.
     chosen_since: float = 0.0
     has_had_chosen_job: bool = False
+    chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.

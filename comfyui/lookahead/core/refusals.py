@@ -6,40 +6,55 @@
 from __future__ import annotations
 
 import collections
+import math
+from typing import NamedTuple
 
 from .actions import Outbox, Topic
 
-MAX_REASONS = 128
+MAX_REFUSALS = 128
 MAX_START_FAILURES = 2  # On Windows, the second child starts without the low integrity level.
-ALL_KINDS = ""
+TEMPORARY_SECONDS = 600.0  # For a cause that may pass, such as a lack of memory.
+ALL_WORK = ""  # It stands in the place of a Plan.structure.
+
+
+class _Refusal(NamedTuple):
+    reason: str
+    expiry: float
 
 
 class Refusals:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._reasons: dict[tuple[str, str], str] = {}  # By GPU and Plan.kind, the oldest first.
+        self._refusals: dict[tuple[str, str], _Refusal] = {}  # By GPU and Plan.structure, the oldest first.
+        self._expired: collections.deque[tuple[str, str]] = collections.deque(maxlen=MAX_REFUSALS)  # Each does so once.
         self._start_failures: collections.Counter[str] = collections.Counter()  # By GPU.
 
-    def find_reason(self, gpu: str, kind: str) -> str:
+    def find_reason(self, gpu: str, work: str) -> str:
         """Returns a clause, or "" if a direct child may try."""
-        return self._reasons.get((gpu, ALL_KINDS)) or self._reasons.get((gpu, kind), "")
+        refusal = self._refusals.get((gpu, ALL_WORK)) or self._refusals.get((gpu, work))
+        return refusal.reason if refusal else ""
 
-    def add(self, gpu: str, kind: str, reason: str) -> None:
-        if self.find_reason(gpu, kind):
+    def add(self, gpu: str, work: str, reason: str, expiry: float = math.inf) -> None:
+        if self.find_reason(gpu, work):
             return
-        self._reasons[gpu, kind] = reason
-        self._reasons = dict(list(self._reasons.items())[-MAX_REASONS:])
-        subject = "all jobs" if kind == ALL_KINDS else "this workflow"
+        self._refusals[gpu, work] = _Refusal(reason, math.inf if (gpu, work) in self._expired else expiry)
+        self._refusals = dict(list(self._refusals.items())[-MAX_REFUSALS:])
+        subject = "all jobs" if work == ALL_WORK else "this workflow"
         self._outbox.log(f"distorch's agent computes {subject} on {gpu}, because {reason}", Topic.SETBACK)
 
     def count_start_failure(self, gpu: str, reason: str) -> None:
         self._start_failures[gpu] += 1
         if self._start_failures[gpu] >= MAX_START_FAILURES:
-            self.add(gpu, ALL_KINDS, reason)
+            self.add(gpu, ALL_WORK, reason)
+
+    def forget_expired(self, now: float) -> None:
+        self._expired.extend(key for key, refusal in self._refusals.items() if now >= refusal.expiry)
+        self._refusals = {key: refusal for key, refusal in self._refusals.items() if now < refusal.expiry}
 
     def forget_gpu(self, gpu: str) -> None:
-        self._reasons = {key: reason for key, reason in self._reasons.items() if key[0] != gpu}
+        self._refusals = {key: refusal for key, refusal in self._refusals.items() if key[0] != gpu}
 
     def reset(self) -> None:
-        self._reasons = {}
+        self._refusals = {}
+        self._expired.clear()
         self._start_failures.clear()

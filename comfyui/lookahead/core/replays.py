@@ -15,7 +15,7 @@ OWN_LOADERS = "distorch's loaders"
 class Replays:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._reasons: dict[str, str] = {}  # By Plan.kind, the oldest first.
+        self._reasons: dict[str, str] = {}  # By Plan.structure, the oldest first.
         self._suspects: list[str] = []  # The kinds whose latest whole call has had other inputs than in its job.
 
     def find_reason(self, plan: Plan) -> str:
@@ -24,12 +24,12 @@ class Replays:
             return OWN_LOADERS
         if plan.unknown_node:
             return f"{plan.unknown_node}, which may change a model"
-        return self._reasons.get(plan.kind, "")
+        return self._reasons.get(plan.structure, "")
 
     def require(self, plan: Plan, reason: str) -> None:
-        if plan.kind in self._reasons:
+        if plan.structure in self._reasons:
             return
-        self._reasons[plan.kind] = reason
+        self._reasons[plan.structure] = reason
         self._reasons = dict(list(self._reasons.items())[-MAX_KINDS:])
         text = f"this workflow's prompts from other GPUs take more of ComfyUI's time, because of {reason}"
         self._outbox.log(text, Topic.SETBACK)

@@ -22,7 +22,7 @@ from .pool import Pool
 from .proofs import Proofs
 from .queued import Held, Queued, Running
 from .records import Records
-from .refusals import ALL_KINDS, Refusals
+from .refusals import ALL_WORK, Refusals
 from .replays import Replays
 from .setbacks import Setbacks
 from .switch import Switch
@@ -50,6 +50,7 @@ class State:
         self.is_executing = False
         self.running: Running | None = None
         self.latest: Queued | None = None  # The running prompt, or the last one, of those with a plan.
+        self.last_prompt_end = 0.0
         self.has_succeeded = False  # The last prompt has succeeded.
         self.items: list[Queued] = []  # The prompts of the latest reading, with the running one and the guess.
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
@@ -201,11 +202,11 @@ class State:
         if not self.settings.allows_direct_jobs or not self.settings.samples_ahead:
             return NO_DIRECT_JOBS if self.settings.samples_ahead else "nothing is sampled ahead"
         if plan is None:
-            return self.refusals.find_reason(gpu, ALL_KINDS)
+            return self.refusals.find_reason(gpu, ALL_WORK)
         if cause := self.replays.find_reason(plan):
             return f"of {cause}"
         guest_obstacle = plan.guest_obstacle if listed.accepts_guests else ""
-        return plan.direct_obstacle or guest_obstacle or self.refusals.find_reason(gpu, plan.kind)
+        return plan.direct_obstacle or guest_obstacle or self.refusals.find_reason(gpu, plan.structure)
 
     def is_direct(self, plan: Plan | None, gpu: str) -> bool:
         return not self.explain_agent(plan, gpu)

@@ -91,6 +91,7 @@ def place(state: State, running: Running, event: events.TurnPlaced) -> None:
             jobs.give_up(state, job, running.local_reason)
     if running.job is None:
         choices.reserve_home(state)
+    ownership.update(state)
     state.outbox.tick_soon()
 
 
@@ -185,6 +186,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     plan = item.plan
     state.turn_changes += 1
     state.running = None
+    state.last_prompt_end = state.now
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
     _learn_times(state, running, event)

@@ -17,6 +17,7 @@ from typing import IO, TypeVar
 MAX_RAM_BYTES = 16 << 20  # of one job
 MAX_BYTES = 4 << 30  # of one job; no job starts while all jobs together have as much
 MAX_RECENT_BYTES = 128 << 20
+MAX_RECENT_PARTS = 4096
 CHUNK_BYTES = 512 << 10  # are verified while they are in the CPU's cache
 
 T = TypeVar("T")
@@ -71,9 +72,9 @@ class RecentParts:
 
     def add(self, name: tuple[str, ...], body: bytes) -> None:
         with self._lock:
-            if len(body) <= MAX_RECENT_BYTES // 4:
+            if 0 < len(body) <= MAX_RECENT_BYTES // 4:
                 self._bodies[name] = bytes(body)
-            while sum(map(len, self._bodies.values())) > MAX_RECENT_BYTES:
+            while sum(map(len, self._bodies.values())) > MAX_RECENT_BYTES or len(self._bodies) > MAX_RECENT_PARTS:
                 del self._bodies[next(iter(self._bodies))]
 
     def find(self, name: tuple[str, ...]) -> bytes | None:

@@ -20,7 +20,6 @@ from . import loader_host
 
 log = logging.getLogger("distorch")
 
-ABOUT_JOBS = ("active", "progress", "call", "part", "replay", "discarded", "repeated", "end")
 LOST = failures.Failure("connection", "the connection to that PC has ended", "")
 # These are by the code with which an agent ends a stream. Any other code is a fault.
 INTERRUPTIONS = {
@@ -39,7 +38,10 @@ class Link:
     ) -> None:
         self.sources: messages.Sources | None = None  # It is set when the guest is ready.
         self.failure: failures.Failure | None = None  # It is set when the connection has ended.
-        self.job_id = 0  # The guest may only report about this job.
+        self._job: messages.GuestJob | None = None  # The guest may only report about this job, until its end.
+        self._report_count = 0
+        self._is_reply_sent = threading.Event()  # A guest asks for one draw at a time.
+        self._is_reply_sent.set()
         self._stream = stream
         self._on_message = on_message
         self._on_close = on_close
@@ -54,7 +56,8 @@ class Link:
 
     def send_job(self, job: messages.GuestJob, inputs: Mapping[str, bytes]) -> None:
         """inputs are by the digests of their content."""
-        self.job_id = job["id"]
+        self._job = job
+        self._report_count = 0
         for digest in inputs.keys() - self._inputs:
             self.send({"type": "input", "digest": digest}, inputs[digest])
         self._inputs = frozenset(inputs)
@@ -67,6 +70,8 @@ class Link:
     def _write(self) -> None:
         with contextlib.suppress(OSError, ValueError):  # _read reports the end.
             while item := self._outbox.get():
+                if item[0]["type"] == "reply":
+                    self._is_reply_sent.set()
                 channel.send(self._stream.writer, *item)
                 del item  # frees the payload
 
@@ -94,11 +99,31 @@ class Link:
             return INTERRUPTIONS.get(message["code"]) or _describe_exit(message)
         if kind == "failed":
             return failures.parse_failure({**message, "stage": failures.START, "summary": "ComfyUI's code cannot start there"})
-        if kind == "ready":
+        if kind == "ready" and self.sources is None:
             self.sources = _parse_sources(message["sources"])
-        elif kind == "draw" or kind in ABOUT_JOBS and message["id"] == self.job_id:
+        elif kind != "abort":
+            self._check(message)
             self._on_message(self, message, payload)
         return None
+
+    def _check(self, message: dict[str, Any]) -> None:
+        job = self._job
+        kind = message["type"]
+        if job is None or kind != "draw" and (kind not in guest.REPORTS or message["id"] != job["id"]):
+            raise guest.Refused("a message is not about the running job")
+        if kind == "draw":
+            if not self._is_reply_sent.is_set():
+                raise guest.Refused("it asks for random numbers without reading them")
+            self._is_reply_sent.clear()
+            return
+        guest.check_report(message, job["prompt"])
+        self._report_count += kind not in ("active", "progress")
+        if self._report_count > guest.MAX_REPORTS:
+            raise guest.Refused("a job has too many results")
+        if kind == "end":
+            self._job = None
+            if message["failure"] is not None:  # The guest has kept no data of a refused job.
+                self._inputs = frozenset()
 
 
 def _make_hello() -> messages.Hello:
@@ -121,6 +146,5 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:
-    frames = failures.list_frames("\n".join(message.get("output") or ()))
     error = f"exit code {int(message.get('exit_code') or 0)}" if message["code"] == "exited" else str(message["code"])[:32]
-    return failures.Failure(failures.PROCESS, "the process with ComfyUI's code has ended there", error, frames)
+    return failures.Failure(failures.PROCESS, "the process with ComfyUI's code has ended there (see its log)", error)

@@ -39,9 +39,10 @@ START_SECONDS = 600.0  # For a guest to start ComfyUI and import its packs.
 
 
 class _Ended(Exception):
-    def __init__(self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False) -> None:
+    def __init__(self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False, node: str = "") -> None:
         """failure is None for a cancelled job."""
         self.failure = failure
+        self.node = node  # That has failed on this PC.
         self.needs_agent_for_all = needs_agent_for_all
 
 
@@ -92,34 +93,36 @@ class Guests:
             link.close()
 
     def _begin(self, run: _Run) -> None:
+        failed_node = ""
         try:
             self._hand_over(run)
             return
         except _Ended as ended:
             failure = ended.failure or LOST
+            failed_node = ended.node
             if ended.needs_agent_for_all:
                 self._post(events.GuestRefused(run.action.job.gpu, failure.text))
         except guest.Refused as refusal:
             failure = failures.Failure(failures.PREPARE, str(refusal), "")
         except ClusterError as error:
-            failure = failures.Failure("connection" if is_outage(error) else failures.PREPARE, "the job cannot be sent", str(error))
+            failure = failures.Failure("connection" if is_outage(error) else failures.COPY, "the job cannot be sent", str(error))
         except Exception as error:  # The job's child must not stay reserved.
             log.exception("distorch: cannot send a job to %s", run.action.job.gpu)
             failure = failures.Failure(failures.PREPARE, "the job cannot be sent", repr(error))
-        self._end(run.action.job.id, failure)
+        self._end(run.action.job.id, failure, failed_node)
 
-    def _end(self, job_id: int, failure: failures.Failure) -> None:
+    def _end(self, job_id: int, failure: failures.Failure, failed_node: str = "") -> None:
         with self._lock:
             run = self._runs.pop(job_id, None)
         if run is not None:
-            self._post(events.JobEnded(job_id, failure))
+            self._post(events.JobEnded(job_id, failure, failed_node))
 
     def _hand_over(self, run: _Run) -> None:
         job = run.action.job
         self._wait(run, 0.0)
-        link = self._connect(run)  # The guest starts while the files are copied.
         outline = guest_requests.make_prompt(run.request, job.plan, {})
         listed = guest_requests.list_files(outline)
+        link = self._connect(run)  # The guest starts while the files are copied.
         digests = self._provide_files(run, listed)
         prompt = guest_requests.make_prompt(run.request, job.plan, self._compute_data(run))
         self._await_guest(run, link, prompt)
@@ -147,8 +150,11 @@ class Guests:
         stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), run.action.job.device)
         link = Link(stream, self._receive, functools.partial(self._note_close, gpu))
         with self._lock:
-            self._links[gpu] = link
-        return link
+            if not run.is_cancelled.is_set():  # Otherwise close may have found no link.
+                self._links[gpu] = link
+                return link
+        link.close()
+        raise _Ended
 
     def _provide_files(self, run: _Run, listed: Mapping[str, guest_requests.LocalFile]) -> Mapping[str, str]:
         """Waits until the other PC has all files. Returns their digests, by their paths."""
@@ -183,7 +189,7 @@ class Guests:
                 is_cancelling = True
                 child.cancel(request["id"])
         if failure := end.result()["failure"]:
-            raise _Ended(failures.parse_failure(failure))
+            raise _Ended(failures.parse_failure(failure), node=end.result()["failed_node"])
         digests = {}
         for node in request["returned"]:
             if (outputs := results.read(messages.name_outputs(node))) is None:

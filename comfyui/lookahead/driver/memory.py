@@ -26,6 +26,7 @@ CONDITIONING_COPIES = 4
 MAX_INPUT_DEPTH = 8
 FREE_FLAG = "distorch_free_bytes"  # in ComfyUI's queue; its execution thread frees that much GPU memory
 DYNAMIC_HEADROOM_BYTES = 256 << 20  # that dynamic VRAM leaves unused without --reserve-vram
+START_BYTES = CONTEXT_BYTES + caps.WORKING_BYTES + DYNAMIC_HEADROOM_BYTES  # that ComfyUI frees for a child
 USUAL_RAM_BYTES = 1 << 30  # of a child, until one has reported its own
 SPARE_RAM_BYTES = 1 << 30  # that must remain available beside a child
 
@@ -76,12 +77,12 @@ class PinnedLimit:
             comfy.model_management.MAX_PINNED_MEMORY = self._whole_bytes / (1 + direct_children)
 
 
-def find_model_ram_shortage(file_bytes: int, gpu_bytes: int) -> str:
+def find_model_ram_shortage(file_bytes: int) -> str:
     """Returns why a direct child cannot load some files, or "".
 
-    Dynamic VRAM maps them, so that all processes share them. Otherwise the weights that do not fit the GPU take RAM.
+    Dynamic VRAM maps them, so that all processes share them. Otherwise ComfyUI keeps unused weights in RAM.
     """
-    needed = 0 if has_dynamic_vram() else file_bytes - gpu_bytes
+    needed = 0 if has_dynamic_vram() else file_bytes
     available = psutil.virtual_memory().available - SPARE_RAM_BYTES
     if needed <= max(0, available):
         return ""
@@ -144,7 +145,13 @@ def is_gpu_full() -> bool:
 
 def ask_for_space(queue: Any) -> None:
     """Has an idle ComfyUI evict enough weights for a child."""
-    queue.set_flag(FREE_FLAG, CONTEXT_BYTES + caps.WORKING_BYTES + DYNAMIC_HEADROOM_BYTES)
+    queue.set_flag(FREE_FLAG, START_BYTES)
+
+
+def evict_weights(needed_bytes: int = START_BYTES) -> None:
+    """Only ComfyUI's execution thread may call it, between two nodes."""
+    comfy.model_management.free_memory(needed_bytes, comfy.model_management.get_torch_device())
+    comfy.model_management.soft_empty_cache()
 
 
 def free_on_request(queue: Any) -> None:
@@ -158,8 +165,7 @@ def free_on_request(queue: Any) -> None:
         flags: dict[str, Any] = get_flags(reset)
         if reset and FREE_FLAG in flags:
             try:
-                comfy.model_management.free_memory(flags[FREE_FLAG], comfy.model_management.get_torch_device())
-                comfy.model_management.soft_empty_cache()
+                evict_weights(flags[FREE_FLAG])
             except Exception:  # it would end ComfyUI's execution thread
                 log.exception("distorch: cannot free GPU memory for the process that samples ahead")
         return flags

@@ -12,7 +12,8 @@ import torch
 
 from ..protocol import messages, payload
 
-MAX_COUNT = 1 << 28  # The latent of a long video has a tenth as many values.
+MAX_COUNT = 1 << 26  # The latent of a long video has a tenth as many values.
+DTYPES = ("bfloat16", "float16", "float32", "float64")
 
 
 @functools.cache
@@ -32,13 +33,12 @@ def answer(request: messages.Draw, state: bytes, device: torch.device) -> tuple[
 
 
 def _draw(request: messages.Draw, state: bytes, device: torch.device) -> bytes:
-    dtype = vars(torch).get(request["dtype"])
-    is_valid = request["function"] in messages.RANDOM_FUNCTIONS and isinstance(dtype, torch.dtype)
+    is_valid = request["function"] in messages.RANDOM_FUNCTIONS and request["dtype"] in DTYPES
     if not is_valid or not 0 <= request["count"] <= MAX_COUNT:
-        raise ValueError(f"{request['function']} of {request['count']} values in {request['dtype']} is not supported")
+        raise ValueError("that function, type or number of values is not supported")
     generator = torch.Generator(device)
     generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
     draw = getattr(torch, request["function"])
     with torch.cuda.stream(_create_stream(device)) if device.type == "cuda" else contextlib.nullcontext():
-        values = draw(request["count"], dtype=dtype, device=device, generator=generator).cpu()
+        values = draw(request["count"], dtype=getattr(torch, request["dtype"]), device=device, generator=generator).cpu()
     return payload.encode([values, generator.get_state()], "the noise")

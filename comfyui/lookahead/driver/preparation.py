@@ -62,7 +62,7 @@ class Preparer:
             self._parts = RecentParts()
             self.forget_payloads()
         try:
-            if job.is_direct and (obstacle := self._find_direct_obstacle(action)):
+            if job.is_direct and (obstacle := self._find_direct_obstacle(job)):
                 return events.JobNotPrepared(job.id, obstacle, needs_agent=True)
             if job.purpose is Purpose.READINESS:
                 return self._prepare_readiness(job, data)
@@ -76,9 +76,8 @@ class Preparer:
             failure = None if is_passing else job_errors.describe_refusal(error, job.item.prompt)
             return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
 
-    def _find_direct_obstacle(self, action: PrepareJob) -> str:
+    def _find_direct_obstacle(self, job: Job) -> str:
         """Has the agent leave a direct job's GPU. Returns a clause on why that job cannot run, or ""."""
-        job = action.job
         if job.purpose is Purpose.READINESS or job.is_guest:  # The coordinator frees a guest's GPU.
             return ""
         if claims.free_agents_models(self._read_gpus, [job.gpu], threading.Event()):
@@ -86,7 +85,7 @@ class Preparer:
         if job.pace.change is not Change.FILES:
             return ""
         file_bytes = sum(map(files.measure_models, job.plan.users_loaders.values()))
-        return memory.find_model_ram_shortage(file_bytes, action.gpu_memory_bytes)
+        return memory.find_model_ram_shortage(file_bytes)
 
     def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
         if not job.is_direct and not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):

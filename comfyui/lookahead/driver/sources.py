@@ -9,17 +9,20 @@ import functools
 import hashlib
 import os
 import sys
+import time
 from collections.abc import Collection, Iterable, Iterator
 
 import comfy.model_management
 import folder_paths
 import nodes
 
+from ..calls import reviews
 from ..protocol import guest, messages
 from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
-COMFYUI_PATHS = ("comfy", "comfy_extras", "node_helpers.py", "nodes.py")
+COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
+UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
 
@@ -31,7 +34,7 @@ def describe() -> messages.Sources:
     digests = {path: _digest(path, [""], (".py",)) for path in set(paths.values()) - {""}}
     listed = (name for name in sorted(paths) if name in nodes.NODE_CLASS_MAPPINGS)
     return {
-        "comfyui": _digest(root, COMFYUI_PATHS, (".py", "config.json")),
+        "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
         "distorch": _digest(catalog.find_pack(__file__), [""], (".py",)),
         "device": comfy.model_management.get_torch_device().type,
@@ -41,6 +44,8 @@ def describe() -> messages.Sources:
 
 def find_difference(own: messages.Sources, other: messages.Sources, classes: Collection[str] = ()) -> str:
     """Returns a clause on why another PC would run other code for some node classes, with the remedy, or ""."""
+    if UPDATED in (own["distorch"], own["comfyui"], *(own["classes"].get(name) for name in classes)):
+        return "this PC's ComfyUI or a node pack has changed since its start. Restart ComfyUI"
     if own["distorch"] != other["distorch"]:
         return "its node pack distorch differs from this PC's. Install the same version on both"
     if own["comfyui"] != other["comfyui"]:
@@ -62,6 +67,8 @@ def _digest(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> str:
     digest = hashlib.sha256()
     for name, path in sorted((os.path.relpath(file, root).replace(os.sep, "/"), file) for file in files):
         with open(path, "rb") as file:
+            if reviews.START_TIME < os.fstat(file.fileno()).st_mtime < time.time():
+                return UPDATED
             digest.update(name.encode() + hashlib.sha256(file.read().replace(b"\r\n", b"\n")).digest())
     return digest.hexdigest()
 

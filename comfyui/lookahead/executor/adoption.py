@@ -70,6 +70,7 @@ class Adoption:
         try:
             if not self._replay.has_missed and (found := self._find(node, number, call)):
                 value = results.unpack(call, found)
+                results.apply(call, found)
                 result = found
         except _Miss as miss:
             self._give_up(miss)
@@ -82,7 +83,6 @@ class Adoption:
             if self.reason and call.method == keys.SAMPLING:
                 late.show(f"computed with ComfyUI's own model: {self.reason}")
             return call.run()
-        results.apply(call, result)
         if (of_job := self._calls.find_call(node, number)) and call.method == keys.SAMPLING:
             try:
                 self._report_sampling(of_job, result["report"])

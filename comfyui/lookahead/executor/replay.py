@@ -62,6 +62,7 @@ class Replay:
         """Makes it answer the running prompt's forwards. The core cancels the other jobs on its GPU."""
         self._dispatcher.effects.forwards = self
         self._dispatcher.post(events.TurnPlaced(self.job, self.gpu, is_delegated=True))
+        self._dispatcher.effects.await_freed_gpus()
         forwards_state.forward_cache.handler = self
 
     def fail(self, reason: str) -> None:

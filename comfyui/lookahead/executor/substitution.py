@@ -79,7 +79,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         if node in replacements:
             nodes[node] = place_loader(nodes[node], placement.excludes, plan.mode is Mode.SHARED, generation)
         elif is_on_cluster and node in computing:
-            nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {generation}"})
+            nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {placement.is_direct} {generation}"})
         elif not remaining:
             continue
         derived.add(node)

@@ -25,7 +25,7 @@ from ..core import actions, events
 from ..core.gpus import GPU, Household
 from ..core.job import Job
 from ..core.queued import Held, Inputs, Outputs, Queued
-from ..driver import files, survey
+from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
 from . import adoption, local
@@ -131,6 +131,9 @@ class Turn(progress.ProgressHandler):
 
     def request_direct_job(self, gpu: GPU | None, returned: graph.Link | None = None) -> JobData | None:
         """Has a GPU compute the running prompt as its jobs do. Returns None once that GPU is free for its agent."""
+        has_child = self._dispatcher.query(lambda state: bool(state.pool.list_relaying()))
+        if gpu is not None and gpu.accepts_guests and not has_child and memory.is_gpu_full():
+            memory.evict_weights()  # A guest's job needs a child here too.
         job = self._await_decision(events.GPUChosen(gpu, returned))
         self._dispatcher.effects.await_freed_gpus()
         return self._dispatcher.effects.jobs.get(job.id) if job else None

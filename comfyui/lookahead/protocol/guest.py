@@ -2,6 +2,7 @@
 # SPDX-License-Identifier: GPL-3.0-or-later
 
 """What a PC may ask of a guest child on another PC. The sender follows these rules, and the guest enforces them.
+check_report has the rules for the other direction.
 
 The guest loads this file before it imports PyTorch, so it imports only the standard library.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+from collections.abc import Container
 from typing import Any
 
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
@@ -21,6 +23,19 @@ MAX_INPUTS = 256
 MAX_INPUT_BYTES = 2 << 30
 MAX_NAME_CHARACTERS = 1024
 MAX_DEPTH = 16  # Of a node's nested inputs.
+MAX_REPORTS = 100_000  # Of a job's calls and of the parts of its results.
+MAX_TEXT_CHARACTERS = 1 << 16  # Of an error or a traceback.
+# The fields of each message that the sender accepts about its job. A list has names of nodes.
+REPORTS: dict[str, dict[str, type]] = {
+    "active": {"passed": list},
+    "progress": {"node": str, "value": float, "total": float},
+    "call": {"node": str, "number": int, "key": str, "data_key": str, "has_ended": bool},
+    "part": {"name": str, "number": int, "is_last": bool, "is_reusable": bool},
+    "replay": {"reason": str},
+    "discarded": {"reason": str},
+    "repeated": {"other_cause": str},
+    "end": {"failed_node": str, "finished": list},
+}
 # These flags of ComfyUI change weights or precision, so they are the sender's. All others are the guest's own.
 PRECISION_FLAGS = tuple(
     "force_fp32 force_fp16 fp32_unet fp64_unet bf16_unet fp16_unet fp8_e4m3fn_unet fp8_e5m2_unet fp8_e8m0fnu_unet "
@@ -91,6 +106,27 @@ def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
     if not all(type(sockets) is list and all(type(each) is int for each in sockets) for sockets in returned.values()):
         raise Refused("the field returned is malformed")
     _check_files(_read(job, "files", dict))
+
+
+def check_report(message: dict[str, Any], nodes: Container[str]) -> None:
+    """Raises Refused unless a guest's message of a type in REPORTS is valid for a job with these nodes."""
+    for field, kind in REPORTS[message["type"]].items():
+        if kind is list:
+            message[field] = [node for node in _read_names(message, field, 16 * MAX_NODES) if node in nodes]
+        elif kind is float:
+            _check_number(message.get(field))
+        elif len(str(_read(message, field, kind))) > MAX_NAME_CHARACTERS:
+            raise Refused(f"the field {field} is too long")
+    if message["type"] == "repeated" and message.setdefault("relative_error", None) is not None:
+        _check_number(message["relative_error"])
+    if message["type"] == "end" and (failure := message.setdefault("failure", None)) is not None:
+        for field in ("stage", "summary", "error", "traceback"):
+            failure[field] = _read(_read(message, "failure", dict), field, str)[:MAX_TEXT_CHARACTERS]
+
+
+def _check_number(value: Any) -> None:
+    if type(value) not in (int, float) or not 0 <= value < 1 << 32:  # That also excludes NaN.
+        raise Refused("a number is malformed")
 
 
 def _check_node(node: Any, prompt: dict[str, Any], own_classes: frozenset[str]) -> None:
