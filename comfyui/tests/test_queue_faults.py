@@ -32,8 +32,11 @@ class WrongJobs(Scene):
         self.rig.alone.request("/free", {"free_memory": True})
 
     def test_the_answers_of_a_replaced_model_are_not_used(self):
-        """Only the job has read the old file, so ComfyUI's cache gives no hint of the replacement."""
-        prompt = make_prompt()
+        """Only the job has read the old file, so ComfyUI's cache gives no hint of the replacement.
+
+        A forward's digest does not either, unlike the key of a whole call.
+        """
+        prompt = make_replayed_prompt()
         before = self.rig.alone.run(prompt)
         self.comfyui.request("/free", {"free_memory": True})
         _, gate = self.rig.hold({"sampler": node("Pause", seed=0)})
