@@ -6,6 +6,7 @@ package web
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -138,7 +139,7 @@ func TestGuestChildEndsWithItsClient(t *testing.T) {
 				fail(client, child, tokens)
 				time.Sleep(guestStallTimeout + time.Second)
 				child.SetReadDeadline(time.Now().Add(time.Second))
-				if _, err := child.Read(make([]byte, 1)); err != io.EOF {
+				if _, err := child.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 					t.Errorf("the agent's end reads %v, want the end of the stream", err)
 				}
 			})
