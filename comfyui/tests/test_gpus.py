@@ -184,6 +184,12 @@ class DirectJobs(Case):
             (gpu,) = self.list_gpus(make_node("den", *devices))
             self.assertEqual((gpu.uuid, bool(gpu.direct_obstacle)), (uuid, not uuid))
 
+    def test_a_gpu_that_other_programs_fill_is_full(self):
+        for fields, is_full in (({}, False), ({"full": True}, True)):
+            answer = make_answer(make_node("den", make_device(0), make_device(1, **fields)))
+            (gpu,) = gpus.list_gpus(answer, {}, gpus.Usage(FIRST, (), frozenset()))
+            self.assertEqual(gpu.is_full, is_full)
+
     def test_a_direct_child_is_not_taken_for_a_game(self):
         answer = make_answer(make_node("den", make_device(0), make_device(1, other_use="gpu_busy")))
         for of_children, is_on in ((frozenset(), False), (frozenset([make_uuid(2)]), True)):

@@ -96,3 +96,15 @@ class Jobs(Script):
         for free_bytes, count in ((100 * MIB, 1), (200 * MIB, 1), (4000 * MIB, 0)):
             self.set_attic(free_bytes=free_bytes)
             self.assertEqual(len(self.read_tab()["failures"]), count)
+
+    def test_failed_load_is_retried_when_other_programs_have_freed_the_gpu(self):
+        failure = Failure("load", "attic could not load the model", "other programs hold 12.0 GB of this GPU")
+        self.set_attic(is_full=True)
+        self.fail_queues(failure, 4)
+        self.assertEqual(len(self.list_sent()), 3)
+        self.set_attic(is_full=False)
+        self.assertEqual(self.read_tab()["failures"], [])
+        self.assertEqual(len(self.list_sent()), 4)
+        self.end_job(failure)
+        self.fail_queues(failure, 4)
+        self.assertEqual(len(self.list_sent()), 6)

@@ -68,6 +68,7 @@ type deviceView struct {
 
 	IsIntegrated bool   `json:"integrated,omitempty"` // a GPU in the processor, beside a discrete one
 	OtherUse     string `json:"other_use,omitempty"`  // gpu_busy or comfyui while another program uses it
+	IsFull       bool   `json:"full,omitempty"`       // other programs hold memory that a model needs
 }
 
 func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
@@ -96,7 +97,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 			v.Devices = append(v.Devices, deviceView{
 				Name: d.Name, UUID: d.Uuid, Kind: cmp.Or(d.Kind, "cpu"), Model: d.Model, Memory: most, Driver: findDriverVersion(n.Record, d.Name),
 				Free: most - min(most, taken[d.Name]), Class: append([]string{}, d.NumericsClasses...), EmulatedDTypes: d.EmulatedDtypes,
-				IsIntegrated: convert.IsIntegratedGPU(n.Record, d), OtherUse: d.OtherUse,
+				IsIntegrated: convert.IsIntegratedGPU(n.Record, d), OtherUse: d.OtherUse, IsFull: problems.IsGPUFull(n.Problems, d.Name),
 			})
 		}
 		if n.Record.Id == local {

@@ -127,6 +127,11 @@ func FullGPU(node, device string, othersBytes, missingBytes int64) *pb.Finding {
 	}
 }
 
+// IsGPUFull reports whether a node's problems include FullGPU for this device.
+func IsGPUFull(all []*pb.Finding, device string) bool {
+	return slices.ContainsFunc(all, func(f *pb.Finding) bool { return f.GetCheck() == CheckFullGPU && f.GetSubject() == device })
+}
+
 // describeGPUs returns the lost GPUs, and the unused GPUs of an older agent, which records no problems.
 func describeGPUs(r *pb.NodeRecord) (all []*pb.Finding) {
 	for _, d := range r.GetSeenDevices() {

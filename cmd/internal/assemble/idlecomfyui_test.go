@@ -20,6 +20,7 @@ import (
 type idleComfyUIRig struct {
 	*homeRig
 	comfyUI *ownComfyUI
+	lister  *webClient
 	hasGame atomic.Bool // The GPU stays full when ComfyUI unloads.
 }
 
@@ -32,6 +33,7 @@ func newIdleComfyUIRig(t *testing.T, server string, change func(*sharedPC)) *idl
 		pc.config.Agent.AutoPauseComfyPort = r.comfyUI.port
 		change(pc)
 	})
+	r.lister = newWebClient(t, r.conn, "lister")
 	r.unloadModel()
 	return r
 }
@@ -52,6 +54,11 @@ func (r *idleComfyUIRig) expect(unloads int32, isFull bool) {
 	})
 	if got := r.comfyUI.unloads.Load(); got != unloads || isReported != isFull {
 		r.Fatalf("%d requests to unload and the problems %v, want %d and a full GPU: %v", got, listed, unloads, isFull)
+	}
+	node := r.lister.json("GET", "/v1/nodes", nil)["nodes"].([]any)[0].(map[string]any)
+	devices := node["devices"].([]any)
+	if slices.ContainsFunc(devices, func(d any) bool { return d.(map[string]any)["full"] == true }) != isFull {
+		r.Fatalf("the endpoint lists the devices %v, want a full one: %v", devices, isFull)
 	}
 }
 

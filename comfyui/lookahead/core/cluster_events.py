@@ -57,7 +57,11 @@ def _set_household(state: State, household: Household) -> None:
     switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on and gpu.is_excludable}
     state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
     had_guests = {gpu.name for gpu in state.household.gpus if gpu.accepts_guests}
+    were_full = {gpu.name for gpu in state.household.gpus if gpu.is_full}
     for gpu in household.gpus:
+        if gpu.name in were_full and not gpu.is_full:  # The other programs have freed its memory.
+            state.failures.forget_gpu(gpu.name)
+            state.setbacks.forget_gpu(gpu.name)
         if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
             state.refusals.forget_gpu(gpu.name)
     state.household = household

@@ -41,7 +41,8 @@ class GPU:
     is_local: bool = False  # It is in ComfyUI's PC.
     is_on: bool = True  # By the user's choice, or by default.
     memory_bytes: int = 0
-    free_bytes: int = 0
+    free_bytes: int = 0  # That no plan counts on. Other programs may hold them.
+    is_full: bool = False  # Other programs hold memory that a model needs.
     lost_cause: str = ""  # Why its agent cannot open it.
     is_claimed: bool = False  # ComfyUI's workflows use it, although it is not ComfyUI's default GPU.
     is_duplicate: bool = False  # Another agent of its PC lists it too.

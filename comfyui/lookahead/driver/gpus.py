@@ -218,6 +218,7 @@ def _describe_gpu(answer: Answer, node: Node, device: Device, choices: Mapping[s
         is_on=not default_absence if choice is None else choice,
         memory_bytes=int(device.get("memory") or 0),
         free_bytes=int(device.get("free") or 0),
+        is_full=bool(device.get("full")),
         lost_cause=_find_lost_cause(device),
     )
 
@@ -239,6 +240,7 @@ def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluste
         is_on=is_on,
         memory_bytes=int(device.get("memory") or 0),
         free_bytes=max((int(each.get("free") or 0) for each in accelerators), default=0),
+        is_full=any(each.get("full") for each in accelerators),
         lost_cause=_find_lost_cause(device),
     )
 

@@ -411,7 +411,7 @@ export type Digest = string;
 
 export type ErrorBody = {
   error: {
-    code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "missing_state" | "unplaced" | "out_of_memory" | "too_large" | "quota_exceeded" | "no_space" | "canceled" | "busy" | "unavailable" | "paused" | "deadline" | "internal";
+    code: "bad_request" | "unauthenticated" | "forbidden" | "not_found" | "timeout" | "conflict" | "missing_blobs" | "missing_state" | "unplaced" | "out_of_memory" | "too_large" | "quota_exceeded" | "no_space" | "canceled" | "busy" | "unavailable" | "paused" | "deadline" | "internal" | "not_allowed" | "no_comfyui" | "old_agent" | "file_unavailable";
     details?: {
       fault?: Fault;
     };
@@ -859,6 +859,8 @@ export type Node = {
     /** the GPU's identity in every program; its number may differ */
     uuid?: string;
   }>;
+  /** whether it runs the direct jobs of the calling client; absent for an older agent */
+  direct_jobs?: "accepted" | "not_allowed" | "no_comfyui";
   id: string;
   /** Its network, once that has been measured. */
   link?: {
