@@ -77,10 +77,15 @@ async function endChild({ den }) {
   await poll("the child to end", () => !den.findGPUProcess("child"));
 }
 
-/** Presses the tab's button that unloads the models, and waits until they are gone. */
-async function unloadModels({ den }) {
-  den.call("/distorch/unload", {});
-  await poll("the models to unload", () => den.call("/distorch/sidebar").models.length === 0);
+/**
+ * Presses the tab's button that unloads the models, until they are gone. A workflow's automatic check may be running
+ * after its warm-up, and then loads its next model again.
+ */
+function unloadModels({ den }) {
+  return poll("the models to unload", () => {
+    den.call("/distorch/unload", {});
+    return den.call("/distorch/sidebar").models.length === 0;
+  });
 }
 
 /**
