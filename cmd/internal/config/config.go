@@ -250,7 +250,7 @@ type DirectJobs struct {
 	// variable, it may be a JSON array. If empty, none runs. `distorch setup` sets it on a sharing PC.
 	Command []string `mapstructure:"command"`
 	// Names of the clients that may send direct jobs to this node. If empty, no client may. The button
-	// *Allow ComfyUI jobs* sets it.
+	// "Allow ComfyUI jobs" sets it.
 	Clients []string `mapstructure:"clients"`
 }
 
