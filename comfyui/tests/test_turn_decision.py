@@ -11,6 +11,7 @@ import comfy.model_management
 from scripted import make_gpu
 
 from comfyui.lookahead.core.actions import Choice, Decision
+from comfyui.lookahead.core.events import TurnReached
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.executor.turn import Turn
 from comfyui.prompts.plan import Plan
@@ -29,7 +30,7 @@ class Waiting(unittest.TestCase):
         substituter = types.SimpleNamespace(served=types.SimpleNamespace(describe_repetition=lambda find: ""))
         running = types.SimpleNamespace(item=types.SimpleNamespace(plan=Plan()))
         turn = Turn(dispatcher, substituter, None, running, types.SimpleNamespace(get_local=None))
-        self.assertIsNone(turn._await_decision())
+        self.assertIsNone(turn._await_decision(TurnReached()))
         comfy.model_management.interrupt_current_processing(False)  # ComfyUI does this when it begins the prompt.
         with unittest.mock.patch("comfy_execution.progress.add_progress_handler"):
             turn.begin()
