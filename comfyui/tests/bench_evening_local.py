@@ -34,6 +34,7 @@ import comfy.sd
 import comfy.utils
 import folder_paths
 import nodes
+import numpy
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
@@ -114,7 +115,7 @@ class TimedCall:
             self.gpu.traces.add(key, trace)
             log("trace", f"{time.perf_counter() - begin:.4f}")
         seconds = trace.compute_seconds(self.gpu.settings, self.gpu.index)
-        generator = torch.Generator().manual_seed(compute_checksum(inputs))
+        generator = numpy.random.default_rng(compute_checksum(inputs))
         result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), trace.result)
         if buffer is not None:
             result = buffer.copy_(result)
@@ -130,11 +131,13 @@ def compute_checksum(values: list[Any]) -> int:
     return checksum
 
 
-def draw_values(traced: torch.Tensor, generator: torch.Generator) -> torch.Tensor:
+def draw_values(traced: torch.Tensor, generator: numpy.random.Generator) -> torch.Tensor:
+    """Uses NumPy, because a direct child would take a draw from a PyTorch generator for a sampler's noise."""
     if not traced.is_floating_point():
         return torch.ones(traced.shape, dtype=traced.dtype)  # an attention mask
     result = torch.zeros(traced.shape, dtype=traced.dtype)
-    result.view(-1)[:VARYING_VALUES].uniform_(-1, 1, generator=generator)
+    varying = result.view(-1)[:VARYING_VALUES]
+    varying.copy_(torch.from_numpy(generator.uniform(-1, 1, len(varying))))
     return result
 
 
