@@ -19,10 +19,11 @@ FREED_BYTES = 512 << 20  # A GPU's free memory must rise by this much before wor
 
 
 def read_cluster(state: State, event: events.ClusterRead) -> None:
+    previous = state.household
     _set_candidates(state, event)
     _set_household(state, event.household)
     _leave_lost_gpus(state)
-    _forget_outdated_failures(state)
+    _forget_outdated_failures(state, previous)
     if not state.pool.direct_gpus <= set(state.household.others):  # Its child must free it before the next tick.
         ownership.update(state)
 
@@ -56,14 +57,6 @@ def _set_household(state: State, household: Household) -> None:
     were_on = {gpu.name for gpu in state.household.gpus if gpu.is_on}
     switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on and gpu.is_excludable}
     state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
-    had_guests = {gpu.name for gpu in state.household.gpus if gpu.accepts_guests}
-    were_full = {gpu.name for gpu in state.household.gpus if gpu.is_full}
-    for gpu in household.gpus:
-        if gpu.name in were_full and not gpu.is_full:  # The other programs have freed its memory.
-            state.failures.forget_gpu(gpu.name)
-            state.setbacks.forget_gpu(gpu.name)
-        if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
-            state.refusals.forget_gpu(gpu.name)
     state.household = household
     if state.running is not None and state.running.gpu in household.excluded:
         state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} has failed a check"))
@@ -94,18 +87,23 @@ def _leave_lost_gpus(state: State) -> None:
         state.outdate_plans(includes_latest=True)
 
 
-def _forget_outdated_failures(state: State) -> None:
+def _forget_outdated_failures(state: State, previous: Household) -> None:
     """A GPU gets new attempts with another driver or version, and with clearly more memory if it was full."""
+    had_guests = {gpu.name for gpu in previous.gpus if gpu.accepts_guests}
+    filled_by_others = {gpu.name for gpu in previous.gpus if gpu.is_full}
     if not state.is_comfyui_idle:  # Until the next queue, the tab shows the cause.
         state.failures.forget_expired(state.now)
         state.refusals.forget_expired(state.now)
     for gpu in state.household.gpus:
+        if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
+            state.refusals.forget_gpu(gpu.name)
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue
         was_full = not state.failures.list_stages(gpu.name).isdisjoint(failures.FULL_GPU_STAGES)
         least_bytes = min(gpu.free_bytes, state.least_free_bytes.pop(gpu.name, gpu.free_bytes))
         has_changed = state.identities.get(gpu.name, gpu.identity) != gpu.identity
-        if has_changed or was_full and gpu.free_bytes - least_bytes >= FREED_BYTES:
+        is_freed_by_others = gpu.name in filled_by_others and not gpu.is_full
+        if has_changed or is_freed_by_others or was_full and gpu.free_bytes - least_bytes >= FREED_BYTES:
             state.failures.forget_gpu(gpu.name)
             state.setbacks.forget_gpu(gpu.name)
         elif was_full:

@@ -133,9 +133,10 @@ class Switch:
 
     def follow_owner(self, plan: Plan, gpu: str, is_direct: bool) -> None:
         """Forgets a GPU's jobs with a workflow's files if its other owner has made them."""
-        if self._find(plan).was_direct.pop(gpu, is_direct) != is_direct:
+        was_direct = self._find(plan).was_direct
+        if was_direct.get(gpu, is_direct) != is_direct:
             self.forget_gpu(plan, gpu)
-        self._find(plan).was_direct[gpu] = is_direct
+        was_direct[gpu] = is_direct
 
     def is_shared(self, plan: Plan) -> bool:
         """Returns whether a prompt runs on the whole cluster."""
