@@ -21,7 +21,7 @@ from ..driver import catalog, files, memory
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
 
-ANSWER_SECONDS = 600.0  # For the agent to verify files.
+ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
 
 
 class Gate:

@@ -3,7 +3,7 @@
 
 """Gives a direct child the random numbers of ComfyUI's GPU, so that a seed makes the same image on every GPU.
 
-Ancestral and SDE samplers draw noise on the GPU. CUDA deals the numbers out to its threads, so for a large tensor they
+Ancestral and SDE samplers draw noise on the GPU. CUDA divides a draw among its threads, so a large tensor's values
 depend on the GPU's size. The generator's state does not, and so ComfyUI can repeat a draw from that state.
 """
 
@@ -22,13 +22,13 @@ from ..protocol.messages import RANDOM_FUNCTIONS
 
 # These draw a number for each weight, only to round it.
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")
-# That ask ComfyUI in one call. The SDE samplers whose names end in _gpu make a new one for each of a thousand draws.
+# So many generators may ask ComfyUI in one call. The SDE samplers whose names end in _gpu create one for each draw.
 MAX_GENERATORS = 32
 
 
 class Drawn(NamedTuple):
-    values: torch.Tensor  # In the order of their memory.
-    state: torch.Tensor  # Of the generator afterwards.
+    values: torch.Tensor  # They are in the order in which they lie in memory.
+    state: torch.Tensor  # The generator has this state after the draw.
 
 
 Ask = Callable[[str, int, torch.dtype, torch.Tensor], Drawn]  # It takes the fields and the payload of a messages.Draw.
@@ -62,7 +62,7 @@ class NoiseSupply:
         self._device = comfy.model_management.get_torch_device()
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
-        self._states: dict[Any, torch.Tensor] = {}  # By each watched generator, after its latest known draw.
+        self._states: dict[Any, torch.Tensor] = {}  # It has the state of each watched generator after its latest known draw.
         self._asking: set[Any] = set()  # The generators for which this call has asked ComfyUI.
         # Both GPUs have given the same numbers for these functions, counts and dtypes, so ComfyUI is not asked again.
         self._equal_draws: set[tuple[str, int, torch.dtype]] = set()

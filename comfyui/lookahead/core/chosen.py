@@ -13,7 +13,7 @@ from .pool import CHILD, Child
 from .queued import EVERY_GPU, Running
 from .state import State
 
-LISTING_SECONDS = 15.0  # For a reading of the cluster to have a GPU that the sender has just seen.
+LISTING_SECONDS = 15.0  # A prompt waits this long for its chosen GPU to appear in the list of the cluster's GPUs.
 
 
 def decide(state: State, running: Running, event: events.GPUChosen) -> None:

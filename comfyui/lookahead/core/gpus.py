@@ -41,7 +41,7 @@ class GPU:
     is_local: bool = False  # It is in ComfyUI's PC.
     is_on: bool = True  # By the user's choice, or by default.
     memory_bytes: int = 0
-    free_bytes: int = 0  # That no plan counts on. Other programs may hold them.
+    free_bytes: int = 0  # No plan has reserved this memory, but other programs may hold it.
     is_full: bool = False  # Other programs hold memory that a model needs.
     lost_cause: str = ""  # Why its agent cannot open it.
     is_claimed: bool = False  # ComfyUI's workflows use it, although it is not ComfyUI's default GPU.
@@ -49,7 +49,7 @@ class GPU:
     is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
-    direct_obstacle: str = "it is in another PC"  # A clause on why neither of these is set.
+    direct_obstacle: str = "it is in another PC"  # A clause that says why it takes no direct jobs.
 
     @property
     def is_withheld(self) -> bool:

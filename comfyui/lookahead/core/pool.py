@@ -94,7 +94,7 @@ class Pool:
         """history gets the failures of the children themselves."""
         self.children: dict[int, Child] = {}
         self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
-        self.guest_gpus: set[str] = set()  # Those of them that are in other PCs. Each also needs a relaying child here.
+        self.guest_gpus: set[str] = set()  # These direct GPUs are in other PCs. Each also needs a relaying child here.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._history = history

@@ -13,7 +13,7 @@ from .actions import Outbox, Topic
 
 MAX_REFUSALS = 128
 MAX_START_FAILURES = 2  # On Windows, the second child starts without the low integrity level.
-TEMPORARY_SECONDS = 600.0  # For a cause that may pass, such as a lack of memory.
+TEMPORARY_SECONDS = 600.0  # A refusal expires after this time if its cause may pass, as a lack of memory does.
 ALL_WORK = ""  # It stands in the place of a Plan.structure.
 
 

@@ -35,14 +35,14 @@ log = logging.getLogger("distorch")
 
 POLL_SECONDS = 0.05
 COPY_POLL_SECONDS = 1.0
-START_SECONDS = 600.0  # For a guest to start ComfyUI and import its packs.
+START_SECONDS = 600.0  # A guest has this long to start ComfyUI and import its packs.
 
 
 class _Ended(Exception):
     def __init__(self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False, node: str = "") -> None:
         """failure is None for a cancelled job."""
         self.failure = failure
-        self.node = node  # That has failed on this PC.
+        self.node = node  # This node has failed on this PC.
         self.needs_agent_for_all = needs_agent_for_all
 
 
@@ -62,7 +62,7 @@ class Guests:
     def __init__(self, post: Callable[[events.Event], object], children: Children) -> None:
         self._post = post
         self._children = children
-        self._lock = threading.Lock()  # For the next two. It is not held during I/O.
+        self._lock = threading.Lock()  # It guards _links and _runs, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
         self._runs: dict[int, _Run] = {}  # By the id of each job whose end has not been reported.
 

@@ -17,14 +17,14 @@ from typing import Any
 
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
-MAX_NODES = 1000  # Of a job, as are the next three.
+MAX_NODES = 1000  # This limit and the next three apply to each job.
 MAX_FILES = 256
 MAX_INPUTS = 256
 MAX_INPUT_BYTES = 2 << 30
 MAX_NAME_CHARACTERS = 1024
-MAX_DEPTH = 16  # Of a node's nested inputs.
-MAX_REPORTS = 100_000  # Of a job's calls and of the parts of its results.
-MAX_TEXT_CHARACTERS = 1 << 16  # Of an error or a traceback.
+MAX_DEPTH = 16  # It limits the nesting of a node's inputs.
+MAX_REPORTS = 100_000  # It limits a job's calls and the parts of its results together.
+MAX_TEXT_CHARACTERS = 1 << 16  # It limits an error or a traceback.
 # The fields of each message that the sender accepts about its job. A list has names of nodes.
 REPORTS: dict[str, dict[str, type]] = {
     "active": {"passed": list},

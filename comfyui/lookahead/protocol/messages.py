@@ -14,7 +14,7 @@ KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
 BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
 WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
 UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the whole call's result instead.
-RANDOM_FUNCTIONS = ("rand", "randn")  # Of torch.
+RANDOM_FUNCTIONS = ("rand", "randn")  # These are functions of torch.
 
 
 # ComfyUI sends the following messages.
@@ -37,7 +37,7 @@ class Setup(TypedDict):
     package: str  # The module name of the folder lookahead.
     scratch: str
     is_direct: bool
-    gpu_uuid: str  # Of the GPU that a direct child opens. It is empty for a guest on a PC without a GPU.
+    gpu_uuid: str  # A direct child opens this GPU. It is empty for a guest on a PC without a GPU.
     fast: list[str] | None  # The values of --fast, if they are not those of argv.
 
 
@@ -84,7 +84,7 @@ class Hello(TypedDict):
 
 
 class GuestFile(TypedDict):
-    digest: str  # Of its content.
+    digest: str  # It identifies the file's content.
     identity: str  # It stands for the sender's file in the keys of calls.
 
 
@@ -148,7 +148,7 @@ class Sources(TypedDict):
     version: str  # Only for messages.
     distorch: str
     device: str  # The type of its GPU.
-    classes: dict[str, str]  # By each class of guest_nodes.txt that it has: that of its pack, or "" for ComfyUI's own.
+    classes: dict[str, str]  # It maps each installed class of guest_nodes.txt to its pack's digest, or to "" for ComfyUI's.
 
 
 class GuestReady(TypedDict):
