@@ -161,7 +161,7 @@ class Worker:
         if self._gate is None:
             self.report({**ready, "ram_bytes": memory.measure_own_ram()})
         else:
-            self.report({"type": "ready", "sources": sources.describe()})  # type: ignore[arg-type]
+            self.report(messages.GuestReady(type="ready", sources=sources.describe()))
         while True:
             job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
             if job["type"] == "unload":
@@ -215,7 +215,7 @@ class Worker:
             gc.collect()
             comfy.model_management.soft_empty_cache()
 
-    def report(self, message: messages.FromChild, data: bytes = b"") -> None:
+    def report(self, message: messages.FromChild | messages.GuestReady, data: bytes = b"") -> None:
         with self._send_lock:
             self._send(message, data)
 
