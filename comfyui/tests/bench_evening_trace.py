@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import sys
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any, Callable, NamedTuple
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten, treespec_dumps, treespec_loads
 
 AGENT_STAND_IN = Path(__file__).resolve().parents[2] / "agent/engine/torch/torchtest"
 sys.path.append(str(AGENT_STAND_IN))
@@ -66,6 +67,22 @@ def trace_call(call: Callable[[], Any]) -> Trace:
     return Trace(counter.works, result)
 
 
+def encode_trace(trace: Trace) -> str:
+    """Returns JSON, because a guest child may not load a pickle file."""
+    leaves, structure = tree_flatten(trace.result)
+    described = tree_map_only(torch.Tensor, lambda t: {"shape": list(t.shape), "dtype": str(t.dtype).removeprefix("torch.")}, leaves)
+    return json.dumps([trace.works, described, treespec_dumps(structure)])
+
+
+def decode_trace(text: str) -> Trace:
+    works, described, structure = json.loads(text)
+    leaves = [
+        torch.empty(leaf["shape"], dtype=getattr(torch, leaf["dtype"]), device="meta") if isinstance(leaf, dict) else leaf
+        for leaf in described
+    ]
+    return Trace([pc_cost.Work(*work) for work in works], tree_unflatten(leaves, treespec_loads(structure)))
+
+
 class TraceCache:
     """Keeps traces in RAM and in a folder, because tracing takes seconds that a real GPU does not need."""
 
@@ -75,8 +92,7 @@ class TraceCache:
 
     def find(self, key: str) -> Trace | None:
         if key not in self._traces and self._locate(key).exists():
-            works, result = torch.load(self._locate(key), weights_only=True)
-            self._traces[key] = Trace([pc_cost.Work(*work) for work in works], result)
+            self._traces[key] = decode_trace(self._locate(key).read_text(encoding="utf-8"))
         return self._traces.get(key)
 
     def add(self, key: str, trace: Trace) -> None:
@@ -85,11 +101,11 @@ class TraceCache:
             return
         self._folder.mkdir(parents=True, exist_ok=True)
         temporary = self._folder / f"{os.getpid()}.tmp"  # Several ComfyUIs share the folder.
-        torch.save(([tuple(work) for work in trace.works], trace.result), temporary)
+        temporary.write_text(encode_trace(trace), encoding="utf-8")
         temporary.replace(self._locate(key))
 
     def _locate(self, key: str) -> Path:
-        return self._folder / hashlib.sha256(key.encode()).hexdigest()
+        return self._folder / f"{hashlib.sha256(key.encode()).hexdigest()}.json"
 
 
 def describe_model(module: torch.nn.Module) -> str:
