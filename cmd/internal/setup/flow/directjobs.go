@@ -26,7 +26,7 @@ func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 		return s
 	}
 	s.Text += " With ComfyUI jobs, " + cmp.Or(f.Inviter, "your other PC") + " may run ComfyUI's own nodes on this PC, " +
-		"which is usually faster. It gets no access to this PC's images, workflows or history."
+		"which then computes as ComfyUI does. It gets no access to this PC's images, workflows or history."
 	if f.JobConsent == "" {
 		s.Actions = append([]screen.Action{primaryButton(AllowJobs, allowJobsLabel), button(DeclineJobs, "Not now")},
 			s.Actions...)
