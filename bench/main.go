@@ -123,6 +123,9 @@ func runSuite(ctx context.Context, o *harness.Options, selected suite) error {
 			failed = append(failed, err)
 		} else if o.Page && o.Rounds >= 9 && o.Parts.String() == "" && !o.Small && o.PCs == 0 && len(r.Rows) > 0 {
 			hardware := cmp.Or(r.GPU, describeCPU()) + describeTorch(ctx, o.Python)
+			if o.Packs != "" {
+				hardware += ", with node packs"
+			}
 			measured := figures.Run{Command: selected.command(s.Name), Hardware: hardware, Commit: commit, Rows: r.Rows}
 			failed = append(failed, figures.Record(".", measured))
 		}

@@ -65,7 +65,10 @@ func TestDispatchUsesTheNextIdleServer(t *testing.T) {
 	prompt.Add("SaveImage", nil)
 
 	result, err := Dispatch(t.Context(), servers, slices.Repeat([]Graph{prompt}, count))
-	if err != nil || !slices.Equal(result.Prompts, []int{1, count - 1}) || downloads.Load() != count {
-		t.Errorf("got %v prompts, %d downloads and the error %v", result.Prompts, downloads.Load(), err)
+	if err != nil || !slices.Equal(result.CountByServer(), []int{1, count - 1}) || downloads.Load() != count {
+		t.Errorf("got %v, %d downloads and the error %v", result, downloads.Load(), err)
+	}
+	if counts := result[:3].CountByServer(); !slices.Equal(counts, []int{1, 2}) {
+		t.Errorf("the first three prompts are divided as %v", counts)
 	}
 }

@@ -30,8 +30,14 @@ const (
 
 // baselines are the measurements of a scene without the node pack.
 type baselines struct {
-	promptSeconds float64 // of the fastest prompt of ComfyUI alone
-	dispatched    dispatcherResult
+	aloneResult
+	dispatched dispatcherResult
+}
+
+// aloneResult has the measurements of one prompt in ComfyUI alone.
+type aloneResult struct {
+	promptSeconds float64 // of the fastest prompt
+	serialSeconds float64 // the mean of its work that no other GPU can do, such as saving
 }
 
 // dispatcherResult has the measurements of the dispatcher's queue.
@@ -61,19 +67,19 @@ func (s dispatchScene) dispatcherKey() dispatcherKey {
 
 // baselineCache keeps the baselines of one run, so that later scenes do not repeat them.
 type baselineCache struct {
-	alone      map[aloneKey]float64
+	alone      map[aloneKey]aloneResult
 	dispatched map[dispatcherKey]dispatcherResult
 }
 
 func newBaselineCache() *baselineCache {
-	return &baselineCache{alone: map[aloneKey]float64{}, dispatched: map[dispatcherKey]dispatcherResult{}}
+	return &baselineCache{alone: map[aloneKey]aloneResult{}, dispatched: map[dispatcherKey]dispatcherResult{}}
 }
 
 // find returns a scene's baselines, and whether both have been measured.
 func (c *baselineCache) find(s dispatchScene) (baselines, bool) {
-	promptSeconds, hasAlone := c.alone[s.aloneKey()]
+	alone, hasAlone := c.alone[s.aloneKey()]
 	dispatched, hasDispatcher := c.dispatched[s.dispatcherKey()]
-	return baselines{promptSeconds, dispatched}, hasAlone && hasDispatcher
+	return baselines{alone, dispatched}, hasAlone && hasDispatcher
 }
 
 // measure starts one plain ComfyUI per GPU, and adds the scene's missing baselines. files has the model files.
@@ -109,7 +115,7 @@ func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispa
 	if err != nil {
 		return fmt.Errorf("the dispatcher's queue: %w", err)
 	}
-	otherCores := max(0, readOtherCPUSeconds(processes)-otherSeconds) / dispatched.Seconds
+	otherCores := max(0, readOtherCPUSeconds(processes)-otherSeconds) / dispatched.Seconds()
 	c.dispatched[s.dispatcherKey()] = dispatcherResult{dispatched, otherCores}
 	if _, ok := c.alone[s.aloneKey()]; ok {
 		return nil
@@ -118,7 +124,7 @@ func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispa
 	if err := servers[0].Follow(ctx, &queue, s.workload.buildQueue(1+s.prompts, alonePrompts)); err != nil {
 		return fmt.Errorf("the queue of ComfyUI alone: %w", err)
 	}
-	c.alone[s.aloneKey()] = slices.Min(listWaits(queue))
+	c.alone[s.aloneKey()] = aloneResult{slices.Min(listWaits(queue)), queue.SerialSeconds() / alonePrompts}
 	return nil
 }
 

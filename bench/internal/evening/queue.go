@@ -43,7 +43,7 @@ func queueSections() (all []harness.Section) {
 	for _, s := range dispatchScenes() {
 		all = append(all, harness.Section{
 			Name:  "queue-" + s.name,
-			Title: s.label() + ": ComfyUI alone, one ComfyUI per GPU, and distorch",
+			Title: s.title + ": ComfyUI alone, one ComfyUI per GPU, and distorch",
 			Run: func(ctx context.Context, o *harness.Options, r *harness.Report) error {
 				return s.measure(ctx, o, r, cache)
 			},
@@ -65,42 +65,50 @@ func (s dispatchScene) measure(ctx context.Context, o *harness.Options, r *harne
 	}
 	reference, _ := cache.find(s)
 	r.Note("after %.0f s: a prompt alone takes %.2f s, and the dispatcher's queue %.1f s",
-		time.Since(begin).Seconds(), reference.promptSeconds, reference.dispatched.Seconds)
-	result, err := s.runWithDistorch(ctx, o, r, files)
-	if err != nil {
+		time.Since(begin).Seconds(), reference.promptSeconds, reference.dispatched.Seconds())
+	if err := s.runWithDistorch(ctx, o, r, files, reference); err != nil {
 		return err
 	}
-	s.report(r, reference, result)
 	r.Note("this scene took %.1f minutes", time.Since(begin).Minutes())
 	return nil
 }
 
-// runWithDistorch starts the household, runs the warm-up prompt, and then times the queue.
+// runWithDistorch starts the household, runs the warm-up prompt, and then times and reports each queue.
 func (s dispatchScene) runWithDistorch(
-	ctx context.Context, o *harness.Options, r *harness.Report, files string,
-) (_ queueResult, err error) {
+	ctx context.Context, o *harness.Options, r *harness.Report, files string, reference baselines,
+) (err error) {
 	begin := time.Now()
 	h, err := startHome(ctx, o, "queue-"+s.name, o.Binary, files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
-		return queueResult{}, err
+		return err
 	}
 	h.hasGuests = !s.hasOnlyAgents
 	if err := h.startWithFiles(ctx, s.pcs, s.workload.listFiles()); err != nil {
-		return queueResult{}, err
+		return err
 	}
 	r.Note("distorch has started in %.0f s", time.Since(begin).Seconds())
 	if err := h.Comfy.Follow(ctx, &comfyui.Timeline{}, s.workload.buildQueue(0, 1)); err != nil {
-		return queueResult{}, fmt.Errorf("the warm-up prompt: %w", err)
+		return fmt.Errorf("the warm-up prompt: %w", err)
 	}
 	status, err := h.awaitWarmGPUs(ctx, len(s.listGPUs())-1)
 	if err != nil {
-		return queueResult{}, err
+		return err
 	}
 	r.Note("warm after %.0f s: %v; the sidebar's note: %q", time.Since(begin).Seconds(), status.WarmPCs, status.Note)
-	result, err := h.runQueue(ctx, s.workload.buildQueue(1, s.prompts))
-	r.Note("the prompts ended after %.2f s", listWaits(result.Timeline))
-	return result, err
+	first := 1
+	for _, length := range s.listLengths() {
+		result, err := h.runQueue(ctx, s.workload.buildQueue(first, length))
+		if err != nil {
+			return err
+		}
+		r.Note("the prompts ended after %.2f s", listWaits(result.Timeline))
+		s.report(r, reference, result)
+		first += length
+		backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt.
+	}
+	s.reportChildren(r, h.readLog())
+	return nil
 }
 
 // startWithFiles starts PCs that all have the model files, and a ComfyUI that uses its other GPUs. A run hashes each

@@ -29,12 +29,12 @@ func findScene(t *testing.T, name string) dispatchScene {
 func TestQueuePromptsDiffer(t *testing.T) {
 	labels := map[string]bool{}
 	for _, s := range dispatchScenes() {
-		if labels[s.label()] || len(s.pcs) > maxPCs {
+		if labels[s.title] || len(s.pcs) > maxPCs {
 			t.Errorf("%s has the label of another scene, or too many PCs", s.name)
 		}
-		labels[s.label()] = true
+		labels[s.title] = true
 		graphs := map[string]bool{}
-		for i, prompt := range s.workload.buildQueue(0, 1+s.prompts+alonePrompts) {
+		for i, prompt := range s.workload.buildQueue(0, 1+queueLength+s.prompts) {
 			graph := fmt.Sprint(prompt)
 			if graphs[graph] || strings.Contains(graph, "Distorch") {
 				t.Errorf("%s: prompt %d is repeated, or has a node of the pack", s.name, i)
@@ -59,7 +59,7 @@ func TestSixModelsAreNewToEveryGPU(t *testing.T) {
 func TestOnlyEqualBaselinesAreReused(t *testing.T) {
 	cache := newBaselineCache()
 	measured := findScene(t, "klein")
-	cache.alone[measured.aloneKey()] = 7
+	cache.alone[measured.aloneKey()] = aloneResult{promptSeconds: 7}
 	cache.dispatched[measured.dispatcherKey()] = dispatcherResult{}
 	var complete, withAlone []string
 	for _, s := range dispatchScenes() {
@@ -70,31 +70,41 @@ func TestOnlyEqualBaselinesAreReused(t *testing.T) {
 			withAlone = append(withAlone, s.name)
 		}
 	}
-	if got, want := fmt.Sprint(complete, withAlone), "[klein one-pc] [unequal-second-pc klein-32 one-pc-32 agent-klein]"; got != want {
+	if got, want := fmt.Sprint(complete, withAlone), "[klein one-pc agent-klein] [unequal-second-pc]"; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
 
 func TestQueueFigures(t *testing.T) {
 	const line = "[INFO] distorch: this prompt was sampled ahead on attic/cuda:0"
-	result := queueResult{served: countServed(line + "\n" + line + ", 2 misses\nPrompt executed\n"), traces: 1}
-	result.Begin = time.Unix(0, 0)
-	result.End = time.Unix(40, 0)
-	reference := baselines{promptSeconds: 8}
-	reference.dispatched.Dispatched = comfyui.Dispatched{Seconds: 32, Prompts: []int{4, 4}}
+	reference := baselines{aloneResult: aloneResult{promptSeconds: 8, serialSeconds: 0.5}}
+	for i := range 32 {
+		prompt := comfyui.DispatchedPrompt{Server: i % 2, Seconds: float64(8 * (1 + i/2))}
+		reference.dispatched.Dispatched = append(reference.dispatched.Dispatched, prompt)
+	}
 	r := harness.NewReport(io.Discard)
-	for _, name := range []string{"one-pc", "unequal-first-pc", "unequal-second-pc", "six-models", "klein-32"} {
-		findScene(t, name).report(r, reference, result)
+	for _, name := range []string{"one-pc", "unequal-first-pc", "unequal-second-pc", "six-models"} {
+		s := findScene(t, name)
+		for _, length := range s.listLengths() {
+			result := queueResult{served: countServed(line + "\n" + line + ", 2 misses\nPrompt executed\n"), traces: 1}
+			result.Begin = time.Unix(0, 0)
+			result.End = time.Unix(int64(5*length), 0)
+			result.Succeeded = length
+			s.report(r, reference, result)
+		}
 	}
 	rows := joinRows(r)
 	for _, want := range []string{
 		"in one PC, Run × 8: gain | 1.600 | ≥ 1.7 (missed) | alone 64.0 s, dispatcher 32.0 s, distorch 40.0 s",
-		"in one PC, Run × 8: speed ÷ the dispatcher's | 0.800 |  | the dispatcher gains 2.000, with [4 4] prompts",
+		// ComfyUI computes four prompts and saves eight, in 34 s.
+		"in one PC, Run × 8: speed ÷ the dispatcher's | 0.800 |  | serial work of 0.50 s limits it to 0.941; " +
+			"the dispatcher's prompts: [4 4]",
 		"delayed by 1 traces",
 		"ComfyUI's PC, Run × 8: GPUs that work | 2 | ≥ 2 | prompts: ComfyUI 6, attic/cuda:0 2\n",
 		"second PC, Run × 8: GPUs that work | 2 | ≥ 3 (missed) |",
 		"Run × 6: prompts served | 2 | ≥ 2 |",
-		"Run × 32: speed ÷ the dispatcher's | 0.800 | ≥ 0.95 (missed) |",
+		// The other GPU computes 17 prompts in 127.5 s, and ComfyUI needs 128.5 s for the rest.
+		"Run × 32: speed ÷ the dispatcher's | 0.800 | ≥ 0.95 (missed) | serial work of 0.50 s limits it to 0.996",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)

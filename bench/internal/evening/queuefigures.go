@@ -6,37 +6,29 @@ package evening
 import (
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
-// report reports the seconds of the three sides, both ratios, and the prompts of each GPU.
+// report reports one queue: the seconds of the three sides, both ratios, and the prompts of each GPU.
 func (s dispatchScene) report(r *harness.Report, reference baselines, result queueResult) {
+	length := result.Succeeded
+	label := fmt.Sprintf("%s, Run × %d", s.title, length)
 	reportRatio := func(name string, ratio, want float64, details string) {
 		if want == 0 {
-			r.Row(s.label()+name, fmt.Sprintf("%.3f", ratio), "", "%s", details)
+			r.Row(label+name, fmt.Sprintf("%.3f", ratio), "", "%s", details)
 		} else {
-			r.Figure(s.label()+name, ratio, harness.Target{Want: want}, "%s", details)
+			r.Figure(label+name, ratio, harness.Target{Want: want}, "%s", details)
 		}
 	}
 	reportCount := func(name string, count, want int, details string) {
-		target := ""
 		if want > 0 {
-			target = harness.Verdict(fmt.Sprint("≥ ", want), count >= want)
+			r.Row(label+name, fmt.Sprint(count), harness.Verdict(fmt.Sprint("≥ ", want), count >= want), "%s", details)
 		}
-		r.Row(s.label()+name, fmt.Sprint(count), target, "%s", details)
 	}
-
-	alone := float64(s.prompts) * reference.promptSeconds
-	dispatcher := reference.dispatched.Seconds
-	reportRatio(": gain", alone/result.Seconds(), s.minGain,
-		fmt.Sprintf("alone %.1f s, dispatcher %.1f s, distorch %.1f s", alone, dispatcher, result.Seconds()))
-	reportRatio(": speed ÷ the dispatcher's", dispatcher/result.Seconds(), s.minShare,
-		fmt.Sprintf("the dispatcher gains %.3f, with %v prompts per GPU; other programs used %.2f and %.2f cores%s",
-			alone/dispatcher, reference.dispatched.Prompts,
-			reference.dispatched.otherCores, result.otherCores, describeTraces(result.traces)))
 
 	served := 0
 	var workers []string
@@ -44,14 +36,58 @@ func (s dispatchScene) report(r *harness.Report, reference baselines, result que
 		served += result.served[name]
 		workers = append(workers, fmt.Sprint(name, " ", result.served[name]))
 	}
-	if served < s.prompts {
-		workers = slices.Insert(workers, 0, fmt.Sprint("ComfyUI ", s.prompts-served))
+	if served < length {
+		workers = slices.Insert(workers, 0, fmt.Sprint("ComfyUI ", length-served))
 	}
-	reportCount(": prompts served", served, s.minServed,
-		fmt.Sprintf("GPU s: ComfyUI's models %.1f, agents %.1f", result.localSeconds, result.agentSeconds))
-	wantedGPUs := 0
+	prompts := "prompts: " + strings.Join(workers, ", ")
+	alone := float64(length) * reference.promptSeconds
+	dispatched := reference.dispatched.Dispatched[:length]
+	dispatcher := dispatched.Seconds()
+	reportRatio(": gain", alone/result.Seconds(), s.minGain,
+		fmt.Sprintf("alone %.1f s, dispatcher %.1f s, distorch %.1f s; %s; agents' GPU time %.1f s",
+			alone, dispatcher, result.Seconds(), prompts, result.agentSeconds))
+	minShare := 0.0
+	if length == s.prompts {
+		minShare = s.minShare
+	}
+	reportRatio(": speed ÷ the dispatcher's", dispatcher/result.Seconds(), minShare,
+		fmt.Sprintf("serial work of %.2f s limits it to %.3f; the dispatcher's prompts: %v; "+
+			"other programs used %.2f and %.2f cores%s",
+			reference.serialSeconds, dispatcher/s.computeShortestSeconds(reference.aloneResult, length),
+			dispatched.CountByServer(), reference.dispatched.otherCores, result.otherCores, describeTraces(result.traces)))
+
+	reportCount(": prompts served", served, s.minServed, prompts)
 	if s.needsAllGPUs {
-		wantedGPUs = len(s.listGPUs())
+		reportCount(": GPUs that work", len(workers), len(s.listGPUs()), prompts)
 	}
-	reportCount(": GPUs that work", len(workers), wantedGPUs, "prompts: "+strings.Join(workers, ", "))
+}
+
+// computeShortestSeconds returns a lower bound for a queue if ComfyUI does the serial work of each prompt, and if
+// jobs cost nothing but their GPU time.
+func (s dispatchScene) computeShortestSeconds(alone aloneResult, length int) float64 {
+	gpus := s.listGPUs()
+	gpuSeconds := alone.promptSeconds - alone.serialSeconds
+	var jobEnds []float64
+	for _, gpu := range gpus[1:] {
+		jobSeconds := gpuSeconds * float64(gpus[0].speedPercent()) / float64(gpu.speedPercent())
+		for count := range length {
+			jobEnds = append(jobEnds, float64(count+1)*jobSeconds)
+		}
+	}
+	slices.Sort(jobEnds)
+	shortest := math.Inf(1)
+	for served := 1; served <= length; served++ {
+		inComfyUI := float64(length-served)*gpuSeconds + float64(length)*alone.serialSeconds
+		shortest = min(shortest, max(inComfyUI, jobEnds[served-1]+alone.serialSeconds))
+	}
+	return shortest
+}
+
+// reportChildren reports the RAM of the children that ComfyUI's log mentions.
+func (s dispatchScene) reportChildren(r *harness.Report, log string) {
+	var sizes []string
+	for _, child := range childLine.FindAllStringSubmatch(log, -1) {
+		sizes = append(sizes, child[2])
+	}
+	r.Row(s.title+": children", fmt.Sprint(len(sizes)), "", "RAM at their start: %s", strings.Join(sizes, ", "))
 }

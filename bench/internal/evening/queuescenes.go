@@ -16,27 +16,35 @@ type dispatchScene struct {
 	name, title string
 	pcs         []simulatedPC // ComfyUI has the first GPU of the first PC.
 	workload    workload
-	prompts     int
+	prompts     int // If they are more than queueLength, a queue of that length runs first.
 
 	hasOnlyAgents bool // The other PCs have no ComfyUI.
 
 	// These are the targets. A zero value is none.
 	minGain      float64 // distorch's speed ÷ that of ComfyUI alone
-	minShare     float64 // distorch's speed ÷ the dispatcher's
+	minShare     float64 // distorch's speed ÷ the dispatcher's, in the longer queue
 	minServed    int     // prompts that other GPUs compute
 	needsAllGPUs bool    // each GPU computes a prompt
 }
 
-// dispatchScenes returns the table of scenes. Each must take less than ten minutes, including its set-up.
+// dispatchScenes returns the table of scenes. Each has 32 prompts for its minShare, or as many as let it end within
+// about ten minutes, including its set-up.
 func dispatchScenes() []dispatchScene {
+	onePC := []simulatedPC{{rtx3060, rtx3060}}
 	twoPCs := []simulatedPC{{rtx3060}, {rtx3060}}
 	klein := workload{model: "klein"}
+	sdxl := workload{model: "sdxl"}
 	plainSDXL := workload{model: "sdxl", isPlainUNet: true}
+	ltx := workload{model: "ltx-2"}
 	return []dispatchScene{
-		{name: "klein", title: "klein, two PCs", pcs: twoPCs, workload: klein, prompts: 8, minGain: 1.65},
+		{name: "klein", title: "klein, two PCs", pcs: twoPCs, workload: klein, prompts: 32, minGain: 1.65, minShare: 0.95},
 		{
 			name: "one-pc", title: "klein, two equal GPUs in one PC",
-			pcs: []simulatedPC{{rtx3060, rtx3060}}, workload: klein, prompts: 8, minGain: 1.7,
+			pcs: onePC, workload: klein, prompts: 32, minGain: 1.7, minShare: 0.95,
+		},
+		{
+			name: "agent-klein", title: "klein, a second PC without ComfyUI",
+			pcs: twoPCs, workload: klein, prompts: 32, hasOnlyAgents: true, minShare: 0.88,
 		},
 		{
 			name: "unequal-first-pc", title: "klein, an RTX 3090 and a 3060 in ComfyUI's PC",
@@ -50,22 +58,14 @@ func dispatchScenes() []dispatchScene {
 			name: "six-models", title: "six klein models, two PCs",
 			pcs: twoPCs, workload: workload{model: "klein", variants: 7}, prompts: 6, minServed: 2,
 		},
-		{name: "klein-32", title: "klein, two PCs", pcs: twoPCs, workload: klein, prompts: 32, minShare: 0.95},
+		{name: "sdxl", title: "SDXL with a LoRA, two PCs", pcs: twoPCs, workload: sdxl, prompts: 16, minShare: 0.95},
 		{
-			name: "one-pc-32", title: "klein, two equal GPUs in one PC",
-			pcs: []simulatedPC{{rtx3060, rtx3060}}, workload: klein, prompts: 32, minShare: 0.95,
-		},
-		{
-			name: "agent-klein", title: "klein, a second PC without ComfyUI",
-			pcs: twoPCs, workload: klein, prompts: 32, hasOnlyAgents: true, minShare: 0.88,
+			name: "one-pc-sdxl", title: "SDXL with a LoRA, two equal GPUs in one PC",
+			pcs: onePC, workload: sdxl, prompts: 16, minShare: 0.95,
 		},
 		{
 			name: "agent-sdxl", title: "SDXL with a LoRA, a second PC without ComfyUI",
-			pcs: twoPCs, workload: workload{model: "sdxl"}, prompts: 16, hasOnlyAgents: true, minShare: 0.88,
-		},
-		{
-			name: "sdxl", title: "SDXL with a LoRA, two PCs",
-			pcs: twoPCs, workload: workload{model: "sdxl"}, prompts: 16, minShare: 0.95,
+			pcs: twoPCs, workload: sdxl, prompts: 16, hasOnlyAgents: true, minShare: 0.88,
 		},
 		{
 			name: "lora-sweep", title: "SDXL with a new LoRA strength each, two PCs",
@@ -73,11 +73,11 @@ func dispatchScenes() []dispatchScene {
 		},
 		{
 			name: "two-checkpoints", title: "two alternating SDXL checkpoints, two PCs",
-			pcs: twoPCs, workload: workload{model: "sdxl", isPlainUNet: true, variants: 2}, prompts: 8, minShare: 0.95,
+			pcs: twoPCs, workload: workload{model: "sdxl", isPlainUNet: true, variants: 2}, prompts: 16, minShare: 0.95,
 		},
 		{
 			name: "four-pcs", title: "SDXL, four PCs",
-			pcs: slices.Concat(twoPCs, twoPCs), workload: plainSDXL, prompts: 24, minShare: 0.9,
+			pcs: slices.Concat(twoPCs, twoPCs), workload: plainSDXL, prompts: 32, minShare: 0.9,
 		},
 		{
 			name: "fast-gpus", title: "SDXL, two PCs with an RTX 4090",
@@ -87,15 +87,18 @@ func dispatchScenes() []dispatchScene {
 			name: "z-image", title: "Z-Image-Turbo, an RTX 3090 and a 3060 in one PC",
 			pcs: []simulatedPC{{rtx3090, rtx3060}}, workload: workload{model: "z-image"}, prompts: 16, minShare: 0.95,
 		},
+		{name: "ltx-2", title: "LTX-2 with 12 blocks, two PCs", pcs: twoPCs, workload: ltx, prompts: 16, minShare: 0.95},
 		{
-			name: "ltx-2", title: "LTX-2 with 12 blocks, two PCs",
-			pcs: twoPCs, workload: workload{model: "ltx-2"}, prompts: 16, minShare: 0.95,
+			name: "one-pc-ltx-2", title: "LTX-2 with 12 blocks, two equal GPUs in one PC",
+			pcs: onePC, workload: ltx, prompts: 16, minShare: 0.95,
 		},
 	}
 }
 
-// label returns the beginning of the names of the scene's rows.
-func (s dispatchScene) label() string { return fmt.Sprintf("%s, Run × %d", s.title, s.prompts) }
+// listLengths returns the number of prompts in each queue that distorch runs.
+func (s dispatchScene) listLengths() []int {
+	return slices.Compact([]int{min(queueLength, s.prompts), s.prompts})
+}
 
 // listGPUs returns the GPUs of all PCs. The first one is ComfyUI's.
 func (s dispatchScene) listGPUs() []simulatedGPU { return slices.Concat(s.pcs...) }

@@ -13,6 +13,9 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
+// childLine matches the line of ComfyUI's log that has a child's start time and RAM.
+var childLine = regexp.MustCompile(`process \d+ is ready to sample.* after ([\d.]+) s, with (.+?) of RAM`)
+
 // seconds returns the time from the first press of Run to the end of the last prompt.
 func (r *unchangedResult) seconds() float64 {
 	return r.presses[len(r.presses)-1].End.Sub(r.presses[0].Begin).Seconds()
@@ -99,8 +102,7 @@ func (b *eveningBench) reportLocal(s unchangedScene, without, with *unchangedRes
 
 // reportChild reports the start time and the RAM of the first child process in ComfyUI's log.
 func (b *eveningBench) reportChild(log string) {
-	ready := regexp.MustCompile(`process \d+ is ready to sample.* after ([\d.]+) s, with (.+?) of RAM`)
-	for _, child := range ready.FindAllStringSubmatch(log, 1) {
+	for _, child := range childLine.FindAllStringSubmatch(log, 1) {
 		b.Row("the start of a child process", child[1]+" s", "", "with %s of RAM", child[2])
 	}
 }
