@@ -224,7 +224,7 @@ test-setup: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: two PCs from the ar
 
 # SCENES='sdxl lost-pc' selects scenes, and HOLD=1 keeps the PCs running afterwards. State and logs stay in KEEP.
 KEEP ?= $(CACHE)/household
-test-household: $(if $(PROGRAM),,$(BIN)/distorch) provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the official templates on two ComfyUIs with simulated GPUs, and with faults (Linux, as root)
+test-household: $(if $(PROGRAM),,$(BIN)/distorch) provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the official templates on two ComfyUIs with simulated GPUs; SCENES=faults breaks them (Linux, as root)
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-household COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
 	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) $(if $(SLOWDOWN),--slowdown $(SLOWDOWN)) \
 		--archive "$$($(MAKE) -s pack-archive PROGRAM='$(or $(PROGRAM),$(BIN)/distorch)' OUT='$(CACHE)/setup')" $(SCENES)

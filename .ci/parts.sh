@@ -73,7 +73,7 @@ part_setup() {
 
 part_household() {
 	prepare_comfyui
-	make chromium test-household
+	make chromium test-household SCENES='main faults'
 }
 
 part_worker() {

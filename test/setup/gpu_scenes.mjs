@@ -229,15 +229,26 @@ async function restart(household) {
 // value is the first scene that must wait for its end, because that one changes ComfyUI's files.
 export const scenesWithOwnPC = { "one-pc": "missing-name" };
 
+// These scenes run only if they are named, or with the name "faults".
+export const faultScenes = [
+  "full-second-gpu",
+  "kernel-error",
+  "child-crash",
+  "child-hang",
+  "child-without-gpu",
+  "full-first-gpu",
+  "missing-name",
+];
+
 export const scenes = {
   rest,
   sdxl: (household) => runTemplate(household, "sdxl"),
   klein: (household) => runTemplate(household, "klein"),
   wan: (household) => runTemplate(household, "wan"),
+  "one-pc": onePC,
   "idle-comfyui": idleComfyUI,
   "full-second-gpu": fullSecondGPU,
   "kernel-error": kernelError,
-  "one-pc": onePC,
   "lost-pc": lostPC,
   "child-crash": childCrash,
   "child-hang": childHang,

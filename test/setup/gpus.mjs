@@ -1,19 +1,27 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// The program of `make test-household`. It runs the named scenes, or all, in one household.
+// The program of `make test-household`. It runs the named scenes, or the main ones, in one household.
 
 import { once } from "node:events";
 import { resolve } from "node:path";
 import { parseArgs } from "node:util";
 import { Household } from "./gpu_household.mjs";
-import { scenes, scenesWithOwnPC } from "./gpu_scenes.mjs";
+import { faultScenes, scenes, scenesWithOwnPC } from "./gpu_scenes.mjs";
 
 const text = { type: "string" };
-const { values: options, positionals: names } = parseArgs({
+const { values: options, positionals } = parseArgs({
   options: { comfyui: text, archive: text, keep: text, slowdown: text, hold: { type: "boolean" } },
   allowPositionals: true,
 });
+
+const groups = {
+  main: Object.keys(scenes).filter((name) => !faultScenes.includes(name)),
+  faults: faultScenes,
+};
+const names = (positionals.length ? positionals : ["main"]).flatMap((name) =>
+  Object.hasOwn(groups, name) ? groups[name] : name,
+);
 
 /** Runs a step, and prints its result and duration. Returns whether it has passed. */
 async function report(name, step) {
@@ -54,16 +62,16 @@ async function hold(household) {
 async function main() {
   const unknown = names.filter((name) => !Object.hasOwn(scenes, name));
   if (unknown.length) {
-    console.error(`there is no scene ${unknown.join(" or ")}; choose from ${Object.keys(scenes).join(", ")}`);
+    const choices = Object.keys({ ...groups, ...scenes }).join(", ");
+    console.error(`there is no scene ${unknown.join(" or ")}; choose from ${choices}`);
     return 2;
   }
   const household = new Household(resolve(options.keep), Number(options.slowdown ?? 1));
-  const selected = Object.keys(scenes).filter((name) => !names.length || names.includes(name));
   const isSetUp = await report("set-up", async () => {
     household.prepare(resolve(options.comfyui), resolve(options.archive));
-    if (selected.some((name) => !scenesWithOwnPC[name])) await household.pair();
+    if (names.some((name) => !scenesWithOwnPC[name])) await household.pair();
   });
-  const hasPassed = isSetUp && (await runScenes(household, selected));
+  const hasPassed = isSetUp && (await runScenes(household, names));
   console.log(`${hasPassed ? "passed" : "FAILED"} in ${Math.round(process.uptime())} s; see ${household.folder}`);
   if (options.hold) await hold(household);
   await household.destroy();
