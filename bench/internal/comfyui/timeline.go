@@ -27,6 +27,7 @@ type Timeline struct {
 	Begin, End              time.Time
 	FirstSampler, FirstStep time.Time
 	parallel                time.Duration // in encoders, samplers and VAEs, which another PC can run
+	Saving                  time.Duration // in the nodes that save an image or a video
 	Saved, Succeeded        int           // prompts
 	Ends                    []time.Time   // of each prompt
 	Files                   []SavedFile
@@ -41,6 +42,8 @@ type SavedFile struct{ Filename, Subfolder string }
 func isSampler(class string) bool {
 	return slices.Contains([]string{"KSampler", "KSamplerAdvanced", "SamplerCustomAdvanced"}, class)
 }
+
+func isSaver(class string) bool { return class == "SaveImage" || class == "SaveVideo" }
 
 // Add records an event. class is that of its node, or "".
 func (t *Timeline) Add(now time.Time, event, class string) {
@@ -58,8 +61,9 @@ func (t *Timeline) Add(now time.Time, event, class string) {
 			t.FirstStep = now
 		}
 	case "executed":
-		if class == "SaveImage" || class == "SaveVideo" {
+		if isSaver(class) {
 			t.Saved++
+			t.Saving += now.Sub(t.since)
 		}
 	case "execution_success":
 		t.Succeeded, t.End, t.Ends = t.Succeeded+1, now, append(t.Ends, now)

@@ -37,7 +37,7 @@ type baselines struct {
 // aloneResult has the measurements of one prompt in ComfyUI alone.
 type aloneResult struct {
 	promptSeconds float64 // of the fastest prompt
-	serialSeconds float64 // the mean of its work that no other GPU can do, such as saving
+	savingSeconds float64 // the mean
 }
 
 // dispatcherResult has the measurements of the dispatcher's queue.
@@ -124,7 +124,7 @@ func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispa
 	if err := servers[0].Follow(ctx, &queue, s.workload.buildQueue(1+s.prompts, alonePrompts)); err != nil {
 		return fmt.Errorf("the queue of ComfyUI alone: %w", err)
 	}
-	c.alone[s.aloneKey()] = aloneResult{slices.Min(listWaits(queue)), queue.SerialSeconds() / alonePrompts}
+	c.alone[s.aloneKey()] = aloneResult{slices.Min(listWaits(queue)), queue.Saving.Seconds() / alonePrompts}
 	return nil
 }
 

@@ -77,7 +77,7 @@ func TestOnlyEqualBaselinesAreReused(t *testing.T) {
 
 func TestQueueFigures(t *testing.T) {
 	const line = "[INFO] distorch: this prompt was sampled ahead on attic/cuda:0"
-	reference := baselines{aloneResult: aloneResult{promptSeconds: 8, serialSeconds: 0.5}}
+	reference := baselines{aloneResult: aloneResult{promptSeconds: 8, savingSeconds: 0.5}}
 	for i := range 32 {
 		prompt := comfyui.DispatchedPrompt{Server: i % 2, Seconds: float64(8 * (1 + i/2))}
 		reference.dispatched.Dispatched = append(reference.dispatched.Dispatched, prompt)
@@ -97,14 +97,14 @@ func TestQueueFigures(t *testing.T) {
 	for _, want := range []string{
 		"in one PC, Run × 8: gain | 1.600 | ≥ 1.7 (missed) | alone 64.0 s, dispatcher 32.0 s, distorch 40.0 s",
 		// ComfyUI computes four prompts and saves eight, in 34 s.
-		"in one PC, Run × 8: speed ÷ the dispatcher's | 0.800 |  | serial work of 0.50 s limits it to 0.941; " +
+		"in one PC, Run × 8: speed ÷ the dispatcher's | 0.800 |  | saving in 0.50 s limits it to 0.941; " +
 			"the dispatcher's prompts: [4 4]",
 		"delayed by 1 traces",
 		"ComfyUI's PC, Run × 8: GPUs that work | 2 | ≥ 2 | prompts: ComfyUI 6, attic/cuda:0 2\n",
 		"second PC, Run × 8: GPUs that work | 2 | ≥ 3 (missed) |",
 		"Run × 6: prompts served | 2 | ≥ 2 |",
 		// The other GPU computes 17 prompts in 127.5 s, and ComfyUI needs 128.5 s for the rest.
-		"Run × 32: speed ÷ the dispatcher's | 0.800 | ≥ 0.95 (missed) | serial work of 0.50 s limits it to 0.996",
+		"Run × 32: speed ÷ the dispatcher's | 0.800 | ≥ 0.95 (missed) | saving in 0.50 s limits it to 0.996",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)

@@ -51,9 +51,9 @@ func (s dispatchScene) report(r *harness.Report, reference baselines, result que
 		minShare = s.minShare
 	}
 	reportRatio(": speed ÷ the dispatcher's", dispatcher/result.Seconds(), minShare,
-		fmt.Sprintf("serial work of %.2f s limits it to %.3f; the dispatcher's prompts: %v; "+
+		fmt.Sprintf("saving in %.2f s limits it to %.3f; the dispatcher's prompts: %v; "+
 			"other programs used %.2f and %.2f cores%s",
-			reference.serialSeconds, dispatcher/s.computeShortestSeconds(reference.aloneResult, length),
+			reference.savingSeconds, dispatcher/s.computeShortestSeconds(reference.aloneResult, length),
 			dispatched.CountByServer(), reference.dispatched.otherCores, result.otherCores, describeTraces(result.traces)))
 
 	reportCount(": prompts served", served, s.minServed, prompts)
@@ -62,11 +62,11 @@ func (s dispatchScene) report(r *harness.Report, reference baselines, result que
 	}
 }
 
-// computeShortestSeconds returns a lower bound for a queue if ComfyUI does the serial work of each prompt, and if
+// computeShortestSeconds returns a lower bound for a queue if ComfyUI does the saving in each prompt, and if
 // jobs cost nothing but their GPU time.
 func (s dispatchScene) computeShortestSeconds(alone aloneResult, length int) float64 {
 	gpus := s.listGPUs()
-	gpuSeconds := alone.promptSeconds - alone.serialSeconds
+	gpuSeconds := alone.promptSeconds - alone.savingSeconds
 	var jobEnds []float64
 	for _, gpu := range gpus[1:] {
 		jobSeconds := gpuSeconds * float64(gpus[0].speedPercent()) / float64(gpu.speedPercent())
@@ -77,8 +77,8 @@ func (s dispatchScene) computeShortestSeconds(alone aloneResult, length int) flo
 	slices.Sort(jobEnds)
 	shortest := math.Inf(1)
 	for served := 1; served <= length; served++ {
-		inComfyUI := float64(length-served)*gpuSeconds + float64(length)*alone.serialSeconds
-		shortest = min(shortest, max(inComfyUI, jobEnds[served-1]+alone.serialSeconds))
+		inComfyUI := float64(length-served)*gpuSeconds + float64(length)*alone.savingSeconds
+		shortest = min(shortest, max(inComfyUI, jobEnds[served-1]+alone.savingSeconds))
 	}
 	return shortest
 }
