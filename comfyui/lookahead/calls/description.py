@@ -19,11 +19,11 @@ import comfy.model_patcher
 import numpy as np
 import torch
 
-from ...forwards import forward_cache
 from ...host import provenance, speed
 from ...sampling import known_code
 from ...weights import merge_code
 from . import model_state, reviews
+from .digests import RecentDigests, digest_tensor
 from .tracking import History
 
 MAX_DEPTH = 48
@@ -43,14 +43,14 @@ def digest_description(described: Any) -> str:
 class Describer:
     """Turns values into nested lists of scalars, and collects their code. Its methods raise NoKey."""
 
-    def __init__(self, find_history: Callable[[Any], History | None], reads_tensors: bool = True) -> None:
-        """Without reads_tensors, it only finds out whether the values have a description."""
+    def __init__(self, find_history: Callable[[Any], History | None], digests: RecentDigests | None) -> None:
+        """Without digests, it reads no tensor, and only finds out whether the values have a description."""
         self.data: list[str] = []  # The digests of the tensors that are no part of a model.
         self.functions: dict[Any, None] = {}
         self.classes: dict[type, str] = {}  # The text that stands for each class in a description.
         self.models: dict[torch.nn.Module, History] = {}
         self._find_history = find_history
-        self._reads_tensors = reads_tensors
+        self._digests = digests
         self._enclosing: dict[int, int] = {}  # The depth of each value that is being described, by its id.
         self._model_numbers: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
         self._model_depth = 0
@@ -105,15 +105,15 @@ class Describer:
         is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
         if not is_plain or tensor.is_meta or tensor.is_quantized:
             raise NoKey("a weight of another model")
-        if not self._reads_tensors:
+        if self._digests is None:
             return ""
         if self._patched is not None:
             known = self._patched.tensor_digests
             if id(tensor) not in known:
                 forget = functools.partial(_forget, known, id(tensor))
-                known[id(tensor)] = (weakref.ref(tensor, forget), _digest_tensor(tensor))
+                known[id(tensor)] = (weakref.ref(tensor, forget), digest_tensor(tensor))
             return known[id(tensor)][1]
-        digest = _digest_tensor(tensor)
+        digest = self._digests.compute(tensor)
         if not self._model_depth:
             self.data.append(digest)
         return digest
@@ -220,10 +220,6 @@ class Describer:
             return self.describe([[key, patcher.patches[key]] for key in sorted(patcher.patches)])
         finally:
             self._patched = outer
-
-
-def _digest_tensor(tensor: torch.Tensor) -> str:
-    return forward_cache.digest([], {"": tensor})
 
 
 def _forget(digests: dict[int, Any], key: int, _: object) -> None:

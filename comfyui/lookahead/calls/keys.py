@@ -18,6 +18,7 @@ from ...host import provenance
 from ...sampling import known_code
 from . import model_state, reviews
 from .description import Describer, NoKey, digest_description
+from .digests import RecentDigests
 from .surroundings import Description, Surroundings
 from .tracking import History, Tracker
 
@@ -53,11 +54,12 @@ class Keys:
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
+        self._digests = RecentDigests()
         self._searches: collections.OrderedDict[Any, Surroundings] = collections.OrderedDict()
 
     def compute(self, call: Call) -> Key:
         """Returns a call's key, or raises NoKey. It omits the values of ROUNDED_ARGUMENTS."""
-        describer = Describer(self._tracker.find_history)
+        describer = Describer(self._tracker.find_history, self._digests)
         described, surroundings = self._describe(call, describer)
         data = [describer.data, _outline_inputs(call) if call.method == SAMPLING else None]
         return Key(digest_description(data), digest_description(described), surroundings)
@@ -65,7 +67,7 @@ class Keys:
     def find_obstacle(self, call: Call) -> str:
         """Returns why a call has no key, or "" if it has one. It reads no tensor."""
         try:
-            self._describe(call, Describer(self._tracker.find_history, reads_tensors=False))
+            self._describe(call, Describer(self._tracker.find_history, None))
         except NoKey as error:
             return str(error)
         return ""

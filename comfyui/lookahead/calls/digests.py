@@ -1,0 +1,61 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Hashes the tensors of a call. A comparison with a copy is many times faster, so it keeps some large ones."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+from ... import wire
+from ...forwards import forward_cache
+
+MIN_COPY_BYTES = 1 << 20
+MAX_COPY_BYTES = 64 << 20
+MAX_TOTAL_BYTES = 128 << 20
+
+
+def digest_tensor(tensor: torch.Tensor) -> str:
+    return forward_cache.digest([], {"": tensor})
+
+
+class _Copy(NamedTuple):
+    dtype: torch.dtype
+    shape: torch.Size
+    content: bytes
+    digest: str
+
+    def is_copy_of(self, tensor: torch.Tensor) -> bool:
+        if (self.dtype, self.shape) != (tensor.dtype, tensor.shape):
+            return False
+        offset = 0
+        for chunk in wire.iterate_data({"": tensor}):
+            if not self.content.startswith(chunk, offset):
+                return False
+            offset += chunk.nbytes
+        return True
+
+
+class RecentDigests:
+    """An LRU cache by content, because a node may write into a tensor without a trace.
+
+    A video's encoded text has tens of megabytes, and is a part of each sampling's key in a queue.
+    """
+
+    def __init__(self) -> None:
+        self._copies: list[_Copy] = []  # The most recently used one is last.
+
+    def compute(self, tensor: torch.Tensor) -> str:
+        if not MIN_COPY_BYTES <= tensor.numel() * tensor.element_size() <= MAX_COPY_BYTES:
+            return digest_tensor(tensor)
+        index = next((index for index, copy in enumerate(self._copies) if copy.is_copy_of(tensor)), None)
+        if index is None:
+            content = b"".join(wire.iterate_data({"": tensor}))
+            self._copies.append(_Copy(tensor.dtype, tensor.shape, content, digest_tensor(tensor)))
+        else:
+            self._copies.append(self._copies.pop(index))
+        while sum(len(copy.content) for copy in self._copies) > MAX_TOTAL_BYTES:
+            del self._copies[0]
+        return self._copies[-1].digest
