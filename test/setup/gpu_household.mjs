@@ -49,13 +49,17 @@ export class Household {
     Object.assign(this, { folder, slowdown, helper, checkout: join(folder, "checkout") });
   }
 
-  /** Writes the files that all PCs need: ComfyUI, its Python, the templates and the models. */
-  prepare(comfyUI, archive) {
+  /**
+   * Writes the files that all PCs need: ComfyUI, its Python, the templates and the models.
+   * secondVenv optionally names another Python environment for attic.
+   */
+  prepare(comfyUI, archive, secondVenv) {
     this.#emptyFolder();
     this.source = comfyUI;
     this.archive = archive;
     this.#copyComfyUI();
-    runScript("prepare.py", this.checkout, this.folder);
+    this.atticsVenv = secondVenv ? "second-venv" : "venv";
+    runScript("prepare.py", this.checkout, this.folder, ...(secondVenv ? [secondVenv] : []));
     runScript("model_files.py", this.checkout, join(this.folder, "models"));
   }
 
@@ -63,7 +67,7 @@ export class Household {
   async createPC(name, models = ["rtx3060"]) {
     const pc = await GPUPC.create(name, this.folder);
     this.#allPCs.push(pc);
-    pc.install(this.archive, join(this.folder, "venv/bin/python"), models);
+    pc.install(this.archive, join(this.folder, name === "attic" ? this.atticsVenv : "venv", "bin/python"), models);
     return pc;
   }
 

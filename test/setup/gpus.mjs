@@ -11,7 +11,7 @@ import { faultScenes, scenes, scenesWithOwnPC } from "./gpu_scenes.mjs";
 
 const text = { type: "string" };
 const { values: options, positionals } = parseArgs({
-  options: { comfyui: text, archive: text, keep: text, slowdown: text, hold: { type: "boolean" } },
+  options: { comfyui: text, archive: text, keep: text, venv: text, slowdown: text, hold: { type: "boolean" } },
   allowPositionals: true,
 });
 
@@ -68,7 +68,7 @@ async function main() {
   }
   const household = new Household(resolve(options.keep), Number(options.slowdown ?? 1));
   const isSetUp = await report("set-up", async () => {
-    household.prepare(resolve(options.comfyui), resolve(options.archive));
+    household.prepare(resolve(options.comfyui), resolve(options.archive), options.venv && resolve(options.venv));
     if (names.some((name) => !scenesWithOwnPC[name])) await household.pair();
   });
   const hasPassed = isSetUp && (await runScenes(household, names));

@@ -3,8 +3,9 @@
 
 """Makes FOLDER/venv, a Python with a simulated GPU, and FOLDER/templates, which has the official templates.
 
-    prepare.py COMFYUI_DIR FOLDER
+    prepare.py COMFYUI_DIR FOLDER [SECOND_VENV]
 
+With SECOND_VENV, which must have ComfyUI's requirements, it also makes FOLDER/second-venv from that environment.
 It needs only the standard library. ComfyUI's requirements and the templates go into the environment of the other tests.
 """
 
@@ -22,22 +23,27 @@ def find_packages(venv):
     return next(venv.glob("lib/python3*/site-packages"))
 
 
-def main():
-    checkout, folder = map(pathlib.Path, sys.argv[1:])
-    comfyui_venv = (CACHE / "comfyui-venv").resolve()
-    torch_venv = (CACHE / "venv").resolve()
-    python = environment.prepare(comfyui_venv, torch_venv, checkout)
-    (folder / "templates").symlink_to(environment.provide_templates(comfyui_venv))
-    venv = folder / "venv"
-    subprocess.run([python, "-m", "venv", "--without-pip", venv], check=True)
+def make_gpu_venv(venv, sources):
+    """Makes an environment with the Python of the first source, the packages of all, and a simulated GPU."""
+    subprocess.run([sources[0] / "bin/python", "-m", "venv", "--without-pip", venv], check=True)
     program = REAL / "gpu/every_process.py"
     lines = [
-        find_packages(comfyui_venv),
-        find_packages(torch_venv),
+        *map(find_packages, sources),
         "import importlib.machinery as m; "
         f"m.SourceFileLoader('every_process', {str(program)!r}).load_module().install()",
     ]
     (find_packages(venv) / "simulated-gpu.pth").write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+
+
+def main():
+    checkout, folder, *second_venv = map(pathlib.Path, sys.argv[1:])
+    comfyui_venv = (CACHE / "comfyui-venv").resolve()
+    torch_venv = (CACHE / "venv").resolve()
+    environment.prepare(comfyui_venv, torch_venv, checkout)
+    (folder / "templates").symlink_to(environment.provide_templates(comfyui_venv))
+    make_gpu_venv(folder / "venv", [comfyui_venv, torch_venv])
+    if second_venv:
+        make_gpu_venv(folder / "second-venv", second_venv)
 
 
 if __name__ == "__main__":
