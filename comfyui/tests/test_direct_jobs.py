@@ -271,6 +271,43 @@ class Guests(Script):
         self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest("attic")])
         self.assertTrue(self.read_gpu()["can_retry"])
 
+    def deliver_during_next_job(self):
+        """Returns a queued prompt's job whose results are on their way."""
+        self.warm_up(seconds=0.5)
+        self.start(self.prompts(6))
+        first = self.job
+        self.step(seconds=0.5, here=False, there=True)
+        self.report(events.JobComputed(first.id))
+        self.assertNotIn(self.job, (None, first))
+        self.assertFalse(first.is_done)
+        return first
+
+    def test_the_next_job_runs_while_results_arrive(self):
+        first = self.deliver_during_next_job()
+        second = self.job
+        self.report(events.AnswerReceived(first.id, 100))
+        self.report(events.JobEnded(first.id))
+        self.assertEqual((first.has_sampled, first.answer_bytes, self.job, second.is_done), (True, 100, second, False))
+
+    def test_results_that_are_lost_on_their_way_leave_the_prompt_to_comfyui(self):
+        first = self.deliver_during_next_job()
+        self.report(events.JobEnded(first.id, Failure("connection", "the connection to that PC has ended", "")))
+        self.assertFalse(self.state.has_job(first.item))
+
+    def test_a_prompt_does_not_wait_for_results_that_have_stalled(self):
+        first = self.deliver_during_next_job()
+        self.wait(60)
+        while self.queue[0].id != first.item.id:
+            self.begin_next()
+        self.assertIsNone(self.begin_next())
+
+    def test_a_warm_up_keeps_its_child_until_its_end(self):
+        self.run_alone()
+        job = self.job
+        self.step(here=False, there=True)
+        self.report(events.JobComputed(job.id))
+        self.assertIs(self.job, job)
+
     def test_a_pause_is_no_reason_for_the_agent(self):
         self.start(self.prompts(3))
         self.end_job(Failure("paused", "that PC is paused", ""))

@@ -192,9 +192,10 @@ class Reports(unittest.TestCase):
 
     STEP = {"type": "progress", "id": 1, "node": "sampler", "value": 1, "total": 4}
     END = {"type": "end", "id": 1, "failed_node": "", "finished": ["loader"], "failure": None}
+    COMPUTED = {"type": "computed", "id": 1}
     DRAW = {"type": "draw", "call": 1, "function": "randn", "count": 4, "dtype": "float32"}
 
-    def receive(self, *reports):
+    def receive(self, *reports, job_ids=(1,)):
         """Returns the reports that a link passes on, and its failure. Nothing replies to them."""
         pipe = io.BytesIO()
         for report in reports:
@@ -205,7 +206,9 @@ class Reports(unittest.TestCase):
         reader = types.SimpleNamespace(read=lambda size: has_job.wait() and pipe.read(size))
         stream = types.SimpleNamespace(reader=reader, writer=io.BytesIO(), close=lambda: None)
         passed = []
-        guest_link.Link(stream, lambda _, message, __: passed.append(message), links.put).send_job(JOB, {})
+        link = guest_link.Link(stream, lambda _, message, __: passed.append(message), links.put)
+        for job_id in job_ids:
+            link.send_job({**JOB, "id": job_id}, {})
         has_job.set()
         return passed, links.get(timeout=120).failure
 
@@ -219,10 +222,20 @@ class Reports(unittest.TestCase):
             (self.END, self.STEP),
             (self.END, self.DRAW),
             (self.DRAW, self.DRAW),
+            (self.COMPUTED, self.STEP),
+            (self.COMPUTED, self.DRAW),
+            (self.COMPUTED, self.COMPUTED),
         ):
             with self.subTest(bad):
                 passed, failure = self.receive(*good, bad)
                 self.assertEqual((passed, failure.summary), (good, "that PC has sent a malformed message"))
+
+    def test_only_one_jobs_results_may_arrive_during_the_next_job(self):
+        part = {"type": "part", "id": 1, "name": "image", "number": 0, "is_last": True, "is_reusable": False}
+        second = {**self.COMPUTED, "id": 2}
+        reports = [self.COMPUTED, {**self.STEP, "id": 2}, self.DRAW, part, self.END, second]
+        self.assertEqual(self.receive(*reports, job_ids=(1, 2)), (reports, guest_link.LOST))
+        self.assertEqual(self.receive(self.COMPUTED, second, job_ids=(1, 2))[0], [self.COMPUTED])
 
     def test_random_changes_of_a_report_are_refused_or_valid(self):
         rng = random.Random(int(os.environ.get("RAPID_SEED", 1)))

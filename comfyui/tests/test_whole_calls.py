@@ -13,8 +13,9 @@ import torch
 from prompts import node, plan_of, sampler, unchanged
 from scripted import SWITCH_ON, Script
 
+from comfyui import wire
 from comfyui.forwards import call_cache
-from comfyui.lookahead.calls import keys
+from comfyui.lookahead.calls import digests, keys
 from comfyui.lookahead.calls.description import NoKey
 from comfyui.lookahead.child import call_recorder
 from comfyui.lookahead.core import events
@@ -27,6 +28,33 @@ SAMPLED_NODE = "decode"
 NAME = messages.name_result("key", SAMPLED_NODE, 0, is_reusable=False)
 
 
+class Digests(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(mock.patch.multiple(digests, MIN_COPY_BYTES=1, MAX_TOTAL_BYTES=200))
+        self.enterContext(mock.patch.object(wire, "CHUNK_BYTES", 32))
+        self.hash = self.enterContext(mock.patch.object(digests, "digest_tensor", wraps=digests.digest_tensor))
+        self.recent = digests.RecentDigests()
+
+    def test_an_equal_tensor_is_hashed_once_until_it_is_evicted(self):
+        for value in (1, 2, 1, 3, 1, 2):
+            self.recent.compute(torch.full((4, 6), float(value)))
+        self.assertEqual([call.args[0][0, 0] for call in self.hash.call_args_list], [1, 2, 3, 2])
+
+    def test_each_change_gives_the_tensors_own_digest(self):
+        tensor = torch.zeros(4, 6)
+        changes = (
+            lambda: tensor,
+            lambda: tensor.view(6, 4),
+            lambda: tensor.view(torch.int32),
+            lambda: tensor.index_put_((torch.tensor(3), torch.tensor(5)), torch.tensor(-0.0)),
+            lambda: tensor.view(6, 4).T.flip(0),
+        )
+        for change in changes:
+            self.recent.compute(tensor)
+            changed = change()
+            self.assertEqual(self.recent.compute(changed), digests.digest_tensor(changed))
+
+
 class Transport(unittest.TestCase):
     """Connects a child's recorder to the results of a job."""
 
@@ -34,7 +62,7 @@ class Transport(unittest.TestCase):
         self.folder = self.enterContext(tempfile.TemporaryDirectory())
         self.recent = answers.RecentParts()
         self.compute_key = lambda call: keys.Key("data", "key")
-        self.recorder = call_recorder.CallRecorder(types.SimpleNamespace(compute=lambda call: self.compute_key(call)), self.receive, None)
+        self.recorder = call_recorder.CallRecorder(types.SimpleNamespace(compute=lambda call: self.compute_key(call)), self.receive, None, None)
         self.begin_job(1)
 
     def begin_job(self, job_id):
@@ -80,6 +108,27 @@ class Transport(unittest.TestCase):
         self.answers._file.seek(2500)
         self.answers._file.write(b"damage")
         self.assertIsNone(self.calls.read(NAME))
+
+    def test_a_large_result_stays_in_spare_ram(self):
+        self.answers._spare_ram_bytes = 1 << 20
+        video = torch.rand(3, 5, 7, 11)
+        with mock.patch.object(call_recorder, "PART_BYTES", 1000), mock.patch.object(answers, "MAX_RAM_BYTES", 0):
+            self.call(video)
+        self.assertIsNone(self.answers._file)
+        self.assertTrue(self.calls.read(NAME)["value"].equal(video))
+
+    def test_a_guest_defers_only_a_decoded_result_and_its_end(self):
+        deferred = []
+        self.recorder._defer = lambda *frame: deferred.append(frame)
+        self.assertIsNotNone(self.call(torch.ones(2), "text").end)
+        image = torch.rand(3, 500, 500)
+        self.assertIsNone(self.call(image).end)
+        self.assertEqual([message["type"] for message, _ in deferred], ["part", "part", "call"])
+        expected = image.clone()
+        image.zero_()  # A later node may write into it.
+        for frame in deferred:
+            self.receive(*frame)
+        self.assertTrue(self.calls.read(NAME)["value"].equal(expected))
 
     def test_two_calls_with_one_key_keep_their_own_results(self):
         self.job["sampled"].append("second")

@@ -24,8 +24,9 @@ from .direct_calls import DirectCalls, TiledFallback, check_finite
 from .pipe_client import Withheld
 
 PART_BYTES = 32 << 20  # So neither process holds a further copy of a decoded video.
+DEFERRED_PART_BYTES = 2 << 20  # The next job's messages wait for one such part.
 
-Report = Callable[[messages.FromChild, bytes], None]
+Report = Callable[[messages.AboutJob, bytes], None]
 
 
 @dataclasses.dataclass
@@ -38,11 +39,12 @@ class _RunningCall:
 class CallRecorder:
     """The thread that executes nodes uses it. Any thread may call note_forward."""
 
-    def __init__(self, call_keys: keys.Keys, report: Report, direct: DirectCalls | None) -> None:
-        """direct is None in a child whose models are on the cluster."""
+    def __init__(self, call_keys: keys.Keys, report: Report, direct: DirectCalls | None, defer: Report | None) -> None:
+        """direct is None in a child whose models are on the cluster. With defer, no job waits for a decoded result."""
         self._keys = call_keys
         self._direct = direct
         self._report = report
+        self._defer = defer
         self._job: messages.JobRequest | None = None  # It is set while a node runs whose calls are recorded.
         self._node = ""
         self._call: _RunningCall | None = None
@@ -120,15 +122,17 @@ class CallRecorder:
         if self._direct is not None and result is not None:
             check_finite(result["value"])
         has_result = False
+        defer = self._defer if is_decoding else None
+        report = defer or self._report
         # Without a request, a relaying child has computed it on ComfyUI's GPU with a small model of its own.
         if result is not None and (self._direct is not None or running.last_request is not None):
             if obstacle := self._complete(call, key, result, running.last_request):
                 self._require_replay(job, obstacle)
             else:
                 name = messages.name_result(key.whole, self._node, number, is_reusable)
-                send_in_parts(self._report, job["id"], name, result, is_reusable)
+                send_in_parts(report, job["id"], name, result, is_reusable, DEFERRED_PART_BYTES if defer else PART_BYTES)
                 has_result = True
-        self._report({**state, "key": key.whole if has_result else "", "has_ended": True}, b"")
+        report({**state, "key": key.whole if has_result else "", "has_ended": True}, b"")
         return value
 
     def _complete(self, call: Call, key: keys.Key, result: results.Result, request: Request | None) -> str:
@@ -155,8 +159,10 @@ def _describe_sampling(request: Request | None) -> dict[str, Any]:
     }
 
 
-def send_in_parts(report: Report, job_id: int, name: str, value: Any, is_reusable: bool = False) -> None:
-    writer = _PartWriter(report, job_id, name, is_reusable)
+def send_in_parts(
+    report: Report, job_id: int, name: str, value: Any, is_reusable: bool = False, part_bytes: int = PART_BYTES
+) -> None:
+    writer = _PartWriter(report, job_id, name, is_reusable, part_bytes)
     values.write(value, writer)  # type: ignore[arg-type]
     writer.send(is_last=True)
 
@@ -164,8 +170,9 @@ def send_in_parts(report: Report, job_id: int, name: str, value: Any, is_reusabl
 class _PartWriter:
     """A file for values.write that sends its content in parts."""
 
-    def __init__(self, report: Report, job_id: int, name: str, is_reusable: bool) -> None:
+    def __init__(self, report: Report, job_id: int, name: str, is_reusable: bool, part_bytes: int) -> None:
         self._report = report
+        self._part_bytes = part_bytes
         self._message: messages.ResultPart = {
             "type": "part",
             "id": job_id,
@@ -179,9 +186,9 @@ class _PartWriter:
     def write(self, data: Any) -> None:
         view = memoryview(data)
         while view:
-            if len(self._part) == PART_BYTES:
+            if len(self._part) == self._part_bytes:
                 self.send(is_last=False)
-            space = PART_BYTES - len(self._part)
+            space = self._part_bytes - len(self._part)
             self._part += view[:space]
             view = view[space:]
 

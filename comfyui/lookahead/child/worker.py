@@ -39,6 +39,7 @@ from .direct_calls import DirectCalls
 from .guest_gate import Gate
 from .noise import NoiseSupply
 from .pipe_client import Naming, PipeClient, Questions
+from .sender import Sender
 from .start_ups import StartUps
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
@@ -55,8 +56,7 @@ class Worker:
         """send is channel.send. take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
         self._is_direct = setup["is_direct"]
         self._pinned_limit = memory.PinnedLimit()
-        self._send = send
-        self._send_lock = threading.Lock()
+        self._sender = Sender(send)
         self._take_denial = take_denial
         self._job: messages.JobRequest  # the running one, or the last one
         self._job_id = 0
@@ -88,7 +88,7 @@ class Worker:
         if direct is not None:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
-        recorder = CallRecorder(call_keys, self.report, direct)
+        recorder = CallRecorder(call_keys, self.report, direct, self._sender.defer if is_guest else None)
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
         self._wrap_nodes(naming, recorder)
@@ -185,7 +185,7 @@ class Worker:
             self._gpu_bytes = 0
             self._has_listed_parts = False
             self._run(job, inputs)
-            self.report(self._describe_end())
+            self._sender.end_job(self._describe_end())
             self._clean_up()
             self._report_usage(is_working=False)
 
@@ -204,8 +204,7 @@ class Worker:
             self._gate.report_usage(is_working)
 
     def _send_control(self, message: Mapping[str, Any]) -> None:
-        with self._send_lock:
-            self._send(message, is_control=True)
+        self._sender.send(message, is_control=True)
 
     def _unload(self) -> None:
         """Does what ComfyUI does for POST /free."""
@@ -216,8 +215,7 @@ class Worker:
             comfy.model_management.soft_empty_cache()
 
     def report(self, message: messages.FromChild | messages.GuestReady, data: bytes = b"") -> None:
-        with self._send_lock:
-            self._send(message, data)
+        self._sender.send(message, data)
 
     def _report_check(self, relative_error: float | None, other_cause: str) -> None:
         self.report({"type": "repeated", "id": self._job_id, "relative_error": relative_error, "other_cause": other_cause})

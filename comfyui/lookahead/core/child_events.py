@@ -98,8 +98,15 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
     state.outbox.tick_soon()
 
 
+def _find_delivering(state: State, job_id: int) -> Job | None:
+    return next((job for job in state.list_active_jobs() if job.id == job_id and job.is_delivering), None)
+
+
 def _note_progress(state: State, job_id: int) -> Job | None:
     """Extends the deadline of a job's child. Returns the job, unless it has been cancelled."""
+    if delivering := _find_delivering(state, job_id):
+        delivering.pace.last_report = state.now
+        return delivering
     child = state.pool.find_holder(job_id)
     if child is None or child.job is None or not child.is_working:
         return None
@@ -163,15 +170,26 @@ def note_check_result(state: State, event: events.CheckAnswered) -> None:
         job.phase = Phase.SAMPLING
 
 
+def note_computed(state: State, event: events.JobComputed) -> None:
+    """Frees the child of a queued prompt's job. That prompt's turn then limits the wait for the results."""
+    child = state.pool.find_holder(event.job)
+    job = child.job if child else None
+    if child is not None and job is not None and job.purpose is Purpose.QUEUED and job.phase is Phase.SAMPLING:
+        job.is_delivering = True
+        state.pool.release(state.now, child)
+        state.outbox.tick_soon()
+
+
 def note_end(state: State, event: events.JobEnded) -> None:
     child = state.pool.find_holder(event.job)
-    if child is None or child.job is None:
+    job = child.job if child else _find_delivering(state, event.job)
+    if job is None:
         return
-    job = child.job
     was_cancelled = job.is_done
     if not was_cancelled:
         _record_end(job, event)
-    state.pool.release(state.now, child)
+    if child is not None:
+        state.pool.release(state.now, child)
     if not was_cancelled:
         _conclude(state, job)
     state.outbox.tick_soon()

@@ -56,14 +56,14 @@ def start_jobs(state: State) -> None:
 
 def _needs_schedule(state: State, gpus: Collection[str]) -> bool:
     """A schedule takes about a millisecond of the interpreter, which ComfyUI's sampler also needs."""
-    working = {job.gpu for job in state.list_active_jobs() if not state.is_guess(job)}
+    working = {job.gpu for job in state.list_computing_jobs() if not state.is_guess(job)}
     return bool(gpus) and (not working.issuperset(gpus) or state.now >= state.next_review)
 
 
 def _make_way(state: State, planned: Schedule, due: dict[str, Queued]) -> None:
     """Cancels a job only if its GPU or its prompt is needed now, because even a late job measures its GPU."""
     late_items = [state.window[position] for position in planned.too_late]
-    for job in state.list_active_jobs():
+    for job in state.list_computing_jobs():
         if job.gpu in due and state.is_guess(job):
             jobs.drop(state, job, "a queued prompt needs its GPU")
         elif job.gpu in due and any(item.plan.key == job.plan.key for item in late_items):

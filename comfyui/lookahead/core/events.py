@@ -219,6 +219,13 @@ class CheckAnswered(Event):
 
 
 @dataclass(frozen=True)
+class JobComputed(Event):
+    """A job's GPU is free, while its results are still on their way."""
+
+    job: int
+
+
+@dataclass(frozen=True)
 class JobEnded(Event):
     job: int
     failure: Failure | None = None

@@ -65,6 +65,7 @@ class Job:
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
     is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
     is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
+    is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
     has_other_class: bool = False  # The GPU rounds differently from the first replica.

@@ -75,7 +75,7 @@ def _describe_job(state: State, job: Job | None) -> Underway | None:
     """A job is not stopped for lateness before it is timed, because its first steps may be slow only once."""
     if job is None or job.is_loading and state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
         return None
-    return Underway(job.gpu, state.ready_in(job), can_stop=job.pace.is_timed and not job.is_done)
+    return Underway(job.gpu, state.ready_in(job), can_stop=job.pace.is_timed and not job.is_done and not job.is_delivering)
 
 
 def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
@@ -83,7 +83,7 @@ def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
     slots = {}
     for gpu in gpus:
         slots[gpu] = Slot(state.setbacks.wait_seconds(state.now, gpu), state.pool.find_loaded(gpu, state.epoch))
-    for job in state.list_active_jobs():
+    for job in state.list_computing_jobs():
         if job.is_loading:
             slots.pop(job.gpu, None)
         elif job.gpu in slots and not state.is_guess(job):
@@ -99,7 +99,7 @@ def list_with_child(state: State) -> list[str]:
     ready_count = sum(child.is_ready for child in state.pool.list_relaying())
     if ready_count >= len(spare):
         return direct + spare
-    busy = state.list_busy()
+    busy = {job.gpu for job in state.list_active_jobs()}  # A guest ends if its child takes another GPU.
     items: list[Queued] = [*state.window, *filter(None, [state.guess])]
     plan = next((item.plan for item in items if state.is_eligible(item)), Plan())
 

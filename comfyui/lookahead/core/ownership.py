@@ -58,6 +58,8 @@ def _belongs_to_child(state: State, gpu: GPU) -> bool:
     child = state.pool.find_own(name)
     if child is not None and child.job is not None and not child.job.is_done:
         return is_direct
+    if any(job.gpu == name and job.is_delivering for job in state.list_active_jobs()):
+        return is_direct
     if not state.is_direct(None, name):
         return False
     owners = {state.is_direct(plan, name) for plan in _list_next_plans(state, name, child)}

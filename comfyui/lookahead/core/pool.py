@@ -280,7 +280,7 @@ class Pool:
         """Makes a child idle after the end of its job."""
         if child.job is not None and child.job.purpose is Purpose.LOADERS:
             self._history.forget(failures.LOADERS)
-        elif child.job is not None and child.job.has_sampled:
+        elif child.job is not None and (child.job.has_sampled or child.job.is_delivering):
             self._failure_count = 0
         child.job = None
         child.deadline = None

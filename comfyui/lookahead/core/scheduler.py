@@ -37,6 +37,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ReplayNeeded: child_events.require_replay,
     events.ResultDiscarded: child_events.note_discarded_result,
     events.CheckAnswered: child_events.note_check_result,
+    events.JobComputed: child_events.note_computed,
     events.JobEnded: child_events.note_end,
     events.DemoModelNotReleased: idle_jobs.release_later,
     events.CacheEmptied: turn_events.empty_cache,

@@ -229,7 +229,7 @@ class State:
         return spare - {*self.workflows.own.candidates.home, running_gpu}
 
     def list_busy(self) -> set[str]:
-        return {job.gpu for job in self.list_active_jobs()}
+        return {job.gpu for job in self.list_computing_jobs()}
 
     def list_idle(self) -> list[str]:
         idle = self.list_spare() - self.list_busy()
@@ -253,6 +253,10 @@ class State:
 
     def list_active_jobs(self) -> list[Job]:
         return [job for job in self.jobs.values() if not job.is_done]
+
+    def list_computing_jobs(self) -> list[Job]:
+        """Returns the jobs that occupy their GPUs."""
+        return [job for job in self.list_active_jobs() if not job.is_delivering]
 
     def has_job(self, item: Queued | None) -> bool:
         return item is not None and item.plan.key in self.jobs

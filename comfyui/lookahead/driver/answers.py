@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Callable
 from typing import IO, TypeVar
 
-MAX_RAM_BYTES = 16 << 20  # of one job
+MAX_RAM_BYTES = 16 << 20  # of one job, unless it may have more
 MAX_BYTES = 4 << 30  # of one job; no job starts while all jobs together have as much
 MAX_RECENT_BYTES = 128 << 20
 MAX_RECENT_PARTS = 4096
@@ -35,12 +35,18 @@ class Answer:
     begin: float  # of its request, by time.perf_counter
     end: float
     size: int
-    checksum: int
+    checksum: int  # of a body in the file
     place: bytes | int  # the body, or its offset in the file
 
 
 def _read_bytes(body: bytes, read: Reader[T]) -> T:
     return read(io.BytesIO(body).readinto, len(body))
+
+
+def _copy_body(fill: Callable[[memoryview], object], size: int) -> bytearray:
+    body = bytearray(size)
+    fill(memoryview(body))
+    return body
 
 
 def _read_verified(file: IO[bytes], answer: Answer, read: Reader[T]) -> T:
@@ -84,9 +90,16 @@ class RecentParts:
 class Answers:
     """Any thread may use it."""
 
-    def __init__(self, folder: str | None = None, recent: RecentParts | None = None, revisions: dict[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        folder: str | None = None,
+        recent: RecentParts | None = None,
+        revisions: dict[str, str] | None = None,
+        spare_ram_bytes: int = 0,
+    ) -> None:
         """folder is for the file, which the system deletes when it is closed. revisions are those of the job's files."""
         self.size = 0
+        self._spare_ram_bytes = spare_ram_bytes
         self._recent = recent or RecentParts()
         self._revisions = sorted(set((revisions or {}).values()))
         self._folder = folder
@@ -106,8 +119,10 @@ class Answers:
                 return
             if self.size + len(body) > MAX_BYTES:
                 raise Full(f"its answers have more than {MAX_BYTES >> 30} GiB")
-            place = bytes(body) if self.size + len(body) <= MAX_RAM_BYTES else self._spill(body)
-            self._answers[key] = Answer(len(self._answers), branch, begin, end, len(body), zlib.crc32(body), place)
+            fits_ram = self.size + len(body) <= max(MAX_RAM_BYTES, self._spare_ram_bytes)
+            place = bytes(body) if fits_ram else self._spill(body)
+            checksum = 0 if fits_ram else zlib.crc32(body)
+            self._answers[key] = Answer(len(self._answers), branch, begin, end, len(body), checksum, place)
             self.size += len(body)
         if branch is None and is_shared:
             self._recent.add((*self._revisions, key), body)
@@ -140,6 +155,14 @@ class Answers:
                 return answer, _read_verified(self._file, answer, read)
             except (OSError, ValueError, RuntimeError):  # read gets a damaged header before the checksum is known
                 return None
+
+    def read_body(self, key: str) -> bytes | bytearray | None:
+        """Is like find, but returns the body itself, without copying one that is in RAM."""
+        answer = self._answers.get(key)
+        if answer is not None and isinstance(answer.place, bytes):
+            return answer.place
+        answer_and_body = self.find(key, _copy_body)
+        return None if answer_and_body is None else answer_and_body[1]
 
     def has_passed(self, branch: int | None) -> bool:
         """Returns whether the child is beyond a forward that has no answer, so that waiting for one is useless.

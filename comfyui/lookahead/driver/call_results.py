@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import io
 import time
 from typing import Any, NamedTuple
 
@@ -84,24 +83,21 @@ class _PartReader:
         self._answers = answers
         self._name = name
         self._number = 0
-        self._part = io.BytesIO()
+        self._rest = memoryview(b"")  # Of the latest part.
 
     def fill(self, view: memoryview) -> None:
         """Raises OSError if a part is missing or has changed on the disk."""
-        filled = self._part.readinto(view)
-        while filled < len(view):
-            found = self._answers.find(_name_part(self._name, self._number), _read_part)
-            if found is None:
-                raise OSError("a part of a result is missing")
-            self._number += 1
-            self._part = found[1]
-            filled += self._part.readinto(view[filled:])
-
-
-def _read_part(fill: Any, size: int) -> io.BytesIO:
-    part = io.BytesIO(bytes(size))
-    fill(part.getbuffer())
-    return part
+        while view:
+            if not self._rest:
+                part = self._answers.read_body(_name_part(self._name, self._number))
+                if part is None:
+                    raise OSError("a part of a result is missing")
+                self._number += 1
+                self._rest = memoryview(part)
+            count = min(len(view), len(self._rest))
+            view[:count] = self._rest[:count]
+            view = view[count:]
+            self._rest = self._rest[count:]
 
 
 def _name_part(name: str, number: int) -> str:

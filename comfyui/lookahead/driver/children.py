@@ -139,6 +139,8 @@ class Children:
             self._post(events.ResultDiscarded(message["id"], message["reason"]))
         elif message["type"] == "progress":
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
+        elif message["type"] == "computed":
+            self._post(events.JobComputed(message["id"]))
         elif message["type"] == "memory":
             self._post(events.JobMemoryRaised(message["id"], message["gpu_bytes"]))
         elif message["type"] == "repeated":

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import queue
 import sys
@@ -28,6 +29,16 @@ INTERRUPTIONS = {
     "replaced": LOST,
     "stalled": LOST,
 }
+DELIVERY_REPORTS = ("part", "call", "end")  # Only these may follow a job's "computed".
+
+
+@dataclasses.dataclass
+class _OpenJob:
+    """A job whose end the guest has not reported."""
+
+    request: messages.GuestJob
+    report_count: int = 0
+    is_computed: bool = False
 
 
 class Link:
@@ -38,8 +49,7 @@ class Link:
     ) -> None:
         self.sources: messages.Sources | None = None  # It is set when the guest is ready.
         self.failure: failures.Failure | None = None  # It is set when the connection has ended.
-        self._job: messages.GuestJob | None = None  # The guest may only report about this job, until its end.
-        self._report_count = 0
+        self._jobs: dict[int, _OpenJob] = {}  # By id. The guest may only report about these.
         self._is_reply_sent = threading.Event()  # A guest asks for one draw at a time.
         self._is_reply_sent.set()
         self._stream = stream
@@ -56,8 +66,7 @@ class Link:
 
     def send_job(self, job: messages.GuestJob, inputs: Mapping[str, bytes]) -> None:
         """inputs are by the digests of their content."""
-        self._job = job
-        self._report_count = 0
+        self._jobs[job["id"]] = _OpenJob(job)
         for digest in inputs.keys() - self._inputs:
             self.send({"type": "input", "digest": digest}, inputs[digest])
         self._inputs = frozenset(inputs)
@@ -101,27 +110,36 @@ class Link:
             return failures.parse_failure({**message, "stage": failures.START, "summary": "ComfyUI's code cannot start there"})
         if kind == "ready" and self.sources is None:
             self.sources = _parse_sources(message["sources"])
+        elif kind == "draw":
+            self._check_draw()
+            self._on_message(self, message, payload)
         elif kind != "abort":
-            self._check(message)
+            self._check_report(message)
             self._on_message(self, message, payload)
         return None
 
-    def _check(self, message: dict[str, Any]) -> None:
-        job = self._job
+    def _check_draw(self) -> None:
+        if all(job.is_computed for job in list(self._jobs.values())):
+            raise guest.Refused("it asks for random numbers without a running job")
+        if not self._is_reply_sent.is_set():
+            raise guest.Refused("it asks for random numbers without reading them")
+        self._is_reply_sent.clear()
+
+    def _check_report(self, message: dict[str, Any]) -> None:
         kind = message["type"]
-        if job is None or kind != "draw" and (kind not in guest.REPORTS or message["id"] != job["id"]):
-            raise guest.Refused("a message is not about the running job")
-        if kind == "draw":
-            if not self._is_reply_sent.is_set():
-                raise guest.Refused("it asks for random numbers without reading them")
-            self._is_reply_sent.clear()
-            return
-        guest.check_report(message, job["prompt"])
-        self._report_count += kind not in ("active", "progress")
-        if self._report_count > guest.MAX_REPORTS:
+        job = self._jobs.get(message["id"]) if kind in guest.REPORTS else None
+        if job is None or job.is_computed and kind not in DELIVERY_REPORTS:
+            raise guest.Refused("a message is not about a running job")
+        guest.check_report(message, job.request["prompt"])
+        job.report_count += kind not in ("active", "progress")
+        if job.report_count > guest.MAX_REPORTS:
             raise guest.Refused("a job has too many results")
-        if kind == "end":
-            self._job = None
+        if kind == "computed":
+            if any(other.is_computed for other in list(self._jobs.values())):
+                raise guest.Refused("it withholds the results of two jobs")
+            job.is_computed = True
+        elif kind == "end":
+            del self._jobs[message["id"]]
             if message["failure"] is not None:  # The guest has kept no data of a refused job.
                 self._inputs = frozenset()
 

@@ -28,6 +28,7 @@ FREE_FLAG = "distorch_free_bytes"  # in ComfyUI's queue; its execution thread fr
 DYNAMIC_HEADROOM_BYTES = 256 << 20  # that dynamic VRAM leaves unused without --reserve-vram
 START_BYTES = CONTEXT_BYTES + caps.WORKING_BYTES + DYNAMIC_HEADROOM_BYTES  # that ComfyUI frees for a child
 USUAL_RAM_BYTES = 1 << 30  # of a child, until one has reported its own
+RESULT_RAM_SHARE = 1 / 8
 SPARE_RAM_BYTES = 1 << 30  # that must remain available beside a child
 
 
@@ -75,6 +76,11 @@ class PinnedLimit:
         """Applies from the next weight that this process pins."""
         if self._whole_bytes > 0:
             comfy.model_management.MAX_PINNED_MEMORY = self._whole_bytes / (1 + direct_children)
+
+
+def measure_result_ram() -> int:
+    """Returns how many bytes of a new job's results may stay in RAM, where ComfyUI reads them sooner than on a disk."""
+    return int(RESULT_RAM_SHARE * max(0, psutil.virtual_memory().available - SPARE_RAM_BYTES))
 
 
 def find_model_ram_shortage(file_bytes: int) -> str:

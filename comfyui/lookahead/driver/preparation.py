@@ -104,7 +104,7 @@ class Preparer:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
             # Another GPU rounds an encoding differently, although its key is the same.
             scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
-            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope)
+            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())
             data.calls = CallResults(data.answers) if request["caches_calls"] else None
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed

@@ -34,6 +34,7 @@ REPORTS: dict[str, dict[str, type]] = {
     "replay": {"reason": str},
     "discarded": {"reason": str},
     "repeated": {"other_cause": str},
+    "computed": {},
     "end": {"failed_node": str, "finished": list},
 }
 # These flags of ComfyUI change weights or precision, so they are the sender's. All others are the guest's own.

@@ -289,6 +289,13 @@ class JobFailure(TypedDict):
     is_private: bool  # See failures.Failure.
 
 
+class Computed(TypedDict):
+    """A guest can take its next job. The rest of this job's results and its End follow."""
+
+    type: Literal["computed"]
+    id: int
+
+
 class End(TypedDict):
     type: Literal["end"]
     id: int
@@ -297,5 +304,5 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-AboutJob = Union[Active, Progress, Memory, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, End]
+AboutJob = Union[Active, Progress, Memory, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, Computed, End]
 FromChild = Union[Importing, Ready, StartFailed, Abort, Draw, Request, AboutJob]

@@ -1,0 +1,78 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Writes a child's messages. A guest's decoded results cross a network, so they can be sent during its next job."""
+
+from __future__ import annotations
+
+import collections
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from ..protocol import messages
+
+MAX_BACKLOG_BYTES = 512 << 20
+
+
+class _Frame(NamedTuple):
+    message: Mapping[str, Any]
+    payload: bytes = b""
+    is_control: bool = False
+
+
+class Sender:
+    """Any thread may use it. Deferred messages keep their order, and all others overtake them."""
+
+    def __init__(self, write: Callable[[Mapping[str, Any], bytes, bool], None]) -> None:
+        """write is channel.send for the child's pipe."""
+        self._write = write
+        self._changed = threading.Condition()  # It guards the following fields.
+        self._backlog_job: int | None = None  # While it is set, only the thread of _write_backlog writes.
+        self._backlog: collections.deque[_Frame] = collections.deque()
+        self._backlog_bytes = 0
+        self._urgent: collections.deque[_Frame] = collections.deque()
+
+    def send(self, message: Mapping[str, Any], payload: bytes = b"", is_control: bool = False) -> None:
+        with self._changed:
+            if self._backlog_job is None:
+                self._write(message, payload, is_control)
+            else:
+                self._urgent.append(_Frame(message, payload, is_control))
+
+    def defer(self, message: messages.AboutJob, payload: bytes = b"") -> None:
+        """Sends a message in the background. It first waits while the backlog is full, or is an earlier job's."""
+        with self._changed:
+            while self._backlog_job not in (None, message["id"]) or self._backlog_bytes >= MAX_BACKLOG_BYTES:
+                self._changed.wait()
+            self._backlog.append(_Frame(message, payload))
+            self._backlog_bytes += len(payload)
+            if self._backlog_job is None:
+                self._backlog_job = message["id"]
+                threading.Thread(target=self._write_backlog, daemon=True).start()
+
+    def end_job(self, end: messages.End) -> None:
+        """Sends a job's end after its deferred messages. If there are any, it first reports that the GPU is free."""
+        with self._changed:
+            if self._backlog_job != end["id"]:
+                self.send(end)
+                return
+            if end["failure"] is None:
+                self.send(messages.Computed(type="computed", id=end["id"]))
+            self._backlog.append(_Frame(end))
+
+    def _write_backlog(self) -> None:
+        """A write fails only if the pipe is closed, which ends the process."""
+        while frame := self._take_frame():
+            self._write(*frame)
+
+    def _take_frame(self) -> _Frame | None:
+        with self._changed:
+            if self._urgent:
+                return self._urgent.popleft()
+            self._changed.notify_all()
+            if not self._backlog:
+                self._backlog_job = None
+                return None
+            self._backlog_bytes -= len(self._backlog[0].payload)
+            return self._backlog.popleft()

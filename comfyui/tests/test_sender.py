@@ -1,0 +1,71 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The order in which a guest's messages leave it while the network is slow."""
+
+import queue
+import threading
+import unittest
+from unittest import mock
+
+from comfyui.lookahead.child import sender
+
+TIMEOUT = 120
+
+
+def make_end(job_id, failure=None):
+    return {"type": "end", "id": job_id, "failure": failure}
+
+
+class Order(unittest.TestCase):
+    def setUp(self):
+        self.written = queue.SimpleQueue()
+        self.may_continue = threading.Event()
+        self.addCleanup(self.may_continue.set)
+        self.sender = sender.Sender(self.write)
+
+    def write(self, message, payload, is_control):
+        self.written.put(f"{message['type']} {message['id']}")
+        if payload:
+            self.may_continue.wait(TIMEOUT)
+
+    def read(self, count):
+        return [self.written.get(timeout=TIMEOUT) for _ in range(count)]
+
+    def defer_part(self, job_id):
+        self.sender.defer({"type": "part", "id": job_id}, b"pixels")
+
+    def begin_sending(self):
+        """Leaves one part of job 1 in the network, and another in the backlog."""
+        self.defer_part(1)
+        self.assertEqual(self.read(1), ["part 1"])
+        self.defer_part(1)
+
+    def test_the_next_job_overtakes_a_result(self):
+        self.begin_sending()
+        self.sender.end_job(make_end(1))
+        self.sender.send({"type": "progress", "id": 2})
+        self.sender.end_job(make_end(2))
+        self.may_continue.set()
+        self.assertEqual(self.read(5), ["computed 1", "progress 2", "end 2", "part 1", "end 1"])
+
+    def test_a_failed_job_keeps_its_gpu_until_its_end(self):
+        self.begin_sending()
+        self.sender.end_job(make_end(1, {"stage": "node"}))
+        self.may_continue.set()
+        self.assertEqual(self.read(2), ["part 1", "end 1"])
+
+    def test_a_job_without_a_backlog_ends_at_once(self):
+        self.sender.end_job(make_end(1))
+        self.assertEqual(self.written.get_nowait(), "end 1")
+
+    def test_a_part_waits_for_an_earlier_job_and_for_space(self):
+        for job_id, max_bytes in ((2, 100), (1, 6)):
+            with self.subTest(job_id), mock.patch.object(sender, "MAX_BACKLOG_BYTES", max_bytes):
+                self.setUp()
+                self.begin_sending()
+                wait = self.sender._changed.wait
+                self.sender._changed.wait = lambda wait=wait: self.may_continue.set() or wait()
+                self.defer_part(job_id)
+                self.assertTrue(self.may_continue.is_set(), "it has not waited")
+                self.assertEqual(self.read(2), ["part 1", f"part {job_id}"])
