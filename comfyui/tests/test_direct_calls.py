@@ -15,7 +15,7 @@ import torch
 from comfyui.lookahead.child import launch
 from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback, check_finite
 from comfyui.lookahead.child.noise import Drawn, NoiseSupply, TooManyDraws, UnknownDraw
-from comfyui.lookahead.driver import memory, noise
+from comfyui.lookahead.driver import files, memory, noise
 from comfyui.lookahead.protocol import payload
 
 CPU = torch.device("cpu")
@@ -148,6 +148,17 @@ class Resources(unittest.TestCase):
             for children, expected in ((2, 10), (0, 30)):
                 limit.share(children)
                 self.assertEqual(comfy.model_management.MAX_PINNED_MEMORY, expected * GIB)
+
+    def test_a_file_of_several_loaders_needs_ram_once(self):
+        sizes = {"checkpoint.safetensors": 10, "encoder.safetensors": 5}
+        checkpoint, encoder = sizes
+
+        def find_files(name, kinds=None):
+            return [] if kinds else [(name, mock.Mock(st_size=sizes[name]))]
+
+        loaders = ({"inputs": {"ckpt_name": checkpoint}}, {"inputs": {"ckpt_name": checkpoint, "text_encoder": encoder}})
+        with mock.patch.object(files, "_find_files", find_files):
+            self.assertEqual(files.measure_models(*loaders), 15)
 
     def test_weights_need_ram_unless_they_are_mapped(self):
         find = memory.find_model_ram_shortage

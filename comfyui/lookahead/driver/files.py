@@ -38,9 +38,13 @@ class Reference(NamedTuple):
     name: str
 
 
-def measure_models(node: graph.Node) -> int:
-    """Returns the bytes of the local model files that a node names. LoRAs do not count, because they stay in RAM."""
-    names = [name for name in _find_texts(node["inputs"].values()) if MODEL_FILE.fullmatch(name)]
+def measure_models(*listed: graph.Node) -> int:
+    """Returns the bytes of the local model files that nodes name. LoRAs do not count, because they stay in RAM.
+
+    A file counts once, because each of its loaders keeps another part, as with LTX-2's checkpoint.
+    """
+    texts = {text for node in listed for text in _find_texts(node["inputs"].values())}
+    names = [name for name in texts if MODEL_FILE.fullmatch(name)]
     names = [name for name in names if not any(_find_files(name, [LORA_FOLDER]))]
     return sum(max((status.st_size for _, status in _find_files(name)), default=0) for name in names)
 

@@ -84,7 +84,7 @@ class Preparer:
             return "a model of the cluster stays on that GPU"
         if job.pace.change is not Change.FILES:
             return ""
-        file_bytes = sum(map(files.measure_models, job.plan.users_loaders.values()))
+        file_bytes = files.measure_models(*job.plan.users_loaders.values())
         return memory.find_model_ram_shortage(file_bytes)
 
     def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
