@@ -127,6 +127,15 @@ class State:
         """Returns the window without the prompt that an idle ComfyUI is about to begin."""
         return self.window if self.running else self.window[1:]
 
+    def list_upcoming_files(self) -> set[frozenset[str]]:
+        """Returns the Plan.files of the prompts that the GPUs work on next, one for each GPU.
+
+        Each GPU keeps to one model where it can, but ComfyUI runs the loaders of every prompt. Without these models in
+        its cache, a served prompt would evict the one that ComfyUI's own GPU needs next.
+        """
+        count = 1 + len(self.household.others) if self.household.others else 0
+        return {item.plan.files for item in self.window[:count] if item.plan.mode is Mode.OTHER_PCS}
+
     def list_open_guess(self) -> list[Queued]:
         """Returns the prompt that Run would queue, unless it is ready."""
         job = self.jobs.get(self.guess.plan.key) if self.guess else None

@@ -84,7 +84,7 @@ def measure_result_ram() -> int:
 
 
 def find_model_ram_shortage(file_bytes: int) -> str:
-    """Returns why a direct child cannot load some files, or "".
+    """Returns why ComfyUI or a direct child cannot load some further files, or "".
 
     Dynamic VRAM maps them, so that all processes share them. Otherwise ComfyUI keeps unused weights in RAM.
     """

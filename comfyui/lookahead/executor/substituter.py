@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Collection
 from typing import Any
 
 from ...prompts.graph import Prompt, Rewritten
@@ -22,18 +24,24 @@ class Substituter:
         self._cached: set[str] = set()  # the digests of the nodes whose outputs with ComfyUI's loaders are cached
         self._files: frozenset[str] = frozenset()  # Plan.files of the latest prompt with a sampler
         self._keys: dict[str, list[Any]] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
+        self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of the nodes before the samplers
 
     def substitute(self, item: Queued, placement: Placement) -> Substitution:
         return substitution.substitute(item.prompt, item.plan, placement, self._cached, self._generation)
 
-    def make_prompt(self, item: Queued, found: Substitution | None) -> Prompt:
-        """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept."""
+    def make_prompt(self, item: Queued, found: Substitution | None, kept_files: Collection[frozenset[str]] = ()) -> Prompt:
+        """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept.
+
+        kept_files has the Plan.files of other workflows, whose models ComfyUI's cache would otherwise evict.
+        """
         self.served.begin(item.prompt, item.outputs)
         if item.plan.files != self._files or not item.plan.moves:
             self._files = item.plan.files
             self._keys = {}
         used = found.placement.gpu if found else None
         keys = {f"{i}.on.{gpu}": key for gpu, known in self._keys.items() if gpu != used for i, key in enumerate(known)}
+        self._workflows = {files: known for files, known in self._workflows.items() if files in kept_files}
+        keys |= {f"{i}.kept": key for i, key in enumerate(itertools.chain(*self._workflows.values()))}
         if found is None and not keys:
             return item.prompt
         nodes = {**(found.nodes if found else item.prompt), **dict.fromkeys(keys, substitution.STUB)}
@@ -47,5 +55,9 @@ class Substituter:
         if has_fallen_back:
             self._generation += 1
             self._keys = {}
-        elif found is not None and found.placement.gpu:
+            return
+        if plan.moves:
+            before_samplers = {name for node in plan.digests.keys() - plan.sampled for name in (node, names[node]) if name}
+            self._workflows[plan.files] = [cache.cache_key_set.get_data_key(name) for name in before_samplers]
+        if found is not None and found.placement.gpu:
             self._keys[found.placement.gpu] = [cache.cache_key_set.get_data_key(node) for node in found.separate - plan.sampled]

@@ -25,6 +25,7 @@ from ..core import actions, events
 from ..core.gpus import GPU, Household
 from ..core.job import Job
 from ..core.queued import Held, Inputs, Outputs, Queued
+from ..core.state import State
 from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
@@ -87,7 +88,7 @@ class Turn(progress.ProgressHandler):
             self._fallback = None if placement.keeps_loaders else Fallback(self._item, self._substitution, self._cache)
         elif self._plan.moves:
             data = None
-        prompt = self._substituter.make_prompt(self._item, self._substitution)
+        prompt = self._substituter.make_prompt(self._item, self._substitution, self._choose_kept_files())
         self._running.times.is_substituted = placement is not None
         self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
         keeps_loaders = placement is not None and placement.keeps_loaders
@@ -102,6 +103,13 @@ class Turn(progress.ProgressHandler):
             if self._dispatcher.query(lambda state: state.needs_key_probe(self._item)):
                 self._probe = adoption.make_probe(self._dispatcher, self._keys)
         return prompt
+
+    def _choose_kept_files(self) -> set[frozenset[str]]:
+        """Keeps the models of the next prompts, if the RAM also holds those of this one."""
+        upcoming = self._dispatcher.query(State.list_upcoming_files) - {self._plan.files}
+        if not upcoming or not self._plan.moves:
+            return set()
+        return set() if memory.find_model_ram_shortage(files.measure_models(*self._plan.users_loaders.values())) else upcoming
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
