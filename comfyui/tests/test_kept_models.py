@@ -6,18 +6,27 @@
 import types
 from unittest import mock
 
-from prompts import node
+import torch
+from prompts import node, sampler
 from scripted import SWITCH_ON, Script
 
+from comfyui.lookahead.calls.keys import Keys
+from comfyui.lookahead.calls.tracking import History, Tracker
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.driver import memory
 from comfyui.lookahead.executor.running import RunningPrompt
-from comfyui.lookahead.executor.substituter import Substituter
+from comfyui.lookahead.executor.substituter import Substituter, _list_model_nodes
 from comfyui.lookahead.executor.turn import Turn
 
 
 class AlternatingModels(Script):
     SETTINGS = SWITCH_ON
+
+    def setUp(self):
+        super().setUp()
+        self.tracker = Tracker(None)
+        self.module = torch.nn.Identity()
+        self.tracker._histories[self.module] = History("loader")
 
     def decide(self, event, seconds):
         return types.SimpleNamespace(choice=mock.Mock(), job=None, reason="")
@@ -34,9 +43,9 @@ class AlternatingModels(Script):
             item = self.take_prompt(entry.prompt, entry.id)
             keys = types.SimpleNamespace(get_data_key=lambda node_id, name=name: (node_id, name))
             cache = types.SimpleNamespace(cache_key_set=keys, get_local=lambda node_id: None)
-            turn = Turn(self, substituter, None, RunningPrompt(item, mock.Mock()), cache)
+            turn = Turn(self, substituter, Keys(self.tracker), RunningPrompt(item, mock.Mock()), cache)
             held = getattr(turn.prepare(), "cache_keys", {}).values()
-            self.assertNotIn("sampler", [node_id for node_id, _ in held])
+            self.assertLessEqual({node_id for node_id, _ in held}, set(item.plan.moves))
             kept.append("".join(model for node_id, model in held if node_id == "model"))
             turn.end()
             self.end()
@@ -52,6 +61,20 @@ class AlternatingModels(Script):
     def test_nothing_stays_without_ram(self):
         with mock.patch.object(memory, "find_model_ram_shortage", lambda size: "it needs RAM"):
             self.assertEqual(self.list_kept("aba"), [""] * 3)
+
+    def test_two_models_need_no_ram_for_a_third(self):
+        with mock.patch.object(memory, "find_model_ram_shortage", side_effect=["", "", "it needs RAM"]):
+            self.assertEqual(self.list_kept("abab"), ["", "a", "b", ""])
+
+    def test_nothing_stays_after_a_node_may_have_written_into_a_model(self):
+        self.tracker._distrust(self.module, "MergeInPlace")
+        self.assertEqual(self.list_kept("aba"), [""] * 3)
+
+    def test_only_pure_patches_of_a_kept_model_stay_with_it(self):
+        lora = node("LoraLoader", model=["model", 0], clip=["clip", 0], lora_name="style.safetensors")
+        stack = node("OtherStack", model=["lora", 0], clip=["clip", 0])
+        plan = self.take_prompt(self.prompt(1, lora=lora, stack=stack, sampler=sampler(model=["stack", 0]))).plan
+        self.assertEqual(_list_model_nodes(plan), {*plan.moves, "lora"})
 
     def test_nothing_stays_without_another_gpu(self):
         self.household = Household()

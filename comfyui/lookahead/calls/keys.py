@@ -72,6 +72,9 @@ class Keys:
             return str(error)
         return ""
 
+    def may_have_changed_model(self) -> bool:
+        return self._tracker.may_have_changed_model()
+
     def _describe(self, call: Call, describer: Describer) -> tuple[list[Any], Description]:
         try:
             arguments = _list_sampling_arguments(call) if call.method == SAMPLING else _list_arguments(call)

@@ -60,6 +60,10 @@ class Tracker:
     def find_history(self, module: torch.nn.Module) -> History | None:
         return self._histories.get(module)
 
+    def may_have_changed_model(self) -> bool:
+        """Returns whether a node may have written into a loaded model. Without any History, nothing is known."""
+        return not self._histories or any(history.changed_by for history in self._histories.values())
+
     def install(self) -> None:
         """Call it before the other hooks of get_output_data are installed, because they run further nodes."""
         original = execution.get_output_data

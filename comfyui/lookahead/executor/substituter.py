@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Collection
 from typing import Any
 
-from ...prompts.graph import Prompt, Rewritten
+from ...prompts.graph import Prompt, Rewritten, links
 from ...prompts.plan import Plan
 from ..core.queued import Queued
 from . import substitution
@@ -24,10 +24,14 @@ class Substituter:
         self._cached: set[str] = set()  # the digests of the nodes whose outputs with ComfyUI's loaders are cached
         self._files: frozenset[str] = frozenset()  # Plan.files of the latest prompt with a sampler
         self._keys: dict[str, list[Any]] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
-        self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of the nodes before the samplers
+        self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
     def substitute(self, item: Queued, placement: Placement) -> Substitution:
         return substitution.substitute(item.prompt, item.plan, placement, self._cached, self._generation)
+
+    def has_models(self, plan: Plan) -> bool:
+        """Returns whether the cache has kept a plan's models from an earlier prompt."""
+        return plan.files in self._workflows
 
     def make_prompt(self, item: Queued, found: Substitution | None, kept_files: Collection[frozenset[str]] = ()) -> Prompt:
         """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept.
@@ -57,7 +61,21 @@ class Substituter:
             self._keys = {}
             return
         if plan.moves:
-            before_samplers = {name for node in plan.digests.keys() - plan.sampled for name in (node, names[node]) if name}
-            self._workflows[plan.files] = [cache.cache_key_set.get_data_key(name) for name in before_samplers]
+            kept = {name for node in _list_model_nodes(plan) for name in (node, names[node]) if name}
+            self._workflows[plan.files] = [cache.cache_key_set.get_data_key(name) for name in kept]
         if found is not None and found.placement.gpu:
             self._keys[found.placement.gpu] = [cache.cache_key_set.get_data_key(node) for node in found.separate - plan.sampled]
+
+
+def _list_model_nodes(plan: Plan) -> set[str]:
+    """Returns a plan's replaceable loaders, and the pure nodes that only patch their models.
+
+    Other nodes may give another result when ComfyUI runs them again, or may hold a whole video.
+    """
+    with_models = {node for node, _ in plan.objects}
+    listed = set(plan.moves)
+    for node, value in plan.child_prompt.items():  # Each node follows its ancestors.
+        sources = {source for source, _ in links(value).values()}
+        if node in with_models and plan.classes[node].is_pure and sources and sources <= listed:
+            listed.add(node)
+    return listed

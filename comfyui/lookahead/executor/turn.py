@@ -105,11 +105,17 @@ class Turn(progress.ProgressHandler):
         return prompt
 
     def _choose_kept_files(self) -> set[frozenset[str]]:
-        """Keeps the models of the next prompts, if the RAM also holds those of this one."""
-        upcoming = self._dispatcher.query(State.list_upcoming_files) - {self._plan.files}
-        if not upcoming or not self._plan.moves:
+        """Keeps the models of the next prompts, if the RAM also holds those of this one.
+
+        It keeps none if a node may have written into a model, because ComfyUI alone would load that one again.
+        """
+        plan = self._plan
+        upcoming = self._dispatcher.query(State.list_upcoming_files) - {plan.files}
+        if not upcoming or not plan.moves or self._keys.may_have_changed_model():
             return set()
-        return set() if memory.find_model_ram_shortage(files.measure_models(*self._plan.users_loaders.values())) else upcoming
+        if self._substituter.has_models(plan):
+            return upcoming
+        return set() if memory.find_model_ram_shortage(files.measure_models(*plan.users_loaders.values())) else upcoming
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
