@@ -289,10 +289,11 @@ class Guests(Script):
         self.report(events.JobEnded(first.id))
         self.assertEqual((first.has_sampled, first.answer_bytes, self.job, second.is_done), (True, 100, second, False))
 
-    def test_results_that_are_lost_on_their_way_leave_the_prompt_to_comfyui(self):
+    def test_a_crash_during_the_delivery_keeps_the_sampling_and_the_guest(self):
         first = self.deliver_during_next_job()
-        self.report(events.JobEnded(first.id, Failure("connection", "the connection to that PC has ended", "")))
-        self.assertFalse(self.state.has_job(first.item))
+        self.report(events.JobEnded(first.id, Failure("process", "the process has ended there", "exit code -9")))
+        self.assertTrue(self.state.has_job(first.item) and first.has_sampled)
+        self.assertEqual(self.read_gpu()["engine"], "comfyui")
 
     def test_a_prompt_does_not_wait_for_results_that_have_stalled(self):
         first = self.deliver_during_next_job()

@@ -23,7 +23,7 @@ from ..protocol import messages
 from .direct_calls import DirectCalls, TiledFallback, check_finite
 from .pipe_client import Withheld
 
-PART_BYTES = 32 << 20  # So neither process holds a further copy of a decoded video.
+PART_BYTES = 32 << 20  # So a decoded video can pass from its tensor to a file without a whole copy.
 DEFERRED_PART_BYTES = 2 << 20  # The next job's messages wait for one such part.
 
 Report = Callable[[messages.AboutJob, bytes], None]

@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import collections
+import os
 import threading
+import traceback
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -62,9 +64,13 @@ class Sender:
             self._backlog.append(_Frame(end))
 
     def _write_backlog(self) -> None:
-        """A write fails only if the pipe is closed, which ends the process."""
-        while frame := self._take_frame():
-            self._write(*frame)
+        """Ends the process after an error, because it could send nothing else."""
+        try:
+            while frame := self._take_frame():
+                self._write(*frame)
+        except Exception:
+            traceback.print_exc()
+            os._exit(1)
 
     def _take_frame(self) -> _Frame | None:
         with self._changed:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import textwrap
 
-from . import events, idle_jobs, jobs
+from . import events, failures, idle_jobs, jobs
 from .actions import DiscardJob
 from .job import Job, Phase, Purpose
 from .options import Imports
@@ -18,6 +18,7 @@ from .refusals import ALL_WORK
 from .state import State
 
 MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
+UNDELIVERED = failures.Failure("connection", "its decoded result was lost on its way", "")
 
 
 def note_import(state: State, event: events.ChildImporting) -> None:
@@ -185,6 +186,8 @@ def note_end(state: State, event: events.JobEnded) -> None:
     job = child.job if child else _find_delivering(state, event.job)
     if job is None:
         return
+    if job.is_delivering and event.failure is not None:  # The cause may be the next job. All samplings have arrived.
+        event = events.JobEnded(job.id, UNDELIVERED, finished_nodes=frozenset(job.cut.prompt))
     was_cancelled = job.is_done
     if not was_cancelled:
         _record_end(job, event)

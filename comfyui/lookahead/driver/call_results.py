@@ -65,7 +65,7 @@ class CallResults:
         return (node, number) in self._calls or node in self._passed
 
     def read(self, name: str) -> Any:
-        """Returns a result of this job or a reusable one of an earlier job, or None. It holds one part at a time."""
+        """Returns a result of this job or a reusable one of an earlier job, or None. It reads one part at a time."""
         device = comfy.model_management.get_torch_device()
         if len(self._sizes.get(name, ())) < 2:
             found = self._answers.find(_name_part(name, 0), lambda fill, size: values.read(fill, size, device))
