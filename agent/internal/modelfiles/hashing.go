@@ -18,6 +18,9 @@ import (
 // continues later on new threads, whose priority matches the file's use.
 var errNowActive = errors.New("a plan uses a file without hashes")
 
+// maxIdleHashThreads and maxActiveHashThreads limit the threads for an unused file, and for one that is loading too.
+const maxIdleHashThreads, maxActiveHashThreads = 3, 2
+
 // HashFiles hashes every file once and announces the results. It also repairs damaged copies. It
 // returns when ctx ends.
 func (m *Manager) HashFiles(ctx context.Context) error {
@@ -41,9 +44,12 @@ func (m *Manager) HashFiles(ctx context.Context) error {
 func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
 	began, isActive := time.Now(), m.hashes.beginHashing(s)
 	o := content.Options{Partial: &s.partial, Wait: func(ctx context.Context) error { return m.awaitTurn(ctx, s, isActive) }}
+	// ComfyUI may be running a prompt with its own models, which no stage reports. It keeps half of the CPUs.
+	o.Workers = min(maxIdleHashThreads, max(1, runtime.GOMAXPROCS(0)/2))
 	if isActive {
 		defer m.transfers.begin()()
-		o.Foreground, o.Workers = true, min(2, max(1, runtime.GOMAXPROCS(0)/2))
+		o.Foreground = true
+		o.Workers = min(o.Workers, maxActiveHashThreads)
 	}
 	known, err := m.hashes.hashFile(ctx, s, o)
 	if _, damaged := errors.AsType[*weights.DamagedError](err); damaged || ctx.Err() != nil || errors.Is(err, errNowActive) {

@@ -10,7 +10,9 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -72,6 +74,29 @@ func TestFilesInUseAreHashedWhileStagesCompute(t *testing.T) {
 		time.Sleep(time.Minute)
 		expect(true, true, true, true)
 	})
+}
+
+func TestIdleHashingLeavesHalfOfTheCPUs(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(0))
+	for cpus, want := range map[int]int{1: 1, 2: 1, 4: 2, 8: 3} {
+		runtime.GOMAXPROCS(cpus)
+		synctest.Test(t, func(t *testing.T) {
+			dir := t.TempDir()
+			writeSparseModel(t, dir, "unused", 16<<20)
+			m, err := New(t.Context(), Config{Folders: catalog.Folders{Dirs: []string{dir}}, Log: slog.New(slog.DiscardHandler)})
+			if err != nil {
+				t.Fatal(err)
+			}
+			m.hashes.update(m.Listing())
+			m.PauseHashing() // All threads wait for their first piece.
+			go m.HashFiles(t.Context())
+			synctest.Wait()
+			stacks := make([]byte, 1<<20)
+			if got := strings.Count(string(stacks[:runtime.Stack(stacks, true)]), "content.(*queue).read("); got != want {
+				t.Errorf("%d threads hash on %d CPUs, want %d", got, cpus, want)
+			}
+		})
+	}
 }
 
 func TestNewSparseFileIsCompleteOnlyInTheCache(t *testing.T) {
