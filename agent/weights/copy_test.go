@@ -69,12 +69,18 @@ func (s service) Share(req *pb.ShareRequest, stream grpc.ServerStreamingServer[p
 // giving is a node with a file at path, whose record names this content.
 func giving(t *testing.T, name, path string, known *content.Content, doubted *atomic.Int32) Peer {
 	t.Helper()
-	h := host(t)
+	return startGiver(t, name, Giver{
+		Find: func(string, string) (string, *content.Content, bool) { return path, known, true }, Doubt: func(string, string) { doubted.Add(1) },
+	})
+}
+
+// startGiver gives g a transport, and serves it until the test ends.
+func startGiver(t *testing.T, name string, g Giver) Peer {
+	t.Helper()
+	g.Transport = host(t)
 	s := grpc.NewServer(transport.ServerOptions()...)
-	h.RegisterService(s)
-	pb.RegisterNodeServiceServer(s, service{giver: Giver{
-		Transport: h, Find: func(string, string) (string, *content.Content, bool) { return path, known, true }, Doubt: func(string, string) { doubted.Add(1) },
-	}})
+	g.Transport.RegisterService(s)
+	pb.RegisterNodeServiceServer(s, service{giver: g})
 	ln, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/zeebo/blake3"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -50,6 +51,7 @@ type peerState struct {
 	met      time.Time
 	received int64 // bytes
 	pacer    pacer // of a background copy
+	isPaused bool  // see pb.ShareResponse.Pause
 }
 
 // failureCount counts how often a node answered and then sent nothing.
@@ -181,7 +183,8 @@ func (c *Copy) share(n *peerState) error {
 	}
 	answer := time.AfterFunc(answerTimeout, func() { end(errors.New("it does not answer")) })
 	defer answer.Stop()
-	stream, err := pb.NewNodeServiceClient(conn).Share(ctx, &pb.ShareRequest{Model: c.want.Model, Sums: c.want.Sums})
+	req := &pb.ShareRequest{Model: c.want.Model, Sums: c.want.Sums, Background: c.cfg.Background != nil}
+	stream, err := pb.NewNodeServiceClient(conn).Share(ctx, req)
 	if err != nil {
 		return reason(ctx, err)
 	}
@@ -201,11 +204,24 @@ func (c *Copy) share(n *peerState) error {
 			}
 		})
 	}
-	_, err = stream.Recv() // nothing comes until the node ends it
-	err = reason(ctx, err)
+	err = reason(ctx, c.followPauses(n, stream))
 	end(err)
 	wg.Wait()
 	return err
+}
+
+// followPauses applies a node's further responses, and returns the error that ends the call.
+func (c *Copy) followPauses(n *peerState, stream grpc.ServerStreamingClient[pb.ShareResponse]) error {
+	for {
+		response, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		c.mu.Lock()
+		n.isPaused = response.GetPause()
+		c.change.Broadcast()
+		c.mu.Unlock()
+	}
 }
 
 // reason is why a call ended: the cause of its context, if that has one, or what the
@@ -252,6 +268,7 @@ func (c *Copy) acceptFileList(n *peerState, given *pb.ShareResponse) error {
 		c.setFiles(names, sums, contentOf(given, sums))
 	}
 	n.serving, c.noPeerSince = true, time.Time{}
+	n.isPaused = given.GetPause()
 	if ram := given.InMemory; len(ram) == (len(sums.Pieces)+7)/8 {
 		c.scheduler.ram[n.number] = make([]bool, len(sums.Pieces))
 		for i := range sums.Pieces {
@@ -311,6 +328,10 @@ func (c *Copy) next(ctx context.Context, n *peerState) (int, []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for ctx.Err() == nil {
+		if n.isPaused && len(c.scheduler.asked) == 0 { // Open waits for the pieces of the header.
+			c.change.Wait()
+			continue
+		}
 		i, ok := c.scheduler.take(n.number, time.Since(c.born))
 		if !ok {
 			c.change.Wait()

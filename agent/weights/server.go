@@ -8,12 +8,14 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/agent/content"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/source"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -28,7 +30,16 @@ type Giver struct {
 	Find func(model, sums string) (path string, known *content.Content, ok bool)
 	// Doubt is called when a peer reports that a file did not match its checksums.
 	Doubt func(model, sums string)
+	// IsReading reports whether this node's stages read weights from its disks. It may be nil.
+	IsReading func() bool
 }
+
+const (
+	// pauseInterval is the time between two decisions about pausing a background copy.
+	pauseInterval = 100 * time.Millisecond
+	// maxPause limits the sum of a copy's pauses, so that a node which streams weights all the time gets help too.
+	maxPause = time.Minute
+)
 
 // Serve lets a node read the files until the call ends. The caller has authenticated it as an
 // agent.
@@ -65,9 +76,33 @@ func (g *Giver) Serve(req *pb.ShareRequest, stream grpc.ServerStreamingServer[pb
 	}
 	out.Sizes, out.Digests = sums.Encode()
 	out.InMemory = inMemory(files, sums)
+	mayPause := req.GetBackground() && g.IsReading != nil
+	out.Pause = mayPause && g.IsReading()
 	if err := stream.Send(out); err != nil {
 		return err
 	}
+	if mayPause {
+		if err := g.sendPauses(stream, out.Pause); err != nil {
+			return err
+		}
+	}
 	<-stream.Context().Done()
 	return status.FromContextError(context.Cause(stream.Context())).Err()
+}
+
+// sendPauses pauses a background copy while this node reads weights, until the call ends or maxPause is used up. The
+// receiver does the waiting, because a delayed answer would also delay its other reads from this node.
+func (g *Giver) sendPauses(stream grpc.ServerStreamingServer[pb.ShareResponse], isPaused bool) error {
+	for left := maxPause; left > 0 && backoff.Sleep(stream.Context(), pauseInterval); {
+		if isPaused {
+			left -= pauseInterval
+		}
+		if needsPause := left > 0 && g.IsReading(); needsPause != isPaused {
+			isPaused = needsPause
+			if err := stream.Send(&pb.ShareResponse{Pause: isPaused}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }

@@ -63,7 +63,7 @@ func (m *Manager) Open(ctx context.Context, want Ref) (*Source, error) {
 	if err := checkUnchanged(entry); err != nil {
 		return nil, changedFile(err, o.announced)
 	}
-	o.File, err = checkpoint.Open(entry.Path)
+	o.File, err = checkpoint.OpenFrom(entry.Path, m.reads.open)
 	return o, changedFile(err, o.announced)
 }
 
@@ -231,6 +231,7 @@ func (m *Manager) Share(req *pb.ShareRequest, stream grpc.ServerStreamingServer[
 			m.announceHashes(context.WithoutCancel(stream.Context()), model)
 		}
 	}}
+	g.IsReading = m.reads.isActive
 	return g.Serve(req, stream, caller)
 }
 

@@ -3892,7 +3892,9 @@ type ShareRequest struct {
 	Model string                 `protobuf:"bytes,1,opt,name=model,proto3" json:"model,omitempty"` // id
 	Sums  string                 `protobuf:"bytes,2,opt,name=sums,proto3" json:"sums,omitempty"`   // as HolderRecord has them
 	// Bytes that came from here were not by the sums: the file is read whole again.
-	Wrong         bool `protobuf:"varint,3,opt,name=wrong,proto3" json:"wrong,omitempty"`
+	Wrong bool `protobuf:"varint,3,opt,name=wrong,proto3" json:"wrong,omitempty"`
+	// No request waits for this copy, so the caller accepts further responses and follows ShareResponse.pause.
+	Background    bool `protobuf:"varint,4,opt,name=background,proto3" json:"background,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3948,17 +3950,26 @@ func (x *ShareRequest) GetWrong() bool {
 	return false
 }
 
-// ShareResponse comes once.
+func (x *ShareRequest) GetBackground() bool {
+	if x != nil {
+		return x.Background
+	}
+	return false
+}
+
+// ShareResponse comes once. A background copy gets another one for each change of pause, without the other fields.
 type ShareResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Hello *Hello                 `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
 	Files []*SharedFile          `protobuf:"bytes,2,rep,name=files,proto3" json:"files,omitempty"`
 	// The files' lengths, those of their pieces, and the pieces' BLAKE3: what
 	// ShareRequest.sums is the BLAKE3 of.
-	Sizes         []uint64        `protobuf:"varint,3,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
-	Digests       []byte          `protobuf:"bytes,4,opt,name=digests,proto3" json:"digests,omitempty"`
-	InMemory      []byte          `protobuf:"bytes,5,opt,name=in_memory,json=inMemory,proto3" json:"in_memory,omitempty"` // a bit for each piece that is in the node's RAM; empty: not known
-	Blocks        []*ContentBlock `protobuf:"bytes,6,rep,name=blocks,proto3" json:"blocks,omitempty"`                     // of the content, with whole digests
+	Sizes    []uint64        `protobuf:"varint,3,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
+	Digests  []byte          `protobuf:"bytes,4,opt,name=digests,proto3" json:"digests,omitempty"`
+	InMemory []byte          `protobuf:"bytes,5,opt,name=in_memory,json=inMemory,proto3" json:"in_memory,omitempty"` // a bit for each piece that is in the node's RAM; empty: not known
+	Blocks   []*ContentBlock `protobuf:"bytes,6,rep,name=blocks,proto3" json:"blocks,omitempty"`                     // of the content, with whole digests
+	// The node needs its disk for its own weights. The caller prefetches nothing from it until the next response.
+	Pause         bool `protobuf:"varint,7,opt,name=pause,proto3" json:"pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4033,6 +4044,13 @@ func (x *ShareResponse) GetBlocks() []*ContentBlock {
 		return x.Blocks
 	}
 	return nil
+}
+
+func (x *ShareResponse) GetPause() bool {
+	if x != nil {
+		return x.Pause
+	}
+	return false
 }
 
 // SharedFile is one of a checkpoint's files.
@@ -4679,18 +4697,22 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\fothers_bytes\x18\x04 \x01(\x04R\vothersBytes\x12!\n" +
 	"\fbusy_seconds\x18\x05 \x01(\x01R\vbusySeconds\x12\x1c\n" +
 	"\tcontended\x18\x06 \x01(\bR\tcontended\x12\x12\n" +
-	"\x04idle\x18\a \x03(\tR\x04idle\"N\n" +
+	"\x04idle\x18\a \x03(\tR\x04idle\"n\n" +
 	"\fShareRequest\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04sums\x18\x02 \x01(\tR\x04sums\x12\x14\n" +
-	"\x05wrong\x18\x03 \x01(\bR\x05wrong\"\xe8\x01\n" +
+	"\x05wrong\x18\x03 \x01(\bR\x05wrong\x12\x1e\n" +
+	"\n" +
+	"background\x18\x04 \x01(\bR\n" +
+	"background\"\xfe\x01\n" +
 	"\rShareResponse\x12(\n" +
 	"\x05hello\x18\x01 \x01(\v2\x12.distorch.v1.HelloR\x05hello\x12-\n" +
 	"\x05files\x18\x02 \x03(\v2\x17.distorch.v1.SharedFileR\x05files\x12\x14\n" +
 	"\x05sizes\x18\x03 \x03(\x04R\x05sizes\x12\x18\n" +
 	"\adigests\x18\x04 \x01(\fR\adigests\x12\x1b\n" +
 	"\tin_memory\x18\x05 \x01(\fR\binMemory\x121\n" +
-	"\x06blocks\x18\x06 \x03(\v2\x19.distorch.v1.ContentBlockR\x06blocks\"J\n" +
+	"\x06blocks\x18\x06 \x03(\v2\x19.distorch.v1.ContentBlockR\x06blocks\x12\x14\n" +
+	"\x05pause\x18\a \x01(\bR\x05pause\"J\n" +
 	"\n" +
 	"SharedFile\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
