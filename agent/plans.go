@@ -49,6 +49,10 @@ func (a *Agent) followPlans(ctx context.Context) error {
 	})
 	g.Go(func() error { return a.recoverDevices(ctx, r.Wake) })
 	g.Go(func() error {
+		a.models.Tensors.Backfill(ctx, a.files.AwaitIdleDisk)
+		return nil
+	})
+	g.Go(func() error {
 		r.Run(ctx)
 		return nil
 	})

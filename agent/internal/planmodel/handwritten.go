@@ -39,7 +39,7 @@ func (o *Opener) openHandWritten(ctx context.Context, p *pb.Plan, compute tensor
 			return fmt.Errorf("%s: %w", s.File.Path(), err)
 		}
 	}
-	base := o.Tensors.Wrap(s.File, p.Model, identifySource(s), mergesLoRAs(p))
+	base := o.Tensors.WrapLocal(s.File, s.Stamp, p.Model, identifySource(s), mergesLoRAs(p))
 	model, weights, done, err := o.applyLoRAs(ctx, p, model, base, known)
 	if err != nil {
 		return err

@@ -42,7 +42,7 @@ func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DT
 		if err != nil {
 			return err
 		}
-		cached := o.Tensors.Wrap(s.File, file.Id, identifySource(s), overwritesWeights(p, m.Table))
+		cached := o.Tensors.WrapLocal(s.File, s.Stamp, file.Id, identifySource(s), overwritesWeights(p, m.Table))
 		all.files, stamp, sources[file.Id] = append(all.files, cached), append(stamp, s.Stamp...), s
 	}
 	if s := sources[p.Model]; s != nil {

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/device"
@@ -21,9 +23,11 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Only a model with a merged LoRA keeps its original weights in RAM. The file is emptied after it is opened for
-// the next strength, so that reading any byte of it fails.
-func TestAnotherStrengthReadsNoFile(t *testing.T) {
+// Only a model with a merged LoRA keeps its original weights in RAM, and its load does not wait for that. The file is
+// emptied after it is opened for the next strength, so that reading any byte of it fails.
+func TestAnotherStrengthReadsNoFile(t *testing.T) { synctest.Test(t, testAnotherStrength) }
+
+func testAnotherStrength(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "chain.safetensors")
 	if err := safetensors.WriteFile(path, recordedtest.Weights(), nil); err != nil {
 		t.Fatal(err)
@@ -34,6 +38,7 @@ func TestAnotherStrengthReadsNoFile(t *testing.T) {
 	}
 	o := &Opener{Files: files, Tensors: tensorcache.New(engine.NewAccount(0, ""), device.RAM)}
 	defer o.Tensors.Clear()
+	go o.Tensors.Backfill(t.Context(), files.AwaitIdleDisk)
 	g := recordedtest.Chain{File: files.Listing().Entries[0].Record.Id, Rows: 8, Factor: 1}
 	open := func(stored bool) *Model {
 		table := g.Table(t)
@@ -59,10 +64,16 @@ func TestAnotherStrengthReadsNoFile(t *testing.T) {
 	}
 	readAll(open(false))
 	g.LoRA = recording.BlobPrefix + string(slices.Repeat([]byte("b"), 64))
-	if readAll(open(true)); o.Tensors.Bytes() > 0 {
+	readAll(open(true))
+	time.Sleep(time.Minute)
+	if o.Tensors.Bytes() > 0 {
 		t.Errorf("%v are cached although no weight is overwritten", o.Tensors.Bytes())
 	}
 	readAll(open(false))
+	if o.Tensors.Bytes() > 0 {
+		t.Errorf("the load has waited for %v of the cache", o.Tensors.Bytes())
+	}
+	time.Sleep(time.Minute)
 	g.Strength = 0.5
 	next := open(false)
 	if open(false).Table != next.Table {

@@ -7,6 +7,9 @@
 // The cache occupies only the unused part of the node's RAM account, and shrinks before an allocation
 // takes that part. Plans therefore count it as free memory. It also shrinks when other programs need RAM.
 //
+// A load does not wait for the page faults of the cache's memory, which can take longer than reading the file. Its
+// tensors of local files are read again in the background, usually from the page cache.
+//
 // Only the agent imports this package.
 package tensorcache
 
@@ -32,6 +35,8 @@ type Cache struct {
 	readRAM func() (device.Memory, error)
 	floor   tensor.Bytes // negligibleBytes; the account may still take it
 
+	hasMisses chan struct{} // holds a token when Backfill has work
+
 	mu    sync.Mutex
 	files []*cachedFile // the most recently opened last
 	size  tensor.Bytes
@@ -42,6 +47,7 @@ type cachedFile struct {
 	id      string
 	version modelfiles.Version
 	entries map[string]*entry // by tensor
+	missed  *backfill         // nil if Backfill has nothing to add
 }
 
 // entry is one tensor. Its first user fills it, and its last one frees it.
@@ -55,7 +61,7 @@ type entry struct {
 // New returns an empty cache in the unused memory of an account. If account is nil, nothing is cached.
 // readRAM returns the state of the machine's memory.
 func New(account *engine.Account, readRAM func() (device.Memory, error)) *Cache {
-	c := &Cache{account: account, readRAM: readRAM, floor: negligibleBytes}
+	c := &Cache{account: account, readRAM: readRAM, floor: negligibleBytes, hasMisses: make(chan struct{}, 1)}
 	if account != nil {
 		account.OnTake(c.Shrink)
 	}

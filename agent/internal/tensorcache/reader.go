@@ -19,6 +19,7 @@ type reader struct {
 	cache   *Cache
 	cached  *cachedFile
 	mayAdd  bool
+	local   checkpoint.Stamp           // if it is not empty, Backfill adds the tensors
 	tensors func() []checkpoint.Tensor // those that are not empty, by part and offset
 }
 
@@ -26,10 +27,18 @@ type reader struct {
 // reads. If the file changes meanwhile, the caller must Drop it. A nil cache or an unknown version
 // returns f.
 func (c *Cache) Wrap(f checkpoint.File, id string, version modelfiles.Version, mayAdd bool) checkpoint.File {
+	return c.WrapLocal(f, nil, id, version, mayAdd)
+}
+
+// WrapLocal is like Wrap, but leaves it to Backfill to cache the tensors. stamp is that of f before it was opened. If
+// it is empty, because f comes from other nodes, the tensors are cached at once.
+func (c *Cache) WrapLocal(
+	f checkpoint.File, stamp checkpoint.Stamp, id string, version modelfiles.Version, mayAdd bool,
+) checkpoint.File {
 	if c == nil || version.Mark == "" || !mayAdd && c.Bytes() == 0 {
 		return f
 	}
-	return &reader{File: f, cache: c, cached: c.use(id, version), mayAdd: mayAdd, tensors: sync.OnceValue(func() []checkpoint.Tensor {
+	return &reader{File: f, cache: c, cached: c.use(id, version), mayAdd: mayAdd, local: stamp, tensors: sync.OnceValue(func() []checkpoint.Tensor {
 		all := slices.DeleteFunc(slices.Clone(f.Tensors()), func(t checkpoint.Tensor) bool { return t.Size == 0 })
 		slices.SortFunc(all, func(a, b checkpoint.Tensor) int { return comparePosition(&a, b.Part, b.Offset) })
 		return all
@@ -66,8 +75,11 @@ func (r *reader) ReadPart(dst []byte, part int, offset int64) error {
 
 // readTensor fills dst from a range that lies within t.
 func (r *reader) readTensor(dst []byte, t *checkpoint.Tensor, offset int64) error {
-	e, isNew := r.cache.acquire(r.cached, t.Name, t.Size, r.mayAdd)
+	e, isNew := r.cache.acquire(r.cached, t.Name, t.Size, r.mayAdd && len(r.local) == 0)
 	if e == nil {
+		if r.mayAdd && len(r.local) > 0 {
+			r.cache.recordMiss(r.cached, r.local, t)
+		}
 		return r.File.ReadPart(dst, t.Part, t.Offset+offset)
 	}
 	defer r.cache.finish(r.cached, e)
@@ -76,6 +88,9 @@ func (r *reader) readTensor(dst []byte, t *checkpoint.Tensor, offset int64) erro
 		close(e.filled)
 	}
 	<-e.filled
+	if e.err != nil && !isNew { // The error may be that of Backfill, which has opened the file by itself.
+		return r.File.ReadPart(dst, t.Part, t.Offset+offset)
+	}
 	copy(dst, e.data[offset:])
 	return e.err
 }

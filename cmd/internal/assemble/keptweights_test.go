@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -89,6 +90,7 @@ func testOtherLoRAsReadNoWeight(t *testing.T) {
 		return withStrengths(t, conn, nil, nil)
 	}
 	want := compute("style", 0.5)
+	time.Sleep(5 * time.Second) // The agent reads the original weights after the load.
 	defer scrambleUnnoticed(t, path)()
 	if bytes.Equal(compute("other", 0.5), want) || bytes.Equal(compute("style", 0.8), want) {
 		t.Error("another LoRA or another strength changes nothing")
