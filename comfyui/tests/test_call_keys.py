@@ -195,6 +195,17 @@ class Keys(unittest.TestCase):
     def test_two_processes_compute_one_key(self):
         self.assertEqual(self.compute(), self.expected)
 
+    def test_an_interrupted_sampling_leaves_the_key_as_it_was(self):
+        def add_control(process, **state):
+            process.vae.__dict__.update(state)  # A ControlNet also holds a patcher.
+            process.options["control"] = process.vae
+
+        def interrupt(process):
+            vars(process.guider).update(conds={}, inner_model=process.model.model, loaded_models=[process.model])
+            add_control(process, cond_hint=torch.ones(2), timestep_range=(1.0, 0.0))
+
+        self.assertEqual(self.compute(interrupt).whole, self.compute(add_control).whole)
+
     def test_each_input_tensor_changes_both_digests(self):
         for name, change in DATA_CHANGES.items():
             with self.subTest(name):

@@ -39,6 +39,18 @@ export async function checkDirectImages(household, results) {
   assert.deepEqual(JSON.parse(runScript("compare.py", own, served.file, chosen)), [0, 0]);
 }
 
+/** Cancels a prompt after its first step. ComfyUI's cached nodes then keep a part of that sampling's state. */
+async function cancelSampling(household, extra) {
+  const { den } = household;
+  const [prompt] = household.makePrompts("klein", 1, 3 * steps);
+  const logLength = den.readLog().length;
+  const { prompt_id: id } = den.call("/prompt", { prompt, extra_data: extra });
+  await poll("the first step", () => den.call("/distorch/sidebar").lookahead.prompts[0]?.step);
+  den.call("/interrupt", {});
+  await poll("the cancelled prompt's end", () => den.readLog().includes("Prompt executed in", logLength));
+  assert.equal(den.call(`/history/${id}`)[id].status.messages.at(-1)[0], "execution_interrupted");
+}
+
 /** It comes last, because attic's own prompt pauses attic for two minutes. */
 export async function guest(household) {
   const { den, attic } = household;
@@ -50,6 +62,8 @@ export async function guest(household) {
   await attic.click("Allow ComfyUI jobs");
   await poll("attic to take direct jobs", () => readEngine().engine === "comfyui" && readEngine().is_used);
   await household.warmUp("klein");
+  await cancelSampling(household, {});
+  await cancelSampling(household, { distorch_run_on: "attic" });
   const { results } = await household.runQueue(makeAncestralPrompts(household, 8));
   const served = countServed(results);
   assert.ok(served >= 3, `attic served only ${served} of 8. ${readEngine().engine_text}`);

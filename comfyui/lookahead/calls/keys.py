@@ -148,7 +148,7 @@ def _list_sampling_arguments(call: Call) -> list[Any]:
     del arguments["disable_pbar"]
     for name in ROUNDED_ARGUMENTS:
         arguments[name] = _outline(arguments[name])
-    members = {name: value for name, value in vars(guider).items() if name != "conds"}  # A sampling makes those itself.
+    members = {name: value for name, value in vars(guider).items() if name not in model_state.SAMPLING_ATTRIBUTES}
     if members.get("model_options") is guider.model_patcher.model_options:
         del members["model_options"]
     return [type(guider), members, arguments]

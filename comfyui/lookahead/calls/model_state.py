@@ -30,6 +30,10 @@ MEMORY_ATTRIBUTES = frozenset(
     "hook_mode hook_patches_backup is_injected load_device model object_patches_backup offload_device parent "
     "patches_uuid pinned size skip_injection weight_inplace_update".split()
 )
+# Each sampling sets these attributes of its guider and ControlNets. ComfyUI removes them, except after an interrupt.
+SAMPLING_ATTRIBUTES = frozenset(
+    "conds inner_model loaded_models cond_hint extra_concat model_sampling_current timestep_range".split()
+)
 MAX_SEARCHED_OBJECTS = 100_000
 # A search does not enter these. They hold no model, or lead to all objects of the process.
 LEAF_TYPES = (*SCALARS, torch.Tensor, torch.nn.Module, type, types.ModuleType, types.FrameType, DynamicPrompt)
@@ -90,7 +94,7 @@ def read_state(model: Any) -> dict[Path, Any]:
     patcher = find_patcher(model)
     state = {name: value for name, value in vars(patcher).items() if name in _list_patcher_attributes()}
     if patcher is not model:
-        members = vars(model).items()
+        members = [(name, value) for name, value in vars(model).items() if name not in SAMPLING_ATTRIBUTES]
         state[HOLDER] = {name: value for name, value in members if value is not patcher and value is not patcher.model}
     return flatten(state)
 
