@@ -45,7 +45,8 @@ async function cancelSampling(household, extra) {
   const [prompt] = household.makePrompts("klein", 1, 3 * steps);
   const logLength = den.readLog().length;
   const { prompt_id: id } = den.call("/prompt", { prompt, extra_data: extra });
-  await poll("the first step", () => den.call("/distorch/sidebar").lookahead.prompts[0]?.step);
+  const hasLocalStep = () => / [1-9]\d*\/\d+ \[/.test(den.readLog().slice(logLength)); // This is its progress bar.
+  await poll("the first step", () => hasLocalStep() || den.call("/distorch/sidebar").lookahead.prompts[0]?.step);
   den.call("/interrupt", {});
   await poll("the cancelled prompt's end", () => den.readLog().includes("Prompt executed in", logLength));
   assert.equal(den.call(`/history/${id}`)[id].status.messages.at(-1)[0], "execution_interrupted");
