@@ -6,7 +6,6 @@ package tensorcache
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -21,17 +20,25 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// writeModel writes four tensors whose bytes all have one value, which is also the file's time in seconds.
-func writeModel(t *testing.T, path string, value byte) {
+// writeModel writes a file with four tensors.
+func writeModel(t *testing.T, path string) {
 	t.Helper()
 	var tensors []safetensors.Data
 	for i := range 4 {
 		entry := safetensors.Entry{Name: fmt.Sprint(i), DType: tensor.U8, Shape: tensor.Shape{tensorBytes}}
-		tensors = append(tensors, safetensors.Data{Entry: entry, Bytes: bytes.Repeat([]byte{value}, tensorBytes)})
+		tensors = append(tensors, safetensors.Data{Entry: entry, Bytes: bytes.Repeat([]byte{1}, tensorBytes)})
 	}
-	modified := time.Unix(int64(value), 0)
-	if err := errors.Join(safetensors.WriteFile(path, tensors, nil), os.Chtimes(path, modified, modified)); err != nil {
+	if err := safetensors.WriteFile(path, tensors, nil); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// touchFile changes a file's time, as a write does. Windows cannot replace a file that is open.
+func touchFile(t *testing.T, _ *Cache, path string) {
+	t.Helper()
+	modified := time.Unix(2, 0)
+	if err := os.Chtimes(path, modified, modified); err != nil {
+		t.Error(err)
 	}
 }
 
@@ -65,12 +72,12 @@ func TestBackfill(t *testing.T) {
 		{name: "only the missed tensors", want: 3},
 		{name: "RAM is short", limit: 2 * tensorBytes, want: 2},
 		{name: "the model is unloaded", afterFirst: func(_ *testing.T, c *Cache, _ string) { c.Clear() }},
-		{name: "the file changes", afterFirst: func(t *testing.T, _ *Cache, path string) { writeModel(t, path, 2) }, want: 1},
+		{name: "the file changes", afterFirst: touchFile, want: 1},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				path := filepath.Join(t.TempDir(), "model.safetensors")
-				writeModel(t, path, 1)
+				writeModel(t, path)
 				c := New(engine.NewAccount(tc.limit, ""), ampleRAM)
 				defer c.Clear()
 				isIdle := make(chan struct{})
