@@ -33,7 +33,7 @@ class Substituter:
         """Returns whether the cache has kept a plan's models from an earlier prompt."""
         return plan.files in self._workflows
 
-    def make_prompt(self, item: Queued, found: Substitution | None, kept_files: Collection[frozenset[str]] = ()) -> Prompt:
+    def make_prompt(self, item: Queued, found: Substitution | None, kept_files: Collection[frozenset[str]]) -> Prompt:
         """Returns the prompt that ComfyUI runs. It is the user's own object if nothing is replaced or kept.
 
         kept_files has the Plan.files of other workflows, whose models ComfyUI's cache would otherwise evict.
