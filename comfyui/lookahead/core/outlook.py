@@ -75,7 +75,8 @@ def _describe_job(state: State, job: Job | None) -> Underway | None:
     """A job is not stopped for lateness before it is timed, because its first steps may be slow only once."""
     if job is None or job.is_loading and state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
         return None
-    return Underway(job.gpu, state.ready_in(job), can_stop=job.pace.is_timed and not job.is_done and not job.is_delivering)
+    can_stop = job.pace.is_timed and not job.is_done and not job.is_delivering
+    return Underway(job.gpu, state.ready_in(job), can_stop)
 
 
 def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
