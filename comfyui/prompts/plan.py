@@ -91,6 +91,8 @@ class Plan:
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
     guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run it
+    # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
+    remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
 
     @property
     def is_empty(self) -> bool:

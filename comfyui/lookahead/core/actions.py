@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ...prompts.plan import Plan
+    from .estimates import Subject
+    from .gpus import Household
     from .job import Job
     from .queued import Outputs, Queued
     from .times import StoredTimes
@@ -213,6 +215,15 @@ class FreeCluster(Action):
 class FreeGPU(Action):
     gpu: str  # In the form node/device.
     reason: str
+
+
+@dataclass(frozen=True)
+class ReadEstimates(Action):
+    """The driver answers with EstimatesRead, also after an error."""
+
+    subject: Subject
+    item: Queued
+    household: Household
 
 
 @dataclass(frozen=True)

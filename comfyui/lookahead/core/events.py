@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ...prompts.graph import Link
+from .estimates import Estimates, Subject, Work
 from .failures import Failure
 from .gpus import GPU, Candidates, Household
 from .job import ClusterFault, Job
@@ -60,6 +61,12 @@ class ClusterRead(Event):
     candidates: Mapping[Models, Candidates] = field(default_factory=dict)
     demands: Mapping[Models, Demand] = field(default_factory=dict)  # As they were before the reading.
     blocked: Collection[Models] = ()  # The workflows with a model that waits for another run to end.
+
+
+@dataclass(frozen=True)
+class EstimatesRead(Event):
+    subject: Subject
+    estimates: Estimates  # It is empty if the coordinator has no forecast, is too old or does not answer.
 
 
 @dataclass(frozen=True)
@@ -304,6 +311,13 @@ class StepMade(Event):
     total: float
     targets: Sequence[Any] = ()  # The cluster.Target of each of the sampler's models. The core only compares them.
     is_recorded: bool = False  # One of them is a recorded model.
+
+
+@dataclass(frozen=True)
+class WorkCounted(Event):
+    """ComfyUI has computed the running prompt with its own models, and has counted their calls."""
+
+    work: Work
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,11 @@ import dataclasses
 from collections.abc import Mapping
 
 LIST_FILE = "distorch-lookahead.txt"  # It is in ComfyUI's user directory, and has Permissions.listed.
+# These are the choices of the tab's menu. Any other value is the GPU.key of the chosen GPU.
+UNCHOSEN = ""  # The user has not accepted Automatic yet, so single prompts move only with Settings.shares_images.
+AUTOMATIC = "automatic"
+THIS_GPU = "here"
+ALL_TOGETHER = "together"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -23,7 +28,9 @@ class Permissions:
 class Settings:
     samples_ahead: bool = True
     uses_other_gpus: bool = False
-    shares_images: bool = False
+    shares_images: bool | None = None  # None if the user has never set it.
+    route: str = UNCHOSEN
+    model_routes: tuple[tuple[str, str], ...] = ()  # By the name of a diffusion model's file. They override route.
     prepares_next: bool = False
     allows_direct_jobs: bool = True
     permissions: Permissions = Permissions()

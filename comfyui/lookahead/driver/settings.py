@@ -15,7 +15,7 @@ import folder_paths
 from ... import connection
 from ...host import user_settings
 from ...setup import data_dirs
-from ..core.options import LIST_FILE, Permissions, Settings
+from ..core.options import LIST_FILE, UNCHOSEN, Permissions, Settings
 from ..protocol import messages
 from . import catalog
 from .catalog import Catalog
@@ -27,10 +27,14 @@ DEFAULTS = Settings()
 def read(previous: Settings = DEFAULTS) -> Settings:
     if (stored := user_settings.read()) is None:
         return dataclasses.replace(previous, permissions=dataclasses.replace(previous.permissions, listed=_read_list()))
+    shares_images = stored.get("distorch.shareSingleImages")
+    route = stored.get("distorch.route")
     return Settings(
         samples_ahead=stored.get("distorch.sampleAhead") is not False,
         uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
-        shares_images=stored.get("distorch.shareSingleImages") is True,
+        shares_images=shares_images if isinstance(shares_images, bool) else None,
+        route=route if isinstance(route, str) else UNCHOSEN,
+        model_routes=_parse_model_routes(stored.get("distorch.modelRoutes")),
         prepares_next=stored.get("distorch.prepareNext") is True,
         allows_direct_jobs=stored.get("distorch.directJobs") is not False,
         permissions=Permissions(_read_list(), _parse_packs(stored.get("distorch.allowedPacks"))),
@@ -46,6 +50,11 @@ def _parse_packs(stored: Any) -> frozenset[str]:
 def _parse_gpu_choices(stored: Any) -> tuple[tuple[str, bool], ...]:
     entries = stored.items() if isinstance(stored, dict) else ()
     return tuple(sorted((key, is_on) for key, is_on in entries if isinstance(is_on, bool)))
+
+
+def _parse_model_routes(stored: Any) -> tuple[tuple[str, str], ...]:
+    entries = stored.items() if isinstance(stored, dict) else ()
+    return tuple(sorted((file, route) for file, route in entries if route and isinstance(route, str)))
 
 
 def has_cache() -> bool:
