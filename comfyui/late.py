@@ -1,8 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Says at the node why a step takes long, while it does: a node of the cluster was lost,
-its blocks are being loaded elsewhere.
+"""Shows texts below nodes, and clears them before the next prompt.
+
+Lookout shows why a step takes long: for example, a node of the cluster was lost, and its blocks are loaded elsewhere.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import time
 import urllib.parse
 
 from .cluster import describe_wait
+from .endpoint import state as endpoint_state
 from .errors import ClusterError, Unreachable
 from .host import running_prompt
 
@@ -81,4 +83,14 @@ def show(text: str, node: str | None = None) -> str | None:
     tell, node = getattr(server, "send_progress_text", None), node or getattr(server, "last_node_id", None)
     if tell is not None and node is not None:
         tell(text or " ", node)  # ComfyUI's page ignores an empty text, so the old one would stay
+        if text:
+            endpoint_state.nodes_with_text.add(node)
+        else:
+            endpoint_state.nodes_with_text.discard(node)
     return node
+
+
+def clear_texts() -> None:
+    """Clears the texts of earlier prompts on every open page. ComfyUI's page would keep them below their nodes."""
+    for node in endpoint_state.nodes_with_text.copy():
+        show("", node)

@@ -60,6 +60,7 @@ def _create_state(server: Any) -> None:
     endpoint_state.cluster = cluster.Cluster()
     forwards_state.forward_cache = forward_cache.ForwardCache()
     endpoint_state.machine = machine.Machine()
+    endpoint_state.nodes_with_text = set()
     forwards_state.replicas = replicas.Directory()
     endpoint_state.revisions = revisions.Revisions()
     endpoint_state.waiter = outage.Waiter()

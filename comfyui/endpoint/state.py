@@ -15,5 +15,6 @@ if TYPE_CHECKING:
 
 cluster: Cluster
 machine: Machine
+nodes_with_text: set[str]  # The ids of the nodes below which late.show has left a text.
 revisions: Revisions
 waiter: Waiter

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import comfy.model_management
 import execution
 
+from ... import late
 from ...forwards import state as forwards_state
 from ...gain.queues import Queues
 from ...prompts import graph
@@ -239,6 +240,7 @@ class Hooks:
         self._prompt = prompt
         running = None
         with _logging_errors():
+            late.clear_texts()
             if executor.cache_type != execution.CacheType.NONE:
                 comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
                 self._evict_excluded(executor)

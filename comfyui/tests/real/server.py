@@ -173,4 +173,6 @@ class ComfyUI:
                     continue
                 if event["type"] == "execution_start":
                     running = run
+                elif event["type"] == "executing" and event["data"]["node"] is None:
+                    running = None  # The next prompt clears this one's texts before its own first event.
                 run.events.append((now, event["type"], event["data"]))
