@@ -31,7 +31,7 @@ from ..host.running_prompt import CHILD_VARIABLE
 from ..lookahead import state as lookahead_state
 from ..lookahead.core import failures
 from ..lookahead.core.actions import Topic
-from . import report_history, store
+from . import report_history, report_route, store
 from . import state as checking_state
 from .report_redaction import redact
 
@@ -77,10 +77,10 @@ class Reporter(logging.Handler):
         return {
             "time": _format_time(time.time()),
             "comfyui": _describe_comfyui(),
-            "settings": {name: value for name in SETTINGS if isinstance(value := stored.get(f"distorch.{name}"), bool)},
+            "settings": _describe_settings(stored),
             "turned_off": [clean(notice) for notice in boundary.notices.values()],
             "cluster": _describe_cluster(clean),
-            **_describe_lookahead(clean),
+            **_describe_lookahead(clean, [entry["prompt"][2] for entry in history]),
             "outcomes": [_describe_outcome(outcome) for outcome in store.open_store().list_outcomes()],
             "workflow_checks": [_describe_check(check) for check in list(self._checks)],
             "warnings": [{"time": _format_time(at), "text": clean(text, prompts)} for at, text, prompts in list(self._warnings)],
@@ -134,10 +134,17 @@ def _describe_comfyui() -> dict[str, Any]:
     return found
 
 
-def _describe_lookahead(clean: Callable[..., str]) -> dict[str, Any]:
+def _describe_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    switches = {name: value for name in SETTINGS if isinstance(value := stored.get(f"distorch.{name}"), bool)}
+    return {**switches, **report_route.describe_settings(stored)}
+
+
+def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]) -> dict[str, Any]:
     status = lookahead_state.installation.describe()
     content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
     content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
+    if upcoming := (status.get("route") or {}).get("next"):
+        content["route"] = report_route.describe_next(upcoming, prompts, clean)
     if (hooks := lookahead_state.installation.hooks) is None:
         return content
     now, records, entries = hooks.dispatcher.read_history()

@@ -19,10 +19,14 @@ def cut_node_error(text: str) -> str:
     return "".join(text.partition(") failed")[:2])
 
 
-def describe_record(record: Record, clean: Clean) -> dict[str, Any]:
+def clean_reason(reason: str, prompts: list[dict[str, Any]], clean: Clean) -> str:
     """Only the error after a colon can quote the prompt. Gaps in the fixed clause would disclose the prompt's words."""
-    clause, colon, error = cut_node_error(record.reason).partition(": ")
-    return {**record.describe(), "reason": clean(clause) + colon + clean(error, [record.prompt])}
+    clause, colon, error = cut_node_error(reason).partition(": ")
+    return clean(clause) + colon + clean(error, prompts)
+
+
+def describe_record(record: Record, clean: Clean) -> dict[str, Any]:
+    return {**record.describe(), "reason": clean_reason(record.reason, [record.prompt], clean)}
 
 
 def describe_failure(entry: failures.Entry, clean: Clean) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from comfyui.checking.report_redaction import redact
 from comfyui.checking.workflow_results import Result, Row
 from comfyui.errors import Unreachable
 from comfyui.host import user_settings
+from comfyui.lookahead import state as lookahead_state
 from comfyui.lookahead.core.gpus import Identity
 
 PROMPT = {"1": {"inputs": {"text": "My aunt on a\nlighthouse, 灯台の猫", "more": {"list": ["zebra"]}, "unet_name": "flux.safetensors", "clip": ["2", 0]}}}
@@ -71,6 +72,19 @@ class Report(case.Connected):
             self.warn("bad zebra")
         self.queue.currently_running, self.queue.history = {}, {}
         self.assertEqual([warning["text"] for warning in self.reporter.describe()["warnings"]], ["bad […]"] * report.MAX_ERRORS)
+
+    def test_routes_have_no_key_file_or_word_of_a_prompt(self):
+        routes = {"private.safetensors": "attic/GPU-1234", "other.safetensors": "here", "damaged": []}
+        stored = {"distorch.route": "attic/GPU-1234", "distorch.modelRoutes": routes}
+        times = [{"label": "On attic", "seconds": 3.5, "is_measured": False}]
+        shown = {"route": "here", "reason": "attic has failed: bad zebra", "warning": "", "times": times}
+        status = lookahead_state.installation.describe()
+        status["route"] = {"model": "private.safetensors", "next": {**shown, "files": [{"name": "private.safetensors"}]}}
+        self.enterContext(mock.patch.object(user_settings, "read", return_value=stored))
+        self.enterContext(mock.patch.object(lookahead_state.installation, "describe", return_value=status))
+        content = self.reporter.describe()
+        self.assertEqual(content["settings"], {"route": "another GPU", "modelRoutes": ["another GPU", "here"]})
+        self.assertEqual(content["route"], {**shown, "reason": "attic has failed: bad […]"})
 
     def test_installed_packs(self):
         classes = {name: types.SimpleNamespace(RELATIVE_PYTHON_MODULE=name) for name in ("custom_nodes.GGUF", "comfy_extras.flux")}
