@@ -17,7 +17,7 @@ import execution
 
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
-from ..lookahead.core import queued, schedule, switch
+from ..lookahead.core import queued, routes, schedule
 from ..lookahead.core.gpus import GPU, Household
 from ..lookahead.core.options import Imports
 from ..lookahead.core.queued import Inputs, Outputs
@@ -159,7 +159,7 @@ class CheckTurn(Turn):
             self._announce(f"Repeating it on {gpu.name}, which may first copy the models…")
             rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
-        if len(slowdowns) == len(household.usable) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= switch.MIN_SHARED_SPEEDUP:
+        if len(slowdowns) == len(household.usable) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= routes.MIN_SHARED_SPEEDUP:
             self._announce("Repeating it on the whole cluster…")
             try:
                 rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.shared_excludes), None))

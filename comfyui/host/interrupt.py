@@ -49,6 +49,16 @@ def install() -> None:
     comfy.model_management.interrupt_current_processing = interrupt
 
 
+def is_requested() -> bool:
+    """Returns whether the user has cancelled the running prompt. The request stays for the next check."""
+    try:
+        comfy.model_management.throw_exception_if_processing_interrupted()
+    except comfy.model_management.InterruptProcessingException:
+        comfy.model_management.interrupt_current_processing()
+        return True
+    return False
+
+
 def wake() -> None:
     """Makes every loop over until_done run its body again. Call it after setting the flag that the body checks."""
     host_state.wake_signal.send()

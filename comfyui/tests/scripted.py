@@ -14,6 +14,7 @@ import unittest
 from prompts import CATALOG, prompt, sampler, unchanged
 
 from comfyui.lookahead.core import actions, events, overview
+from comfyui.lookahead.core.estimates import TOGETHER
 from comfyui.lookahead.core.failures import Failure
 from comfyui.lookahead.core.gpus import GPU, Candidates, Household, Identity
 from comfyui.lookahead.core.job import Purpose
@@ -96,8 +97,16 @@ class Script(unittest.TestCase):
             return events.JobNotPrepared(action.job.id, **self.refusals.pop(0))
         return events.JobPrepared(action.job.id)
 
-    def find_item(self, entry):
-        return self.plans.find(entry, self.state.plan_rules)
+    def await_route(self, make_question):
+        start = self.now
+        while True:
+            reply = self.ask(make_question(self.now - start), (actions.RouteChosen, actions.Refusal))
+            if getattr(reply, "is_final", True):
+                return reply
+            self.now += 0.1
+
+    def find_item(self, entry, is_shared=None):
+        return self.plans.find(entry, self.state.plan_rules, is_shared)
 
     def read_queue(self):
         state = self.state
@@ -155,8 +164,11 @@ class Script(unittest.TestCase):
 
     def take_prompt(self, nodes, prompt_id="0", extra_data=()):
         self.post(events.SettingsRead(self.settings))
-        item = self.find_item(Entry(0, prompt_id, nodes, dict(extra_data), ["save"]))
-        self.post(events.PromptBegan(item, len(self.queue)))
+        entry = Entry(0, prompt_id, nodes, dict(extra_data), ["save"])
+        item = self.find_item(entry)
+        self.chosen = self.await_route(lambda waited: events.RouteAsked(item, len(self.queue), waited))
+        item = self.find_item(entry, is_shared=self.chosen.route.place == TOGETHER)
+        self.post(events.PromptBegan(item, len(self.queue), self.chosen.route))
         return item
 
     def begin(self, nodes, prompt_id="0", pending=()):

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from .estimates import Subject
     from .gpus import Household
     from .job import Job
+    from .origins import StoredOrigins
     from .queued import Outputs, Queued
+    from .routes import Route
     from .times import StoredTimes
     from .workflows import Demand
 
@@ -39,6 +41,20 @@ class Decision(Reply):
     choice: Choice
     reason: str
     job: Job | None = None
+
+
+@dataclass(frozen=True)
+class RouteChosen(Reply):
+    route: Route
+    is_final: bool = True  # Otherwise the sender asks again after the next event, or after a moment.
+    discards_cache: bool = False  # ComfyUI's cache may have this prompt's samplings from another place.
+
+
+@dataclass(frozen=True)
+class Refusal(Reply):
+    """No other GPU continues a prompt that has run out of memory."""
+
+    text: str  # Sentences for ComfyUI's error. It is empty if the user has not asked for other GPUs.
 
 
 @dataclass(frozen=True)
@@ -229,6 +245,11 @@ class ReadEstimates(Action):
 @dataclass(frozen=True)
 class SaveTimes(Action):
     times: StoredTimes
+
+
+@dataclass(frozen=True)
+class SaveOrigins(Action):
+    origins: StoredOrigins
 
 
 class Outbox:

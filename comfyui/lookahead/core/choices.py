@@ -10,9 +10,10 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import failures, jobs, outlook, schedule
+from . import failures, jobs, outlook, route_times, schedule
 from .forecast import HERE
 from .job import Purpose
+from .pace import Change
 from .queued import Queued
 from .schedule import Schedule
 from .state import State
@@ -40,7 +41,7 @@ def start_jobs(state: State) -> None:
         _make_way(state, planned, due)
         assigned = [state.window[each.position] for each in planned.assignments]
         for gpu in state.list_idle():
-            if state.running is not None and state.running.chosen_gpu == gpu and gpu in state.pool.direct_gpus:
+            if _is_reserved(state, gpu):
                 continue
             child = state.pool.choose_child(gpu, with_child) if gpu in with_child else None
             if child is None:
@@ -52,6 +53,25 @@ def start_jobs(state: State) -> None:
             if start is not None and not state.has_job(start.item):
                 jobs.start(state, start.item, gpu, child, start.purpose, start.reason)
     _repeat_latest(state)
+
+
+def _is_reserved(state: State, gpu: str) -> bool:
+    """Returns whether the running prompt needs a GPU. A route's GPU is free again once that prompt has had its job."""
+    running = state.running
+    if running is None:
+        return False
+    if running.route.gpu == gpu:
+        return not running.has_had_chosen_job
+    return running.chosen_gpu == gpu and gpu in state.pool.direct_gpus
+
+
+def _would_slow_loading(state: State, plan: Plan, gpu: str) -> bool:
+    """Returns whether a GPU needs copies of files while ComfyUI loads its own. Hashing and sending would delay that."""
+    running = state.running
+    if running is None or running.is_delegated or running.pace.done or running.pace.change is not Change.FILES:
+        return False
+    estimate = route_times.find_estimates(state, route_times.make_subject(state, plan)).by_place.get(gpu)
+    return estimate is not None and estimate.copy_seconds > 0 and running.item.plan.mode is Mode.OTHER_PCS
 
 
 def _needs_schedule(state: State, gpus: Collection[str]) -> bool:
@@ -87,7 +107,7 @@ def choose_other_work(
     def is_free(item: Queued) -> bool:
         if item in due or state.has_job(item) or not state.is_eligible(item) or item.plan.sampler_digests <= sampled:
             return False
-        is_candidate = gpu in state.find_candidates(item.plan).all_seconds and state.may_take(item.plan, gpu)
+        is_candidate = gpu in state.find_candidates(item.plan).all_seconds and state.may_serve(item, gpu)
         return is_candidate and not state.has_slow_replay(item.plan) and (not needs_inputs or state.has_inputs(item))
 
     waiting = state.list_waiting()
@@ -95,7 +115,8 @@ def choose_other_work(
     if cold:
         demand = collections.Counter(item.plan.files for item in cold)
         item = max(cold, key=lambda each: demand[each.plan.files])
-        return Start(item, gpu, Purpose.WARM_UP, "it has yet to load the models of a queued prompt")
+        start = Start(item, gpu, Purpose.WARM_UP, "it has yet to load the models of a queued prompt")
+        return None if _would_slow_loading(state, item.plan, gpu) else start
     for item in reversed(waiting):
         repeats_sampler = any(digest not in state.held for digest in item.plan.sampler_digests & sampled)
         if item not in assigned and not repeats_sampler and _needs_trial(state, item.plan, gpu) and is_free(item):
@@ -137,7 +158,8 @@ def list_early_copies(state: State) -> list[tuple[Plan, str]]:
     is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())
     needing_files = (gpu for gpu in state.list_idle_others() if gpu not in state.pool.local_direct_gpus)
     cold = (gpu for gpu in needing_files if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
-    return [(plan, gpu) for gpu in cold if is_queued or state.needs_idle_warm_up(gpu)]
+    due = (gpu for gpu in cold if not _would_slow_loading(state, plan, gpu))
+    return [(plan, gpu) for gpu in due if is_queued or state.needs_idle_warm_up(gpu)]
 
 
 def reserve_home(state: State) -> None:

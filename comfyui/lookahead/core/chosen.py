@@ -11,6 +11,7 @@ from .actions import Choice, Decision
 from .job import Phase, Purpose
 from .pool import CHILD, Child
 from .queued import EVERY_GPU, Running
+from .routes import Cause
 from .state import State
 
 LISTING_SECONDS = 15.0  # A prompt waits this long for its chosen GPU to appear in the list of the cluster's GPUs.
@@ -33,10 +34,11 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
         state.outbox.add(Decision(Choice.WAIT, f"{name} is not listed yet"))
         return
     ownership.update(state)
-    state.outbox.add(_decide(state, running, event.returned))
+    state.outbox.add(decide_job(state, running, Purpose.CHOSEN, event.returned))
 
 
-def _decide(state: State, running: Running, returned: Link | None) -> Decision:
+def decide_job(state: State, running: Running, purpose: Purpose, returned: Link | None = None) -> Decision:
+    """Starts a direct job on Running.chosen_gpu as soon as that GPU's child is idle."""
     gpu = running.chosen_gpu
     plan = running.item.plan
     if gpu not in state.pool.direct_gpus:
@@ -48,11 +50,13 @@ def _decide(state: State, running: Running, returned: Link | None) -> Decision:
     child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
     if obstacle := _find_obstacle(state, running, child):
         running.chosen_obstacle = obstacle  # The next question leaves the GPU to the agent.
-        state.setbacks.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
+        if purpose is Purpose.CHOSEN or running.route.cause is not Cause.SPEED:
+            state.setbacks.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True
-        state.outbox.log(f"this prompt waits for {gpu}, which may first copy and load its models")
-        jobs.start(state, running.item, gpu, child, Purpose.CHOSEN, "the user has chosen it")
+        if not running.is_warm or purpose is Purpose.CHOSEN:
+            state.outbox.log(f"this prompt waits for {gpu}, which may first copy and load its models")
+        jobs.start(state, running.item, gpu, child, purpose, running.route.reason or "the user has chosen it")
         state.jobs[plan.key].returned = returned
     elif child is not None and child.job is not None and not child.job.is_done:
         jobs.drop(state, child.job, "the running prompt needs its GPU")

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 
+from ...prompts import graph
 from ...prompts.plan import Mode
 from . import events, failures, jobs, ownership
 from .actions import FailForwards
+from .estimates import TOGETHER
 from .forecast import HERE
 from .gpus import Candidates, Household
 from .job import ClusterFault
@@ -24,6 +26,8 @@ def read_cluster(state: State, event: events.ClusterRead) -> None:
     _set_household(state, event.household)
     _leave_lost_gpus(state)
     _forget_outdated_failures(state, previous)
+    if devices := sorted(gpu.identity.device for gpu in state.household.usable):
+        state.forecast.times.set_device(TOGETHER, graph.digest(devices))
     if not state.pool.direct_gpus <= set(state.household.others):  # Its child must free it before the next tick.
         ownership.update(state)
 
@@ -68,10 +72,11 @@ def _set_household(state: State, household: Household) -> None:
 def _leave_lost_gpus(state: State) -> None:
     """A deployment that only one GPU may run would wait for that GPU."""
     others = state.household.others
-    if state.running is not None and state.running.gpu and state.running.gpu not in others:
-        gpu = state.household.find(state.running.gpu)
+    running = state.running
+    if running is not None and running.gpu and running.gpu not in others and not running.route.is_required:
+        gpu = state.household.find(running.gpu)
         cause = f"is left out, because {gpu.absence}" if gpu and gpu.absence else "does not answer, or is paused"
-        state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} {cause}"))
+        state.outbox.add(FailForwards(running.gpu, f"{running.gpu} {cause}"))
     for job in state.list_active_jobs():
         if job.plan.mode is not Mode.OTHER_PCS or job.gpu in others:
             continue

@@ -15,7 +15,9 @@ from .failures import Failure
 from .gpus import GPU, Candidates, Household
 from .job import ClusterFault, Job
 from .options import Imports, Settings
+from .origins import StoredOrigins
 from .queued import Held, Queued
+from .routes import Engine, Route
 from .times import StoredTimes
 from .workflows import Demand, Models
 
@@ -36,6 +38,11 @@ class SettingsRead(Event):
 class TimesRead(Event):
     times: StoredTimes
     own_device: str  # Identifies ComfyUI's GPU, version and flags.
+
+
+@dataclass(frozen=True)
+class OriginsRead(Event):
+    origins: StoredOrigins
 
 
 class Revision(NamedTuple):
@@ -254,9 +261,19 @@ class CacheEmptied(Event):
 
 
 @dataclass(frozen=True)
-class PromptBegan(Event):
+class RouteAsked(Event):
+    """Asks where a prompt runs that is about to begin. The reply is RouteChosen."""
+
     item: Queued
     queue_length: int = 0
+    waited_seconds: float = 0.0  # Since the first of these questions.
+
+
+@dataclass(frozen=True)
+class PromptBegan(Event):
+    item: Queued  # Its plan has Mode.SHARED if its route is together.
+    queue_length: int = 0
+    route: Route = field(default_factory=Route)
 
 
 @dataclass(frozen=True)
@@ -314,6 +331,21 @@ class StepMade(Event):
 
 
 @dataclass(frozen=True)
+class SamplingEnded(Event):
+    node: str
+    place: str  # See routes.py.
+    engine: Engine
+
+
+@dataclass(frozen=True)
+class MemoryExhausted(Event):
+    """Asks where a node continues for which ComfyUI's GPU lacks the memory. The reply is RouteChosen or Refusal."""
+
+    obstacle: str = ""  # A clause on why that node cannot start again.
+    waited_seconds: float = 0.0
+
+
+@dataclass(frozen=True)
 class WorkCounted(Event):
     """ComfyUI has computed the running prompt with its own models, and has counted their calls."""
 
@@ -363,6 +395,7 @@ class PromptEnded(Event):
     waiting_ids: Collection[str] = ()
     has_run_sampler: bool = True
     is_substituted: bool = False  # Its loaders were replaced.
+    is_cold: bool = False  # One of its loaders has run.
     has_hits: bool = False  # It has used answers of its job.
     has_wrong_job: bool = False
     waited_seconds: float = 0.0

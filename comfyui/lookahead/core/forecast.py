@@ -80,7 +80,7 @@ class _Kind:
         return upcoming, sum((weight - 1) * steps for weight, steps in remaining) - (upcoming - 1)
 
 
-def _name_models(models: frozenset[str]) -> str:
+def name_models(models: frozenset[str]) -> str:
     return " ".join(sorted(models))
 
 
@@ -89,6 +89,7 @@ class Forecast:
         self.times = Times()
         self._kinds: dict[str, _Kind] = {}  # The most recently measured one is last.
         self._cluster_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
+        self._estimated_slowdowns: dict[str, Mapping[str, float]] = {}  # By Plan.shape and GPU.
         self._latest_local_seconds = 0.0  # Of all steps of ComfyUI's latest prompt.
 
     # The following methods learn.
@@ -102,9 +103,14 @@ class Forecast:
         """Sets the cluster's forecast of a forward for HERE and for each replica, by Plan.models."""
         self._cluster_seconds = forward_seconds
 
+    def set_estimated_slowdowns(self, shape: str, slowdowns: Mapping[str, float]) -> None:
+        """Sets the coordinator's ratios, which apply until a GPU is measured with these models."""
+        self._estimated_slowdowns[shape] = slowdowns
+        self._estimated_slowdowns = dict(list(self._estimated_slowdowns.items())[-MAX_KINDS:])
+
     def forget_replica(self, models: frozenset[str], gpu: str) -> None:
         """Forgets the speed of a lost replica, because it may return on other terms."""
-        works = (Mode.EXPLICIT.name, Mode.SHARED.name, _name_models(models))
+        works = (Mode.EXPLICIT.name, Mode.SHARED.name, name_models(models))
         self.times.forget(lambda key: key.gpu == gpu and key.work.startswith(works))
 
     def record_pace(self, plan: Plan, gpu: str, pace: Pace) -> None:
@@ -128,7 +134,7 @@ class Forecast:
         if pace.change is Change.NONE:
             self._add(plan, Key(gpu, plan.kind, HEAD), head, pace)
         else:
-            self._add(plan, Key(gpu, _name_models(plan.models), LOADING_HEADS[pace.change]), head, pace)
+            self._add(plan, Key(gpu, name_models(plan.models), LOADING_HEADS[pace.change]), head, pace)
         self._add(plan, Key(gpu, plan.kind, TAIL), now - pace.last_step, pace)
         self._add(plan, Key(gpu, plan.kind, PAUSE), pace.longest_pause, pace)
 
@@ -143,7 +149,7 @@ class Forecast:
     def _record_step(self, plan: Plan, gpu: str, pace: Pace, seconds: float) -> None:
         kind = self._use_kind(plan)
         kind.first_gpu = gpu if kind.first_gpu is None else kind.first_gpu
-        models = _name_models(plan.models)
+        models = name_models(plan.models)
         self._add(plan, Key(gpu, plan.kind, STEP), seconds, pace, SPEED_SAMPLES)
         if gpu == HERE:
             self._add(plan, Key(HERE, models, FORWARD), seconds / max(1, plan.forwards_per_step), pace, 1)
@@ -179,11 +185,11 @@ class Forecast:
         local_seconds = self.step_seconds(plan)
         if own_seconds and local_seconds:
             return own_seconds / local_seconds
-        return self._find(gpu, _name_models(plan.models), SLOWDOWN)
+        return self._find(gpu, name_models(plan.models), SLOWDOWN)
 
     def is_measured(self, plan: Plan, gpu: str) -> bool:
         """Returns whether this process has timed a GPU with these models. Stored times may be outdated."""
-        known = self.times.find(gpu, plan.kind, STEP) or self.times.find(gpu, _name_models(plan.models), SLOWDOWN)
+        known = self.times.find(gpu, plan.kind, STEP) or self.times.find(gpu, name_models(plan.models), SLOWDOWN)
         return known is not None and not known.is_stored
 
     def is_certain(self, now: float, plan: Plan, gpu: str) -> bool:
@@ -235,7 +241,7 @@ class Forecast:
         loaded_seconds = self._phase(plan, gpu, HEAD, min_values=2)
         if change is Change.NONE:
             return loaded_seconds
-        models = _name_models(plan.models)
+        models = name_models(plan.models)
         known = (self._find(source, models, LOADING_HEADS[change]) for source in (gpu, HERE))
         return max(loaded_seconds, next((seconds for seconds in known if seconds is not None), 0.0))
 
@@ -255,7 +261,7 @@ class Forecast:
         gpu = self._find_kind(plan).first_gpu
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
             return other_seconds / self._slowdown(plan, gpu)
-        forward_seconds = self._find(HERE, _name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
+        forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
         return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
 
     def _slowdown(self, plan: Plan, gpu: str) -> float:
@@ -264,7 +270,7 @@ class Forecast:
         if measured := self.find_slowdown(plan, gpu):
             return measured
         if plan.mode is Mode.OTHER_PCS:
-            return self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
+            return self._find(gpu, ANY_WORK, SLOWDOWN) or self._estimated_slowdowns.get(plan.shape, {}).get(gpu, 1.0)
         local_seconds = self._cluster_forward(plan, HERE)
         own_seconds = self._cluster_forward(plan, gpu)
         return own_seconds / local_seconds if local_seconds and own_seconds else 1.0

@@ -102,6 +102,7 @@ class Household:
 
     gpus: tuple[GPU, ...] = ()
     excluded: tuple[str, ...] = ()  # The names of the GPUs that have failed a check.
+    nodes: tuple[str, ...] = ()  # The names of all nodes, including ComfyUI's own and the absent ones.
 
     @functools.cached_property
     def usable(self) -> tuple[GPU, ...]:
@@ -131,6 +132,11 @@ class Household:
 
     def find(self, name: str) -> GPU | None:
         return next((gpu for gpu in self.gpus if gpu.name == name), None)
+
+    def list_excludes(self, name: str) -> tuple[str, ...]:
+        """Returns the excludes that leave only one GPU, or only its PC while that is absent."""
+        gpu = self.find(name)
+        return gpu.excludes if gpu else tuple(node for node in self.nodes if node != find_node(name))
 
     def resolve(self, name: str) -> GPU | None:
         """Returns the usable GPU that a user's name means. The name of a PC means its GPU with the most memory."""

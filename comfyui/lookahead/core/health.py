@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from . import failures, idle_jobs, proofs
@@ -67,10 +68,11 @@ def _describe_fix(series: Series) -> str:
     return f"{STOPPED} {fix}" if series.is_stopped and series.latest.stage != failures.RAM else fix
 
 
-def write_sentence(clause: str, state: State) -> str:
-    """The name of a PC or a GPU keeps its case."""
+def write_sentence(clause: str, state: State, files: Iterable[str] = ()) -> str:
+    """The name of a PC, a GPU or one of the files keeps its case."""
     first_word = clause.partition(" ")[0].removesuffix("'s")
     starts_with_name = any(gpu.node == find_node(first_word) for gpu in state.household.gpus)
+    starts_with_name |= clause.startswith(tuple(files))
     return f"{clause if starts_with_name else clause[:1].upper() + clause[1:]}."
 
 

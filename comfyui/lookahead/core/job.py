@@ -24,9 +24,15 @@ class Purpose(enum.Enum):
     GUESS = enum.auto()  # Its prompt is the one that Run would queue next.
     TRIAL = enum.auto()  # It is forecast to be late, and measures its GPU again.
     CHOSEN = enum.auto()  # The user has chosen its GPU for the running prompt, which waits however long it takes.
+    ROUTED = enum.auto()  # The running prompt's route leads to its GPU.
     LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
     READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
     CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it has begun at its prompt's turn, instead of ahead."""
+        return self in (Purpose.CHOSEN, Purpose.ROUTED)
 
     @property
     def is_for_prompt(self) -> bool:

@@ -13,7 +13,7 @@ from ...prompts.plan import Cut, Mode, Plan
 from . import failures
 from .actions import DiscardJob, PrepareJob
 from .job import ClusterFault, Job, Phase, Purpose
-from .pace import Loaded, Pace
+from .pace import Change, Loaded, Pace
 from .pool import Child
 from .queued import Held, Queued
 from .refusals import ALL_WORK, TEMPORARY_SECONDS
@@ -52,8 +52,10 @@ def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, 
     """Gives a prompt to a GPU, unless the job lacks data that only ComfyUI can compute."""
     plan = item.plan
     held = state.held
-    if item is state.latest or purpose is Purpose.CHOSEN:  # A repetition must sample again.
+    is_repeated = item is state.latest or purpose is Purpose.CHOSEN
+    if is_repeated:
         state.switch.note_idle_warm_up(plan, gpu)
+    if is_repeated and purpose is not Purpose.ROUTED:  # A repetition must sample again.
         results = {plan.digests[node] for node in plan.sampled}
         held = {digest: outputs for digest, outputs in held.items() if digest not in results}
     cut = item.cut(held)
@@ -157,7 +159,8 @@ def fail(state: State, job: Job, outcome: str, keeps_answers: bool = False) -> N
 def finish(state: State, job: Job) -> None:
     """Learns from the end of a prompt's job."""
     state.switch.record(job)
-    if not job.error and job.purpose is not Purpose.WARM_UP:  # A warm-up copies and loads models between its steps.
+    has_loaded = job.purpose is Purpose.WARM_UP and job.pace.change is Change.FILES  # Also between its steps.
+    if not job.error and not has_loaded:
         state.forecast.record_end(state.now, job.plan, job.gpu, job.pace)
     if _retry_with_more_memory(state, job):
         return

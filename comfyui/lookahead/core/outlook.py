@@ -27,7 +27,8 @@ def make_schedule(state: State, needs_inputs: bool) -> Schedule:
 def choose_gpu_at_turn(state: State, item: Queued) -> str | None:
     """Returns the idle GPU that should take the prompt that is about to begin, or None if ComfyUI should."""
     slots = _list_slots(state, [gpu for gpu in state.household.others if state.pool.find_own(gpu)])
-    entries = [_make_entry(state, item.plan, slots), *_make_entries(state, slots, needs_inputs=True)]
+    first = _route_entry(state, item, _make_entry(state, item.plan, slots))
+    entries = [first, *_make_entries(state, slots, needs_inputs=True)]
     planned = schedule.assign(Slot(0.0, state.own_models), entries, slots)
     return next((each.gpu for each in planned.assignments if each.position == 0 and not each.start_in), None)
 
@@ -40,7 +41,7 @@ def _make_entries(state: State, slots: Collection[str], needs_inputs: bool) -> l
     entries = []
     for item in state.window:
         digests = item.plan.sampler_digests
-        entry = templates[item.plan.kind, item.plan.weights]
+        entry = _route_entry(state, item, templates[item.plan.kind, item.plan.weights])
         job = state.jobs.get(item.plan.key)
         if digests <= sampled:  # ComfyUI's cache will have them.
             seconds = entry.replay_seconds
@@ -69,6 +70,15 @@ def _make_entry(state: State, plan: Plan, gpus: Collection[str]) -> Entry:
         models=Loaded.of(plan),
         home=candidates.home,
     )
+
+
+def _route_entry(state: State, item: Queued, entry: Entry) -> Entry:
+    """Adapts the entry of a prompt that another GPU computes in ComfyUI's place if it has no job."""
+    home = state.find_home(item)
+    if home == HERE:
+        return entry
+    costs = {gpu: cost for gpu, cost in entry.costs.items() if state.may_serve(item, gpu)}
+    return entry._replace(local_cost=state.forecast.cost(item.plan, home), costs=costs, home=(home,))
 
 
 def _describe_job(state: State, job: Job | None) -> Underway | None:
@@ -125,4 +135,4 @@ def forecast_first_turn(state: State) -> float:
     job = running.job if running.is_placed else state.jobs.get(plan.key)
     if job is not None:
         return max(state.ready_in(job), state.forecast.replay_seconds(plan) - (state.now - running.pace.start))
-    return state.forecast.remaining(state.now, plan, HERE, running.pace)
+    return state.forecast.remaining(state.now, plan, running.gpu or running.route.gpu, running.pace)

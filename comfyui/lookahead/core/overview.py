@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import failures, health, outlook, reasons
+from . import failures, health, outlook, reasons, route_view
 from .forecast import HERE
 from .gpus import GPU
 from .queued import Queued
@@ -41,6 +41,7 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
     return {
         "prompts": [_describe_prompt(state, item, texts.find_label(item)) for item in items if is_active],
         "note": state.setbacks.note or _explain(state, texts),
+        "route": route_view.describe(state),
         "readiness": health.describe_readiness(state),
         "failures": health.describe_failures(state),
         "records": [record.describe() for record in list(state.records.recent)[-MAX_RECORDS:]],
@@ -132,7 +133,7 @@ def _describe_prompt(state: State, item: Queued, label: str) -> dict[str, Any]:
         entry |= {"machine": job.gpu, "state": "running" if running else activity, "step": step, "steps": steps}
         return {**entry, "is_next": True} if item is state.guess else entry
     if running is not None:
-        gpu = running.gpu or ", ".join(state.candidates.home)
+        gpu = running.gpu or running.route.gpu or ", ".join(state.candidates.home)
         steps = running.pace.count_steps(item.plan)
         return {**entry, "machine": gpu, "state": "running", "step": running.pace.done, "steps": steps}
     return {**entry, "machine": "", "state": "waiting", "step": 0, "steps": item.plan.steps}

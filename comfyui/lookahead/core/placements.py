@@ -39,17 +39,21 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     """Returns the place where a finished prompt was sampled, and the reason."""
     plan = running.item.plan
     job = running.taken_job
+    route = running.route
+    if running.is_rescued:
+        return route.gpu or records.CLUSTER, "it continued there after this GPU had run out of memory"
     if end.fallback_reason:
         return records.COMFYUI, f"it continued on ComfyUI's own model after an error: {end.fallback_reason}"
     if plan.loaders and not end.has_run_sampler:
         return records.COMFYUI, "no sampler ran, because ComfyUI had the result or the prompt ended early"
     if job is not None and end.has_hits:
-        reason = JOB_REASONS.get(job.purpose, "it was sampled ahead")
+        reason = route.reason if job.purpose is Purpose.ROUTED else JOB_REASONS.get(job.purpose, "it was sampled ahead")
         return job.gpu, reason if running.job else f"{reason} in part, and then differed from its job"
     if running.gpu:
-        return running.gpu, "it differed from its job, and was sampled again" if job else "you chose this GPU"
+        reason = route.reason if route.gpu else JOB_REASONS[Purpose.CHOSEN]
+        return running.gpu, "it differed from its job, and was sampled again" if job else reason
     if plan.mode is Mode.SHARED and end.is_substituted:
-        return records.CLUSTER, "the GPUs share the images of this workflow"
+        return records.CLUSTER, route.reason
     if plan.mode is Mode.EXPLICIT and plan.loaders:
         return records.CLUSTER, "the workflow has one of distorch's loaders"
     return records.COMFYUI, running.local_reason

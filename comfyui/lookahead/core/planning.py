@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
-from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs, ownership
+from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs, ownership, route_events
 from .actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
 from .gpus import GPU
 from .job import Purpose
@@ -29,7 +29,7 @@ def plan(state: State, tick: events.Tick) -> None:
     for loss in state.pool.kill_overdue(state.now, tick.children):
         child_events.apply_loss(state, loss)
     idle_jobs.cancel_unwanted(state)
-    _consider_sharing(state)
+    route_events.prepare(state)
     inputs.give_up_impossible(state)
     _report_obstacle(state)
     choices.yield_to_running(state)
@@ -42,7 +42,7 @@ def plan(state: State, tick: events.Tick) -> None:
     _run_loaders(state)
     _free_unused_gpus(state)
     _tidy_after_queue(state)
-    loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose is Purpose.CHOSEN]
+    loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose.is_awaited]
     state.outbox.add(FollowCopies(early_copies, loading))
     state.outbox.add(TickAfter(_choose_interval(state)))
 
@@ -78,15 +78,6 @@ def _choose_interval(state: State) -> float | None:
     if state.window or state.list_open_guess() or state.running or has_pending_proof:
         return QUEUED_SECONDS
     return IDLE_SECONDS if state.pool or state.follows_gpus else None
-
-
-def _consider_sharing(state: State) -> None:
-    """The choice is made between two queues."""
-    if not state.settings.shares_images or not state.is_comfyui_idle or state.latest is None:
-        return
-    if state.switch.consider_sharing(state.latest.plan, state.forecast):
-        state.outdate_plans()
-        state.outbox.tick_soon()
 
 
 def _report_obstacle(state: State) -> None:

@@ -95,6 +95,7 @@ class Pool:
         self.children: dict[int, Child] = {}
         self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
         self.guest_gpus: set[str] = set()  # These direct GPUs are in other PCs. Each also needs a relaying child here.
+        self.open_guests: set[str] = set()  # The GPUs whose guest child has had a job, and has not ended since.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._history = history
@@ -206,6 +207,7 @@ class Pool:
         self._outbox.add(StartChild(child.id, child.gpu not in self._native_start_failures, reason, uuid))
 
     def close_guest(self, gpu: str) -> None:
+        self.open_guests.discard(gpu)
         if gpu in self.guest_gpus:
             self._outbox.add(CloseGuest(gpu))
 
@@ -256,6 +258,8 @@ class Pool:
     def send(self, now: float, child: Child, job: Job, gpu_bytes: int) -> None:
         child.expect_message(now, ACCEPT_SECONDS)
         child.has_had_job = True
+        if job.is_guest:
+            self.open_guests.add(job.gpu)
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
         self._outbox.add(SendJob(job, child.id, gpu_bytes, self.count_loaded_direct()))
 

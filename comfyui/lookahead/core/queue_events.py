@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode, Plan
-from . import child_events, events, inputs, jobs
+from . import child_events, events, inputs, jobs, route_times
 from .actions import KeepModels
 from .job import Job, Purpose
 from .state import WINDOW, State
@@ -24,11 +24,12 @@ def configure(state: State, event: events.SettingsRead) -> None:
         for loss in state.pool.shrink(state.now, 0, keeps_idle=False):  # A new child imports the packs in order.
             child_events.apply_loss(state, loss)
         state.imports = dataclasses.replace(state.imports, skipped=())
-    if not settings.shares_images:
+    if not settings.shares_images or settings.route != state.settings.route:
         state.switch.forget_sharing()
     if not settings.uses_other_gpus:
         state.switch.forget_returns()
     state.settings = settings
+    state.routing.homes = {}
     state.outdate_plans()
     _forget_failures(state)
 
@@ -36,6 +37,7 @@ def configure(state: State, event: events.SettingsRead) -> None:
 def retry(state: State, event: events.RetryRequested) -> None:
     """Lets the workflows that have returned to ComfyUI, and all failed work, use the other GPUs again."""
     state.switch.forget_returns()
+    route_times.forget_failures(state)
     _forget_failures(state)
     state.setbacks.begin_workflow()  # The note is about the forgotten failures.
     inputs.forget_failing_classes(state, state.failing_classes.values())
@@ -62,6 +64,7 @@ def free(state: State, event: events.FreeRequested) -> None:
 def _forget_failures(state: State) -> None:
     state.failures.forget_all()
     state.refusals.reset()
+    state.routing.forget_failures()
     state.caps.allow_doubling()
     state.pool.end_backoff()
     state.switch.forget_idle_warm_ups()
@@ -87,6 +90,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         state.latest = event.latest
         state.is_latest_outdated = False
     settings = state.settings
+    state.preview = event.guess
     queued = list(event.prompts[:WINDOW]) if settings.samples_ahead else []
     guesses = [event.guess] if event.guess and settings.prepares_next and settings.samples_ahead else []
     current = [state.running.item] if state.running else []
@@ -107,6 +111,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
     latest = [state.latest] if state.latest and (state.running or _may_repeat_latest(state)) else []
     if state.held:
         needed = {digest for item in latest + planned + guesses for digest in item.plan.digests.values()}
+        needed.update(state.latest.plan.sampler_digests if state.latest else ())  # A next prompt may add an upscaler.
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
     if not state.window and not state.running:
         state.setbacks.end_queue()

@@ -12,14 +12,17 @@ from typing import Any
 from ...prompts import graph
 from ...prompts.graph import Prompt
 from ...prompts.plan import Cut, Plan
+from .estimates import TOGETHER
 from .job import Job
 from .options import LIST_FILE
+from .origins import Origin
 from .pace import Pace
+from .routes import Route
 
 # These are keys of a prompt's extra_data.
 RUN_ON_KEY = "distorch_run_on"  # The other GPU that must compute the prompt.
 CHECK_KEY = "distorch_check"  # For Check with my workflow: the unknown node classes that it may repeat.
-EVERY_GPU = "*"  # The run_on of such a check, which is neither sampled ahead nor shared.
+EVERY_GPU = TOGETHER  # The run_on of such a check, which is neither sampled ahead nor shared.
 
 Outputs = list[list[Any]]  # The values of each socket of a node.
 Inputs = dict[str, Any]  # The values of each input, as ComfyUI's get_input_data returns them.
@@ -110,10 +113,17 @@ class Running:
     pace: Pace
     began: float
     local_reason: str  # Why no other GPU has sampled it, if that turns out to be so.
+    route: Route = dataclasses.field(default_factory=Route)
+    is_single: bool = False  # It has neither waited nor had prompts behind it at its start.
+    is_warm: bool = False  # The place of its route had its models loaded.
+    has_had_job_before: bool = False  # A job for it had begun before its turn.
+    has_exhausted_memory: bool = False  # Of ComfyUI's GPU.
+    is_rescued: bool = False  # It has continued on other GPUs after that.
+    origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     job: Job | None = None  # The job that answers its forwards, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its replaced loaders may use.
-    chosen_gpu: str = ""  # The one that the user has chosen, or EVERY_GPU while all compute together.
+    chosen_gpu: str = ""  # The one of Run on or of its route, or EVERY_GPU while all compute together.
     chosen_since: float = 0.0
     has_had_chosen_job: bool = False
     chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.

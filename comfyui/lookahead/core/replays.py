@@ -22,6 +22,8 @@ class Replays:
         """Returns why a job would be replayed, or "" if ComfyUI can keep its loaders. It completes "because of"."""
         if plan.mode is not Mode.OTHER_PCS:
             return OWN_LOADERS
+        if plan.remote_files:
+            return f"{min(plan.remote_files)}, which this PC lacks"
         if plan.unknown_node:
             return f"{plan.unknown_node}, which may change a model"
         return self._reasons.get(plan.structure, "")

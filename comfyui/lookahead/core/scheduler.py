@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from . import child_events, chosen, cluster_events, events, idle_jobs, planning, queue_events, turn_events
+from . import child_events, chosen, cluster_events, events, idle_jobs, planning, queue_events, route_events, turn_events
 from .actions import Action
 from .queued import Running
 from .state import State
@@ -19,6 +19,8 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.RetryRequested: queue_events.retry,
     events.FreeRequested: queue_events.free,
     events.TimesRead: queue_events.restore_times,
+    events.OriginsRead: route_events.restore_origins,
+    events.EstimatesRead: route_events.read_estimates,
     events.ClusterRead: cluster_events.read_cluster,
     events.ExclusionsRead: cluster_events.read_exclusions,
     events.Tick: planning.plan,
@@ -41,6 +43,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.JobEnded: child_events.note_end,
     events.DemoModelNotReleased: idle_jobs.release_later,
     events.CacheEmptied: turn_events.empty_cache,
+    events.RouteAsked: route_events.choose,
     events.PromptBegan: turn_events.begin,
     events.Noted: turn_events.note,
 }
@@ -53,6 +56,9 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.SamplingBegan: turn_events.begin_sampling,
     events.InputUnavailable: turn_events.give_up_input,
     events.StepMade: turn_events.note_step,
+    events.SamplingEnded: route_events.note_sampling,
+    events.MemoryExhausted: route_events.rescue,
+    events.WorkCounted: route_events.record_work,
     events.AnswerMissing: turn_events.decide_wait,
     events.ForwardDiffered: turn_events.decide_after_miss,
     events.CallMissed: turn_events.note_missed_call,

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Mapping
 
 from ...prompts.plan import Mode, Plan
-from . import failures, schedule
+from . import failures, options, pins, schedule
 from .actions import Outbox, ReserveMemory
 from .caps import Caps
 from .events import Revision
@@ -17,6 +17,7 @@ from .forecast import HERE, Forecast
 from .gpus import Candidates, Household, Identity
 from .job import Job, Purpose
 from .options import Imports, PlanRules, Settings
+from .origins import Origins
 from .pace import Loaded
 from .pool import Pool
 from .proofs import Proofs
@@ -24,6 +25,8 @@ from .queued import Held, Queued, Running
 from .records import Records
 from .refusals import ALL_WORK, Refusals
 from .replays import Replays
+from .routes import Engine, Pin
+from .routing import Routing
 from .setbacks import Setbacks
 from .switch import Switch
 from .workflows import Demand, Models, Workflows
@@ -55,6 +58,7 @@ class State:
         self.items: list[Queued] = []  # The prompts of the latest reading, with the running one and the guess.
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
         self.guess: Queued | None = None  # The prompt that Run would queue now, if it could be sampled ahead.
+        self.preview: Queued | None = None  # The same, even if it cannot. The tab shows its route.
         self.has_same_weights = True  # See reasons.Conditions.
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
         self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
@@ -84,10 +88,13 @@ class State:
         self.caps = Caps()
         self.failing_classes: dict[str, str] = {}  # Each has the digest of its data node that has failed in a child.
         self.forecast = Forecast()
+        self.origins = Origins()
+        self.next_origins_save = 0.0
         self.proofs = Proofs()
         self.records = Records()
         self.refusals = Refusals(self.outbox)
         self.replays = Replays(self.outbox)
+        self.routing = Routing()
         self.setbacks = Setbacks(self.outbox)
         self.switch = Switch(self.outbox)
 
@@ -143,7 +150,41 @@ class State:
 
     def is_eligible(self, item: Queued) -> bool:
         stays_local = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
-        return bool(item.plan.targets) and not item.run_on and not stays_local
+        if not item.plan.targets or item.run_on or stays_local:
+            return False
+        pin = self.find_pin(item).pin
+        return pin is None or self.follows_pin(pin, item.plan, pin.place)
+
+    def is_next_seed(self, item: Queued) -> bool:
+        """Returns whether an item only stands for the next prompts of its workflow, because it has ended."""
+        return item is self.latest and self.running is None
+
+    def find_pin(self, item: Queued) -> pins.Finding:
+        choice = pins.find_choice(self.settings, item.plan)
+        if choice == options.UNCHOSEN or not item.plan.moves:
+            return pins.Finding()
+        if choice != options.AUTOMATIC or self.is_next_seed(item):
+            return pins.follow_choice(choice, self.household)
+        running = self.running
+        pending = running.item.plan.sampler_digests if running and running.item is not item else frozenset()
+        return pins.follow_origin(item, self.origins, self.household, lambda key: key in self.held or key in pending)
+
+    def follows_pin(self, pin: Pin, plan: Plan, gpu: str) -> bool:
+        """Returns whether a job on a GPU gives the image that a pin asks for."""
+        if gpu != pin.place or gpu not in self.household.others:
+            return False
+        return pin.engine is None or (pin.engine is Engine.COMFYUI) == self.is_direct(plan, gpu)
+
+    def may_serve(self, item: Queued, gpu: str) -> bool:
+        """Returns whether a GPU may take an eligible prompt now."""
+        pin = self.find_pin(item).pin
+        return (pin is None or pin.place == gpu) and self.may_take(item.plan, gpu)
+
+    def find_home(self, item: Queued) -> str:
+        """Returns the GPU that computes a prompt without a job. It is HERE unless its route must lead elsewhere."""
+        pin = self.find_pin(item).pin
+        home = pin.place if pin else self.routing.homes.get(item.plan.shape, HERE)
+        return home if home in self.household.others else HERE
 
     def has_slow_replay(self, plan: Plan) -> bool:
         replay_seconds = self.forecast.replay_seconds(plan)
@@ -254,7 +295,7 @@ class State:
         latest = self.latest
         if latest is None or not self.is_comfyui_idle or not self.settings.samples_ahead or not self.has_succeeded:
             return False
-        if not self.is_eligible(latest) or not self.may_take(latest.plan, gpu):
+        if not self.is_eligible(latest) or not self.may_serve(latest, gpu):
             return False
         return self.switch.needs_warm_up(latest.plan, gpu) and gpu not in self.list_busy()
 

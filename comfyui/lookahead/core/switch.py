@@ -19,7 +19,6 @@ from .forecast import Forecast
 from .job import ClusterFault, Job
 
 MAX_WORKFLOWS = 32
-MIN_SHARED_SPEEDUP = 1.3  # of a step, by the forecast
 MAX_SLOW_IMAGES = 3  # in a row, after which a shared workflow returns to ComfyUI
 MAX_SLOW_QUEUES = 3  # the same for any workflow; a single prompt counts as a queue
 # A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
@@ -29,7 +28,7 @@ MIN_LOSS_SECONDS = 1.0
 
 @dataclasses.dataclass
 class _Sharing:
-    """The choice for one workflow. After a return to ComfyUI, only the user can undo it."""
+    """The choice for a workflow without Automatic. After a return to ComfyUI, only the user can undo it."""
 
     shape: str
     local_step_seconds: float  # for that shape
@@ -42,6 +41,7 @@ class _Workflow:
     warm: set[str] = dataclasses.field(default_factory=set)  # GPUs that have made a step
     complete: set[str] = dataclasses.field(default_factory=set)  # GPUs that have run a job with all of its models
     tried: set[str] = dataclasses.field(default_factory=set)  # GPUs that have had a warm-up while ComfyUI was idle
+    requested: set[str] = dataclasses.field(default_factory=set)  # GPUs that get a further one, to be measured
     was_direct: dict[str, bool] = dataclasses.field(default_factory=dict)  # Job.is_direct of each GPU's latest job
     sharing: dict[int, _Sharing] = dataclasses.field(default_factory=dict)  # by Plan.forwards_per_step
     slow_queues: dict[str, int] = dataclasses.field(default_factory=dict)  # in a row, by Plan.kind
@@ -75,11 +75,24 @@ class Switch:
 
     def needs_warm_up(self, plan: Plan, gpu: str) -> bool:
         workflow = self._find(plan)
-        return plan.mode is Mode.OTHER_PCS and gpu not in workflow.complete | workflow.tried
+        is_due = gpu in workflow.requested or gpu not in workflow.complete | workflow.tried
+        return plan.mode is Mode.OTHER_PCS and is_due
+
+    def request_warm_up(self, plan: Plan, gpu: str) -> None:
+        self._use(plan).requested.add(gpu)
+
+    def note_computed(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU's agent has computed a prompt for ComfyUI itself, without a job."""
+        workflow = self._use(plan)
+        workflow.warm.add(gpu)
+        workflow.complete.add(gpu)
+        workflow.was_direct[gpu] = False
 
     def note_idle_warm_up(self, plan: Plan, gpu: str) -> None:
         """An idle ComfyUI tries each GPU once, so that a GPU that cannot run a workflow is not kept busy."""
-        self._use(plan).tried.add(gpu)
+        workflow = self._use(plan)
+        workflow.tried.add(gpu)
+        workflow.requested.discard(gpu)
 
     def forget_idle_warm_up(self, plan: Plan, gpu: str) -> None:
         self._find(plan).tried.discard(gpu)
@@ -139,32 +152,41 @@ class Switch:
         was_direct[gpu] = is_direct
 
     def is_shared(self, plan: Plan) -> bool:
-        """Returns whether a prompt runs on the whole cluster."""
+        """Returns whether all prompts like this one run on the whole cluster, including queued ones."""
         sharing = self._find(plan).sharing.get(plan.forwards_per_step)
         return sharing is not None and not sharing.notice and self._can_share(plan)
 
     def _can_share(self, plan: Plan) -> bool:
-        """A node that uses a prompt's models must have no side effects, because a lost cluster restarts it."""
-        if plan.obstacle or self.has_returned(plan):
-            return False
-        unknown = (node for node in plan.child_prompt if not plan.classes[node].is_pure and node not in plan.moves)
-        classes = {plan.child_prompt[node]["class_type"] for node in unknown if node not in plan.inputs}
-        return classes <= self._clean_classes
+        return not plan.obstacle and not self.has_returned(plan) and not self.find_untried_node(plan)
 
-    def consider_sharing(self, plan: Plan, forecast: Forecast) -> bool:
-        """Moves a workflow to the cluster if that makes one image clearly faster. Returns whether it did."""
-        workflow = self._use(plan)
-        seconds = forecast.step_seconds(plan)
-        is_undecided = plan.mode is Mode.OTHER_PCS and plan.forwards_per_step not in workflow.sharing
-        if not is_undecided or not seconds or not self._can_share(plan):
-            return False
+    def find_untried_node(self, plan: Plan) -> str:
+        """Names a node that takes or builds a model and may have side effects, or returns "".
+
+        Such a node would run twice if its prompt changed between ComfyUI's models and the cluster's.
+        """
+        builders = {node for node, _ in plan.objects}
+        for node, value in plan.child_prompt.items():
+            has_model = node in builders or not plan.objects.isdisjoint(graph.links(value).values())
+            is_known = plan.classes[node].is_pure or node in plan.moves or value["class_type"] in self._clean_classes
+            if has_model and not is_known and node not in plan.inputs:
+                return graph.describe_node(plan.child_prompt, node)
+        return ""
+
+    def forecast_sharing(self, plan: Plan, forecast: Forecast) -> float:
+        """Returns how much faster a step is on all GPUs, by their measured jobs. It is 0 if it must not be tried."""
+        workflow = self._find(plan)
+        if plan.forwards_per_step in workflow.sharing or not forecast.step_seconds(plan) or not self._can_share(plan):
+            return 0.0
         slowdowns = list(filter(None, (forecast.find_slowdown(plan, gpu) for gpu in workflow.complete)))
-        speedup = schedule.forecast_shared_speedup(plan.forwards_per_step, slowdowns)
-        if speedup < MIN_SHARED_SPEEDUP:
+        return schedule.forecast_shared_speedup(plan.forwards_per_step, slowdowns)
+
+    def begin_sharing(self, plan: Plan, forecast: Forecast) -> bool:
+        """Moves a workflow to the cluster. Returns False if it is there already."""
+        if self.is_shared(plan):
             return False
-        workflow.sharing[plan.forwards_per_step] = _Sharing(plan.shape, seconds)
-        gain = f"which is expected to be {speedup:.1f} times as fast"
+        gain = f"which is expected to be {self.forecast_sharing(plan, forecast):.1f} times as fast"
         self._outbox.log(f"the GPUs share this workflow's images from now on, {gain}")
+        self._use(plan).sharing[plan.forwards_per_step] = _Sharing(plan.shape, forecast.step_seconds(plan) or 0.0)
         return True
 
     def record_shared_image(self, plan: Plan, step_seconds: float | None, has_failed: bool) -> bool:
@@ -198,10 +220,10 @@ class Switch:
                 workflow.slow_queues[kind] = count
                 continue
             cause = f"was slower {count} times in a row. It last took {seconds:.1f} s instead of {alone:.1f} s"
-            if plan.mode is Mode.OTHER_PCS:
-                workflow.notices[kind] = self._announce_return(plan, cause)
-            elif sharing := workflow.sharing.get(plan.forwards_per_step):
+            if plan.mode is Mode.SHARED and (sharing := workflow.sharing.get(plan.forwards_per_step)):
                 sharing.notice = sharing.notice or self._announce_return(plan, cause)
+            else:
+                workflow.notices[kind] = self._announce_return(plan, cause)
             has_return = True
         return has_return
 

@@ -6,13 +6,13 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import binding, choices, events, idle_jobs, inputs, jobs, ownership, placements, waiting
+from . import binding, choices, events, idle_jobs, inputs, jobs, ownership, placements, route_events, waiting
 from .actions import Choice, ComputeInputs, ExpectQueue
-from .forecast import HERE
 from .job import Job, Phase, Purpose
 from .pace import Change, Loaded, Pace
 from .queued import EVERY_GPU, Queued, Running
 from .records import Record
+from .routes import Cause
 from .state import State
 
 
@@ -21,6 +21,8 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     state.held = {}
     state.own_models = Loaded()
     state.workflows.reset()
+    state.origins.cached = {}
+    state.routing.loaded = {}
     state.replays.reset()  # A model that a node had changed is loaded again.
     if state.deferred_free is not None and not event.has_replaced_files:
         return
@@ -42,6 +44,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     if not item.plan.is_empty:
         _set_latest(state, item)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
+    route_events.begin(state, state.running, event.route)
     idle_jobs.cancel_unwanted(state)
     ownership.update(state)
     if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.
@@ -80,9 +83,16 @@ def place(state: State, running: Running, event: events.TurnPlaced) -> None:
     running.is_delegated = event.is_delegated
     running.is_placed = True
     wanted = Loaded.of(running.item.plan)
-    running.pace = Pace(state.now, Change.NONE if event.is_delegated else state.own_models.compare(wanted))
+    if not event.is_delegated:
+        change = state.own_models.compare(wanted)
+    elif event.job is None:
+        change = state.routing.loaded.get(event.gpu, Loaded()).compare(wanted)
+    else:
+        change = Change.NONE
+    running.pace = Pace(state.now, change)
     if not event.is_delegated and not running.item.plan.is_empty:
         state.own_models = wanted
+    route_events.note_placement(state, running)
     job = state.jobs.get(running.item.plan.key)
     if job is not None and job is not running.job:
         running.has_declined_job = True
@@ -132,7 +142,8 @@ def note_step(state: State, running: Running, event: events.StepMade) -> None:
     if plan.mode is not Mode.OTHER_PCS:
         state.workflows.latest.set_sampler(plan.loaders[event.sampler], event.targets, event.is_recorded)
     running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
-    state.forecast.record_pace(plan, HERE, running.pace)
+    if not running.is_rescued:
+        state.forecast.record_pace(plan, running.gpu, running.pace)
     if running.pace.done <= (2 if state.window else 1):  # The second step gives a speed. Regular ticks follow.
         state.outbox.tick_soon()
 
@@ -190,6 +201,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
     _learn_times(state, running, event)
+    route_events.learn(state, running, event)
     if not event.is_success:
         inputs.forget_failing_classes(state, set(plan.digests.values()))
     if running.job is not None:
@@ -210,11 +222,11 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:
-    if not event.is_success or event.fallback_reason:
+    if not event.is_success or event.fallback_reason or running.is_rescued:
         return
     plan = running.item.plan
-    if not running.is_delegated:
-        state.forecast.record_end(state.now, plan, HERE, running.pace)
+    if not running.is_delegated or running.gpu and running.taken_job is None:
+        state.forecast.record_end(state.now, plan, running.gpu, running.pace)
     elif running.job is not None and event.has_hits:
         state.forecast.record_replay(state.now, plan, state.now - running.pace.start - event.waited_seconds)
         state.setbacks.count_hit(running.job)
@@ -230,7 +242,8 @@ def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> 
         state.outdate_plans()
     if item.run_on == EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
         return
-    if event.delegated_times and event.is_success and event.is_substituted and not item.run_on:
+    is_for_speed = running.route.cause is Cause.SPEED
+    if event.delegated_times and event.is_success and event.is_substituted and not item.run_on and is_for_speed:
         state.switch.record_times(item.plan, *event.delegated_times)
     if not event.waiting_ids and state.switch.end_queue():
         state.outdate_plans()

@@ -6,12 +6,13 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import jobs, outlook, schedule
+from . import jobs, outlook, routed_jobs, schedule
 from .actions import Choice, Decision
 from .forecast import HERE
 from .job import Job, Phase, Purpose
 from .pace import Change, Loaded
 from .queued import Running
+from .routes import Cause
 from .state import State
 
 
@@ -23,7 +24,7 @@ def start_missing_job(state: State, running: Running) -> None:
     item = running.item
     plan = item.plan
     is_unserved = plan.mode is Mode.OTHER_PCS and not state.has_job(item) and not running.is_repetition
-    if not is_unserved or not state.records.has_waited(item.id):
+    if not is_unserved or running.route.gpu or not state.records.has_waited(item.id):
         return
     if not state.settings.samples_ahead or not state.is_eligible(item) or state.has_slow_replay(plan):
         return
@@ -36,6 +37,17 @@ def start_missing_job(state: State, running: Running) -> None:
 
 
 def decide_turn(state: State, running: Running) -> Decision:
+    """A job on another GPU than the route's is used too, unless it is late. Fixed routes have no such jobs."""
+    gpu = running.route.gpu
+    job = state.jobs.get(running.item.plan.key)
+    if not gpu or job is not None and job.gpu != gpu:
+        decision = _decide_about_job(state, running)
+        if not gpu or decision.choice is not Choice.COMPUTE:
+            return decision
+    return routed_jobs.decide_turn(state, running)
+
+
+def _decide_about_job(state: State, running: Running) -> Decision:
     job = state.jobs.get(running.item.plan.key)
     if job is None:
         return Decision(Choice.COMPUTE, running.local_reason)
@@ -67,7 +79,11 @@ def decide_wait(state: State, running: Running) -> Decision:
         return Decision(Choice.COMPUTE, "its job has ended")
     if job.purpose is Purpose.CHOSEN:
         return Decision(Choice.WAIT, f"you chose {job.gpu}", job)
-    if obstacle := _find_wait_obstacle(state, running, job, schedule.MAX_WAIT):
+    if job.gpu == running.route.gpu or running.route.cause is Cause.NEED:
+        obstacle = routed_jobs.find_delay(state, running, job)
+    else:
+        obstacle = _find_wait_obstacle(state, running, job, schedule.MAX_WAIT)
+    if obstacle:
         return Decision(Choice.COMPUTE, obstacle)
     return Decision(Choice.WAIT, f"{job.gpu} is expected to finish it sooner than ComfyUI", job)
 
@@ -80,12 +96,14 @@ def _find_wait_obstacle(state: State, running: Running, job: Job, max_wait: floa
     if not schedule.is_worth_waiting(saved_seconds, _forecast_wait(state, job), max_wait):
         return f"ComfyUI was expected to finish it sooner than {job.gpu}"
     waited_seconds = running.waited_seconds if running.is_placed else state.now - running.began
-    local_seconds = state.forecast.seconds(job.plan, HERE)
+    local_seconds = state.forecast.seconds(job.plan, running.route.gpu)
     return f"{job.gpu} took much longer than forecast" if waited_seconds > 2 * local_seconds else ""
 
 
 def _count_saved_seconds(state: State, running: Running) -> float:
     plan = running.item.plan
+    if gpu := running.route.gpu:
+        return state.forecast.seconds(plan, gpu)
     local_seconds = state.forecast.seconds(plan, HERE, state.own_models.compare(Loaded.of(plan)))
     return local_seconds - state.forecast.replay_seconds(plan)
 
@@ -105,6 +123,8 @@ def decide_after_miss(state: State, running: Running) -> Decision:
     if job is None:
         return Decision(Choice.COMPUTE, "it has no job")
     plan = job.plan
+    if running.route.cause is not Cause.SPEED:
+        return Decision(Choice.USE_JOB, running.route.reason, job)
     if not all(plan.classes[node].is_pure or node in plan.moves for node, _ in plan.objects):
         # Such a node may have caused the miss by counting.
         return Decision(Choice.USE_JOB, "a node that builds its model would run again", job)

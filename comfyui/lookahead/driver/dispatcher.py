@@ -9,6 +9,7 @@ One lock guards the core. It is held only during a step or a query, which do no 
     the planning thread          reads the settings, the queue and the cluster, and ticks (polling.py)
     the thread of the actions    starts and stops children, and sends them jobs (effects.py)
     the thread of the requests   prepares jobs, and makes the other slow requests to the cluster (effects.py)
+    the thread of the estimates  asks the coordinator for its forecasts (effects.py)
     the thread of the cleanup    deletes answers, stores the times and frees GPUs (effects.py)
     each child's threads         report its messages, and the answers to its forwards (children.py)
     ComfyUI's web server         reads the tab, from a worker thread
@@ -16,13 +17,14 @@ One lock guards the core. It is held only during a step or a query, which do no 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from ...forwards import replicas
-from ...host import progress
+from ...host import interrupt, progress
 from ...prompts.plan import Plan
 from ..core import actions, events, failures, overview
 from ..core.gpus import Household
@@ -39,7 +41,9 @@ from .polling import Poller
 
 T = TypeVar("T")
 R = TypeVar("R", bound=actions.Reply)
-QUESTIONS = (events.TurnReached, events.GPUChosen, events.AnswerMissing)  # Their senders must not wake each other.
+# The senders of these must not wake each other.
+QUESTIONS = (events.RouteAsked, events.MemoryExhausted, events.TurnReached, events.GPUChosen, events.AnswerMissing)
+ROUTE_SECONDS = 0.05  # Between two questions about a route, unless an event comes first.
 
 
 class Dispatcher:
@@ -50,7 +54,7 @@ class Dispatcher:
         self.clock = clock
         self.claims = claims.Claims(queue)
         self.plans = Plans(self._is_shared)
-        self.effects = Effects(self.post, self.find_catalog, lambda: self.read_household().gpus, queue, checks)
+        self.effects = Effects(self.post, self.find_catalog, lambda: self.read_household().gpus, self.read_usage, queue, checks)
         self.poller = Poller(self)
         self._scheduler = Scheduler()
         self._lock = threading.Condition()  # It is notified after each step.
@@ -90,6 +94,22 @@ class Dispatcher:
                 self._lock.wait(max_wait_seconds)
         return decision
 
+    def await_route(self, make_question: Callable[[float], events.Event]) -> actions.RouteChosen | actions.Refusal:
+        """Repeats a question until its reply is final, or until the user cancels the prompt.
+
+        make_question gets the seconds since the first question.
+        """
+        start = time.monotonic()
+        waited_seconds = 0.0
+        while True:
+            with self._lock:
+                replies = self.post(make_question(waited_seconds))
+                reply = next(each for each in replies if isinstance(each, (actions.RouteChosen, actions.Refusal)))
+                if isinstance(reply, actions.Refusal) or reply.is_final:
+                    return reply
+                self._lock.wait(ROUTE_SECONDS)
+            waited_seconds = math.inf if interrupt.is_requested() else time.monotonic() - start
+
     def query(self, read: Callable[[State], T]) -> T:
         """Returns what a function reads from the core's state. That function must change nothing, and do no I/O."""
         with self._lock:
@@ -107,8 +127,8 @@ class Dispatcher:
         self.poller.read_queue()
         self.poller.wake()
 
-    def find_item(self, entry: Entry) -> Queued:
-        return self.plans.find(entry, self.query(lambda state: state.plan_rules))
+    def find_item(self, entry: Entry, is_shared: bool | None = None) -> Queued:
+        return self.plans.find(entry, self.query(lambda state: state.plan_rules), is_shared)
 
     def read_usage(self) -> gpus.Usage:
         return self.claims.read_usage(self.effects.children.list_used_gpus(gpus.OTHER_USE_SECONDS))

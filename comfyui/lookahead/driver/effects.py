@@ -16,11 +16,13 @@ from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import replicas
 from ..core import actions, events
+from ..core.estimates import Estimates
 from ..core.gpus import GPU
-from . import memory, stored_times
+from . import estimates, memory, stored_origins, stored_times
 from .catalog import Catalog
 from .checks import Checks
 from .children import EXIT_SECONDS, Children
+from .gpus import Usage
 from .guests import Guests
 from .preparation import JobData, Preparer
 from .task_thread import TaskThread
@@ -44,6 +46,7 @@ class Effects:
         post: Callable[[events.Event], object],
         find_catalog: Callable[[], Catalog],
         read_gpus: Callable[[], Sequence[GPU]],
+        read_usage: Callable[[], Usage],
         queue: Any,
         checks: Checks,
     ) -> None:
@@ -56,17 +59,20 @@ class Effects:
         self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog
+        self._read_usage = read_usage
         self._queue = queue
         self._checks = checks
         self._gpus_freed = threading.Event()  # It is set when all direct children that had to end have done so.
         self._gpus_freed.set()
         self._actions = TaskThread("distorch-lookahead-actions")
         self._requests = TaskThread("distorch-lookahead-requests")
+        self._estimates = TaskThread("distorch-lookahead-estimates")
         self._cleanup = TaskThread("distorch-lookahead-cleanup")
 
     def start(self) -> None:
         self._actions.start()
         self._requests.start()
+        self._estimates.start()
         self._cleanup.start()
 
     def submit(self, action: actions.Action) -> None:
@@ -77,6 +83,8 @@ class Effects:
             demand = action.demand
             wanted = replicas.Demand(demand.prompts, demand.forwards, not demand.has_one_class) if demand else None
             replicas.expect_queue(wanted, has_queue=action.has_queue)
+        elif isinstance(action, actions.ReadEstimates):
+            self._estimates.submit(functools.partial(self._read_estimates, action))
         else:
             self._actions.submit(functools.partial(self._carry_out, action))
         if isinstance(action, actions.StopChild) and action.frees_gpu:
@@ -132,6 +140,8 @@ class Effects:
             self._cleanup.submit(functools.partial(_free_gpu, action.gpu))
         elif isinstance(action, actions.SaveTimes):
             self._cleanup.submit(functools.partial(stored_times.write, action.times))
+        elif isinstance(action, actions.SaveOrigins):
+            self._cleanup.submit(functools.partial(stored_origins.write, action.origins))
         else:  # The next job's preparation must come after these.
             self._requests.submit(functools.partial(self._request, action))
 
@@ -142,6 +152,15 @@ class Effects:
             self._release_demo_model(action.gpu)
         else:
             raise TypeError(f"the driver cannot carry out {action!r}")
+
+    def _read_estimates(self, action: actions.ReadEstimates) -> None:
+        answer = Estimates()
+        try:
+            answer = estimates.read(action, self._read_usage())
+        except ClusterError as error:
+            log.debug("distorch: only measurements choose the route, because there is no forecast: %s", error)
+        finally:
+            self._post(events.EstimatesRead(action.subject, answer))
 
     def _prepare(self, action: actions.PrepareJob) -> None:
         job = action.job

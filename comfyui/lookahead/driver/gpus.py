@@ -197,9 +197,13 @@ def _find_guest_obstacle(node: Node, name: str, own: Traits | None) -> str:
     return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
 
 
-def _list_other_nodes(answer: Answer, node: Node) -> list[str]:
+def list_node_names(answer: Answer) -> tuple[str, ...]:
     """Absent nodes count too. A deployment is named after its excludes, so it would load again when a PC leaves."""
-    return sorted({other["name"] for other in (*answer["nodes"], *(answer.get("absent") or ()))} - {node["name"]})
+    return tuple(sorted({node["name"] for node in (*answer["nodes"], *(answer.get("absent") or ()))}))
+
+
+def _list_other_nodes(answer: Answer, node: Node) -> list[str]:
+    return [name for name in list_node_names(answer) if name != node["name"]]
 
 
 def _describe_gpu(answer: Answer, node: Node, device: Device, choices: Mapping[str, bool]) -> GPU:

@@ -47,20 +47,26 @@ class Plans:
             self._catalog = catalog
         return catalog
 
-    def find(self, entry: Entry, rules: PlanRules) -> Queued:
-        """Returns the same object for the same prompt and version. That object keeps the prompt's identity unique."""
+    def find(self, entry: Entry, rules: PlanRules, is_shared: bool | None = None) -> Queued:
+        """Returns the same object for the same prompt and version. That object keeps the prompt's identity unique.
+
+        is_shared tells whether the prompt's route is together. It is None before that prompt's turn.
+        """
         key = (rules.version, id(entry.prompt))
         item = self._items.get(key)
-        if item is None:
-            item = Queued(entry.id, entry.number, entry.prompt, self._make(entry, rules), entry.extra_data, entry.outputs)
+        is_replaced = item is not None and is_shared is not None and is_shared != (item.plan.mode is Mode.SHARED)
+        if item is None or is_replaced:
+            plan = self._make(entry, rules, is_shared)
+            item = Queued(entry.id, entry.number, entry.prompt, plan, entry.extra_data, entry.outputs)
         with self._lock:
-            item = self._items.pop(key, item)
+            known = self._items.pop(key, item)
+            item = item if is_replaced else known
             self._items[key] = item
             if len(self._items) > MAX_ITEMS:
                 del self._items[next(iter(self._items))]
         return item
 
-    def _make(self, entry: Entry, rules: PlanRules) -> Plan:
+    def _make(self, entry: Entry, rules: PlanRules, is_shared: bool | None) -> Plan:
         run_on = queued.find_run_on(entry.extra_data)
         catalog = self.find_catalog(rules)
 
@@ -69,6 +75,8 @@ class Plans:
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)
-            return make(Mode.SHARED) if plan.mode is Mode.OTHER_PCS and not run_on and self._is_shared(plan) else plan
+            if plan.mode is not Mode.OTHER_PCS or run_on:
+                return plan
+            return make(Mode.SHARED) if is_shared or is_shared is None and self._is_shared(plan) else plan
         except Exception as error:  # A node of another pack may declare anything.
             return Plan(obstacle=f"its nodes cannot be analysed ({error!r})")

@@ -17,7 +17,7 @@ from ..core import actions, events, planning
 from ..core.failures import backoff_seconds
 from ..core.gpus import Household
 from ..core.state import WINDOW, State
-from . import memory, settings, stored_times, survey
+from . import memory, settings, stored_origins, stored_times, survey
 from .early_copies import EarlyCopies
 from .plans import Entry
 
@@ -73,6 +73,7 @@ class Poller:
         if not self._has_read_times:
             self._has_read_times = True
             dispatcher.post(events.TimesRead(stored_times.read(), graph.digest(baselines.describe_setup())))
+            dispatcher.post(events.OriginsRead(stored_origins.read()))
         dispatcher.read_settings()
         self.read_queue()
         household = self._read_cluster()
@@ -109,7 +110,7 @@ class Poller:
             self._update_gpus()
             candidates = self.survey.read_replicas(dispatcher.clock(), demands)
         self._update_gpus()  # A prompt may have claimed a GPU during the requests.
-        household = Household(self.survey.gpus, dispatcher.checks.list_excluded(self.survey.gpus))
+        household = Household(self.survey.gpus, dispatcher.checks.list_excluded(self.survey.gpus), self.survey.nodes)
         dispatcher.post(events.ClusterRead(household, candidates, demands, survey.list_blocked(demands)))
         return household
 

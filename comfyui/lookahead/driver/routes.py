@@ -20,17 +20,21 @@ from .plans import Entry
 
 def serve(server: Any, dispatcher: Dispatcher) -> None:
     async def expect(request: web.Request) -> web.Response:
-        """Takes the body of POST /prompt, and queues nothing. An invalid prompt only cancels the previous one."""
+        """Takes the body of POST /prompt, and queues nothing. An invalid prompt only cancels the previous one.
+
+        The tab shows the prompt's route. It is accepted if a GPU may also prepare it.
+        """
         try:
             body = await request.json()
             prompt = body.get("prompt")
             extra_data = body.get("extra_data") or {}
             extra_data = {key: extra_data[key] for key in requests.SHARED_KEYS if key in extra_data}
-            outputs = await _validate(prompt) if prompt and settings.read().prepares_next else []
+            stored = settings.read()
+            outputs = await _validate(prompt) if prompt and (stored.prepares_next or stored.uses_other_gpus) else []
         except (AttributeError, LookupError, TypeError, ValueError) as e:
             return web.Response(status=400, text=f"the request has no prompt in ComfyUI's API format ({e!r})")
         dispatcher.poller.expect(Entry(math.inf, "", prompt, extra_data, outputs) if outputs else None)
-        return web.json_response({"accepted": bool(outputs)})
+        return web.json_response({"accepted": bool(outputs) and stored.prepares_next})
 
     async def retry(_: web.Request) -> web.Response:
         await asyncio.to_thread(dispatcher.post, events.RetryRequested())

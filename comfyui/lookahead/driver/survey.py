@@ -93,6 +93,10 @@ class Survey:
         self._demand_due = -math.inf
         self._loaded_due = -math.inf
 
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return gpus.list_node_names(self._answer)
+
     def read_nodes(self, now: float) -> None:
         if now < self._nodes_due:
             return

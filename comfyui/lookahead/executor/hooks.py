@@ -22,9 +22,11 @@ from ...prompts import graph
 from ...prompts.plan import Mode
 from ..calls import interception
 from ..calls.keys import Keys
-from ..core import events, queued
+from ..core import actions, events, queued, route_view
+from ..core.estimates import TOGETHER
 from ..core.gpus import find_node
 from ..core.queued import Inputs, Outputs, Queued
+from ..core.routes import Route
 from ..driver import files, guest_offer
 from ..driver.dispatcher import Dispatcher
 from ..driver.plans import Entry
@@ -218,10 +220,22 @@ class Hooks:
         dispatcher = self.dispatcher
         times = self.queues.begin(prompt_id, prompt, execute_outputs)
         dispatcher.read_settings()
-        item = dispatcher.find_item(Entry(0, prompt_id, prompt, extra_data, execute_outputs))
-        dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue)))
+        entry = Entry(0, prompt_id, prompt, extra_data, execute_outputs)
+        route = self._choose_route(dispatcher.find_item(entry))
+        item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
+        dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
-        return RunningPrompt(item, times)
+        return RunningPrompt(item, times, route=route)
+
+    def _choose_route(self, item: Queued) -> Route:
+        queue = self.dispatcher.queue
+        chosen = self.dispatcher.await_route(lambda waited: events.RouteAsked(item, len(queue.queue), waited))
+        assert isinstance(chosen, actions.RouteChosen)
+        if chosen.discards_cache:
+            log.info("distorch: ComfyUI's cache is emptied, because it may hold this image from another GPU")
+            self._executor.reset()
+            self._follow_cache(self._executor)
+        return chosen.route
 
     def _end(self, running: RunningPrompt, is_success: bool) -> None:
         queue = self.dispatcher.queue
@@ -261,6 +275,8 @@ class Hooks:
             with _logging_errors():
                 if self._turn is not None:
                     self._turn.end()
+                    if places := self.dispatcher.query(route_view.describe_history):
+                        executor.history_result["distorch"] = places
             forwards_state.forward_cache.handler = None
             self.dispatcher.effects.forwards = None
             self._turn = None

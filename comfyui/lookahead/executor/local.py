@@ -116,7 +116,7 @@ class Evaluator:
         try:
             outputs, _, expands, is_pending = await self.call(instance, inputs, v3_data=v3_data)
         finally:
-            _release_buffers()
+            release_buffers()
         if expands or is_pending:
             raise Unavailable(f"{graph.describe_node(self.prompt, node)} needs ComfyUI's executor")
         self.keep(node, inputs, outputs)
@@ -130,7 +130,7 @@ async def _ask_for_inputs(node: str, instance: Any, inputs: Inputs, v3_data: Any
     return [name for names in answers if isinstance(names, list) for name in names if isinstance(name, str)]
 
 
-def _release_buffers() -> None:
+def release_buffers() -> None:
     """Does what ComfyUI does after each node with dynamic VRAM. The buffers would otherwise occupy the GPU."""
     if memory.has_dynamic_vram():
         # The prefetch queues use the buffers, so they end first.

@@ -21,7 +21,7 @@ from ...forwards.forward_cache import Send
 from ...remote import Request
 from ..core import events
 from ..core.actions import Choice
-from ..core.job import ClusterFault, Job, Purpose
+from ..core.job import ClusterFault, Job
 from ..driver.answers import Answer, Answers
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
@@ -36,8 +36,13 @@ Body = tuple[dict[str, torch.Tensor], dict[str, str]]  # tensors and metadata
 class Replay:
     """The forward_cache.Handler of one prompt. Without a job, it only lets the prompt's requests be cancelled."""
 
-    def __init__(self, dispatcher: Dispatcher, data: JobData | None, gpu: str = "", difference: str = "") -> None:
-        """gpu is that of a prompt whose loaders were replaced, and difference follows its name in a line."""
+    def __init__(
+        self, dispatcher: Dispatcher, data: JobData | None, gpu: str = "", difference: str = "", may_fail: bool = True
+    ) -> None:
+        """gpu is that of a prompt whose loaders were replaced, and difference follows its name in a line.
+
+        may_fail is False if ComfyUI's own models cannot take over, so that the requests wait for a lost PC.
+        """
         self.job = data.job if data else None
         self.gpu = gpu
         self.waited_seconds = 0.0  # for answers that had not arrived
@@ -47,6 +52,7 @@ class Replay:
         self._answers = data.answers if data else Answers()
         self._dispatcher = dispatcher
         self._difference = difference
+        self._may_fail = may_fail
         self._lock = threading.Lock()
         self._has_other_class = False
         self._waiting = 0  # threads
@@ -144,7 +150,7 @@ class Replay:
     def count_whole_sampling(self) -> str:
         """Notes that ComfyUI has used the job's result of a whole sampling. Returns the line that says so."""
         assert self.job is not None
-        line = f"sampled {'' if self.job.purpose is Purpose.CHOSEN else 'ahead '}on {self.job.gpu}{self._difference}"
+        line = f"sampled {'' if self.job.purpose.is_awaited else 'ahead '}on {self.job.gpu}{self._difference}"
         self._count_hit(line, has_other_class=True)
         return line
 
@@ -159,9 +165,10 @@ class Replay:
     def _note_miss(self, job: Job, request: Request) -> None:
         """A text encoder or VAE may miss only because the child had its result already, so that does not end a job."""
         is_wrong = self._answers.has_passed(_find_branch(request)) or job.is_done and not job.error
-        if self.gpu and not is_wrong and (job.cluster_fault is not ClusterFault.NONE or not job.is_done):
+        can_leave = bool(self.gpu) and self._may_fail
+        if can_leave and not is_wrong and (job.cluster_fault is not ClusterFault.NONE or not job.is_done):
             self.fail(f"{self.gpu} {'failed' if job.is_done else 'did not answer in time'}")
-        elif self.gpu and request.of.routing.is_sampling:
+        elif can_leave and request.of.routing.is_sampling:
             decision = self._dispatcher.decide(events.ForwardDiffered(), 0.0)
             if decision.choice is Choice.COMPUTE:
                 self.fail(decision.reason)

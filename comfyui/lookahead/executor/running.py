@@ -11,6 +11,7 @@ from collections.abc import Collection
 from ...gain.timing import PromptTime
 from ..core.events import PromptEnded
 from ..core.queued import Queued
+from ..core.routes import Route
 from .replay import Replay
 
 
@@ -20,6 +21,7 @@ class RunningPrompt:
     times: PromptTime
     replay: Replay | None = None  # It is set if a job or a chosen GPU computes the forwards.
     fallback_reason: str = ""  # Why it has left the cluster.
+    route: Route = dataclasses.field(default_factory=Route)
 
     def describe_end(self, is_success: bool, waiting_ids: Collection[str]) -> PromptEnded:
         replay = self.replay
@@ -28,6 +30,7 @@ class RunningPrompt:
             waiting_ids=waiting_ids,
             has_run_sampler=not self.item.plan.loaders.keys().isdisjoint(self.times.nodes),
             is_substituted=self.times.is_substituted,
+            is_cold=self.times.is_cold,
             has_hits=replay is not None and replay.has_hits,
             has_wrong_job=replay is not None and replay.has_wrong_job,
             waited_seconds=replay.waited_seconds if replay else 0.0,

@@ -19,6 +19,7 @@ from ...prompts.graph import Node, Prompt, ancestors, links
 from ...prompts.moves import place_loader
 from ...prompts.plan import Mode, Plan, replace_loader
 from ..core.gpus import GPU
+from ..core.routes import Engine
 
 GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key
@@ -34,6 +35,11 @@ class Placement:
     chosen: GPU | None = None  # it is set if the user has chosen that GPU
     keeps_loaders: bool = False  # ComfyUI takes the results of whole calls, so it needs no model of the cluster
     is_direct: bool = False  # that GPU runs the user's own loaders
+    mixes_numerics: bool = False  # GPUs that round differently may share a forward
+
+    @property
+    def engine(self) -> Engine:
+        return Engine.COMFYUI if self.is_direct else Engine.MIXED if self.mixes_numerics else Engine.AGENT
 
     @property
     def is_forced(self) -> bool:
@@ -77,7 +83,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         replaced = replace_loader(prompt, node, replacements)
         nodes[node] = graph.with_inputs(replaced, {} if is_on_cluster else {name: local[name] for name in local.keys() & links(replaced)})
         if node in replacements:
-            nodes[node] = place_loader(nodes[node], placement.excludes, plan.mode is Mode.SHARED, generation)
+            is_shared = plan.mode is Mode.SHARED
+            nodes[node] = place_loader(nodes[node], placement.excludes, is_shared, generation, mixes_numerics=placement.mixes_numerics)
         elif is_on_cluster and node in computing:
             nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {placement.is_direct} {generation}"})
         elif not remaining:

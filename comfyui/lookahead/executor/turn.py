@@ -21,10 +21,13 @@ from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
-from ..core import actions, events
+from ..core import actions, events, origins, route_view, situations
+from ..core.estimates import TOGETHER
+from ..core.forecast import HERE
 from ..core.gpus import GPU, Household
 from ..core.job import Job
 from ..core.queued import Held, Inputs, Outputs, Queued
+from ..core.routes import Engine, Route
 from ..core.state import State
 from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
@@ -34,6 +37,7 @@ from .adoption import Adoption
 from .fallback import Call, Fallback
 from .local import Evaluator, Unavailable
 from .replay import INTERRUPT_SECONDS, Replay
+from .rescue import Rescue
 from .running import RunningPrompt
 from .substituter import Substituter
 from .substitution import Placement, Substitution
@@ -61,6 +65,7 @@ class Turn(progress.ProgressHandler):
         self._substitution: Substitution | None = None
         self._fallback: Fallback | None = None
         self._adoption: Adoption | None = None
+        self._rescue = Rescue(dispatcher, running, cache)
         self._probe: call_cache.Handler | None = None
         self._is_cancelled = False  # before ComfyUI has begun it
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
@@ -76,6 +81,8 @@ class Turn(progress.ProgressHandler):
     def prepare(self, must_stay: bool = False) -> graph.Prompt:
         """Takes the prompt's job, and returns the prompt that ComfyUI runs. must_stay keeps ComfyUI's loaders."""
         data = self._take_job()
+        route = self._dispatcher.query(lambda state: state.running.route if state.running else Route())
+        self._running.route = route  # It has changed if its GPU could not begin the prompt.
         if self._item.run_on and not self._plan.targets and self._plan.obstacle:
             self._report_local(self._plan.obstacle)
         can_move = self._plan.moves and self._plan.targets and not must_stay
@@ -85,7 +92,8 @@ class Turn(progress.ProgressHandler):
             placement = dataclasses.replace(placement, keeps_loaders=True, is_direct=True)
         if placement is not None:
             self._substitution = self._substituter.substitute(self._item, placement)
-            self._fallback = None if placement.keeps_loaders else Fallback(self._item, self._substitution, self._cache)
+            has_fallback = not placement.keeps_loaders and not route.is_required
+            self._fallback = Fallback(self._item, self._substitution, self._cache) if has_fallback else None
         elif self._plan.moves:
             data = None
         prompt = self._substituter.make_prompt(self._item, self._substitution, self._choose_kept_files())
@@ -94,7 +102,7 @@ class Turn(progress.ProgressHandler):
         keeps_loaders = placement is not None and placement.keeps_loaders
         gpu = placement.gpu if placement and not keeps_loaders else ""
         if data is not None or gpu:
-            self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference())
+            self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference(), not route.is_required)
             self._running.replay.install()
             if data is not None and data.calls is not None:
                 self._adoption = Adoption(self._dispatcher, self._keys, self._running.replay, data.calls, keeps_loaders)
@@ -141,6 +149,8 @@ class Turn(progress.ProgressHandler):
         text += f" and does not apply {', '.join(found.dropped)}" if found.dropped else ""
         if not self._plan.loaders.keys() <= found.placement.on_cluster:  # Run on would compute all samplers there
             return f"{text}; another sampler of this prompt ran elsewhere"
+        if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
+            return f"{text}; the same seed returns there"
         return f'{text}; to repeat it, open its workflow and press "Run on {found.placement.gpu}" in the distorch tab'
 
     def request_direct_job(self, gpu: GPU | None, returned: graph.Link | None = None) -> JobData | None:
@@ -180,7 +190,11 @@ class Turn(progress.ProgressHandler):
     def _choose_placement(self, job: Job | None) -> Placement | None:
         name = self._item.run_on
         nodes = self._plan.child_prompt
+        route = self._running.route
         if self._plan.mode is not Mode.SHARED and not name:
+            if job is None and route.gpu and not self._is_cancelled:
+                excludes = self._dispatcher.query(lambda state: state.household.list_excludes(route.gpu))
+                return Placement(route.gpu, excludes, _leave_out_inputs(nodes, nodes))
             if job is None:
                 return None
             on_cluster = _leave_out_inputs(job.list_nodes(), nodes)
@@ -188,8 +202,12 @@ class Turn(progress.ProgressHandler):
         household = _ask(self._dispatcher.read_household) or Household()
         if chosen := household.resolve(name):
             return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), chosen=chosen)
-        if household.others and not name:
-            return Placement("", household.shared_excludes, _leave_out_inputs(nodes, nodes))
+        if route.is_required and name:  # The cluster waits for that PC.
+            excludes = self._dispatcher.query(lambda state: state.household.list_excludes(name))
+            return Placement(name, excludes, _leave_out_inputs(nodes, nodes))
+        if route.is_required or household.others and not name:
+            is_mixed = route.engine is Engine.MIXED
+            return Placement("", household.shared_excludes, _leave_out_inputs(nodes, nodes), mixes_numerics=is_mixed)
         self._report_local(household.explain_absence(name) if name else "no other GPU answers")
         return None
 
@@ -201,6 +219,7 @@ class Turn(progress.ProgressHandler):
         if note := self._substituter.served.describe_repetition(self._cache.get_local):
             self._dispatcher.post(events.Noted(note))
         self._offer_outputs()
+        self._stamp_workflow()
 
     def end(self) -> None:
         if self._fallback is not None:
@@ -219,8 +238,33 @@ class Turn(progress.ProgressHandler):
         outputs = held.outputs if held is not None and local.is_current(held, self._item.prompt[node], inputs) else None
         uses_model = node in self._plan.digests and not self._plan.objects.isdisjoint(graph.links(self._item.prompt[node]).values())
         with self._running.times.timing(node, inputs, uses_model, is_precomputed=outputs is not None):
-            with call_cache.handling(self._choose_call_handler(node)):
-                return await self._compute(node, call, instance, inputs) if outputs is None else (outputs, {}, False, False)
+            if outputs is not None:
+                return outputs, {}, False, False
+            compute = functools.partial(self._compute, node, call, instance, inputs)
+            if not self._plan.moves or self._running.route.is_required:
+                result = await compute()
+            else:
+                result = await self._rescue.run(node, compute, call, instance, inputs)
+        if self._plan.moves and node in self._plan.loaders:
+            self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
+            self._stamp_workflow()
+        return result
+
+    def _find_origin(self, sampler: str) -> tuple[str, Engine]:
+        """Returns the place and the engine that have computed a sampler."""
+        if self._rescue.route is not None and self._rescue.has_moved(sampler):
+            return self._rescue.route.place, Engine.AGENT
+        placement = self._substitution.placement if self._substitution else None
+        has_left = self._fallback and self._fallback.reason or self._adoption and self._adoption.reason
+        if placement is None or has_left or sampler not in placement.on_cluster:
+            return HERE, Engine.COMFYUI
+        return placement.gpu or TOGETHER, placement.engine
+
+    def _stamp_workflow(self) -> None:
+        """Adds the ids of the samplers' GPUs to the workflow that ComfyUI writes into saved images, if it has one."""
+        extra = origins.find_workflow_extra(self._item.extra_data)
+        if extra is not None and (stamps := self._dispatcher.query(route_view.list_stamps)):
+            extra[origins.STAMP_KEY] = stamps
 
     def _choose_call_handler(self, node: str) -> call_cache.Handler | None:
         """A job's result may only enter a node whose cache key is that of a sampler, or belongs to the job's GPU."""
@@ -233,12 +277,13 @@ class Turn(progress.ProgressHandler):
         return self._adoption.make_handler(node) if may_adopt and not has_left_cluster else None
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        if self._fallback is None:
-            return await call(instance, inputs)
-        job = self._running.replay.job if self._running.replay else None
-        has_failed = job is not None and job.error and job.finished_nodes and self._plan.mode is Mode.OTHER_PCS
-        left_out = job.cut.prompt.keys() - job.finished_nodes if job and has_failed else ()
-        return await self._fallback.run(node, call, instance, inputs, left_out)
+        with call_cache.handling(self._choose_call_handler(node)):
+            if self._fallback is None:
+                return await call(instance, inputs)
+            job = self._running.replay.job if self._running.replay else None
+            has_failed = job is not None and job.error and job.finished_nodes and self._plan.mode is Mode.OTHER_PCS
+            left_out = job.cut.prompt.keys() - job.finished_nodes if job and has_failed else ()
+            return await self._fallback.run(node, call, instance, inputs, left_out)
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
         if self.is_evaluating or node_id not in self._plan.loaders:
@@ -259,7 +304,9 @@ class Turn(progress.ProgressHandler):
     def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
         if not self.is_evaluating:
             self._running.times.record_step(node_id, value, max_value)
-        if not self.is_evaluating and node_id in self._plan.loaders and self._running.replay is None:
+        replay = self._running.replay
+        has_own_steps = replay is None or replay.job is None and replay.gpu and not (self._fallback and self._fallback.reason)
+        if not self.is_evaluating and node_id in self._plan.loaders and has_own_steps:
             targets = replicas.last_sampling_targets()
             is_recorded = any(isinstance(target, RecordedTarget) for target in targets)
             self._dispatcher.post(events.StepMade(node_id, value, max_value, targets, is_recorded))

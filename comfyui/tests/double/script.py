@@ -22,6 +22,7 @@ WAIT = "wait"  # until the gate is opened, or the prompt is interrupted
 HANG = "hang"  # until the gate is opened
 CRASH = "crash"
 FAIL = "fail"
+OUT_OF_MEMORY = "out of memory"  # once
 
 _lock = threading.Lock()
 _seconds = 0.0
@@ -59,6 +60,9 @@ def pass_gate(seed, step):
             os._exit(70)
         if action == FAIL:
             raise RuntimeError("the test has made this sampler fail")
+        if action == OUT_OF_MEMORY:
+            os.remove(os.path.join(os.environ[GATES_VARIABLE], name))
+            raise comfy.model_management.OOM_EXCEPTION("the test has filled the GPU")
         if action == WAIT:
             comfy.model_management.throw_exception_if_processing_interrupted()
         time.sleep(POLL_SECONDS)

@@ -25,6 +25,7 @@ class Result:
     messages: dict  # the data of the executor's messages, by event
     files: list  # the content of its saved files, with the field filename
     events: list  # what ComfyUI's process recorded during its turn
+    history: dict  # its entry in ComfyUI's history
 
     @property
     def values(self):
@@ -120,7 +121,7 @@ class ComfyUI:
                 files.append({**json.loads(path.read_text(encoding="utf-8")), "filename": image["filename"]})
         events = self.read_events()
         own = [i for i, event in enumerate(events) if event.get("data", {}).get("prompt_id") == prompt_id]
-        return Result(prompt_id, dict(entry["status"]["messages"]), files, events[own[0] : own[-1] + 1])
+        return Result(prompt_id, dict(entry["status"]["messages"]), files, events[own[0] : own[-1] + 1], entry)
 
     def run(self, prompt, **extra_data):
         return self.wait_for_result(self.submit(prompt, **extra_data))

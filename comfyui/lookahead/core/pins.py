@@ -1,0 +1,99 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the place that is fixed for a prompt, by the user's choice or by the origin of one of its samplings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ...prompts.plan import Plan
+from . import options, origins
+from .estimates import TOGETHER
+from .forecast import HERE
+from .gpus import GPU, Household
+from .options import Settings
+from .origins import Origin, Origins
+from .queued import Queued
+from .routes import Cause, Engine, Pin
+
+STRANGER = "this image may differ from the saved one, which was made on a GPU outside this household"
+MAX_NAME_CHARACTERS = 100  # Of a chosen GPU's name, which comes from the settings.
+
+
+class Finding(NamedTuple):
+    pin: Pin | None = None
+    warning: str = ""  # A clause on why a pin cannot be followed exactly.
+
+
+def name_model(plan: Plan) -> str:
+    """Returns the file of a plan's first diffusion model, which names it in Settings.model_routes."""
+    loaders = (node for listed in plan.loaders.values() for node in sorted(listed) if node in plan.moves)
+    return next((plan.moves[node].name for node in loaders), "")
+
+
+def find_choice(settings: Settings, plan: Plan) -> str:
+    if not settings.uses_other_gpus:
+        return options.UNCHOSEN
+    return settings.model_routes and dict(settings.model_routes).get(name_model(plan)) or settings.route
+
+
+def find_gpu(household: Household, key: str) -> GPU | None:
+    """Returns the listed GPU with a key. A client of the API may give a name instead."""
+    return next((gpu for gpu in household.gpus if key in (gpu.key, gpu.name)), None)
+
+
+def find_place(household: Household, origin: Origin) -> str | None:
+    """Returns the place that an origin means now, or None if it cannot compute."""
+    if origin.key == HERE:
+        return HERE
+    if origin.key.startswith(TOGETHER):
+        return TOGETHER if household.others else None
+    gpu = find_gpu(household, origin.key)
+    return gpu.name if gpu is not None and gpu.name in household.others else None
+
+
+def follow_choice(choice: str, household: Household) -> Finding:
+    if choice in (options.UNCHOSEN, options.AUTOMATIC):
+        return Finding()
+    if choice == options.THIS_GPU:
+        return Finding(Pin(HERE, Cause.CHOICE))
+    if choice == options.ALL_TOGETHER and household.others:
+        return Finding(Pin(TOGETHER, Cause.CHOICE, Engine.MIXED))
+    if choice == options.ALL_TOGETHER:
+        return Finding(warning="you chose All together, but no other GPU is ready")
+    gpu = find_gpu(household, choice)
+    if gpu is not None and gpu.name in household.others:
+        return Finding(Pin(gpu.name, Cause.CHOICE))
+    name = gpu.name if gpu else choice.partition("/")[0][:MAX_NAME_CHARACTERS]
+    return Finding(warning=f"you chose {name}, but {household.explain_absence(name)}")
+
+
+def follow_origin(item: Queued, known: Origins, household: Household, is_cached: Callable[[str], bool]) -> Finding:
+    """A sampling whose own result is still in ComfyUI's cache does not run again, and so fixes no place."""
+    wanted: list[Origin] = []
+    warning = ""
+    for node in item.plan.loaders:
+        digest = item.plan.digests[node]
+        stamp = origins.read_stamp(item.extra_data, digest)
+        origin = stamp and known.resolve_stamp(digest, stamp) or known.find(digest)
+        if origin is None and stamp:
+            warning = STRANGER
+        elif origin is not None and not (is_cached(digest) and known.cached.get(digest, origin) == origin):
+            wanted.append(origin)
+    if not wanted:
+        return Finding(warning=warning)
+    origin = wanted[0]
+    place = find_place(household, origin)
+    differs = f"this image may differ from the earlier one, which {origin.name} made"
+    if place is None:
+        gpu = find_gpu(household, origin.key)
+        is_shared = origin.key.startswith(TOGETHER)
+        absence = "no other GPU is ready" if is_shared else household.explain_absence(gpu.name if gpu else origin.name)
+        return Finding(warning=f"{differs}: {absence}")
+    if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origin:
+        warning = f"{differs}: other GPUs are ready now"
+    elif len(set(wanted)) > 1:
+        warning = "this image may differ from the earlier one, whose samplers ran on different GPUs"
+    return Finding(Pin(place, Cause.ORIGIN, origin.engine), warning)

@@ -1,0 +1,269 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Gives each prompt its route, and learns from the outcome."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ...prompts.plan import Mode
+from . import choices, events, jobs, options, origins, ownership, pins, route_times, routes, situations
+from .actions import Choice, Decision, Refusal, RouteChosen, SaveOrigins
+from .estimates import TOGETHER
+from .forecast import HERE
+from .pace import Change, Loaded
+from .queued import Queued, Running
+from .routes import Cause, Engine, Route, Situation
+from .state import State
+
+# A prompt's route waits at most so long for each of these.
+ESTIMATE_SECONDS = 1.0
+RESCUE_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
+QUEUE_SECONDS = 0.3  # For the rest of a queue that a client is still posting, before the GPUs change their owners.
+LISTING_SECONDS = 15.0  # For the GPU of the previous prompt, soon after ComfyUI's start.
+STARTUP_SECONDS = 60.0
+SAVE_SECONDS = 60.0  # The origins are stored this often during a queue.
+PLANNED_PROMPTS = 4  # So many queued prompts get their estimates before their turn.
+
+
+def restore_origins(state: State, event: events.OriginsRead) -> None:
+    state.origins.restore(event.origins)
+    state.routing.start = state.now
+
+
+def read_estimates(state: State, event: events.EstimatesRead) -> None:
+    state.routing.answer(event.subject, event.estimates)
+    if slowdowns := route_times.list_slowdowns(event.estimates):
+        state.forecast.set_estimated_slowdowns(event.subject.shape, slowdowns)
+    state.outbox.tick_soon()
+
+
+def prepare(state: State) -> None:
+    """Asks for the estimates of the next prompts, and stores the origins. It is part of each tick."""
+    for item in filter(None, (state.preview, state.latest, *state.items[:PLANNED_PROMPTS])):
+        if subject := situations.find_subject(state, item):
+            route_times.request_estimates(state, item, subject)
+    is_due = state.is_comfyui_idle or state.now >= state.next_origins_save
+    if state.origins.has_changed and state.origins.is_restored and is_due:
+        state.next_origins_save = state.now + SAVE_SECONDS
+        state.outbox.add(SaveOrigins(state.origins.export()))
+
+
+def choose(state: State, event: events.RouteAsked) -> None:
+    item = event.item
+    if not situations.is_routed(state, item):
+        state.outbox.add(RouteChosen(Route(is_required=bool(item.plan.remote_files))))
+        return
+    subject = situations.find_subject(state, item)
+    lacks_estimates = subject is not None and route_times.request_estimates(state, item, subject, is_at_turn=True)
+    situation = situations.describe(state, item, event.queue_length, is_at_turn=True)
+    route = routes.choose_route(situation)
+    if event.waited_seconds < _find_wait_seconds(state, item, situation, route, lacks_estimates):
+        if not event.waited_seconds:
+            state.outbox.tick_soon()
+        state.outbox.add(RouteChosen(route, is_final=False))
+    else:
+        state.outbox.add(RouteChosen(route, discards_cache=_has_other_results(state, item, route)))
+
+
+def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, lacks_estimates: bool) -> float:
+    """Returns how long a better basis for the choice is worth waiting for."""
+    choice = pins.find_choice(state.settings, item.plan)
+    if not situation.is_automatic or situation.obstacle or choice == options.THIS_GPU and not situation.lacks_files:
+        return 0.0
+    if not state.origins.is_restored:
+        return ESTIMATE_SECONDS
+    expects_gpu = choice != options.AUTOMATIC or bool(situation.awaited)
+    if expects_gpu and not state.household.others and state.now - state.routing.start < STARTUP_SECONDS:
+        return 0.0 if situation.has_waited else LISTING_SECONDS
+    if lacks_estimates and (situation.need or not situation.has_waited):
+        return RESCUE_SECONDS if situation.need else ESTIMATE_SECONDS
+    is_new = route_times.find_change(state, item.plan, TOGETHER, route.engine) is Change.FILES
+    return QUEUE_SECONDS if route.place == TOGETHER and route.cause is Cause.SPEED and is_new else 0.0
+
+
+def _has_other_results(state: State, item: Queued, route: Route) -> bool:
+    """Returns whether ComfyUI's cache may answer a sampler with the result of another place than the fixed one."""
+    pin = state.find_pin(item).pin
+    if pin is None or pin.place != route.place:
+        return False
+    key = origins.make_origin(state.household, route.place, route.engine).key
+    cached = (state.origins.cached.get(digest) for digest in item.plan.sampler_digests)
+    return any(origin is not None and origin.key != key for origin in cached)
+
+
+def begin(state: State, running: Running, route: Route) -> None:
+    """Follows the route of a prompt that has begun."""
+    item = running.item
+    running.route = route
+    if not situations.is_routed(state, item):
+        return
+    plan = route_times.unshare(item.plan)
+    running.is_single = not state.queue_length and not state.records.has_waited(item.id)
+    running.is_warm = route_times.find_change(state, plan, route.place, route.engine) is Change.NONE
+    state.routing.note_prompt(plan, running.is_single)
+    if route.place == HERE and route.reason:
+        running.local_reason = route.reason
+    if route.warning:
+        state.setbacks.report(route.warning)
+    if not situations.is_automatic(state, item):
+        if route.place == TOGETHER and state.switch.begin_sharing(plan, state.forecast):
+            state.outdate_plans()
+        return
+    if route.place != HERE:
+        state.outbox.log(f"this prompt runs on {routes.name_place(route.place)}, because {route.reason}")
+    _remember(state, running)
+    if route_times.find_estimates(state, route_times.make_subject(state, plan)).exceeds_ram:
+        jobs.require_replay(state, plan, "models that exceed this PC's memory")
+    job = state.jobs.get(item.plan.key)
+    running.has_had_job_before = job is not None
+    if job is not None and (pin := state.find_pin(item).pin) and not state.follows_pin(pin, plan, job.gpu):
+        jobs.drop(state, job, "its prompt must run on another GPU")
+
+
+def _remember(state: State, running: Running) -> None:
+    """Keeps the route for the workflow's next prompts."""
+    route = running.route
+    plan = running.item.plan
+    routing = state.routing
+    if route.cause is Cause.NEED and route.gpu:
+        routing.homes = {**routing.homes, plan.shape: route.gpu}
+    elif route.cause is not Cause.ORIGIN:
+        routing.homes.pop(plan.shape, None)
+    is_shared = state.origins.find_current(plan).key.startswith(TOGETHER)
+    # A route that only avoids an absent GPU must not make later prompts forget that GPU.
+    is_decisive = route.cause is Cause.NEED or route.cause is Cause.SPEED and (running.is_single or is_shared)
+    if is_decisive and (route.place != HERE or state.household.others):
+        state.origins.set_current(plan, origins.make_origin(state.household, route.place, route.engine))
+
+
+def note_placement(state: State, running: Running) -> None:
+    """Notes which models the agents and ComfyUI lose when the running prompt takes its GPUs."""
+    if running.item.plan.mode is Mode.SHARED:
+        state.own_models = Loaded()
+        state.routing.loaded = {TOGETHER: state.routing.loaded.get(TOGETHER, Loaded())}
+    elif not running.is_repetition:
+        state.routing.loaded.pop(TOGETHER, None)
+
+
+def record_work(state: State, running: Running, event: events.WorkCounted) -> None:
+    if running.item.plan.mode is Mode.OTHER_PCS:
+        route_times.record_work(state, running.item.plan, event.work)
+
+
+def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:
+    """An earlier origin stays if only a setback has kept the sampling from returning there."""
+    item = running.item
+    digest = item.plan.digests[event.node]
+    origin = origins.make_origin(state.household, event.place, event.engine)
+    running.origins[event.node] = origin
+    known = state.origins.find(digest)
+    is_chosen = bool(item.run_on) or running.route.cause is Cause.CHOICE or not situations.is_automatic(state, item)
+    has_returned = running.route.cause is Cause.ORIGIN and running.route.place == event.place
+    if known is None or is_chosen or has_returned:
+        state.origins.record(digest, origin)
+    elif known != origin and not running.route.warning:
+        running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
+        state.setbacks.report(running.route.warning)
+    if not item.run_on:  # Run on has its own keys in ComfyUI's cache.
+        state.origins.note_cached(digest, origin)
+
+
+def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
+    return f"this image may differ from the earlier one, which {known.name} made, because {origin.name} has sampled it"
+
+
+def rescue(state: State, running: Running, event: events.MemoryExhausted) -> None:
+    """Chooses where a node continues after ComfyUI's GPU has run out of memory."""
+    item = running.item
+    plan = route_times.unshare(item.plan)
+    subject = situations.find_subject(state, item)
+    if subject is None or pins.find_choice(state.settings, plan) == options.THIS_GPU:
+        state.outbox.add(Refusal(""))
+        return
+    if not running.has_exhausted_memory:
+        running.has_exhausted_memory = True
+        route_times.record_out_of_memory(state, plan)
+    if route_times.request_estimates(state, item, subject, is_at_turn=True) and event.waited_seconds < RESCUE_SECONDS:
+        state.outbox.add(RouteChosen(running.route, is_final=False))
+        return
+    situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
+    route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
+    if route.place == HERE:
+        advice = route_times.find_estimates(state, subject).advice
+        state.outbox.add(Refusal(f"No other GPU can take it now. {advice}".strip()))
+    elif obstacle := event.obstacle or _explain_untried(state.switch.find_untried_node(plan)):
+        name = routes.name_place(route.place)
+        state.outbox.add(Refusal(f"This prompt cannot continue, because {obstacle}. The next one starts on {name}."))
+    else:
+        _move(state, running, dataclasses.replace(route, engine=Engine.AGENT, is_required=True))
+        state.outbox.add(RouteChosen(running.route))
+
+
+def _explain_untried(node: str) -> str:
+    return node and f"{node} would run twice, and may have side effects"
+
+
+def _move(state: State, running: Running, route: Route) -> None:
+    if running.job is not None:
+        jobs.drop(state, running.job, "its prompt has run out of memory")
+    running.job = None
+    running.route = route
+    running.is_rescued = True
+    running.is_delegated = True
+    running.gpu = route.gpu
+    running.chosen_gpu = "" if route.gpu else TOGETHER
+    state.own_models = Loaded()
+    state.setbacks.report(f"this GPU ran out of memory, so the prompt continues on {routes.name_place(route.place)}")
+    _remember(state, running)
+    choices.reserve_home(state)
+    ownership.update(state)
+    state.outbox.tick_soon()
+
+
+def give_up(state: State, running: Running, reason: str) -> Decision:
+    """Returns the running prompt to ComfyUI before it has begun."""
+    state.routing.block(state.now, running.item.plan, running.route.place, reason)
+    state.setbacks.report(f"ComfyUI computes this prompt itself, because {reason}")
+    running.route = Route(HERE, reason, warning=running.route.warning)
+    running.chosen_gpu = ""
+    return Decision(Choice.COMPUTE, reason)
+
+
+def learn(state: State, running: Running, event: events.PromptEnded) -> None:
+    """Learns from a prompt that has ended."""
+    item = running.item
+    route = running.route
+    plan = route_times.unshare(item.plan)
+    if not situations.is_routed(state, item) or running.is_rescued:
+        return
+    if route.place != HERE and event.fallback_reason:
+        state.routing.block(state.now, plan, route.place, event.fallback_reason)
+        state.routing.loaded.pop(route.place, None)
+    if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
+        return
+    if running.taken_job is not None and running.taken_job.gpu != route.place:
+        return  # It was sampled ahead.
+    # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
+    is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
+    if is_typical and route.engine is not Engine.MIXED:
+        route_times.record_total(state, plan, route.place, state.now - running.began)
+    if route.place == HERE:
+        route_times.record_local_success(state, plan)
+        _plan_trials(state, running)
+        return
+    state.routing.unblock(plan, route.place)
+    if running.taken_job is None:
+        state.routing.loaded[route.place] = Loaded.of(plan)
+    if running.taken_job is None and route.gpu:
+        state.switch.note_computed(plan, route.gpu)
+
+
+def _plan_trials(state: State, running: Running) -> None:
+    """Has an idle GPU repeat the prompt if it may be faster than its times say."""
+    plan = running.item.plan
+    if running.is_single and running.route.cause is Cause.SPEED and situations.is_automatic(state, running.item):
+        for gpu in route_times.list_promising(state, plan):
+            if state.routing.claim_trial(state.now, plan, gpu):
+                state.switch.request_warm_up(plan, gpu)

@@ -1,0 +1,114 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes routes for the tab, for ComfyUI's history and for saved images."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...prompts.plan import Mode, Plan
+from . import health, options, pins, reasons, routes, situations
+from .estimates import TOGETHER
+from .forecast import HERE
+from .origins import Origin
+from .queued import Queued, Running
+from .routes import Route
+from .state import State
+
+NOT_AUTOMATIC = "single images stay on this GPU until you choose another route"
+
+
+def describe(state: State) -> dict[str, Any] | None:
+    """Returns the menu and the next prompt's route, or None if there is nothing to choose from."""
+    settings = state.settings
+    item = state.preview or state.latest
+    plan = item.plan if item else Plan()
+    choice = pins.find_choice(settings, plan)
+    has_choice = choice not in (options.UNCHOSEN, options.AUTOMATIC)
+    if not settings.uses_other_gpus or not (state.household.gpus or has_choice or plan.remote_files):
+        return None
+    model = pins.name_model(plan)
+    return {
+        "choice": choice,
+        "is_for_model": model in dict(settings.model_routes),
+        "model": model,
+        "is_offered": settings.route == options.UNCHOSEN,
+        "choices": _list_choices(state, choice),
+        "next": _describe_next(state, item) if item else None,
+    }
+
+
+def _list_choices(state: State, choice: str) -> list[dict[str, str]]:
+    gpus = {gpu.key: f"{gpu.name} ({gpu.model})" if gpu.model else gpu.name for gpu in state.household.gpus}
+    labels = {options.AUTOMATIC: "Automatic", options.THIS_GPU: "This GPU only", **gpus}
+    if choice not in (*labels, options.UNCHOSEN, options.ALL_TOGETHER):
+        name = choice.partition("/")[0][: pins.MAX_NAME_CHARACTERS]
+        labels[choice] = name if pins.find_gpu(state.household, choice) else f"{name} (not connected)"
+    labels[options.ALL_TOGETHER] = "All together"
+    return [{"value": value, "label": label} for value, label in labels.items()]
+
+
+def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
+    plan = item.plan
+    if item.run_on or plan.mode is Mode.EXPLICIT and plan.loaders:  # Such a prompt says itself where it runs.
+        return None
+    if not plan.moves:
+        route = Route(HERE, plan.obstacle or reasons.NO_LOADER)
+    else:
+        route = routes.choose_route(situations.describe(state, item))
+    job = state.jobs.get(plan.key)
+    if job is not None and state.is_guess(job) and job.has_sampled:
+        route = Route(job.gpu, "it has prepared this image already")
+    waits = route.is_required and route.gpu and route.gpu not in state.household.others
+    return {
+        "is_preview": item is state.preview,
+        "route": name_route(route),
+        "gpu": route.gpu,
+        "headline": f"{'Waits for' if waits else 'Runs on'} {routes.name_place(route.place)}",
+        "reason": health.write_sentence(route.reason or NOT_AUTOMATIC, state, plan.remote_files),
+        "times": [
+            {"label": f"On {routes.name_place(place)}", "seconds": timing.seconds, "is_measured": timing.is_measured}
+            for place, timing in route.times.items()
+        ],
+        "files": [{"name": name, "pcs": list(pcs)} for name, pcs in plan.remote_files.items()],
+        "warning": health.write_sentence(route.warning, state) if route.warning else "",
+    }
+
+
+def name_route(route: Route) -> str:
+    return {HERE: "here", TOGETHER: "together"}.get(route.place, "elsewhere")
+
+
+def list_origins(state: State, running: Running) -> dict[str, Origin]:
+    """Returns the origin of each sampler of the running prompt that has ended, or whose result was cached."""
+    plan = running.item.plan
+    cached = {} if running.item.run_on else state.origins.cached
+    origins = {node: running.origins.get(node) or cached.get(plan.digests[node]) for node in plan.loaders}
+    return {node: origin for node, origin in origins.items() if origin is not None}
+
+
+def list_stamps(state: State) -> dict[str, str]:
+    """Returns the ids for the running prompt's saved images. An existing setup keeps ComfyUI's own metadata."""
+    running = state.running
+    if running is None or pins.find_choice(state.settings, running.item.plan) == options.UNCHOSEN:
+        return {}
+    digests = running.item.plan.digests
+    return state.origins.list_stamps((digests[node], origin) for node, origin in list_origins(state, running).items())
+
+
+def describe_history(state: State) -> dict[str, Any]:
+    """Returns the field distorch of the running prompt's entry in ComfyUI's history. It is empty without a sampling."""
+    running = state.running
+    origins = list_origins(state, running) if running else {}
+    if running is None or not origins:
+        return {}
+    samplers = {}
+    for node, origin in origins.items():
+        is_shared = origin.key.startswith(TOGETHER)
+        samplers[node] = {
+            "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
+            "gpus": [routes.name_place(HERE), *state.household.others] if is_shared else [origin.name],
+            "engine": origin.engine.value,
+        }
+    return {"samplers": samplers, "warning": running.route.warning}

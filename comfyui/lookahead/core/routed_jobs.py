@@ -1,0 +1,72 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Gives the running prompt a job on the GPU of its route, and decides how long it waits for that job."""
+
+from __future__ import annotations
+
+from . import chosen, jobs, ownership, route_events, schedule
+from .actions import Choice, Decision
+from .forecast import HERE
+from .job import Job, Phase, Purpose
+from .queued import Running
+from .routes import Cause, Engine, Route
+from .state import State
+
+SLACK_SECONDS = 30.0  # A setup may take this much longer than twice its forecast.
+
+
+def decide_turn(state: State, running: Running) -> Decision:
+    """With COMPUTE, the agent of the route's GPU computes the prompt, or ComfyUI if the route has changed."""
+    route = running.route
+    job = state.jobs.get(running.item.plan.key)
+    if job is not None and (job.gpu != route.gpu or job.error and not job.has_sampled):
+        jobs.drop(state, job, "its prompt takes another route")
+        job = None
+    if route.gpu not in state.household.others and not route.is_required and not (job and job.has_sampled):
+        return route_events.give_up(state, running, state.household.explain_absence(route.gpu))
+    if delay := find_delay(state, running, job):
+        return route_events.give_up(state, running, delay)
+    if job is not None:
+        running.has_had_chosen_job = True
+        # With a direct job, ComfyUI loads its own models meanwhile. They take over if that job fails.
+        may_overlap = job.is_direct and job.phase is Phase.STARTING and route.cause is Cause.SPEED
+        can_begin = job.has_sampled or job.phase is Phase.SAMPLING or may_overlap
+        return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, route.reason, job)
+    if route.engine is not Engine.COMFYUI:
+        return Decision(Choice.COMPUTE, route.reason)
+    if not running.item.cut(state.held).targets:
+        running.route = Route(HERE, "ComfyUI has its results already", Cause.ORIGIN)
+        return Decision(Choice.COMPUTE, running.route.reason)
+    return _start_direct_job(state, running)
+
+
+def _start_direct_job(state: State, running: Running) -> Decision:
+    route = running.route
+    if running.chosen_gpu != route.gpu:
+        running.chosen_gpu = route.gpu
+        state.shortage = ""  # It may be about another kind of child.
+        state.outbox.tick_soon()
+    ownership.update(state)
+    decision = chosen.decide_job(state, running, Purpose.ROUTED)
+    if decision.choice is Choice.COMPUTE and route.cause is Cause.SPEED:  # The agent would first have to load it all.
+        return route_events.give_up(state, running, f"{route.gpu} cannot run ComfyUI's own code: {decision.reason}")
+    return decision
+
+
+def find_delay(state: State, running: Running, job: Job | None) -> str:
+    """Returns why ComfyUI should stop waiting for a GPU that was chosen only for its speed, or ""."""
+    route = running.route
+    if route.cause is not Cause.SPEED or job is not None and job.is_done:
+        return ""
+    here = route.times[HERE]
+    there = route.times[route.gpu]
+    local_seconds = here.seconds + here.setup_seconds
+    is_timed = job is not None and job.pace.is_timed
+    if job is not None and is_timed and state.ready_in(job) > schedule.SLOW * local_seconds:
+        return f"{route.gpu} is much slower than expected"
+    silent_seconds = state.now - max(running.began, job.pace.last_step if job else 0.0)
+    setup_seconds = 0.0 if job is not None and job.pace.done else there.setup_seconds + there.copy_seconds
+    if silent_seconds > local_seconds + 2 * setup_seconds + SLACK_SECONDS:
+        return f"{route.gpu} has stopped making progress"
+    return ""

@@ -1,0 +1,271 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Chooses where the running prompt is computed: here, elsewhere or together. It is a pure function of a Situation.
+
+A *place* is forecast.HERE, the name of another GPU, or estimates.TOGETHER. docs/concepts/routes.md has the rules.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from .estimates import TOGETHER
+from .forecast import HERE
+
+MIN_SPEEDUP = 1.25  # Of another GPU.
+MIN_SHARED_SPEEDUP = 1.3  # Of all GPUs together.
+MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
+MIN_SAVED_SECONDS = 1.0
+MAX_REPAYING_PROMPTS = 3  # Starting a child and loading models must be repaid within so many prompts.
+SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
+
+
+class Engine(enum.Enum):
+    """The code that computes. The values are stored."""
+
+    COMFYUI = "comfyui"  # ComfyUI itself, or a direct child.
+    AGENT = "agent"
+    MIXED = "mixed"  # Agents whose GPUs may share a forward although they round differently.
+
+
+class Cause(enum.Enum):
+    SPEED = enum.auto()
+    NEED = enum.auto()  # ComfyUI lacks a file or the memory.
+    ORIGIN = enum.auto()  # This place has made the same sampling before.
+    CHOICE = enum.auto()  # The user has chosen it in the menu.
+
+
+class Timing(NamedTuple):
+    seconds: float  # Of one prompt with loaded models.
+    is_measured: bool = False
+    setup_seconds: float = 0.0  # For starting a child and loading the models, if that is still necessary.
+    copy_seconds: float = 0.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Option:
+    """A place that is present."""
+
+    timing: Timing | None = None
+    engine: Engine = Engine.AGENT
+    obstacle: str = ""  # A clause on why the prompt does not fit there.
+    doubt: str = ""  # A clause on why it is not worth a try if ComfyUI can compute the prompt.
+    is_busy: bool = False  # It samples another prompt of the queue.
+    memory_bytes: int = 0
+
+
+class Pin(NamedTuple):
+    """A place that is fixed, whatever its speed."""
+
+    place: str
+    cause: Cause
+    engine: Engine | None = None  # None if the place's usual one applies.
+
+
+@dataclasses.dataclass(frozen=True)
+class Situation:
+    options: Mapping[str, Option]  # By place. HERE is always among them.
+    is_automatic: bool = True  # False until the user has accepted Automatic.
+    obstacle: str = ""  # A clause on why the workflow cannot move.
+    pin: Pin | None = None
+    warning: str = ""  # A clause on why a pin cannot be followed exactly.
+    need: str = ""  # A clause on why ComfyUI should not compute it.
+    lacks_files: bool = False
+    is_required: bool = False  # ComfyUI cannot even try.
+    awaited: str = ""  # An absent PC or GPU that could compute it.
+    repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
+    allows_single_images: bool = True
+    shared_speedup: float = 0.0  # Without Automatic: that of a step on all GPUs, by the measured jobs.
+    current: str = HERE  # The place of the workflow's previous single prompt.
+    run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
+    waiting: int = 0  # The number of prompts behind it.
+    has_waited: bool = False  # It was queued while the previous prompt ran.
+
+
+@dataclasses.dataclass(frozen=True)
+class Route:
+    place: str = HERE
+    reason: str = ""  # A clause. It is empty if the queue's schedule decides.
+    cause: Cause = Cause.SPEED
+    engine: Engine = Engine.COMFYUI
+    is_required: bool = False  # It has no fallback to ComfyUI's models, and waits for an absent PC.
+    warning: str = ""  # A clause.
+    times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
+
+    @property
+    def gpu(self) -> str:
+        """The only GPU that computes instead of ComfyUI's, or ""."""
+        return "" if self.place == TOGETHER else self.place
+
+
+def name_place(place: str) -> str:
+    return {HERE: "this GPU", TOGETHER: "all GPUs together"}.get(place, place)
+
+
+def choose_route(situation: Situation) -> Route:
+    route = _choose(situation)
+    timings = {place: option.timing for place, option in situation.options.items() if option.timing}
+    others = [place for place in timings if place != HERE and not situation.options[place].obstacle]
+    alternative = HERE if route.place != HERE else min(others, key=lambda place: timings[place].seconds, default=HERE)
+    shown = (route.place,) if situation.need and route.place != HERE else (route.place, alternative)
+    return dataclasses.replace(
+        route,
+        is_required=situation.is_required and route.place != HERE,
+        warning=route.warning or situation.warning,
+        times={place: timings[place] for place in shown if place in timings},
+    )
+
+
+def _choose(situation: Situation) -> Route:
+    pin = situation.pin
+    if situation.obstacle:
+        return Route(HERE, situation.obstacle)
+    if pin is not None and pin.place == HERE and situation.lacks_files:
+        warning = f"this GPU cannot compute it alone, because {situation.need}"
+        return dataclasses.replace(_choose_fitting(situation), warning=warning)
+    if pin is not None:
+        reason = "you chose that in the tab" if pin.cause is Cause.CHOICE else "this image was made there before"
+        return _make_route(situation, pin.place, reason, pin.cause, pin.engine)
+    if situation.need:
+        return _choose_fitting(situation)
+    if not situation.is_automatic:
+        return _choose_without_automatic(situation)
+    if (repeats := situation.repeats) is not None:
+        # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
+        place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
+        return _make_route(situation, place, "ComfyUI has its samplings already", Cause.ORIGIN, repeats.engine)
+    if not situation.allows_single_images:
+        return Route(HERE, "" if situation.has_waited else SINGLE_IMAGES_OFF)
+    return _choose_fastest(situation)
+
+
+def _make_route(situation: Situation, place: str, reason: str, cause: Cause, engine: Engine | None = None) -> Route:
+    return Route(place, reason, cause, engine or situation.options.get(place, Option()).engine)
+
+
+def _choose_without_automatic(situation: Situation) -> Route:
+    if situation.shared_speedup >= MIN_SHARED_SPEEDUP and TOGETHER in situation.options:
+        return Route(TOGETHER, "the GPUs share the images of this workflow", engine=Engine.AGENT)
+    return Route()
+
+
+def _cost(situation: Situation, place: str) -> float:
+    """Returns a prompt's seconds with its share of the setup. A copy counts in full, because it can run unnoticed."""
+    timing = situation.options[place].timing
+    if timing is None:
+        return math.inf
+    prompts = min(MAX_REPAYING_PROMPTS, situation.run_length)
+    return timing.seconds + timing.setup_seconds / prompts + timing.copy_seconds
+
+
+def _find_best(situation: Situation, gpus: list[str]) -> str:
+    """Returns the fastest of some GPUs. The current one stays unless another is clearly faster."""
+
+    def rank(gpu: str) -> tuple[bool, float, int]:
+        option = situation.options[gpu]
+        margin = MIN_SPEEDUP if gpu == situation.current else 1.0
+        return option.is_busy, _cost(situation, gpu) / margin, -option.memory_bytes
+
+    return min(gpus, key=rank, default=HERE)
+
+
+def _choose_fitting(situation: Situation) -> Route:
+    """Prefers one GPU, because all GPUs together include the one that lacks the memory or the files."""
+    fitting = {place: option for place, option in situation.options.items() if place != HERE and not option.obstacle}
+    gpus = [place for place in fitting if place != TOGETHER]
+    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or gpus)
+    if place == HERE and TOGETHER in fitting:
+        place = TOGETHER
+    elif place == HERE and situation.is_required:  # The cluster then waits for the absent PC, or says what would fit.
+        place = situation.awaited or TOGETHER
+    if place == HERE:
+        return Route(HERE, "no other GPU can take it now", warning=situation.need)
+    return _make_route(situation, place, situation.need, Cause.NEED)
+
+
+def _choose_fastest(situation: Situation) -> Route:
+    options = situation.options
+    timed = {place: option for place, option in options.items() if option.timing and not option.obstacle}
+    usable = [place for place, option in timed.items() if place != HERE and not option.doubt and not option.is_busy]
+    if HERE not in timed:
+        return Route(HERE, _explain_staying(situation))
+    best = _find_best(situation, [place for place in usable if place != TOGETHER])
+    if best != HERE and not _is_clearly_faster(situation, best, HERE, _find_min_speedup(situation)):
+        best = HERE
+    may_share = TOGETHER in usable and _may_share(situation, [HERE, *(gpu for gpu in usable if gpu != TOGETHER)])
+    if may_share and _is_clearly_faster(situation, TOGETHER, best, MIN_SHARED_SPEEDUP):
+        best = TOGETHER
+    if best == HERE:
+        return Route(HERE, _explain_staying(situation))
+    speedup = _seconds(situation, HERE) / _seconds(situation, best)
+    verb = "are" if best == TOGETHER else "is"
+    return _make_route(situation, best, f"{name_place(best)} {verb} about {speedup:.1f} times as fast", Cause.SPEED)
+
+
+def _seconds(situation: Situation, place: str) -> float:
+    timing = situation.options[place].timing
+    return timing.seconds if timing else math.inf
+
+
+def _find_min_speedup(situation: Situation) -> float:
+    """In a queue, ComfyUI's GPU stays idle only if the other GPU finishes all prompts before it would finish one."""
+    if situation.has_waited:
+        return max(MIN_SPEEDUP, 1.0 + situation.waiting)
+    return MIN_QUEUE_SPEEDUP if situation.waiting else MIN_SPEEDUP
+
+
+def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:
+    """The current place of a single prompt only has to be faster at all, so that the route does not alternate."""
+    cost = _cost(situation, place)
+    other_cost = _cost(situation, other)
+    if _seconds(situation, place) >= _seconds(situation, other):  # A setup alone is no reason to move.
+        return False
+    if place == situation.current and (place == TOGETHER or not situation.waiting):
+        return cost < other_cost
+    is_lasting = min_speedup * _seconds(situation, place) <= _seconds(situation, other)
+    return is_lasting and other_cost - cost >= MIN_SAVED_SECONDS
+
+
+def _may_share(situation: Situation, gpus: list[str]) -> bool:
+    """A queue is faster with one prompt on each GPU. It stays together only if loading the models would cost more."""
+    if not situation.waiting and not situation.has_waited:
+        return True
+    timings = {place: option.timing for place, option in situation.options.items() if option.timing}
+    if timings[TOGETHER].setup_seconds or situation.current != TOGETHER:
+        return False
+    apart_seconds = 1 / sum(1 / timings[gpu].seconds for gpu in gpus)
+    lost_seconds = (1 + situation.waiting) * (timings[TOGETHER].seconds - apart_seconds)
+    return lost_seconds <= max(timings[gpu].setup_seconds for gpu in gpus)
+
+
+def _explain_staying(situation: Situation) -> str:
+    """Returns why the most promising other place is not used."""
+    others = {place: option for place, option in situation.options.items() if place != HERE}
+    if situation.has_waited:
+        return ""
+    if not others:
+        return "no other GPU is ready"
+    fitting = [place for place, option in others.items() if not option.obstacle]
+    if not fitting:
+        return next(iter(others.values())).obstacle
+    place = min(fitting, key=lambda each: _seconds(situation, each))
+    option = others[place]
+    name = name_place(place)
+    if option.timing is None or situation.options[HERE].timing is None:
+        return option.doubt or "the GPUs have no forecast for this workflow yet, so its first prompt measures them"
+    min_speedup = MIN_SHARED_SPEEDUP if place == TOGETHER else MIN_SPEEDUP
+    local_seconds = _seconds(situation, HERE)
+    if min_speedup * option.timing.seconds > local_seconds:
+        return "neither another GPU nor all GPUs together would make one image clearly faster"
+    if local_seconds - option.timing.seconds < MIN_SAVED_SECONDS:
+        return f"{name} would save less than a second"
+    if option.doubt:
+        return option.doubt
+    if situation.waiting or option.is_busy:
+        return "the other GPUs sample the prompts that wait"
+    return f"{name} would first have to {'copy' if option.timing.copy_seconds else 'load'} the models"

@@ -1,0 +1,91 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The facts that only the choice of routes needs. They last until ComfyUI restarts."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import statistics
+from typing import NamedTuple
+
+from ...prompts.plan import Plan
+from .estimates import Estimates, Subject
+from .pace import Loaded
+from .routes import MAX_REPAYING_PROMPTS
+
+MAX_SUBJECTS = 64
+RECENT_PROMPTS = 12
+MIN_BLOCK_SECONDS = 60.0  # A place that has failed gets no such prompt for this long. It doubles with each failure.
+MAX_BLOCK_SECONDS = 3600.0
+TRIAL_SECONDS = 1800.0  # Between two measurements of a GPU that seems slower than its estimate.
+
+
+class Reading(NamedTuple):
+    estimates: Estimates
+    time: float  # Of the request.
+    gpus: tuple[str, ...]  # Those that were usable then.
+
+
+class _Block(NamedTuple):
+    failure_count: int
+    end: float
+    reason: str
+
+
+class Routing:
+    def __init__(self) -> None:
+        self.start = 0.0  # The time of ComfyUI's start.
+        self.readings: dict[Subject, Reading] = {}  # The latest one is last.
+        self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
+        self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
+        self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
+        self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)
+        self._blocks: dict[tuple[str, str], _Block] = {}  # By place and Plan.shape, as is the next.
+        self._trials: dict[tuple[str, str], float] = {}
+
+    def answer(self, subject: Subject, estimates: Estimates) -> None:
+        if (request := self.requests.pop(subject, None)) is not None:
+            self.readings.pop(subject, None)
+            self.readings[subject] = request._replace(estimates=estimates)
+            self.readings = dict(list(self.readings.items())[-MAX_SUBJECTS:])
+
+    def note_prompt(self, plan: Plan, is_single: bool) -> None:
+        """A whole queue counts as one interruption of the single prompts."""
+        if is_single:
+            self._recent.append(plan.files)
+        elif not self._recent or self._recent[-1] is not None:
+            self._recent.append(None)
+
+    def expect_run_length(self, plan: Plan) -> float:
+        """Returns how many single prompts with a plan's models probably follow each other. It is 1 if two alternate."""
+        runs = [(files, len(list(run))) for files, run in itertools.groupby(self._recent)]
+        open_length = runs.pop()[1] if runs and runs[-1][0] == plan.files else 0
+        lengths = [length for files, length in runs if files == plan.files]
+        return max(statistics.mean(lengths), open_length + 1) if lengths else MAX_REPAYING_PROMPTS
+
+    def block(self, now: float, plan: Plan, place: str, reason: str) -> None:
+        before = self._blocks.pop((place, plan.shape), _Block(0, 0.0, ""))
+        seconds = min(MAX_BLOCK_SECONDS, MIN_BLOCK_SECONDS * 2 ** min(before.failure_count, 10))
+        self._blocks[place, plan.shape] = _Block(before.failure_count + 1, now + seconds, reason)
+        self._blocks = dict(list(self._blocks.items())[-MAX_SUBJECTS:])
+
+    def unblock(self, plan: Plan, place: str) -> None:
+        self._blocks.pop((place, plan.shape), None)
+
+    def find_block(self, now: float, plan: Plan, place: str) -> str:
+        """Returns why a place has recently failed with such a prompt, or ""."""
+        block = self._blocks.get((place, plan.shape))
+        return block.reason if block is not None and now < block.end else ""
+
+    def claim_trial(self, now: float, plan: Plan, gpu: str) -> bool:
+        """Returns whether a GPU may repeat a prompt only to be measured, and if so counts that trial."""
+        self._trials = {key: time for key, time in self._trials.items() if now - time < TRIAL_SECONDS}
+        is_due = (gpu, plan.shape) not in self._trials
+        self._trials.setdefault((gpu, plan.shape), now)
+        return is_due
+
+    def forget_failures(self) -> None:
+        self._blocks = {}
+        self._trials = {}

@@ -1,0 +1,169 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Turns the state into the input of routes.py."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+
+from ...prompts.plan import Mode, Plan
+from . import options, pins, reasons, route_times
+from .estimates import TOGETHER, Estimates, Subject
+from .forecast import HERE
+from .job import Purpose
+from .queued import Queued
+from .routes import Cause, Engine, Option, Pin, Situation, name_place
+from .state import State
+
+OUT_OF_MEMORY = "this GPU has run out of memory with this size"
+
+
+def is_routed(state: State, item: Queued) -> bool:
+    """Returns False if the switch is off, or if the prompt itself says where it runs."""
+    return state.settings.uses_other_gpus and bool(item.plan.moves) and not item.run_on
+
+
+def is_automatic(state: State, item: Queued) -> bool:
+    """Returns whether a prompt follows the menu. Automatic also decides if the chosen GPU is absent."""
+    return is_routed(state, item) and pins.find_choice(state.settings, item.plan) != options.UNCHOSEN
+
+
+def find_subject(state: State, item: Queued) -> Subject | None:
+    """Returns the estimates that a prompt's route needs, or None."""
+    if not is_automatic(state, item) or not item.plan.targets:
+        return None
+    plan = route_times.unshare(item.plan)
+    if not state.household.others and state.origins.find_current(plan).key == HERE:
+        return None
+    return route_times.make_subject(state, plan, pins.find_choice(state.settings, plan) == options.ALL_TOGETHER)
+
+
+def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = False) -> Situation:
+    """Without is_at_turn, it describes the prompt as if an idle ComfyUI were to run it alone."""
+    plan = route_times.unshare(item.plan)
+    subject = find_subject(state, item)
+    estimates = route_times.find_estimates(state, subject) if subject else Estimates()
+    pin, warning = state.find_pin(item)
+    has_waited = is_at_turn and state.records.has_waited(item.id)
+    by_place = _list_options(state, item, estimates, pin, is_at_turn)
+    if not plan.targets:
+        obstacle = plan.obstacle or reasons.NO_LOADER
+        return Situation(by_place, obstacle=obstacle, warning=obstacle if pin and pin.place != HERE else "")
+    if not is_automatic(state, item):
+        return Situation(by_place, is_automatic=False, shared_speedup=_find_shared_speedup(state, plan, has_waited))
+    if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
+        pin = pin._replace(engine=None)
+        cause = state.explain_agent(plan, pin.place) or "the models exceed this PC's memory"
+        warning = f"this image may differ from the earlier one: distorch's agent now computes there, because {cause}"
+    exceeds_ram = estimates.exceeds_ram and not route_times.has_run_at(state, plan, HERE)
+    return Situation(
+        options=by_place,
+        pin=pin,
+        warning=warning,
+        need=_find_need(state, plan, estimates),
+        lacks_files=bool(plan.remote_files),
+        is_required=bool(plan.remote_files) or exceeds_ram and not estimates.reads_from_disk,
+        awaited=_find_awaited(state, plan),
+        repeats=_find_repeated(state, item),
+        allows_single_images=state.settings.shares_images is not False,
+        current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
+        run_length=state.routing.expect_run_length(plan),
+        waiting=waiting,
+        has_waited=has_waited,
+    )
+
+
+def _find_shared_speedup(state: State, plan: Plan, has_waited: bool) -> float:
+    if not state.settings.shares_images:
+        return 0.0
+    if state.switch.is_shared(plan):
+        return math.inf
+    return 0.0 if has_waited else state.switch.forecast_sharing(plan, state.forecast)
+
+
+def _list_options(
+    state: State, item: Queued, estimates: Estimates, pin: Pin | None, is_at_turn: bool
+) -> dict[str, Option]:
+    plan = route_times.unshare(item.plan)
+    engines = {HERE: Engine.COMFYUI}
+    for gpu in state.household.others:
+        engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and not estimates.exceeds_ram else Engine.AGENT
+    if state.household.others:
+        engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else Engine.AGENT
+    jobs = state.list_computing_jobs() if is_at_turn else []
+    waiting_keys = {other.plan.key for other in state.window} - {item.plan.key}
+    busy = {job.gpu for job in jobs if job.plan.key in waiting_keys and job.purpose is not Purpose.TRIAL}
+    own_job = state.jobs.get(item.plan.key)
+    if busy or own_job is not None and not own_job.is_loading and not own_job.error:
+        busy.add(TOGETHER)
+    by_place = {}
+    for place, engine in engines.items():
+        listed = state.household.find(place)
+        by_place[place] = Option(
+            timing=route_times.time_place(state, plan, place, engine, estimates),
+            engine=engine,
+            obstacle=_find_obstacle(state, plan, place, estimates),
+            doubt=_find_doubt(state, plan, place, engine) if place != HERE else "",
+            is_busy=place in busy,
+            memory_bytes=listed.memory_bytes if listed else 0,
+        )
+    return by_place
+
+
+def _find_obstacle(state: State, plan: Plan, place: str, estimates: Estimates) -> str:
+    """A measurement proves that a prompt fits."""
+    estimate = estimates.by_place.get(place)
+    if estimate is None or not estimate.obstacle or route_times.has_run_at(state, plan, place):
+        return ""
+    return f"it does not fit {name_place(place)} ({estimate.obstacle})"
+
+
+def _find_doubt(state: State, plan: Plan, place: str, engine: Engine) -> str:
+    shared = dataclasses.replace(plan, mode=Mode.SHARED)
+    if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
+        return "the other GPUs made this workflow slower"
+    if plan.obstacle:
+        return plan.obstacle
+    if reason := state.routing.find_block(state.now, plan, place):
+        return f"the last attempt on {name_place(place)} has failed: {reason}"
+    if state.setbacks.is_paused(plan):
+        return "earlier jobs of this workflow differed from their prompts"
+    if not state.may_try(plan, place):
+        return f"{place} has failed repeatedly with this workflow"
+    if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
+        return "the other GPUs prepare the next image instead"
+    if engine is not Engine.COMFYUI and (node := state.switch.find_untried_node(plan)):
+        return f"{node} must first run once in the background, to show that it has no side effects"
+    return ""
+
+
+def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:
+    for name, pcs in plan.remote_files.items():
+        return f"{name} is only on {' and '.join(pcs)}"
+    if route_times.has_run_out_of_memory(state, plan):
+        return OUT_OF_MEMORY
+    if estimates.exceeds_ram and not route_times.has_run_at(state, plan, HERE):
+        return "the models exceed this PC's GPU and RAM"
+    return _find_obstacle(state, plan, HERE, estimates)
+
+
+def _find_awaited(state: State, plan: Plan) -> str:
+    """Returns the absent GPU that had a workflow's previous prompt, or else an absent PC with its files."""
+    current = state.origins.find_current(plan)
+    names = [] if current.key == HERE or current.key.startswith(TOGETHER) else [current.name]
+    names += [pc for pcs in plan.remote_files.values() for pc in pcs]
+    household = state.household
+    present = {*household.others, *(gpu.node for gpu in household.usable), *household.excluded}
+    unwanted = {name for gpu in household.gpus if gpu.is_withheld for name in (gpu.name, gpu.node)}
+    return next((name for name in names if name not in present | unwanted), "")
+
+
+def _find_repeated(state: State, item: Queued) -> Pin | None:
+    digests = item.plan.sampler_digests
+    if state.is_next_seed(item) or not digests <= state.held.keys() & state.origins.cached.keys():
+        return None
+    origin = state.origins.cached[min(digests)]
+    place = pins.find_place(state.household, origin)
+    return Pin(HERE, Cause.ORIGIN, Engine.COMFYUI) if place is None else Pin(place, Cause.ORIGIN, origin.engine)
