@@ -25,6 +25,7 @@ WORKLOAD = "DISTORCH_WORKLOAD"
 GB = 1 << 30  # as virtual VRAM is given in everywhere
 DTYPES = diffusion.DTYPES
 STABLE, ONE = "stable", "one"  # values of the input numerics
+HIDDEN_REPLICA_INPUTS = {"mixes_numerics": ("BOOLEAN", {})}  # The route All together sets it.
 
 log = logging.getLogger("distorch")
 
@@ -130,11 +131,13 @@ def replica_inputs() -> dict:
     }
 
 
-def replica_spec(numerics: str, run_on: str) -> dict:
-    """Returns the fields of a deployment's spec for the inputs numerics and run_on."""
+def replica_spec(numerics: str, run_on: str, mixes_numerics: bool = False) -> dict:
+    """Returns the fields of a deployment's spec for the inputs of these names."""
     if numerics not in (STABLE, ONE):
         raise ClusterError(f"numerics {numerics!r} is unknown; use stable or one", "bad_request")
-    spec = {"numerics": ONE} if numerics == ONE else {}
+    spec = {"numerics": "any"} if mixes_numerics else {}
+    if numerics == ONE:
+        spec["numerics"] = ONE
     if name := run_on.strip():
         if others := exclusion.exclude_all_but(name, endpoint_state.cluster.client().get("/v1/nodes")):
             spec["excludes"] = others
@@ -157,7 +160,7 @@ class LoadDiffusionModel:
                 **coded_state.inputs(),
                 **causal_loading.inputs(),
             },
-            "hidden": {"instead_of": ("STRING", {}), **exclusion.INPUTS, **storage.INPUTS},  # a file of this ComfyUI, as the coordinator's API gives it
+            "hidden": {"instead_of": ("STRING", {}), **exclusion.INPUTS, **storage.INPUTS, **HIDDEN_REPLICA_INPUTS},  # a file of this ComfyUI, as the coordinator's API gives it
         }
 
     @classmethod
@@ -193,8 +196,10 @@ class LoadDiffusionModel:
         excludes="",
         stored_as="",
         dynamic_vram=False,
+        mixes_numerics=False,
     ):
-        options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels), **replica_spec(numerics, run_on)}
+        options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
+        options.update(replica_spec(numerics, run_on, mixes_numerics))
         options.update(coded_state.spec_of(state_bits), **exclusion.spec_of(excludes))
         if causal:
             options[causal_loading.FIELD] = True

@@ -402,7 +402,7 @@ class LoadCheckpoint(Loader):
             inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "advanced": True, "tooltip": tooltip})
         inputs["optional"].update(nodes.replica_inputs())
         inputs["optional"].update(coded_state.inputs())
-        inputs["hidden"].update(clip_stored_as=("STRING", {}), vae_dtype=("STRING", {}))
+        inputs["hidden"].update(clip_stored_as=("STRING", {}), vae_dtype=("STRING", {}), **nodes.HIDDEN_REPLICA_INPUTS)
         return inputs
 
     @shown
@@ -413,7 +413,7 @@ class LoadCheckpoint(Loader):
             **nodes.wanted(inputs.get("dtype", "default"), 0, ""),
             **placement(inputs),
             **precision.spec_of(inputs.get("precision", precision.EXACT), inputs.get("kernels", "")),
-            **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
+            **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", ""), inputs.get("mixes_numerics", False)),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
         model = diffusion.load_file(endpoint_state.cluster, file, options, storage.read(inputs, [file]))

@@ -170,9 +170,16 @@ def _find_obstacle(values: dict[str, Any], entry: dict[str, Any]) -> str:
     return ""
 
 
-def place_loader(node: Node, excludes: Collection[str], is_shared: bool, generation: int = 0) -> Node:
-    """Returns a replacing loader for some GPUs. Another generation gives it another key in ComfyUI's cache."""
+def place_loader(
+    node: Node, excludes: Collection[str], is_shared: bool, generation: int = 0, mixes_numerics: bool = False
+) -> Node:
+    """Returns a replacing loader for some GPUs. Another generation gives it another key in ComfyUI's cache.
+
+    With mixes_numerics, GPUs that round differently may share a forward. Only the user can allow that.
+    """
     inputs: dict[str, Any] = {"excludes": "\n".join(excludes), "generation": generation}
     if node["class_type"] in DIFFUSION_LOADERS:
         inputs["record_apart"] = is_shared  # One GPU gains nothing from it, and a replay would take longer.
+        if mixes_numerics:
+            inputs["mixes_numerics"] = True
     return graph.with_inputs(node, inputs)

@@ -19,6 +19,7 @@ import torch
 from comfyui import nodes
 from comfyui.forwards import replicas
 from comfyui.forwards.replicas import Replica
+from comfyui.prompts import moves
 from comfyui.sampling import rows
 
 MODEL = "tiny"
@@ -222,6 +223,17 @@ class Sampling(case.Connected):
                 nodes.replica_spec("stable", "d")
         self.sample(nodes.LoadDiffusionModel().load(MODEL, "default", 0.0, "", numerics="one")[0])
         self.assertEqual(self.server.deployments["studio-tiny"]["numerics"], "one")
+
+    def test_only_a_loader_that_mixes_numerics_asks_for_any(self) -> None:
+        loader = {"class_type": moves.MODEL_LOADER, "inputs": {"dtype": "default", "virtual_vram_gb": 0.0, "allocation": ""}}
+        for mixes_numerics, expected in ((True, "any"), (False, None)):
+            inputs = moves.place_loader(loader, (), True, mixes_numerics=mixes_numerics)["inputs"]
+            declared = {name for group in nodes.LoadDiffusionModel.INPUT_TYPES().values() for name in group}
+            self.sample(nodes.LoadDiffusionModel().load(MODEL, **{name: inputs[name] for name in declared & inputs.keys()})[0])
+            self.assertEqual(self.server.deployments.pop("studio-tiny").get("numerics"), expected)
+        self.assertEqual(nodes.replica_spec("one", "", mixes_numerics=True), {"numerics": "one"})
+        vae = moves.place_loader({"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, mixes_numerics=True)
+        self.assertNotIn("mixes_numerics", vae["inputs"])
 
 
 class CONDRegular:
