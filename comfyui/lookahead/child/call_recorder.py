@@ -40,7 +40,7 @@ class CallRecorder:
     """The thread that executes nodes uses it. Any thread may call note_forward."""
 
     def __init__(self, call_keys: keys.Keys, report: Report, direct: DirectCalls | None, defer: Report | None) -> None:
-        """direct is None in a child whose models are on the cluster. With defer, no job waits for a decoded result."""
+        """direct is None in a child whose models are on the cluster. defer sends decoded results in the background."""
         self._keys = call_keys
         self._direct = direct
         self._report = report
