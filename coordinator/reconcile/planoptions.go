@@ -78,10 +78,8 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 		return nil, err
 	}
 	out := p.describe()
-	for i := range p.state.nodes {
-		machine := p.state.nodes[i].Inventory()
-		machine.HasClient = p.spec.ComfyUI.isLocal(&p.state.nodes[i])
-		out.Machines = append(out.Machines, machine)
+	out.Machines = p.state.listMachines(p.spec.ComfyUI)
+	for _, machine := range out.Machines {
 		if s.first.state.holderOf(p.spec.Model, string(machine.ID)) != nil {
 			out.Holders = append(out.Holders, machine.Label())
 		}
@@ -136,11 +134,9 @@ func (s *liveSource) propose(t whatif.Tables, o placement.Objective, limits plan
 	snapshot.Models = slices.Clone(snapshot.Models)
 	for i := range snapshot.Models {
 		if m := &snapshot.Models[i]; m.ID == spec.Model {
-			stored, _, err := arithmetic.ConvertStored(m.Graph, m.Stored, t.Stored)
-			if err != nil {
-				return nil, fmt.Errorf("model %s: %w", m.Name, err)
+			if err := m.convertStored(t.Stored); err != nil {
+				return nil, err
 			}
-			m.Stored, m.Products = stored, arithmetic.ConvertProducts(m.Products, m.Stored, stored)
 		}
 	}
 	p := proposeWithin(snapshot, spec, limits)
@@ -149,6 +145,16 @@ func (s *liveSource) propose(t whatif.Tables, o placement.Objective, limits plan
 	}
 	s.proposals[key] = &p
 	return &p, nil
+}
+
+// convertStored gives a model the dtypes that a file of another format would have. The empty format changes nothing.
+func (m *Model) convertStored(format placement.DType) error {
+	stored, _, err := arithmetic.ConvertStored(m.Graph, m.Stored, format)
+	if err != nil {
+		return fmt.Errorf("model %s: %w", m.Name, err)
+	}
+	m.Stored, m.Products = stored, arithmetic.ConvertProducts(m.Products, m.Stored, stored)
+	return nil
 }
 
 // describe returns the proposal in the planner's terms, without forms.

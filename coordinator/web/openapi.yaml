@@ -749,6 +749,24 @@ paths:
         "408": {$ref: "#/components/responses/Timeout"}
         "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
+  /v1/prompt-forecast:
+    post:
+      summary: Forecast one prompt inside ComfyUI, on each listed GPU alone, and on all GPUs together. It changes nothing. Scope run.
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/PromptRequest"}}}
+      responses:
+        "200":
+          description: A route is absent if there is no forecast for it.
+          content: {application/json: {schema: {$ref: "#/components/schemas/PromptForecast"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/deployments:
     get:
       summary: The deployments. Scope run.
@@ -1528,6 +1546,73 @@ components:
     Unavailable: {description: "A node or the deployment is unavailable. With code paused, retry until the nodes in the message resume.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Deadline: {description: The forward did not finish within its deadline., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   schemas:
+    PromptRequest:
+      type: object
+      additionalProperties: false
+      required: [samplings, forwards_per_step, comfyui]
+      properties:
+        samplings:
+          type: array
+          description: One entry for each sampler, and at most 16.
+          items:
+            type: object
+            additionalProperties: false
+            required: [folder, name, steps]
+            properties:
+              folder: {type: string, description: "Of the diffusion model's file, as in GET /v1/files."}
+              name: {type: string}
+              width: {type: integer, description: "Of one forward, in pixels. 0 means the model's usual value, also for height and frames."}
+              height: {type: integer}
+              frames: {type: integer}
+              steps: {type: integer}
+              dtype: {type: string, description: "f32, bf16 or f16. Empty means the model's default."}
+              stored: {type: string, description: "The dtype to which the loader converts the weights, such as f8_e4m3."}
+              recorded: {type: boolean, description: "It runs as a recorded model, so it is split only by layers."}
+        parts: {type: array, description: "The file names of up to 64 text encoders, VAEs and similar models. Unknown names are ignored.", items: {type: string}}
+        forwards_per_step: {type: integer, description: The forwards that can run concurrently.}
+        images: {type: integer, description: "The images of its batch, which may run in different numerics classes. 0 means 1."}
+        comfyui:
+          type: object
+          additionalProperties: false
+          required: [ram_bytes]
+          properties:
+            device: {type: string, description: "NODE/DEVICE on which ComfyUI computes, if an agent lists it."}
+            kind: {type: string, description: "As PyTorch names it, such as cuda, mps or cpu."}
+            model: {type: string, description: The GPU's product name.}
+            gpu_bytes: {type: integer, description: 0 means the memory that the agent or the catalogue states.}
+            ram_bytes: {type: integer}
+            dynamic_vram: {type: boolean, description: ComfyUI reads weights beyond its RAM from disk.}
+        gpus:
+          type: array
+          description: Up to 256 devices that are forecast alone.
+          items:
+            type: object
+            additionalProperties: false
+            required: [device]
+            properties:
+              device: {type: string, description: NODE/DEVICE}
+              direct: {type: boolean, description: "ComfyUI's own code computes there, if the model fits that way."}
+        excludes: {type: array, description: The nodes and devices that take no part in together., items: {type: string}}
+        numerics: {type: string, description: "any lets different GPUs share a forward in together. Empty means the default of deployments."}
+    PromptForecast:
+      type: object
+      additionalProperties: false
+      required: [gpus, exceeds_ram]
+      properties:
+        here: {$ref: "#/components/schemas/PromptEstimate"}
+        gpus: {type: object, description: By NODE/DEVICE., additionalProperties: {$ref: "#/components/schemas/PromptEstimate"}}
+        together: {$ref: "#/components/schemas/PromptEstimate"}
+        exceeds_ram: {type: boolean, description: A diffusion model is larger than ComfyUI's GPU and RAM together.}
+        advice: {type: string, description: "A sentence on the memory or the size with which the prompt would fit, if no route fits."}
+    PromptEstimate:
+      type: object
+      additionalProperties: false
+      required: [seconds, load_seconds, copy_seconds]
+      properties:
+        seconds: {type: number, description: "Of the whole prompt, with its models loaded."}
+        load_seconds: {type: number, description: "To read the files from disk, on the slowest node."}
+        copy_seconds: {type: number, description: "To copy the missing files, to the slowest node."}
+        obstacle: {type: string, description: "A clause on why the prompt does not fit. If it is present, the times are 0."}
     Replicas:
       type: object
       required: [replicas]

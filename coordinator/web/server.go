@@ -233,6 +233,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/v1/files/header", scope: run, serve: s.withFiles(s.fileHeader)},
 		{method: "GET", pattern: "/v1/files/tensor", scope: run, serve: s.withFiles(s.fileTensor)},
 		{method: "POST", pattern: "/v1/plan", scope: run, serve: s.plan},
+		{method: "POST", pattern: "/v1/prompt-forecast", scope: run, serve: s.forecastPrompt},
 		{method: "GET", pattern: "/v1/deployments", scope: run, serve: s.deployments},
 		{method: "POST", pattern: "/v1/deployments", scope: deploy, serve: s.acquire},
 		{method: "GET", pattern: "/v1/deployments/{name}", scope: run, serve: s.deployment},

@@ -195,6 +195,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.forwardAnswers(body)
 	r.recordedAnswers()
 	r.whatIfAnswers()
+	r.promptForecastAnswers()
 	r.watchAnswers()
 	r.copyAnswers()
 	r.nodeCopyAnswers()
@@ -245,7 +246,7 @@ func (r *rig) slowAnswers(t *testing.T) {
 	for _, c := range [][2]string{
 		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath}, {"POST", recordedPath},
 		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"}, {"PUT", "/v1/client/machine"}, {"POST", "/v1/quality"},
-		{"POST", "/v1/nodes/a/copies"}, {"POST", "/v1/nodes/a/files"},
+		{"POST", "/v1/nodes/a/copies"}, {"POST", "/v1/nodes/a/files"}, {"POST", promptForecastPath},
 	} {
 		stalled[c] = slow.begin(c[0], c[1], 100, []byte("some"))
 	}

@@ -59,10 +59,7 @@ func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *re
 		forwards = max(1, o.Size)
 	case placement.ObjectiveLatency, placement.ObjectiveThroughput:
 	}
-	b.Stored.Runs = slices.Clone(b.Stored.Runs)
-	for i := range b.Stored.Runs {
-		b.Stored.Runs[i].Block.Issue /= float64(forwards) // ComfyUI issues them as one batch
-	}
+	b = b.batched(forwards)
 	best, forward, hasGPU := b.fastestGPU()
 	switch {
 	case !hasGPU:
@@ -80,6 +77,21 @@ func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *re
 		alone.Advice = "distorch would not be faster"
 	}
 	return alone, append(b.precisionNotes(best), b.missingKernelNotes()...)
+}
+
+// batched returns the baseline of one forward among so many, whose operations ComfyUI issues as one batch.
+func (b Baseline) batched(forwards int) Baseline {
+	b.Stored.Runs = slices.Clone(b.Stored.Runs)
+	for i := range b.Stored.Runs {
+		b.Stored.Runs[i].Block.Issue /= float64(forwards)
+	}
+	return b
+}
+
+// StepSeconds returns the time of ComfyUI's step on any device of a node, or +Inf if the model does not fit there. The
+// device must have a rate for the compute dtype.
+func (b Baseline) StepSeconds(n placement.Node, d placement.Device, forwards int) float64 {
+	return float64(forwards) * b.batched(forwards).comfyUISeconds(gpu{&n, d})
 }
 
 // fastestGPU returns the GPU on which ComfyUI is fastest, and the seconds of a forward, which are +Inf if the model fits

@@ -158,3 +158,22 @@ func (w Work) choose(d placement.Device, p kernels.Precision, forced kernels.Set
 	}
 	return kernels.Choose(p, forced, w.Model, kernels.Device{Kind: kind}, w.trials(d))
 }
+
+// WithRatesFor returns a device that has rates for a dtype, if it has any. ComfyUI and recorded models compute in
+// another dtype where a device lacks one, so its rates stand in.
+func WithRatesFor(d placement.Device, dtype placement.DType) placement.Device {
+	for _, substitute := range []placement.DType{dtype, "f16", "bf16", "f32"} {
+		rates := slices.DeleteFunc(slices.Clone(d.Rates), func(r placement.Rate) bool { return r.DType != substitute })
+		if len(rates) == 0 {
+			continue
+		}
+		if substitute != dtype {
+			for i := range rates {
+				rates[i].DType = dtype
+			}
+			d.Rates = slices.Concat(d.Rates, rates)
+		}
+		break
+	}
+	return d
+}

@@ -63,15 +63,11 @@ type Comparison struct {
 // result with ComfyUI alone. It weighs one image and a queue equally. The result is nil if neither the cluster nor
 // ComfyUI can run the workflow. noun is "image" or "video". The caller sets IsNodeAssumed and Precision.
 func Compare(p Problem, c ComfyUI, noun string) *Comparison {
-	p.Parts = slices.Clone(p.Parts)
+	p = p.withCallCosts()
 	var roles []Role
-	for i := range p.Parts {
-		p.Parts[i].Place, roles = cachedWithCallCost(p.Parts[i]), append(roles, p.Parts[i].Role)
-		if stored := p.Parts[i].PlaceStored; stored != nil {
-			p.Parts[i].PlaceStored = cachedWithCallCost(Part{Place: stored})
-		}
+	for _, part := range p.Parts {
+		roles = append(roles, part.Role)
 	}
-	p.Replica = cachedReplicas(p.Replica)
 	var best, bestMoved *Comparison // the latter has the diffusion model on the cluster, however slow one image is
 	alone := c.layout()
 	if alone != nil {
@@ -264,6 +260,19 @@ func (q queue) forecast(replicas []Option) (seconds float64, devices []Device) {
 type placed struct {
 	Option
 	fits bool
+}
+
+// withCallCosts returns the problem as ComfyUI sees it, with the fixed cost of each call. Its searches are cached.
+func (p Problem) withCallCosts() Problem {
+	p.Parts = slices.Clone(p.Parts)
+	for i := range p.Parts {
+		p.Parts[i].Place = cachedWithCallCost(p.Parts[i])
+		if stored := p.Parts[i].PlaceStored; stored != nil {
+			p.Parts[i].PlaceStored = cachedWithCallCost(Part{Place: stored})
+		}
+	}
+	p.Replica = cachedReplicas(p.Replica)
+	return p
 }
 
 // cachedWithCallCost returns a [Part.Place] that adds the fixed cost of a call, and searches once for each argument.
