@@ -18,6 +18,7 @@ interrupted = threading.Event()
 freed = []  # calls of free_memory
 loads = []  # calls of load_models_gpu
 free_bytes = 0
+total_ram = total_vram = 32 << 10  # In MiB.
 current_loaded_models = []
 RESERVED = EXTRA_RESERVED_VRAM = 400 << 20
 OOM_EXCEPTION = torch.OutOfMemoryError
