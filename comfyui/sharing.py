@@ -73,9 +73,9 @@ class Sharing:
         return {(s.get("node"), s.get("device")) for s in found.get("plan") or []}
 
     def before(self):
-        host_state.borrower.disable()
-        if not self.shared:
+        if not self.shared:  # The agent still holds the models of earlier samplings, so ComfyUI keeps borrowing.
             return
+        host_state.borrower.disable()
         if self.spare_bytes:
             self._unload_beyond(self.spare_bytes)
             if not self._return_loans():

@@ -45,6 +45,7 @@ _FOREIGN_MERGE = "a model is recorded if another pack has replaced it"
 _CACHED_CALL = "a prompt takes the result of this call from its job"
 _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "the children and the agent share ComfyUI's GPU"
+_HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
 _CHECK = "a check repeats a step with ComfyUI's own model"
 _AFTER_NODE = "ComfyUI calls it after each node with dynamic VRAM"
 _RECORDER = "the recorder is a dispatch mode over tensors without memory"
@@ -282,6 +283,9 @@ _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, _MANAGEMENT, "get_total_memory(dev=, ...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a forecast needs ComfyUI's memory", _MANAGEMENT, "total_ram", "total_vram"),
     *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, "comfy.memory_management", "aimdo_enabled since 0.15"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _HANDOVER, "comfy_execution.caching:BasicCache", ".cache"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _HANDOVER, "comfy_execution.caching:CacheKeySet", ".keys"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _HANDOVER, "comfy.controlnet", ".control_model_wrapped optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, _CHECK, "comfy.samplers", "calc_cond_batch(...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, _CHECK, "comfy.samplers:CFGGuider",
         "__init__(model_patcher)", "inner_set_conds(conds)", "sample(noise, latent_image, sampler, sigmas, ...)",

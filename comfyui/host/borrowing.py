@@ -42,12 +42,21 @@ class Borrower:
 
     def __init__(self) -> None:
         self._lenders: Lenders | None = None
+        self._watcher: Callable[[Sequence[Any]], None] | None = None
 
     def enable(self, lenders: Lenders) -> None:
         """Borrows from the lenders for every model that ComfyUI loads, until disable is called."""
-        if not boundary.is_on(boundary.Feature.BORROWING):
-            return
-        self._lenders = lenders
+        if boundary.is_on(boundary.Feature.BORROWING):
+            self._lenders = lenders
+            self._install()
+
+    def watch_loads(self, watcher: Callable[[Sequence[Any]], None]) -> None:
+        """Calls watcher with the models of each later load, before it borrows. The watcher may make a loan needless."""
+        if boundary.is_on(boundary.Feature.BORROWING):
+            self._watcher = watcher
+            self._install()
+
+    def _install(self) -> None:
         load = comfy.model_management.load_models_gpu
         if getattr(load, "distorch_borrows", False):
             return
@@ -55,12 +64,14 @@ class Borrower:
         @functools.wraps(load)  # which also keeps the mark on another pack's wrapper around this one
         def borrow_and_load(models: Any, *args: Any, **kwargs: Any) -> Any:
             working_bytes = args[0] if args else kwargs.get("memory_required", 0)
-            if self._lenders is not None and working_bytes:
-                try:
+            try:
+                if self._watcher is not None:
+                    self._watcher(models)
+                if self._lenders is not None and working_bytes:
                     _borrow(self._lenders, models, working_bytes)
-                except Exception as e:  # ComfyUI can still decode in tiles
-                    log.warning("distorch: cannot borrow GPU memory from the agent: %s", e)
-                    self.disable()
+            except Exception as e:  # ComfyUI can still decode in tiles
+                log.warning("distorch: cannot borrow GPU memory from the agent: %s", e)
+                self.disable()
             return load(models, *args, **kwargs)
 
         vars(borrow_and_load)["distorch_borrows"] = True

@@ -420,6 +420,12 @@ class Claims(Case):
         request = ("POST", "/v1/free", {"devices": ["den/cuda:0"], "free_memory": True})
         self.assertEqual(steps, [["den/cuda:0"]] * 3 + [request] * 2)
 
+    def test_evicted_models_leave_although_the_gpu_is_listed_as_free(self):
+        self.occupy(False)
+        self.assertEqual(claims.free_agents_models(lambda: [self.read_gpu()], ["den/cuda:0"], threading.Event()), [])
+        body = {"devices": ["den/cuda:0"], "free_memory": True}
+        self.client.send.assert_called_once_with("POST", "/v1/free", body, claims.FREE_SECONDS)
+
     def test_a_gpu_is_emptied_again_after_its_claim_has_lapsed(self):
         claimed = self.dispatcher.claims
         self.assertEqual([claimed.begin_prompt(self.prompt, self.entry[4]) for _ in range(2)], [True, False])

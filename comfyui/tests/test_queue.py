@@ -305,6 +305,11 @@ class Choices(Scene):
         shared = self.comfyui.run(prompts[4])
         self.assert_counts(shared, 0, STEPS)
         self.assert_like_alone(prompts[4:], [shared])
+        self.rig.write_settings({})
+        first, second = (self.comfyui.run(make_prompt()) for _ in range(2))
+        kinds = [event["kind"] for event in first.events if event["kind"] in ("free", "load")]
+        self.assertEqual((kinds[0], kinds[-1]), ("free", "load"), "the agent leaves before ComfyUI loads its model")
+        self.assertEqual((shared.select("free"), second.select("free")), ([], []))
 
     def test_run_on_repeats_a_cached_image_on_that_pc(self):
         prompt = make_prompt()

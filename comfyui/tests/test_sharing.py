@@ -68,6 +68,14 @@ class Shared(case.Connected):
         with mock.patch.object(model_management, "free_bytes", 10 * GB):
             self.assertEqual(self.borrowed_by(5 * GB), [])
 
+    def test_a_sampling_on_another_pc_does_not_end_the_borrowing(self):
+        sharing.Sharing(self.target, GPU).after()
+        with mock.patch.object(self.cluster, "deployment", return_value={"plan": [{"node": "b", "device": "cuda:0"}]}):
+            elsewhere = sharing.Sharing(cluster.Target(self.cluster, "there"), GPU)
+        elsewhere.before()
+        elsewhere.after()
+        self.assertEqual(self.borrowed_by(14 * GB), [15 * GB + model_management.RESERVED])
+
     def test_a_part_does_not_unload_the_model_that_is_being_sampled(self):
         local = SimpleNamespace(model=SimpleNamespace(current_patcher=None))
         with mock.patch.multiple(model_management, get_torch_device=lambda: GPU, loaded_models=lambda: [None, local]):

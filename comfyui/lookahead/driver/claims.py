@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Leaves a further GPU of this PC to ComfyUI while its workflows use it. ComfyUI then *claims* that GPU."""
+"""Leaves a GPU of this PC to ComfyUI while its workflows use it. ComfyUI then *claims* that GPU."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
-from ... import connection
+from ... import connection, sharing
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...prompts import graph
 from ..core.gpus import GPU
 from ..core.state import WINDOW
-from . import workflow_devices
+from . import gpus, workflow_devices
 from .comfyui_gpus import ComfyUIGPUs
 from .gpus import Usage
 
@@ -29,6 +29,8 @@ RETRY_SECONDS = 0.25
 MAX_FREE_REQUESTS = 8  # A model that an operator has deployed never leaves.
 HOLDS_MEMORY = 'ComfyUI holds memory on it. Press "Unload Models" to free it'
 IS_DEFAULT = "another node pack has made it ComfyUI's default GPU"
+STILL_OCCUPIED = "distorch: this prompt uses %s, but a model of the cluster is still there"
+NOT_FREED = """distorch: the cluster's models may still be on ComfyUI's GPU: %s. "Unload Models" frees it"""
 
 
 class Claims:
@@ -79,6 +81,54 @@ class Claims:
         return {index: node for _, nodes in reversed(chosen.values()) for index, node in nodes.items()}
 
 
+class FreeRequest:
+    """Has the agent's idle models leave ComfyUI's default GPU, and the RAM that serves it."""
+
+    def __init__(self, device: Any) -> None:
+        self.has_succeeded = False
+        self._device = device
+        self._is_cancelled = threading.Event()
+
+    def start(self) -> threading.Thread:
+        """Makes one attempt on a new thread, which it returns."""
+        thread = threading.Thread(target=self._run, name="distorch-handover", daemon=True)
+        thread.start()
+        return thread
+
+    def cancel(self) -> None:
+        """Prevents further requests, which would unload the models of a later prompt."""
+        self._is_cancelled.set()
+
+    def _run(self) -> None:
+        try:
+            occupied = free_agents_models(self._read_own_gpus, None, self._is_cancelled)
+        except ClusterError as error:
+            log.warning(NOT_FREED, error)
+            return
+        self.has_succeeded = True
+        if occupied and not self._is_cancelled.is_set():
+            log.warning(STILL_OCCUPIED, ", ".join(occupied))
+
+    def _read_own_gpus(self) -> list[GPU]:
+        """Returns ComfyUI's device for each agent of this PC that lists it. A CPU and a Mac's GPU have no number."""
+        answer = gpus.read_nodes({})
+        own = []
+        for node in filter(endpoint_state.machine.is_local, answer["nodes"]):
+            devices = node.get("devices") or []
+            unnumbered = next((each for each in devices if each["name"] == self._device.type), None)
+            if device := sharing.same_gpu(self._device, devices) or unnumbered:
+                gpu = GPU(
+                    name=f"{node['name']}/{device['name']}",
+                    identity=gpus.identify_pc(node),
+                    device=device["name"],
+                    memory_bytes=int(device.get("memory") or 0),
+                    free_bytes=int(device.get("free") or 0),
+                    is_excludable=bool(answer.get("excludes_devices")),
+                )
+                own.append(gpu)
+        return own
+
+
 def vacate(read_gpus: Callable[[], Sequence[GPU]], may_have_job: Callable[[Collection[str]], bool]) -> None:
     """Waits until the jobs on the claimed GPUs have ended, and has the agent's models leave them.
 
@@ -109,21 +159,44 @@ def _free_claimed(
     while may_have_job(names) and not is_over.wait(RETRY_SECONDS):
         pass
     if occupied := free_agents_models(read_gpus, names, is_over):
-        log.warning("distorch: this prompt uses %s, but a model of the cluster is still there", ", ".join(occupied))
+        log.warning(STILL_OCCUPIED, ", ".join(occupied))
 
 
-def free_agents_models(read_gpus: Callable[[], Sequence[GPU]], names: Collection[str], is_over: threading.Event) -> list[str]:
-    """Has the agent's models leave some GPUs. Returns those that still hold one. It raises ClusterError.
+def free_agents_models(
+    read_gpus: Callable[[], Sequence[GPU]], names: Collection[str] | None, is_over: threading.Event
+) -> list[str]:
+    """Has the agent's models leave some GPUs and their RAM. Returns the GPUs that still hold one.
 
-    The request is repeated, because the coordinator skips a model until a cancelled forward has ended.
+    names is None for all that read_gpus returns. The request is repeated, because the coordinator skips a model until
+    its run has ended. It raises ClusterError.
     """
     attempt = 0
     while True:
-        occupied = [gpu for gpu in read_gpus() if gpu.name in names and gpu.holds_agents_model]
-        devices = [f"{gpu.node}/{gpu.device}" for gpu in occupied]
+        chosen = [gpu for gpu in read_gpus() if names is None or gpu.name in names]
+        occupied = [gpu for gpu in chosen if gpu.holds_agents_model]
+        if not occupied and attempt == 0 and not is_over.is_set():
+            _unload_evicted(chosen)
         if not occupied or attempt == MAX_FREE_REQUESTS or is_over.wait(RETRY_SECONDS if attempt else 0):
-            return devices
-        # The models leave RAM too, which ComfyUI needs now. An older coordinator can only free all GPUs.
-        body = {"devices": devices, "free_memory": True} if occupied[0].is_excludable else {"unload_models": True}
+            return _list_devices(occupied)
+        # An older coordinator can only free all GPUs.
+        body = _make_free_body(chosen) if occupied[0].is_excludable else {"unload_models": True}
         endpoint_state.cluster.client().send("POST", "/v1/free", body, FREE_SECONDS)
         attempt += 1
+
+
+def _unload_evicted(chosen: Sequence[GPU]) -> None:
+    """Unloads the evicted models of some GPUs. Their weights are in RAM, or in GPU memory that is listed as free."""
+    if not chosen or not chosen[0].is_excludable:
+        return
+    try:
+        endpoint_state.cluster.client().send("POST", "/v1/free", _make_free_body(chosen), FREE_SECONDS)
+    except ClusterError as error:  # The agent returns that RAM by itself when it runs short.
+        log.debug("distorch: the evicted models of %s stay: %s", ", ".join(_list_devices(chosen)), error)
+
+
+def _make_free_body(chosen: Sequence[GPU]) -> dict[str, Any]:
+    return {"devices": _list_devices(chosen), "free_memory": True}
+
+
+def _list_devices(chosen: Sequence[GPU]) -> list[str]:
+    return [f"{gpu.node}/{gpu.device}" for gpu in chosen]

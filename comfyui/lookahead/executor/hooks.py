@@ -31,6 +31,7 @@ from ..driver import files, guest_offer
 from ..driver.dispatcher import Dispatcher
 from ..driver.plans import Entry
 from . import cache_keys, local, user_prompt
+from .handover import Handover
 from .loaded_files import LoadedFiles
 from .running import RunningPrompt
 from .substituter import Substituter
@@ -76,6 +77,7 @@ class Hooks:
         self._substituter = Substituter()
         self._keys: Keys  # It is set by install.
         self._turn: Turn | None = None
+        self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
         self._loaded = LoadedFiles()
         self._prompt: graph.Prompt = {}  # that ComfyUI runs
@@ -111,6 +113,8 @@ class Hooks:
 
             def call(instance: Any, inputs: Any, is_nested: bool = False, **own: Any) -> Any:
                 nonlocal is_announced
+                with _logging_errors():
+                    self._handover.begin_node(instance)
                 if is_nested:
                     return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)
                 is_announced = True
@@ -244,6 +248,7 @@ class Hooks:
         self.dispatcher.post(running.describe_end(is_success, waiting_ids))
         if running.item.run_on == queued.EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
             self.queues.discard()
+            self._handover.give_to_agent()
         else:
             self.queues.end(running.times, is_success, waiting_ids)
         self._note_helpers(running)
@@ -252,6 +257,7 @@ class Hooks:
     def _running(self, executor: Any, prompt: graph.Prompt, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[graph.Prompt]:
         self._executor = executor
         self._prompt = prompt
+        self._handover.begin_prompt(prompt, executor)
         running = None
         with _logging_errors():
             late.clear_texts()
@@ -279,6 +285,7 @@ class Hooks:
                         executor.history_result["distorch"] = places
             forwards_state.forward_cache.handler = None
             self.dispatcher.effects.forwards = None
+            self._handover.end_prompt()
             self._turn = None
             self._executor = None
             self._prompt = {}

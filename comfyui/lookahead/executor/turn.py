@@ -75,6 +75,12 @@ class Turn(progress.ProgressHandler):
         return self._running
 
     @property
+    def placement(self) -> Placement | None:
+        """Where the prompt samples now. It is None for ComfyUI's own models, also after a fallback to them."""
+        has_fallen_back = self._fallback is not None and bool(self._fallback.reason)
+        return None if self._substitution is None or has_fallen_back else self._substitution.placement
+
+    @property
     def _held(self) -> Mapping[str, Held]:
         return self._dispatcher.query(lambda state: state.held)
 

@@ -203,7 +203,7 @@ class PromptExecutor:
         for cache in self.caches.all:
             await cache.set_prompt(dynprompt, prompt.keys(), changes)
             if self.cache_type is CacheType.NONE:
-                cache.entries.clear()
+                cache.cache.clear()
             elif self.cache_type not in (CacheType.LRU, CacheType.RAM_PRESSURE):
                 cache.clean_unused()
         cached = [node_id for node_id in prompt if self.caches.outputs.get_local(node_id) is not None]

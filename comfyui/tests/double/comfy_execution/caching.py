@@ -56,7 +56,7 @@ class BasicCache:
     def __init__(self, key_class):
         self.key_class = key_class
         self.cache_key_set = None
-        self.entries = {}
+        self.cache = {}
 
     async def set_prompt(self, dynprompt, node_ids, is_changed_cache):
         self.cache_key_set = self.key_class(dynprompt, node_ids, is_changed_cache)
@@ -64,10 +64,10 @@ class BasicCache:
 
     def clean_unused(self):
         used = set(self.cache_key_set.keys.values())
-        self.entries = {key: entry for key, entry in self.entries.items() if key in used}
+        self.cache = {key: entry for key, entry in self.cache.items() if key in used}
 
     def get_local(self, node_id):
-        return self.entries.get(self.cache_key_set.get_data_key(node_id)) if self.cache_key_set else None
+        return self.cache.get(self.cache_key_set.get_data_key(node_id)) if self.cache_key_set else None
 
     def set_local(self, node_id, value):
-        self.entries[self.cache_key_set.get_data_key(node_id)] = value
+        self.cache[self.cache_key_set.get_data_key(node_id)] = value

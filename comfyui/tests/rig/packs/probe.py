@@ -26,6 +26,7 @@ SHORT_LIMITS = (
     "cluster.LIST_TIMEOUT",
     "endpoint.machine.TIMEOUT_SECONDS",
     "forwards.replicas.TIMEOUT_SECONDS",
+    "lookahead.driver.claims.VACATE_SECONDS",
     "lookahead.driver.gpus.TIMEOUT_SECONDS",
     "lookahead.executor.turn.ASK_SECONDS",
 )
@@ -50,6 +51,8 @@ def record_forwards():
             is_relayed = threading.current_thread().name == "distorch-relay"
             script.record("forward", is_relayed=is_relayed)
             script.advance_clock(0 if is_relayed else script.STEP_SECONDS)
+        if path == "/v1/free":
+            script.record("free")
         return call(self, method, path, *args, **kwargs)
 
     client.call = record_and_call
