@@ -355,6 +355,7 @@ class Menu(Routes):
         self.reach_turn()
         self.step()
         self.assertEqual(self.list_sent(), [])
+        self.assertEqual(self.read_tab()["note"], "Nothing is sampled ahead: you chose This GPU only.")
 
     def test_a_chosen_gpu_takes_a_whole_queue(self):
         self.configure(route="attic/GPU-1")
@@ -484,6 +485,15 @@ class PickedImages(Routes):
         self.run_image(picked)
         self.configure()
         self.assertEqual([self.run_image(), self.run_image(dict(picked))], [ATTIC, HERE])
+
+    def test_a_sampling_that_the_cache_has_evicted_unnoticed_keeps_its_origin(self):
+        self.household = Household((make_gpu(key="attic/GPU-1", accepts_guests=True),))
+        self.expect_times(26, 4)
+        self.tick()
+        picked = self.prompt(1)
+        self.assertEqual([self.run_image(picked), self.run_image(self.add_upscaler(picked))], [ATTIC, HERE])
+        self.assertIn("may differ from the earlier one, which attic made", self.history["warning"])
+        self.assertEqual((self.run_image(dict(picked)), self.chosen.discards_cache), (ATTIC, True))
 
     def test_a_queued_repetition_gets_no_job_on_another_gpu(self):
         picked = self.prompt(1)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import failures, health, outlook, reasons, route_view
+from . import failures, health, options, outlook, pins, reasons, route_view
 from .forecast import HERE
 from .gpus import GPU
 from .queued import Queued
@@ -99,11 +99,19 @@ def _find_blocking_failure(state: State, plan: Plan) -> str:
     return by_gpu[0].latest.summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
 
 
+def _explain_choice(state: State, plan: Plan) -> str:
+    choice = pins.find_choice(state.settings, plan)
+    if choice == options.THIS_GPU:
+        return "you chose This GPU only"
+    return "the GPUs compute each image together" if choice != options.UNCHOSEN and plan.mode is Mode.SHARED else ""
+
+
 def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
     """Returns a clause about why the other GPUs get no job with this plan."""
     absent = [gpu for gpu in state.household.gpus if gpu.absence and plan.mode is Mode.OTHER_PCS]
     conditions = reasons.Conditions(
         is_enabled=state.settings.samples_ahead,
+        choice=_explain_choice(state, plan),
         has_returned=state.switch.has_returned(plan),
         has_own_models=plan.mode is Mode.OTHER_PCS,
         has_same_weights=state.has_same_weights,

@@ -59,6 +59,7 @@ def free(state: State, event: events.FreeRequested) -> None:
     else:
         state.deferred_free = None
         state.pool.unload()
+        state.routing.loaded = {}
 
 
 def _forget_failures(state: State) -> None:

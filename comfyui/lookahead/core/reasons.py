@@ -22,6 +22,7 @@ GAPS = {"write": "write files", "connection": "open connections", "program": "st
 @dataclasses.dataclass(frozen=True)
 class Conditions:
     is_enabled: bool = True
+    choice: str = ""  # a clause on the route that keeps the queued prompts from other GPUs
     has_returned: bool = False  # see Switch.has_returned
     has_own_models: bool = False  # the running prompt keeps ComfyUI's loaders
     has_same_weights: bool = True  # the next prompt keeps the LoRAs and ControlNets of a recorded model
@@ -42,6 +43,7 @@ def explain(facts: Conditions, candidates: Candidates) -> str:
     """Returns the first reason that applies, as a clause."""
     reasons = (
         (not facts.is_enabled, 'the setting "Sample queued prompts on idle GPUs" is off'),
+        (bool(facts.choice), facts.choice),
         (facts.has_returned, "the other GPUs made this workflow slower"),
         (bool(facts.failure), facts.failure),
         (facts.is_paused, "earlier jobs of this workflow differed from their prompts"),

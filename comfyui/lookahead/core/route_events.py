@@ -129,7 +129,7 @@ def _remember(state: State, running: Running) -> None:
     routing = state.routing
     if route.cause is Cause.NEED and route.gpu:
         routing.homes = {**routing.homes, plan.shape: route.gpu}
-    elif route.cause is not Cause.ORIGIN:
+    elif route.cause in (Cause.SPEED, Cause.NEED):
         routing.homes.pop(plan.shape, None)
     is_shared = state.origins.find_current(plan).key.startswith(TOGETHER)
     # A route that only avoids an absent GPU must not make later prompts forget that GPU.
@@ -159,14 +159,15 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     origin = origins.make_origin(state.household, event.place, event.engine)
     running.origins[event.node] = origin
     known = state.origins.find(digest)
-    is_chosen = bool(item.run_on) or running.route.cause is Cause.CHOICE or not situations.is_automatic(state, item)
-    has_returned = running.route.cause is Cause.ORIGIN and running.route.place == event.place
-    if known is None or is_chosen or has_returned:
+    is_run_on = bool(item.run_on) and event.place != HERE
+    is_intended = running.route.cause in (Cause.CHOICE, Cause.ORIGIN) and running.route.place == event.place
+    is_automatic = situations.is_automatic(state, item)
+    if known is None or is_run_on or is_intended or not is_automatic and not item.run_on:
         state.origins.record(digest, origin)
-    elif known != origin and not running.route.warning:
+    elif is_automatic and known != origin and not running.route.warning:
         running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
         state.setbacks.report(running.route.warning)
-    if not item.run_on:  # Run on has its own keys in ComfyUI's cache.
+    if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
         state.origins.note_cached(digest, origin)
 
 

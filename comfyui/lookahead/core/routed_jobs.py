@@ -36,7 +36,7 @@ def decide_turn(state: State, running: Running) -> Decision:
     if route.engine is not Engine.COMFYUI:
         return Decision(Choice.COMPUTE, route.reason)
     if not running.item.cut(state.held).targets:
-        running.route = Route(HERE, "ComfyUI has its results already", Cause.ORIGIN)
+        running.route = Route(HERE, "ComfyUI has its results already", Cause.CACHE)
         return Decision(Choice.COMPUTE, running.route.reason)
     return _start_direct_job(state, running)
 

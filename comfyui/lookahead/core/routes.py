@@ -37,6 +37,7 @@ class Cause(enum.Enum):
     SPEED = enum.auto()
     NEED = enum.auto()  # ComfyUI lacks a file or the memory.
     ORIGIN = enum.auto()  # This place has made the same sampling before.
+    CACHE = enum.auto()  # ComfyUI's cache has the samplings, so little is left to compute.
     CHOICE = enum.auto()  # The user has chosen it in the menu.
 
 
@@ -138,7 +139,7 @@ def _choose(situation: Situation) -> Route:
     if (repeats := situation.repeats) is not None:
         # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
         place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
-        return _make_route(situation, place, "ComfyUI has its samplings already", Cause.ORIGIN, repeats.engine)
+        return _make_route(situation, place, "ComfyUI has its samplings already", Cause.CACHE, repeats.engine)
     if not situation.allows_single_images:
         return Route(HERE, "" if situation.has_waited else SINGLE_IMAGES_OFF)
     return _choose_fastest(situation)

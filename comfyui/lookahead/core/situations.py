@@ -166,4 +166,4 @@ def _find_repeated(state: State, item: Queued) -> Pin | None:
         return None
     origin = state.origins.cached[min(digests)]
     place = pins.find_place(state.household, origin)
-    return Pin(HERE, Cause.ORIGIN, Engine.COMFYUI) if place is None else Pin(place, Cause.ORIGIN, origin.engine)
+    return Pin(HERE, Cause.CACHE, Engine.COMFYUI) if place is None else Pin(place, Cause.CACHE, origin.engine)

@@ -105,6 +105,7 @@ class Rescue:
         self._prompt.update({node: place_loader(self._prompt[node], excludes, not route.gpu) for node in moves})
         self._outputs = {}
         self._running.times.is_substituted = True
+        self._running.is_rescued = True
         self.route = route
         forwards_state.forward_cache.handler = None
         local.release_buffers()

@@ -21,6 +21,7 @@ class RunningPrompt:
     times: PromptTime
     replay: Replay | None = None  # It is set if a job or a chosen GPU computes the forwards.
     fallback_reason: str = ""  # Why it has left the cluster.
+    is_rescued: bool = False  # It has continued on other GPUs after ComfyUI's ran out of memory.
     route: Route = dataclasses.field(default_factory=Route)
 
     def describe_end(self, is_success: bool, waiting_ids: Collection[str]) -> PromptEnded:
