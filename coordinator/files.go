@@ -31,6 +31,7 @@ type File struct {
 	Architecture string // empty for a file of no known family
 	Bytes        uint64
 	Paths        []string // on the nodes that have it
+	Holders      []string // the nodes that have it under this name, without cached copies. Only Files sets it.
 }
 
 // files implements [Coordinator.Files].
@@ -59,6 +60,9 @@ func (c *modelCatalog) files(folder string) ([]File, error) {
 			}
 			return f.Architecture == lora.Architecture && kind != comfyfolders.LoRAs && len(index.Folders(f.ID)) == 0
 		})...)
+	}
+	for i, f := range out {
+		out[i].Holders = index.ListOriginalHolders(f.ID, f.Name)
 	}
 	slices.SortStableFunc(out, func(a, b File) int { return cmp.Compare(a.Name, b.Name) })
 	return out, nil

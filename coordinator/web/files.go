@@ -27,10 +27,11 @@ var _ fileCatalogue = (*coordinator.Coordinator)(nil)
 const maxTensorBytes = 32 << 20
 
 type fileView struct {
-	ID     string `json:"id"`
-	Name   string `json:"name"`
-	Folder string `json:"folder"`
-	Bytes  uint64 `json:"bytes"`
+	ID      string   `json:"id"`
+	Name    string   `json:"name"`
+	Folder  string   `json:"folder"`
+	Bytes   uint64   `json:"bytes"`
+	Holders []string `json:"holders"`
 }
 
 type fileHeaderView struct {
@@ -65,7 +66,7 @@ func (s *Server) listFiles(w http.ResponseWriter, r *http.Request, _ Client, fil
 	}
 	views := []fileView{}
 	for _, f := range all {
-		views = append(views, fileView{f.ID, f.Name, f.Folder, f.Bytes})
+		views = append(views, fileView{f.ID, f.Name, f.Folder, f.Bytes, append([]string{}, f.Holders...)})
 	}
 	writeJSON(w, http.StatusOK, map[string]any{"files": views})
 	return nil

@@ -20,7 +20,7 @@ import (
 var fileFailures = map[string]codes.Code{"missing": codes.NotFound, "old": codes.FailedPrecondition, "down": codes.Unavailable, "bad": codes.InvalidArgument}
 
 func (c *cluster) Files(folder string) ([]coordinator.File, error) {
-	return []coordinator.File{{ID: "v1", Name: "ae.safetensors", Folder: folder, Bytes: 9}}, status.Error(fileFailures[folder], folder)
+	return []coordinator.File{{ID: "v1", Name: "ae.safetensors", Folder: folder, Bytes: 9, Holders: []string{"attic"}}}, status.Error(fileFailures[folder], folder)
 }
 
 func (c *cluster) FindFile(ctx context.Context, _, name string) (coordinator.File, error) {
@@ -83,7 +83,7 @@ func (r *rig) fileAnswers() {
 func TestFileRoutes(t *testing.T) {
 	r := newRig(t)
 	for path, want := range map[string]string{
-		"/v1/files?folder=vae": `{"files":[{"id":"v1","name":"ae.safetensors","folder":"vae","bytes":9}]}`,
+		"/v1/files?folder=vae": `{"files":[{"id":"v1","name":"ae.safetensors","folder":"vae","bytes":9,"holders":["attic"]}]}`,
 		"/v1/files/header?folder=vae&name=v1": `{"id":"v1","name":"ae.safetensors","architecture":"","format":"gguf","metadata":{},` +
 			`"tensors":[{"name":"w","shape":[2,256],"dtype":"Q4_K"},{"name":"scalar","shape":[],"dtype":"U8","data":"Bw=="}]}`,
 		"/v1/files/tensor?id=v1&name=a%2Fb": "a/b",

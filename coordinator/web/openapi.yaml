@@ -620,13 +620,17 @@ paths:
                     type: array
                     items:
                       type: object
-                      required: [id, name, folder, bytes]
+                      required: [id, name, folder, bytes, holders]
                       additionalProperties: false
                       properties:
                         id: {type: string}
                         name: {type: string, description: the path below ComfyUI's folder of the kind}
                         folder: {type: string}
                         bytes: {type: integer}
+                        holders:
+                          type: array
+                          items: {type: string}
+                          description: The nodes that have the file in their model folders. Cached copies do not count.
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -31,6 +32,24 @@ func (c *Index) Folders(id string) []string {
 		}
 	}
 	return slices.Sorted(maps.Keys(kinds))
+}
+
+// ListOriginalHolders returns the sorted names of the nodes that have a file in their model folders
+// under a name. If no node uses that name, as with a hidden file, it returns all nodes with the file.
+func (c *Index) ListOriginalHolders(id, name string) []string {
+	var all, named []string
+	for _, h := range c.Originals.ByModel[id] {
+		node := clusterstate.NodeName(c.st, h.GetNode())
+		all = append(all, node)
+		if slices.ContainsFunc(h.GetNames(), func(n *pb.FileName) bool { return n.GetName() == name }) {
+			named = append(named, node)
+		}
+	}
+	if len(named) == 0 {
+		named = all
+	}
+	slices.Sort(named)
+	return named
 }
 
 // IsInFolder reports whether a node offers a file for one of the kinds of folder.

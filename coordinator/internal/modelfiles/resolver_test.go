@@ -118,3 +118,19 @@ func TestHistoryIsBounded(t *testing.T) {
 	}
 	f.expect(map[string]string{names[len(names)-1]: "many"})
 }
+
+func TestHoldersHaveAnOriginalOfThatName(t *testing.T) {
+	f := newFolderFixture(t)
+	f.put("b", "x", 0, "ae.safetensors")
+	f.put("a", "x", 0, "ae.safetensors")
+	f.put("c", "x", 0, "renamed.safetensors")
+	f.st.Holders[store.NodeOf{Of: "x", Node: "d"}] = store.Entry[*pb.HolderRecord]{Value: &pb.HolderRecord{Model: "x", Node: "d", Cached: true}}
+	index := new(Indexer).Index(f.st)
+	for name, want := range map[string][]string{
+		"ae.safetensors": {"a", "b"}, "renamed.safetensors": {"c"}, "0/ae.safetensors": {"a", "b", "c"},
+	} {
+		if diff := cmp.Diff(want, index.ListOriginalHolders("x", name)); diff != "" {
+			t.Errorf("%s: %s", name, diff)
+		}
+	}
+}
