@@ -152,7 +152,7 @@ class Cluster:
             models = _items(client.get("/v1/models", LIST_TIMEOUT), "models")
             deployments = _items(client.get("/v1/deployments", LIST_TIMEOUT), "deployments")
             forecasts = self._listing.forecasts if self._listing else {}
-            known = Listing(models, deployments, forecasts=forecasts, files=_list_files(client))
+            known = Listing(models, deployments, forecasts=forecasts, files=list_files(client))
         except ClusterError as e:
             known = Listing(problem=str(e), problem_code=e.code or "internal")
         except Exception as e:  # a menu is not worth a traceback at ComfyUI's start
@@ -570,7 +570,7 @@ def _is_offered(model: dict) -> bool:
     return model.get("architecture") != "lora" and model.get("holders") != []
 
 
-def _list_files(client: Client) -> list[dict]:
+def list_files(client: Client) -> list[dict]:
     """Returns the cluster's files. An older coordinator lists none."""
     try:
         return _items(client.get("/v1/files", LIST_TIMEOUT), "files")

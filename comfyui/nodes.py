@@ -12,7 +12,7 @@ import urllib.parse
 from . import gantt, same
 from .endpoint import state as endpoint_state
 from .node_classes import state as node_classes_state
-from .endpoint import causal_loading, coded_state, exclusion, namesakes
+from .endpoint import causal_loading, coded_state, exclusion, namesakes, outage
 from .forwards import outcome
 from .models import diffusion
 from .recording import loading, storage
@@ -30,15 +30,38 @@ HIDDEN_REPLICA_INPUTS = {"mixes_numerics": ("BOOLEAN", {})}  # The route All tog
 log = logging.getLogger("distorch")
 
 
+def wait_for_files(attempt, names):
+    """Returns the result of attempt, which is repeated during an outage. names has the files that it may need.
+
+    A mistyped name waits for no PC. A file that only another PC has waits for that PC, however long it has been off.
+    """
+
+    def attempt_and_name_pc():
+        try:
+            return attempt()
+        except ClusterError as e:
+            if e.code != "not_found" or e.details.get(outage.HAS_WAITED):
+                raise
+            holders = {name: pcs for name in names if (pcs := endpoint_state.remote_files.find_holders_in_any_folder(name))}
+            if not holders:
+                raise
+            places = ", and ".join(f"{name} is only on {' and '.join(pcs)}" for name, pcs in holders.items())
+            needed = sorted({pc for pcs in holders.values() for pc in pcs})
+            raise ClusterError(f"{places}: {e}", e.code, {**e.details, outage.NEEDED_PCS: needed}) from None
+
+    def needs_pc(e: ClusterError) -> bool:
+        return e.code != "not_found" or endpoint_state.cluster.has_checked(names)
+
+    return endpoint_state.waiter.retry(attempt_and_name_pc, endpoint_state.cluster.client, needs_pc=needs_pc)
+
+
 def waits_for_cluster(load):
-    """Decorates the function of a node, which is then repeated during an outage. A mistyped name waits for no PC."""
+    """Decorates the function of a node, which is then repeated during an outage."""
 
     @functools.wraps(load)
     def load_or_wait(self, *args, **inputs):
-        def needs_pc(e: ClusterError) -> bool:
-            return e.code != "not_found" or endpoint_state.cluster.has_checked([v for v in (*args, *inputs.values()) if isinstance(v, str)])
-
-        return endpoint_state.waiter.retry(lambda: load(self, *args, **inputs), endpoint_state.cluster.client, needs_pc=needs_pc)
+        names = [value for value in (*args, *inputs.values()) if isinstance(value, str)]
+        return wait_for_files(lambda: load(self, *args, **inputs), names)
 
     return load_or_wait
 

@@ -66,6 +66,8 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
     found = make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
     if not found.targets:
         raise ClusterError(f"{found.obstacle or 'no sampler uses a model that another GPU can load'}; check with another workflow")
+    for file, pcs in found.remote_files.items():
+        raise ClusterError(f"{file} is only on {' and '.join(pcs)}, so ComfyUI cannot run this workflow alone; copy that file to this PC")
     sources = sorted({link for value in used.values() for link in links(value).values()})
     images = [(node, socket) for node, socket in sources if found.classes[node].outputs[socket : socket + 1] == ("IMAGE",)]
     candidates = [Repetition(used, found, image, _find_repeated(used, found, image[0])) for image in images]

@@ -39,6 +39,7 @@ MAX_ATTEMPT_SECONDS = 120.0  # that one attempt adds to a wait, because the PC m
 PAUSED = "paused"  # the error code
 FARM_CLIENT = re.compile(r"distorch-[a-z2-7]{26,}")  # the client id under which every release of the farm submits prompts
 HAS_WAITED = "has_waited"  # an error's detail, so that an enclosing loop does not wait again
+NEEDED_PCS = "needed_pcs"  # an error's detail: the only PCs that have a missing file
 
 T = TypeVar("T")
 
@@ -193,8 +194,9 @@ class Waiter:
         if listed is None:
             self.record_outage()
             return "the cluster"
-        names = name_awaited_pcs(listed, math.inf if "missing_node" in error.details else max_absent_seconds)
-        if names := [name for name in names if name == error.details.get("missing_node", name)]:
+        needed = [error.details["missing_node"]] if "missing_node" in error.details else error.details.get(NEEDED_PCS)
+        names = name_awaited_pcs(listed, math.inf if needed else max_absent_seconds)
+        if names := [name for name in names if not needed or name in needed]:
             self.record_outage()
             return ", ".join(names)
         return "the cluster's PCs to return" if self._clock() < self._settled_at else ""

@@ -11,10 +11,12 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
     from .machine import Machine
     from .outage import Waiter
+    from .remote_files import RemoteFiles
     from .revisions import Revisions
 
 cluster: Cluster
 machine: Machine
 nodes_with_text: set[str]  # The ids of the nodes below which late.show has left a text.
+remote_files: RemoteFiles
 revisions: Revisions
 waiter: Waiter

@@ -47,10 +47,12 @@ class Installation:
             self.note = OLD_COMFYUI
             return
         try:
-            from .driver import memory, routes
+            from .driver import memory, menus, remote_loras, routes
 
             hooks = create_hooks(server)
+            remote_loras.install()
             hooks.install()
+            menus.Menus(hooks.dispatcher.follow_files).install(server)
             memory.free_on_request(server.prompt_queue)
             routes.serve(server, hooks.dispatcher)
         except (ImportError, AttributeError) as error:  # ComfyUI would otherwise drop all nodes of the pack.

@@ -44,6 +44,22 @@ STOCK_CLASSES = {  # by the pack's loader: ComfyUI's node that it runs, together
     "DistorchLoadUpscaleModel": "UpscaleModelLoader",
     "DistorchLoadVAE": "VAELoader",
 }
+LORA_FOLDER = "loras"
+LORA_INPUT = "lora_name"
+# ComfyUI's loaders that can read another PC's LoRA. They are never replaced.
+LORA_LOADERS = ("LoraLoader", "LoraLoaderModelOnly", "LoraLoaderBypass", "LoraLoaderBypassModelOnly")
+LOADER_FOLDERS = {  # by the pack's loader: the kind of folder of its files, except for an input ckpt_name
+    MODEL_LOADER: "diffusion_models",
+    "DistorchLoadCLIP": "text_encoders",
+    "DistorchLoadCLIPVision": "clip_vision",
+    "DistorchLoadControlNet": "controlnet",
+    "DistorchLoadLatentUpscaleModel": "latent_upscale_models",
+    "DistorchLoadLTXTextEncoder": "text_encoders",
+    "DistorchLoadModelPatch": "model_patches",
+    "DistorchLoadUpscaleModel": "upscale_models",
+    "DistorchLoadVAE": "vae",
+}
+FOLDERS = ("checkpoints", *dict.fromkeys(LOADER_FOLDERS.values()), LORA_FOLDER)
 # The pack's loaders run these too. But they discard the patcher, and a hand-written graph reads the file's weights.
 LOAD_FUNCTIONS = {
     MODEL_LOADER: ("comfy.sd.load_diffusion_model", "comfy.sd.load_diffusion_model_state_dict"),
@@ -58,6 +74,8 @@ class Host(NamedTuple):
     flags: frozenset[str] = frozenset()  # as settings.translate takes them
     # Returns the pack that has wrapped or replaced a node class or a function of the package comfy, or "".
     find_wrapper: Callable[[str], str] = lambda _: ""
+    # Takes a kind of folder and a name. Returns the PCs that have the file if this ComfyUI lacks it, or ().
+    find_holders: Callable[[str, str], tuple[str, ...]] = lambda folder, name: ()
 
 
 PLAIN_HOST = Host()
@@ -95,6 +113,30 @@ def has_replacement(name: str) -> bool:
     return bool(_read_table()["loaders"].get(_find_listed_class(name), {}).get("to"))
 
 
+def find_folders(name: str) -> dict[str, str]:
+    """Returns the kind of folder of each input in which a node class can take a file that only another PC has."""
+    if not has_replacement(name):
+        return {LORA_INPUT: LORA_FOLDER} if name in LORA_LOADERS else {}
+    entry = _read_table()["loaders"][_find_listed_class(name)]
+    return {own: "checkpoints" if own == "ckpt_name" else LOADER_FOLDERS[entry["to"]] for own in entry["files"]}
+
+
+def offers_file(name: str, file: str) -> bool:
+    """Returns whether a loader's menu has files of this format, and the cluster reads them as the loader would."""
+    entry = _read_table()["loaders"].get(_find_listed_class(name), {})
+    reads_gguf = "GGUF" in name and not entry.get("converts_gguf")
+    if file.lower().endswith(".gguf"):
+        return reads_gguf
+    return not reads_gguf or entry["to"] != MODEL_LOADER
+
+
+def find_remote_files(prompt: Prompt, node: str, host: Host) -> dict[str, tuple[str, ...]]:
+    """Returns the files of a loader that ComfyUI lacks, each with the PCs that have it."""
+    folders = find_folders(prompt[node]["class_type"])
+    files = [(folder, graph.read_constant(prompt, node, name)) for name, folder in folders.items()]
+    return {file: pcs for folder, file in files if isinstance(file, str) and (pcs := host.find_holders(folder, file))}
+
+
 def find_moves(prompt: Prompt, host: Host = PLAIN_HOST) -> dict[str, Move]:
     """Returns the Move of each loader that the table lists."""
     loaders = _read_table()["loaders"]
@@ -116,6 +158,7 @@ def _make_move(prompt: Prompt, node: str, entry: dict[str, Any], host: Host) -> 
         return Move(obstacle=f"rounds a GGUF file for {translation.fp8_origin}, which your other PCs cannot do")
     inputs: dict[str, Any] = {theirs: values[name].replace("\\", "/") for name, theirs in entry["files"].items()}
     file = values[next(iter(entry["files"]))]
+    # The comparison with ComfyUI's file passes if there is none, and notices one that appears after the planning.
     if entry["to"] == MODEL_LOADER:
         inputs.update(dtype="default", virtual_vram_gb=0.0, allocation="", instead_of=f"diffusion_models/{file}")
     else:

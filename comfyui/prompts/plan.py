@@ -93,6 +93,8 @@ class Plan:
     guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run it
     # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
     remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
+    staying: dict[str, str] = dataclasses.field(default_factory=dict)  # the loaders that are not replaced, with Move.obstacle
 
     @property
     def is_empty(self) -> bool:

@@ -16,7 +16,7 @@ import re
 from collections.abc import Container, Iterable
 from typing import Any, NamedTuple, Protocol
 
-from . import graph, guests, moves
+from . import forwards, graph, guests, moves
 from .graph import Node, Prompt, ancestors, links
 from .moves import Move
 from .plan import (
@@ -74,16 +74,18 @@ def make_plan(
     outputs = list(outputs)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if mode is Mode.EXPLICIT or any(value["class_type"] in moves.DIFFUSION_LOADERS for value in used.values()):
-        return _Planner(used, outputs, catalog, Mode.EXPLICIT, {}, failing).plan()
+        return _Planner(used, outputs, catalog, Mode.EXPLICIT, {}, failing, {}).plan()
     kept = Move(obstacle="loads a model that the cluster has refused")
-    replacements = moves.find_moves(used, catalog.describe_host())
+    host = catalog.describe_host()
+    replacements = moves.find_moves(used, host)
+    remote = {node: files for node in used if (files := moves.find_remote_files(used, node, host))}
     patched = _find_patched_nodes(used, outputs, catalog)
     for node, move in replacements.items():
-        if graph.digest(move.node) in refused:
+        if graph.digest(move.node) in refused and node not in remote:  # ComfyUI could not run that loader either.
             replacements[node] = kept
         elif move.patch_obstacle and node in patched:
             replacements[node] = Move(obstacle=move.patch_obstacle)
-    return _Planner(used, outputs, catalog, mode, replacements, failing).plan()
+    return _Planner(used, outputs, catalog, mode, replacements, failing, remote).plan()
 
 
 def _find_patched_nodes(prompt: Prompt, outputs: list[str], catalog: Catalog) -> set[str]:
@@ -112,8 +114,17 @@ class _Model(NamedTuple):
 
 class _Planner:
     def __init__(
-        self, prompt: Prompt, outputs: list[str], catalog: Catalog, mode: Mode, found: dict[str, Move], failing: Container[str]
+        self,
+        prompt: Prompt,
+        outputs: list[str],
+        catalog: Catalog,
+        mode: Mode,
+        found: dict[str, Move],
+        failing: Container[str],
+        remote: dict[str, dict[str, tuple[str, ...]]],
     ) -> None:
+        """remote has the result of moves.find_remote_files for each loader that lacks a file, including LoRAs."""
+        self.remote = remote
         self.failing = failing
         self.prompt, self.catalog, self.mode = graph.drop_disabled_branches(prompt), catalog, mode
         self.moves = {node: move for node, move in found.items() if move.node}
@@ -273,9 +284,12 @@ class _Planner:
         return max(1, int(end - self.find_number([sampler], "start_at_step", 0)))
 
     def find_number(self, nodes: Iterable[str], name: str, default: float) -> float:
-        """Returns the largest constant that nodes have for an input."""
-        found = [graph.read_constant(self.prompt, node, name) for node in nodes]
-        return max((value for value in found if isinstance(value, (int, float))), default=default)
+        return forwards.find_number(self.prompt, nodes, name, default)
+
+    def guess_forwards(self, samplers: Iterable[str]) -> int:
+        """Returns the forwards per step of the sampler that makes the most forwards."""
+        counts = {node: forwards.count_forwards(self.prompt, self.classes, node) for node in samplers}
+        return counts[max(counts, key=lambda node: counts[node] * self.count_steps(node))]
 
     def describe_sizes(self) -> list[Any]:
         """Returns the class of each node and the inputs that affect its duration: whole numbers other than counters."""
@@ -326,6 +340,8 @@ class _Planner:
         if node := find_cluster_node({node: self.prompt[node] for node in child_prompt}):
             return f"{graph.describe_node(self.prompt, node)} uses the cluster"
         for node in child_prompt:
+            for file, pcs in self.remote.get(node, {}).items():
+                return f"{file} is only on {' and '.join(pcs)}"
             if node in self.moves and self.classes[node].obstacle:
                 return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
         return next(iter(inputs.values()), "")
@@ -336,7 +352,7 @@ class _Planner:
         loaders = {node: frozenset(filter(self.is_on_cluster, self.find_diffusion_loaders(node))) for node in samplers}
         loaders = {node: found for node, found in loaders.items() if found}
         if not loaders:
-            return Plan(obstacle=obstacle if self.mode is not Mode.EXPLICIT else "")
+            return Plan(obstacle=obstacle if self.mode is not Mode.EXPLICIT else "", staying=self.staying)
         diffusion = sorted(frozenset().union(*loaders.values()))
         targets = list(filter(self.is_target, self.order))
         if pinned := [loader for loader in diffusion if self.prompt[loader]["inputs"].get("run_on")]:
@@ -347,7 +363,8 @@ class _Planner:
         child_prompt = {node: nodes[node] for node in ancestors(nodes, targets)}
         loaders = {node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked} or loaders
         files = frozenset(self.digests[loader] for loader in diffusion)
-        conditions = 1 if self.find_number(self.order, "cfg", 1) == 1 else 2
+        conditions = max(forwards.count_conditions(self.prompt, node) for node in loaders)
+        remote_loaders = [node for node in self.order if node in self.moves and node in self.remote]
         outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
         unused = ((node, socket) for node in self.sampled for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node])
         inputs = {node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs}
@@ -367,7 +384,7 @@ class _Planner:
             weights=frozenset(self.digests[node] for node in self.order if self.changes_weights(node)),
             shape=graph.digest([sorted(files), conditions, self.describe_sizes()]),
             steps=sum(map(self.count_steps, loaders)),
-            forwards_per_step=conditions * int(self.find_number(self.order, "batch_size", 1)),
+            forwards_per_step=self.guess_forwards(loaders),
             steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
             has_one_class=any(self.prompt[loader]["inputs"].get("numerics") == "one" for loader in diffusion),
             child_prompt=child_prompt,
@@ -375,7 +392,7 @@ class _Planner:
             shareable=shareable,
             inputs=inputs,
             own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
-            key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt]]),
+            key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt], *self.remote]),
             obstacle=obstacle,
             unknown_node=self.find_unknown_node(),
             computing=frozenset(filter(self.may_compute, set(self.list_model_users()) - self.sampled)),
@@ -383,6 +400,9 @@ class _Planner:
             direct_obstacle=self.find_direct_obstacle(child_prompt, inputs),
             guest_inputs=division.inputs,
             guest_obstacle=division.obstacle,
+            remote_files={file: pcs for node in remote_loaders for file, pcs in self.remote[node].items()},
+            remote_loaders=frozenset(remote_loaders),
+            staying=self.staying,
         )
 
 

@@ -11,12 +11,14 @@ import math
 import urllib.parse
 from typing import Any, Callable
 
+import comfy.model_management
 import torch
 
 from .. import recording, wire
 from ..client import PATIENCE_SECONDS
-from ..cluster import Cluster, lacks_route
+from ..cluster import Cluster, lacks_route, memory_size
 from ..endpoint import downloads
+from ..endpoint.meter import Meter
 from ..errors import ClusterError
 from . import blobs, gguf_encoders
 from .api import WEIGHT_DTYPES
@@ -69,6 +71,22 @@ def bring(name: str, tensors: dict[str, torch.Tensor]) -> File:
     file = File(name)
     file.header, file.tensors = {"id": "", "name": name}, {**tensors, **blobs.bring(weights)}
     return file
+
+
+def download_tensors(cluster: Cluster, file: File) -> dict[str, torch.Tensor]:
+    """Returns all tensors of a file with their values. It raises ComfyUI's interrupt."""
+    entries = file.header["tensors"]
+    total = sum(math.prod(e["shape"]) * wire.DTYPES.get(e["dtype"], torch.float32).itemsize for e in entries)
+    if total > comfy.model_management.get_free_memory(torch.device("cpu")):
+        raise ClusterError(f"{file} needs {memory_size(total)} of free RAM in this PC; close other programs", "unsupported")
+    tensors = {}
+    with Meter(f"downloading {file}", total) as meter:
+        for entry in entries:
+            if entry.get("data") or math.prod(entry["shape"]) == 0:
+                tensors[entry["name"]] = _decode(file, entry, base64.b64decode(entry.get("data") or ""))
+            else:
+                tensors[entry["name"]] = downloads.read_tensor(cluster.client(), file.id, entry, meter=meter)
+    return tensors
 
 
 class Reader:

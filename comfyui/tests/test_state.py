@@ -23,6 +23,8 @@ EXCEPTIONS = {
         "forwards/call_cache.py:_HANDLER",
         "forwards/model_calls.py:_scheduling",
         "gain/timing.py:_RUNNING",
+        "lookahead/driver/remote_loras.py:_IS_LOADING",
+        "lookahead/executor/counting.py:_COUNTER",
         "models/vae_batches.py:_thread",
         "recording/api.py:recorder.thread.recorder",
         "recording/loading.py:_thread",

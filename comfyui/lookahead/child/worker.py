@@ -30,7 +30,7 @@ from ...prompts import graph, plan
 from .. import state as lookahead_state
 from ..calls import interception
 from ..core import failures
-from ..driver import files, job_errors, memory, readiness_job, sources, survey
+from ..driver import files, job_errors, memory, readiness_job, remote_loras, sources, survey
 from ..executor import user_prompt
 from ..protocol import messages, payload
 from . import stand_ins
@@ -83,6 +83,8 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
+        if not self._is_direct:
+            remote_loras.install(is_child=True)
         call_keys = interception.install(self._gate.identify_files if self._gate else files.identify)
         direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None
         if direct is not None:

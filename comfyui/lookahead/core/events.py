@@ -115,6 +115,11 @@ class RetryRequested(Event):
 
 
 @dataclass(frozen=True)
+class FilesChanged(Event):
+    """A file that a plan names has appeared or vanished, in ComfyUI or on another PC."""
+
+
+@dataclass(frozen=True)
 class FreeRequested(Event):
     """ComfyUI has taken the flags of Unload Models or POST /free. The sender passes them on unless it gets a reply."""
 

@@ -34,6 +34,11 @@ def configure(state: State, event: events.SettingsRead) -> None:
     _forget_failures(state)
 
 
+def replan(state: State, event: events.FilesChanged) -> None:
+    state.outdate_plans(includes_latest=True)
+    state.outbox.tick_soon()
+
+
 def retry(state: State, event: events.RetryRequested) -> None:
     """Lets the workflows that have returned to ComfyUI, and all failed work, use the other GPUs again."""
     state.switch.forget_returns()

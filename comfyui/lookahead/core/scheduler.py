@@ -16,6 +16,7 @@ from .state import State
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
     events.QueueRead: queue_events.read_queue,
+    events.FilesChanged: queue_events.replan,
     events.RetryRequested: queue_events.retry,
     events.FreeRequested: queue_events.free,
     events.TimesRead: queue_events.restore_times,

@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
+from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...host import interrupt, progress
 from ...prompts.plan import Plan
@@ -121,6 +122,11 @@ class Dispatcher:
 
     def read_settings(self) -> None:
         self.post(events.SettingsRead(settings.read(self.query(lambda state: state.settings))))
+        self.follow_files()
+
+    def follow_files(self) -> None:
+        """Outdates the plans if one of their files is no longer on the same PCs."""
+        endpoint_state.remote_files.report_changes(lambda: self.post(events.FilesChanged()))
 
     def read_queue(self) -> None:
         """Gives the core the present queue, for a question that cannot wait for the planning thread."""

@@ -19,12 +19,12 @@ from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...node_classes import loaders
 from ...prompts import graph, moves, plan
+from ...prompts.moves import LORA_FOLDER
 
 MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
 EMBEDDING = re.compile(r"embedding:([^\s,:()]+)")
 LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.
 EMBEDDING_FOLDER = "embeddings"
-LORA_FOLDER = "loras"
 # Of nested lists and dictionaries. It reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
 MAX_INPUT_DEPTH = 3
 

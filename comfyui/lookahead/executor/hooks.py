@@ -30,7 +30,7 @@ from ..core.routes import Route
 from ..driver import files, guest_offer
 from ..driver.dispatcher import Dispatcher
 from ..driver.plans import Entry
-from . import cache_keys, local, user_prompt
+from . import cache_keys, local, missing_files, user_prompt
 from .handover import Handover
 from .loaded_files import LoadedFiles
 from .running import RunningPrompt
@@ -115,6 +115,7 @@ class Hooks:
                 nonlocal is_announced
                 with _logging_errors():
                     self._handover.begin_node(instance)
+                missing_files.check(instance, inputs, self._turn.running if self._turn else None)
                 if is_nested:
                     return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)
                 is_announced = True

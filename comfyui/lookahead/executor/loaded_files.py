@@ -14,6 +14,7 @@ import os
 from typing import Any, NamedTuple
 
 from ... import same
+from ...endpoint import state as endpoint_state
 from ...prompts import graph
 from ..driver import files
 from ..driver.files import Reference, Stamps
@@ -65,6 +66,8 @@ class LoadedFiles:
             if stamps == before:
                 continue
             is_missing = not stamps and not reference.folder  # ComfyUI only warns about a missing embedding.
+            if is_missing and endpoint_state.remote_files.find_holders_in_any_folder(reference.name):
+                is_missing = False  # Another PC's file takes its place.
             written = [path for path in stamps if stamps[path] != before.get(path)]
             models = [path for path in written if files.MODEL_FILE.fullmatch(os.path.basename(path))]
             if not is_missing and all(map(same.is_complete, models)):

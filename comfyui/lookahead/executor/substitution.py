@@ -75,7 +75,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     separate: set[str] = set()
     for node in plan.digests:
         sources = {name: link for name, link in links(prompt[node]).items() if link[0] in derived}
-        is_on_cluster = node in placement.on_cluster
+        is_on_cluster = node in placement.on_cluster or node in plan.remote_loaders
         if not sources and not (is_on_cluster and (node in replacements or node in computing)):
             continue
         local = {name: [_name_copy(source), socket] for name, (source, socket) in sources.items() if _name_copy(source) in copied}
@@ -115,4 +115,6 @@ def _may_run_twice(plan: Plan, node: str, cached: Collection[str]) -> bool:
     """Other nodes may use an unknown node's copy only if ComfyUI has that copy's outputs already."""
     kind = plan.classes[node]
     is_cached = not kind.may_change and plan.digests[node] in cached
+    if node in plan.remote_loaders:  # ComfyUI lacks its file, so all nodes use the cluster's model.
+        return False
     return node not in plan.sampled and (kind.is_pure or is_cached or node in plan.moves)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -32,7 +33,7 @@ from ..core.state import State
 from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
-from . import adoption, local
+from . import adoption, counting, local
 from .adoption import Adoption
 from .fallback import Call, Fallback
 from .local import Evaluator, Unavailable
@@ -66,6 +67,7 @@ class Turn(progress.ProgressHandler):
         self._fallback: Fallback | None = None
         self._adoption: Adoption | None = None
         self._rescue = Rescue(dispatcher, running, cache)
+        self._counter: counting.Counter | None = None
         self._probe: call_cache.Handler | None = None
         self._is_cancelled = False  # before ComfyUI has begun it
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
@@ -102,6 +104,8 @@ class Turn(progress.ProgressHandler):
             self._fallback = Fallback(self._item, self._substitution, self._cache) if has_fallback else None
         elif self._plan.moves:
             data = None
+            if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
+                self._counter = counting.Counter()
         prompt = self._substituter.make_prompt(self._item, self._substitution, self._choose_kept_files())
         self._running.times.is_substituted = placement is not None
         self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
@@ -133,6 +137,9 @@ class Turn(progress.ProgressHandler):
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
+        if self._counter is not None and self._rescue.route is None and (work := self._counter.describe()):
+            log.debug("distorch: this prompt has made %s", work)
+            self._dispatcher.post(events.WorkCounted(work))
 
     def drop_substitution(self, reason: str) -> None:
         """Is called if ComfyUI runs the user's prompt after all, although prepare has rewritten it."""
@@ -283,7 +290,9 @@ class Turn(progress.ProgressHandler):
         return self._adoption.make_handler(node) if may_adopt and not has_left_cluster else None
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        with call_cache.handling(self._choose_call_handler(node)):
+        name = self._item.prompt.get(node, {}).get("class_type", "")
+        counted = self._counter.counting(name) if self._counter else contextlib.nullcontext()
+        with call_cache.handling(self._choose_call_handler(node)), counted:
             if self._fallback is None:
                 return await call(instance, inputs)
             job = self._running.replay.job if self._running.replay else None

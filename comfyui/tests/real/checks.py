@@ -45,6 +45,7 @@ from processes import wait_for
 from report import distance, row
 from safetensors.torch import load_file
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
+from served.laptop import LaptopPrompts
 from server import Rejected
 from world import BF16, DEMO, F32, MODEL, STEPS, Sampling, World
 
@@ -671,6 +672,7 @@ ORDER = {
     queue_ahead.QueueAhead: 260,
     other_pcs.OtherPCs: 260,
     ServedPrompts: 200,
+    LaptopPrompts: 120,
     automatic_check.AutomaticCheck: 180,
     workflow_check.WorkflowCheck: 90,
     templates.Templates: 30,

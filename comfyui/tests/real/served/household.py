@@ -5,6 +5,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import json
 import os
@@ -71,7 +72,7 @@ class Household:
             self.cluster = Cluster(distorch, folder / "cluster", [folder / "comfyui" / "models"])
             stack.callback(self.cluster.stop)
             self.comfy = self._start_comfyui(checkout, other_packs)
-            stack.callback(self.comfy.stop)
+            stack.callback(lambda: self.comfy.stop())
             self.comfy.wait()
             self._write_models()
             self._start_agents()
@@ -90,14 +91,24 @@ class Household:
         env = {"DISTORCH_CONNECTION": self.cluster.connection("comfyui"), "DISTORCH_LOCAL_NODES": "den"}
         flags = [*FLAGS, "--force-fp32", "--cache-lru", "300", "--preview-method", "none"]
         flags += ["--extra-model-paths-config", config]
-        return ComfyUI(pathlib.Path(sys.executable), checkout, self._folder / "comfyui", packs, env, flags)
+        start = functools.partial(ComfyUI, pathlib.Path(sys.executable), checkout, self._folder / "comfyui")
+        self._start_again = lambda variables: start({}, {**env, **variables}, flags)
+        return start(packs, env, flags)
+
+    def restart_comfyui(self, variables):
+        """Keeps its folders. variables are added to its environment."""
+        self.comfy.stop()
+        self.comfy = self._start_again(variables)
+        self.comfy.wait()
 
     def _write_models(self):
         for version in (0, 1):
-            folder = str(self._folder / f"version{version}")
-            self._run_node("WriteSmallModels", folder=folder, demo=str(DEMO / "demo.safetensors"), seed=version)
+            self._write_version(self._folder / f"version{version}", version)
         for path in (self._folder / "version0").glob("*/*"):
             self.replace(f"{path.parent.name}/{path.stem}")
+
+    def _write_version(self, folder, seed):
+        self._run_node("WriteSmallModels", folder=str(folder), demo=str(DEMO / "demo.safetensors"), seed=seed)
 
     def _start_agents(self):
         self.cluster.agent("den", "1GB")
