@@ -10,7 +10,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// allowsAnyNumerics reports whether constraints allow plans that no loader of ComfyUI can ask for.
+// allowsAnyNumerics reports whether constraints allow plans that ComfyUI gets only on the route All together.
 func allowsAnyNumerics(c placement.Constraints) bool {
 	return cmp.Or(c.Numerics, placement.NumericsAny) == placement.NumericsAny
 }
@@ -71,7 +71,7 @@ func numericsCondition(plan *placement.Plan, c placement.Constraints) (note, cav
 	const (
 		otherwise = "; --numerics stable shows what it gets otherwise"
 		needsAny  = "This speed needs a deployment with --numerics any, which changes the output slightly. " +
-			"ComfyUI's loaders cannot ask for that."
+			"In ComfyUI, only the route All together asks for that."
 	)
 	sharesColumns := func(s placement.Stage) bool { return placement.SharedColumns(s.Class) }
 	isTensorForced := c.Split == placement.SplitTensor || c.Split == placement.SplitSums
