@@ -303,6 +303,7 @@ BUILDERS = {
     "checkpoints/ltx-2-19b-fp8": lambda: build_ltx(48),
     "checkpoints/sd_xl_base_1.0": build_sdxl,
     "diffusion_models/flux-2-klein-4b-fp8": build_klein,
+    "diffusion_models/wan2.1_t2v_14B_distilled_fp8_scaled": build_wan,
     "diffusion_models/wan2.2_t2v_high_noise_14B_fp8_scaled": build_wan,
     "diffusion_models/wan2.2_t2v_low_noise_14B_fp8_scaled": build_wan,
     "diffusion_models/z_image_turbo_bf16": build_z_image,

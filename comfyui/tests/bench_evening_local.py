@@ -8,8 +8,10 @@ of a call and the shapes of its results. Each call then sleeps, and returns valu
 Models of the cluster, and a child that sends its forwards there, are left unchanged.
 
 local-gpu.json in the base directory names the simulated PC (pc.py), ComfyUI's GPU in it, and the folder of traces.
+Its ram_bytes, unless that is 0, is the RAM that ComfyUI's process sees.
 A guest child on another PC gets that PC in the variable EVENING_GUEST_PC.
-local-gpu.txt gets a line for each read, load, trace and call, except from a direct child, which cannot write it.
+local-gpu.txt gets a line for each read, load, trace, call, forward and out-of-memory error, except from a direct child,
+which cannot write it.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ import comfy.utils
 import folder_paths
 import nodes
 import numpy
+import psutil
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
@@ -84,7 +87,15 @@ class GPU:
         uuids = [tracing.pc.gpu_uuid(index) for index in range(len(self.settings.gpus))]
         self.index = uuids.index(SELECTED_UUID) if IS_CHILD else config["gpu"]
         self.memory_bytes = self.settings.memory_mib[self.index] << 20
+        self.ram_bytes = config.get("ram_bytes", 0)
         self.traces = tracing.TraceCache(Path(config["traces"]))
+
+    def check_memory(self, trace: tracing.Trace) -> None:
+        """Fails if a single product exceeds the GPU. A real call needs more, so a real GPU would fail too."""
+        needed = max((work.memory_bytes for work in trace.works), default=0)
+        if needed > self.memory_bytes - (self.settings.context_mib << 20):
+            log("out-of-memory", needed)
+            raise torch.cuda.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {needed >> 20} MiB.")
 
     def read_agent_seconds(self) -> float:
         files = self.pc.folder.glob(f"busy-{self.index}-*")
@@ -114,6 +125,7 @@ class TimedCall:
             trace = tracing.trace_call(lambda: self.original(*args, **kwargs))
             self.gpu.traces.add(key, trace)
             log("trace", f"{time.perf_counter() - begin:.4f}")
+        self.gpu.check_memory(trace)
         seconds = trace.compute_seconds(self.gpu.settings, self.gpu.index)
         generator = numpy.random.default_rng(compute_checksum(inputs))
         result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), trace.result)
@@ -121,6 +133,8 @@ class TimedCall:
             result = buffer.copy_(result)
         self.gpu.occupy(begin, seconds)
         log("call", f"{seconds:.4f}")
+        if self.name.endswith(" forward"):
+            log("forward", "")
         return result
 
 
@@ -239,8 +253,16 @@ def get_total_memory(gpu: GPU, original: Any, dev: Any = None, torch_total_too: 
     return gpu.memory_bytes if dev == torch.device("meta") else original(dev, torch_total_too)
 
 
+def read_scaled_ram(ram_bytes: int, original: Any) -> Any:
+    """Replaces psutil.virtual_memory. A fifth of the RAM is in use."""
+    return original()._replace(total=ram_bytes, available=ram_bytes * 4 // 5)
+
+
 def install() -> None:
     gpu = GPU()
+    if gpu.ram_bytes:
+        comfy.model_management.total_ram = gpu.ram_bytes / (1 << 20)
+        wrap(psutil, "virtual_memory", functools.partial(read_scaled_ram, gpu.ram_bytes))
     # ComfyUI computes on the CPU. The node pack recognises its GPU among an agent's devices by this UUID.
     torch.cpu.get_device_properties = lambda _: SimpleNamespace(uuid=tracing.pc.gpu_uuid(gpu.index))
     for name in LOADERS:

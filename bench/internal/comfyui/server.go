@@ -320,6 +320,18 @@ func ReadOutput(file string) ([]byte, error) {
 type LookaheadStatus struct {
 	WarmPCs []string `json:"warm_pcs"`
 	Note    string
+	Route   struct{ Next Route }
+}
+
+// Route is the tab's description of where a repetition of the latest prompt would run. It is empty if the tab has none.
+type Route struct {
+	Route  string // "here", "elsewhere" or "together"
+	Reason string
+	Times  []struct {
+		Label      string
+		Seconds    float64
+		IsMeasured bool `json:"is_measured"`
+	}
 }
 
 // ReadLookahead returns the state of sampling ahead.

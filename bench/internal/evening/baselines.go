@@ -83,25 +83,13 @@ func (c *baselineCache) find(s dispatchScene) (baselines, bool) {
 }
 
 // measure starts one plain ComfyUI per GPU, and adds the scene's missing baselines. files has the model files.
-func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispatchScene, files string) (err error) {
-	network, err := netns.New(netns.Options{Hosts: 1})
-	if err != nil {
-		return err
-	}
-	dir, err := filepath.Abs(filepath.Join(o.Dir, "dispatcher-"+s.name))
-	defer func() { err = errors.Join(err, network.Close(), os.RemoveAll(dir)) }()
-	if err != nil {
-		return err
-	}
-	servers, err := startPlainComfyUIs(ctx, o, network.Hosts()[0], s, dir, files)
-	defer func() {
-		for _, server := range servers {
-			err = errors.Join(err, server.Stop())
-		}
-	}()
-	if err != nil {
-		return err
-	}
+func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispatchScene, files string) error {
+	return withPlainComfyUIs(ctx, o, s.listGPUs(), s.workload, files, func(servers []*comfyui.Server) error {
+		return c.measureOn(ctx, servers, s)
+	})
+}
+
+func (c *baselineCache) measureOn(ctx context.Context, servers []*comfyui.Server, s dispatchScene) error {
 	if _, err := comfyui.Dispatch(ctx, servers, slices.Repeat(s.workload.buildQueue(0, 1), len(servers))); err != nil {
 		return fmt.Errorf("warm up the dispatcher: %w", err)
 	}
@@ -128,14 +116,38 @@ func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispa
 	return nil
 }
 
+// withPlainComfyUIs calls use with a ComfyUI without the node pack for each GPU. files has the workload's files.
+func withPlainComfyUIs(
+	ctx context.Context, o *harness.Options, gpus simulatedPC, w workload, files string, use func([]*comfyui.Server) error,
+) (err error) {
+	network, err := netns.New(netns.Options{Hosts: 1})
+	if err != nil {
+		return err
+	}
+	dir, err := filepath.Abs(filepath.Join(o.Dir, "plain"))
+	defer func() { err = errors.Join(err, network.Close(), os.RemoveAll(dir)) }()
+	if err != nil {
+		return err
+	}
+	servers, err := startPlainComfyUIs(ctx, o, network.Hosts()[0], gpus, w, dir, files)
+	defer func() {
+		for _, server := range servers {
+			err = errors.Join(err, server.Stop())
+		}
+	}()
+	if err != nil {
+		return err
+	}
+	return use(servers)
+}
+
 // startPlainComfyUIs starts a ComfyUI without the node pack for each GPU. All are on one host, so the dispatcher pays
 // for no network. The caller stops the returned servers, also after an error.
 func startPlainComfyUIs(
-	ctx context.Context, o *harness.Options, host *netns.Host, s dispatchScene, dir, files string,
+	ctx context.Context, o *harness.Options, host *netns.Host, gpus simulatedPC, w workload, dir, files string,
 ) ([]*comfyui.Server, error) {
-	gpus := s.listGPUs()
 	gpuFolder := filepath.Join(dir, "gpus")
-	if _, err := simulatedPC(gpus).create(ctx, o, gpuFolder); err != nil {
+	if _, err := gpus.create(ctx, o, gpuFolder, 0); err != nil {
 		return nil, err
 	}
 	servers := make([]*comfyui.Server, len(gpus))
@@ -145,8 +157,8 @@ func startPlainComfyUIs(
 			base := filepath.Join(dir, fmt.Sprint("ComfyUI-", i))
 			err = errors.Join(
 				createBaseDirectory(base),
-				linkModelFiles(base, files, s.workload.listFiles()),
-				installStandIn(o, base, gpuFolder, i),
+				linkModelFiles(base, files, w.listFiles()),
+				installStandIn(o, base, gpuFolder, i, 0),
 			)
 			if err == nil {
 				servers[i], err = comfyui.Launch(ctx, o, host, strconv.Itoa(firstPort+i), base, "")

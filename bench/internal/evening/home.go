@@ -4,6 +4,7 @@
 package evening
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -31,6 +32,8 @@ const (
 	maxPCs = 4
 	// clientName is that of ComfyUI's token.
 	clientName = "bench"
+	// routeSetting stores the choice in the tab's menu of routes.
+	routeSetting = "distorch.route"
 )
 
 // pcName returns the name of a household's PC. ComfyUI runs on PC 0.
@@ -47,7 +50,9 @@ type eveningHome struct {
 	mounted string        // the second PC's folder of copies, or ""
 	line    string        // ComfyUI's connection line
 
-	hasGuests bool // The PCs after the first one have ComfyUI too, and run direct jobs.
+	hasGuests   bool                 // The PCs after the first one have ComfyUI too, and run direct jobs.
+	memory      [maxPCs]scaledMemory // by PC
+	remoteFiles string               // a further folder of models that only the PCs after the first one have, or ""
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
@@ -111,7 +116,7 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 	}
 	host := len(h.Agents)
 	name := pcName(host)
-	env, err := pc.create(ctx, h.options, h.gpuFolder(name))
+	env, err := pc.create(ctx, h.options, h.gpuFolder(name), h.memory[host].gpuMiB)
 	if err != nil {
 		return err
 	}
@@ -137,7 +142,12 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 			return err
 		}
 	}
-	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: min(eveningMemory, ram.Total), Bare: !hasFiles, Args: []string{"--device", "cpu off"}, Env: env})
+	args := []string{"--device", "cpu off"}
+	if h.remoteFiles != "" && host > 0 {
+		args = append(args, "--models", h.remoteFiles)
+	}
+	memory := min(cmp.Or(h.memory[host].ram, eveningMemory), ram.Total)
+	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: memory, Bare: !hasFiles, Args: args, Env: env})
 	if err != nil || missing == nil {
 		return err
 	}
@@ -186,6 +196,12 @@ func (h *eveningHome) connectComfyUI(ctx context.Context) error {
 	return err
 }
 
+// storeNewSetup stores the settings that the tab gives to a new setup.
+func (h *eveningHome) storeNewSetup(ctx context.Context) error {
+	settings := map[string]any{"distorch.useOtherPCs": true, "distorch.shareSingleImages": true, routeSetting: "automatic"}
+	return h.Comfy.Call(ctx, "/settings", settings, nil)
+}
+
 func (h *eveningHome) launchComfyUI(ctx context.Context) (err error) {
 	h.Comfy, err = comfyui.Launch(ctx, h.options, h.Cluster.Network.Hosts()[0], "8188", h.inComfyUI(""), h.line)
 	return err
@@ -221,18 +237,19 @@ func (h *eveningHome) addModel(ctx context.Context, m eveningModel) error {
 
 // close keeps the logs if -logs asks for that, ends all processes and deletes the home's folder.
 func (h *eveningHome) close() error {
-	err := errors.Join(h.keepLogs(), h.Stop())
+	err := errors.Join(h.keepLogsAs(h.name), h.Stop())
 	if h.mounted != "" {
 		err = errors.Join(err, exec.CommandContext(context.Background(), "umount", "--lazy", h.mounted).Run())
 	}
 	return errors.Join(err, os.RemoveAll(h.dir))
 }
 
-func (h *eveningHome) keepLogs() error {
+// keepLogsAs copies the logs into a subfolder of -logs.
+func (h *eveningHome) keepLogsAs(name string) error {
 	if h.options.Logs == "" {
 		return nil
 	}
-	dir := filepath.Join(h.options.Logs, h.name)
+	dir := filepath.Join(h.options.Logs, name)
 	err := os.MkdirAll(dir, 0o755)
 	for _, pattern := range []string{"cluster-*/*.log", "ComfyUI/*.txt"} {
 		logs, _ := filepath.Glob(filepath.Join(h.dir, pattern)) // the patterns are valid

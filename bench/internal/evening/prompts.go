@@ -70,6 +70,7 @@ func (m eveningModel) other() eveningModel {
 type templateEdits struct {
 	seed, text    int
 	pixels, steps int
+	batch         int     // the number of images
 	strength      float64 // of SDXL's LoRA
 	isPatched     bool    // SDXL gets FreeU
 	isPlainUNet   bool    // SDXL's LoRA changes only the text encoders
@@ -164,7 +165,7 @@ func (g *templateGraph) addZeroText() []any {
 }
 
 func (g *templateGraph) addEmptyImage(class string) []any {
-	return g.Add(class, comfyui.Inputs{"width": g.pixels, "height": g.pixels, "batch_size": 1})
+	return g.Add(class, comfyui.Inputs{"width": g.pixels, "height": g.pixels, "batch_size": cmp.Or(g.batch, 1)})
 }
 
 func (g *templateGraph) sampleKlein() []any {
@@ -196,10 +197,32 @@ func (g *templateGraph) sampleSDXL() []any {
 	})
 }
 
+// distilledWANModel returns WAN 2.1 14B with a merged step distillation, which samples without guidance.
+func distilledWANModel() eveningModel {
+	return eveningModel{
+		name: "distilled-wan", title: "WAN 2.1 14B at cfg 1", pixels: 480, steps: 4, frames: 17,
+		sample:    (*templateGraph).sampleDistilledWAN,
+		diffusion: []modelFile{"diffusion_models/wan2.1_t2v_14B_distilled_fp8_scaled"},
+		encoder:   "text_encoders/umt5_xxl_fp8_e4m3fn_scaled", encoderType: "wan", vae: "vae/wan_2.1_vae",
+	}
+}
+
+func (g *templateGraph) addEmptyVideo() []any {
+	return g.Add("EmptyHunyuanLatentVideo", comfyui.Inputs{"width": g.pixels, "height": g.pixels, "length": g.model.frames, "batch_size": 1})
+}
+
+func (g *templateGraph) sampleDistilledWAN() []any {
+	return g.Add("KSampler", comfyui.Inputs{
+		"model":    g.Add("ModelSamplingSD3", comfyui.Inputs{"model": g.diffusion[0], "shift": 5}),
+		"positive": g.positive, "negative": g.encode("static, blurred, overexposed"), "latent_image": g.addEmptyVideo(),
+		"seed": g.seed, "steps": g.steps, "cfg": 1, "sampler_name": "euler", "scheduler": "simple", "denoise": 1,
+	})
+}
+
 // sampleWAN gives the first half of the steps to the high-noise model, and the second to the low-noise model.
 func (g *templateGraph) sampleWAN() []any {
 	negative := g.encode("static, blurred, overexposed")
-	latent := g.Add("EmptyHunyuanLatentVideo", comfyui.Inputs{"width": g.pixels, "height": g.pixels, "length": g.model.frames, "batch_size": 1})
+	latent := g.addEmptyVideo()
 	for i, noise := range []string{"enable", "disable"} {
 		latent = g.Add("KSamplerAdvanced", comfyui.Inputs{
 			"model":    g.Add("ModelSamplingSD3", comfyui.Inputs{"model": g.diffusion[i], "shift": 5}),

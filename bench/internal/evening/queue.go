@@ -141,7 +141,7 @@ func (h *eveningHome) startWithFiles(ctx context.Context, pcs []simulatedPC, fil
 	if err := h.connectComfyUI(ctx); err != nil {
 		return err
 	}
-	return h.Comfy.Call(ctx, "/settings/distorch.useOtherPCs", true, nil)
+	return h.storeNewSetup(ctx)
 }
 
 // awaitWarmGPUs waits until count other GPUs have completed a job and are idle, or for warmUpTimeout.

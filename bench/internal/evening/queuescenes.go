@@ -109,11 +109,14 @@ type workload struct {
 	variants        int    // the number of diffusion models through which the prompts cycle; 0 is one
 	hasNewStrengths bool   // of SDXL's LoRA
 	isPlainUNet     bool   // SDXL's LoRA changes only the text encoders
+	hasNoPatch      bool   // SDXL has no FreeU
+
+	pixels, steps, batch int // 0 keeps the template's value
 }
 
 // findModel returns the model of prompt i.
 func (w workload) findModel(i int) eveningModel {
-	models := append(eveningModels(), ltxModel())
+	models := append(eveningModels(), ltxModel(), distilledWANModel())
 	model := models[slices.IndexFunc(models, func(m eveningModel) bool { return m.name == w.model })]
 	if variant := i % max(w.variants, 1); variant > 0 {
 		model.diffusion[0] += modelFile(fmt.Sprint("-variant", variant))
@@ -133,7 +136,10 @@ func (w workload) listFiles() []modelFile {
 
 // buildPrompt returns prompt i.
 func (w workload) buildPrompt(i int) comfyui.Graph {
-	edits := templateEdits{seed: i, text: firstText, isPatched: true, isPlainUNet: w.isPlainUNet}
+	edits := templateEdits{
+		seed: i, text: firstText, isPatched: !w.hasNoPatch, isPlainUNet: w.isPlainUNet,
+		pixels: w.pixels, steps: w.steps, batch: w.batch,
+	}
 	if w.hasNewStrengths {
 		edits.strength = 0.2 + float64(i)/10
 	}

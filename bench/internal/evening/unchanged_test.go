@@ -139,8 +139,9 @@ func TestUnchangedFigures(t *testing.T) {
 }
 
 func TestParseCounters(t *testing.T) {
-	got := parseCounters("distorch: this prompt was sampled ahead on attic\nPrompt executed\n", "read a.safetensors\nload Flux2\ntrace 2.5\ncall 1.5\ncall 0.25\n")
-	if want := (unchangedCounters{served: 1, loads: 2, traces: 1, localSeconds: 1.75}); got != want {
+	const standInLog = "read a.safetensors\nload Flux2\ntrace 2.5\ncall 1.5\nforward \nout-of-memory 9\ncall 0.25\n"
+	got := parseCounters("distorch: this prompt was sampled ahead on attic\nPrompt executed\n", standInLog)
+	if want := (unchangedCounters{served: 1, loads: 2, traces: 1, forwards: 1, memoryErrors: 1, localSeconds: 1.75}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/harness"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 const (
@@ -26,17 +27,19 @@ const (
 
 // addCustomNodes gives ComfyUI the first GPU of the first PC.
 func (h *eveningHome) addCustomNodes() error {
-	return installStandIn(h.options, h.inComfyUI(""), h.gpuFolder(pcName(0)), 0)
+	return installStandIn(h.options, h.inComfyUI(""), h.gpuFolder(pcName(0)), 0, h.memory[0].ram)
 }
 
 // installStandIn makes the ComfyUI in base compute on one GPU of the simulated PC in gpuFolder. It also installs the
-// node packs in the folder -packs.
-func installStandIn(o *harness.Options, base, gpuFolder string, gpu int) error {
+// node packs in the folder -packs. With a ram of 0, ComfyUI sees this machine's RAM.
+func installStandIn(o *harness.Options, base, gpuFolder string, gpu int, ram tensor.Bytes) error {
 	cache, err := locateCache(o)
 	if err != nil {
 		return err
 	}
-	settings, err := json.Marshal(map[string]any{"pc": gpuFolder, "gpu": gpu, "traces": filepath.Join(cache, "traces")})
+	settings, err := json.Marshal(map[string]any{
+		"pc": gpuFolder, "gpu": gpu, "ram_bytes": int64(ram), "traces": filepath.Join(cache, "traces"),
+	})
 	err = errors.Join(err, os.WriteFile(filepath.Join(base, "local-gpu.json"), settings, 0o600))
 	targets := []string{localStandInNodes, grainNodes}
 	if o.Packs != "" {
@@ -67,7 +70,7 @@ func listPacks(dir string) (packs []string, err error) {
 
 // startAlone ends the coordinator, removes distorch's node pack and starts ComfyUI.
 func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
-	if _, err := (simulatedPC{rtx3060}).create(ctx, h.options, h.gpuFolder(pcName(0))); err != nil {
+	if _, err := (simulatedPC{rtx3060}).create(ctx, h.options, h.gpuFolder(pcName(0)), 0); err != nil {
 		return err
 	}
 	nodes := h.inComfyUI("custom_nodes")
@@ -77,7 +80,7 @@ func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
 	return h.launchComfyUI(ctx)
 }
 
-// startWithOtherPC starts both agents and ComfyUI, and turns on "Use my other GPUs".
+// startWithOtherPC starts both agents and ComfyUI, with the settings of a new setup.
 func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) error {
 	if err := errors.Join(h.addCustomNodes(), h.linkFiles(calibrationFile)); err != nil {
 		return err
@@ -93,7 +96,7 @@ func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) erro
 	if err := h.addModel(ctx, m); err != nil {
 		return err
 	}
-	return h.Comfy.Call(ctx, "/settings/distorch.useOtherPCs", true, nil)
+	return h.storeNewSetup(ctx)
 }
 
 func (h *eveningHome) readLog() string {
@@ -106,14 +109,24 @@ type unchangedCounters struct {
 	served       int        // prompts that were sampled ahead
 	loads        int        // reads of a local model's file, and transfers of its weights to the GPU
 	traces       int        // calls that ComfyUI's stand-in had to trace, which takes real time
+	forwards     int        // calls of ComfyUI's own diffusion models
+	memoryErrors int        // out-of-memory errors of ComfyUI's own models
 	localSeconds float64    // GPU time of ComfyUI's own models
 	agentSeconds [2]float64 // GPU time, by PC
 	comfyUI      float64    // CPU time, without the child
 }
 
 func (c unchangedCounters) since(before unchangedCounters) unchangedCounters {
-	agents := [2]float64{c.agentSeconds[0] - before.agentSeconds[0], c.agentSeconds[1] - before.agentSeconds[1]}
-	return unchangedCounters{c.served - before.served, c.loads - before.loads, c.traces - before.traces, c.localSeconds - before.localSeconds, agents, c.comfyUI - before.comfyUI}
+	return unchangedCounters{
+		served:       c.served - before.served,
+		loads:        c.loads - before.loads,
+		traces:       c.traces - before.traces,
+		forwards:     c.forwards - before.forwards,
+		memoryErrors: c.memoryErrors - before.memoryErrors,
+		localSeconds: c.localSeconds - before.localSeconds,
+		agentSeconds: [2]float64{c.agentSeconds[0] - before.agentSeconds[0], c.agentSeconds[1] - before.agentSeconds[1]},
+		comfyUI:      c.comfyUI - before.comfyUI,
+	}
 }
 
 func (c unchangedCounters) describe() string {
@@ -138,6 +151,10 @@ func parseCounters(comfyLog, standInLog string) (c unchangedCounters) {
 			c.loads++
 		case "trace":
 			c.traces++
+		case "forward":
+			c.forwards++
+		case "out-of-memory":
+			c.memoryErrors++
 		case "call":
 			seconds, _ := strconv.ParseFloat(detail, 64) // the stand-in writes a number
 			c.localSeconds += seconds

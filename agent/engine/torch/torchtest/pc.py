@@ -49,6 +49,7 @@ MODELS = {
     "rtx2080ti": Model("NVIDIA GeForce RTX 2080 Ti", "sm_75", 11264),
     "rtx3060": Model("NVIDIA GeForce RTX 3060", "sm_86", 12288),
     "rtx3090": Model("NVIDIA GeForce RTX 3090", "sm_86", 24576),
+    "rtx4060-laptop": Model("NVIDIA GeForce RTX 4060 Laptop GPU", "sm_89", 8192),
     "rtx4090": Model("NVIDIA GeForce RTX 4090", "sm_89", 24576),
     "rtx5090": Model("NVIDIA GeForce RTX 5090", "sm_120", 32768),
     "rx6800": Model("AMD Radeon RX 6800", "gfx1030", 16384),
