@@ -30,8 +30,13 @@ def read() -> dict[str, Any] | None:
 
 
 def write(name: str, value: Any) -> bool:
-    """Changes one setting. Returns False, and changes nothing, if the others are unreadable. Raises OSError."""
+    """Changes one setting, as write_all does."""
+    return write_all({name: value})
+
+
+def write_all(values: dict[str, Any]) -> bool:
+    """Changes settings in one write. Returns False, and changes nothing, if the others are unreadable. Raises OSError."""
     if (stored := read()) is None:
         return False
-    private_file.write(os.path.realpath(find_file()), json.dumps({**stored, name: value}, indent=4))
+    private_file.write(os.path.realpath(find_file()), json.dumps({**stored, **values}, indent=4))
     return True

@@ -20,15 +20,15 @@ from typing import Any
 
 from .. import connection
 from ..host import user_settings
-from . import data_dirs, gpu_count, marker, program, screens
+from . import data_dirs, gpu_count, marker, program, screens, switch
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, SetupError
 from .screens import Screen
+from .switch import USE_OTHER_PCS
 
 log = logging.getLogger("distorch")
 
-USE_OTHER_PCS = "distorch.useOtherPCs"
 BUSY_SECONDS, IDLE_SECONDS = 0.5, 2.0  # between two polls of the manager
 IDLE_STATES = ("new", "ready", "paused", "external", "failed")
 MAX_BACKOFF_SECONDS = 300
@@ -36,7 +36,6 @@ STABLE_SECONDS = 120.0  # after which a running manager's earlier crashes no lon
 REPORTED_CRASHES = 3  # in a row, which the tab reports as a failure
 CLICK_SECONDS = 2.0  # that a request waits for its click's result, which a later poll shows otherwise
 STALE = "That button is no longer available."
-SWITCHED_ON = '"Use my other GPUs" is now on.'
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,8 +65,8 @@ class Supervisor:
     def describe(self) -> dict[str, Any]:
         """Returns the content for the page, which has no secret. Any thread may call it."""
         content = {"screen": self._find_screen(), "error": self._error, "connected": connection.given()}
-        if self._switched_on_at and (user_settings.read() or {}).get(USE_OTHER_PCS) is True:
-            content["notice"] = {"pairing": self._switched_on_at, "text": SWITCHED_ON}
+        if self._switched_on_at and (notice := switch.describe()):
+            content["notice"] = {"pairing": self._switched_on_at, "text": notice}
         return content
 
     def click(self, action: str, value: str) -> dict[str, Any]:
@@ -184,9 +183,9 @@ class Supervisor:
         awaits_line = reply.role == "first" and state != "external"
         connection.set_managed(reply.connection or ("" if awaits_line else None))
         pairings = reply.pairings if state == "new" else known.pairings
-        if reply.role == "first" and reply.pairings > pairings and user_settings.write(USE_OTHER_PCS, True):
+        if reply.role == "first" and reply.pairings > pairings and switch.turn_on(is_first_pairing=not pairings):
             pairings = self._switched_on_at = reply.pairings
-            log.info("distorch: %s", SWITCHED_ON)
+            log.info("distorch: %s", switch.describe())
         self._marker = Marker(known.program_dir, reply.data_dir or known.data_dir, pairings)
         if self._marker != marker.read():
             marker.write(self._marker)

@@ -29,6 +29,8 @@ from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
 
 HERE = pathlib.Path(__file__).resolve().parent
+ROUTE = "distorch.route"
+SHARES = "distorch.shareSingleImages"
 GREETING = {"python": "pythön"}
 OWN = {"Host": "127.0.0.1:8188", "Origin": "http://127.0.0.1:8188", "Sec-Fetch-Site": "same-origin"}
 
@@ -207,14 +209,35 @@ class Supervision(Archive):
         self.assertIsNone(user_settings.read())
         private_file.write(user_settings.find_file(), '{"other": 1}')
         self.supervisor.step()
-        self.assertEqual(user_settings.read(), {"other": 1, USE_OTHER_PCS: True})
-        self.assertIn("Use my other GPUs", self.supervisor.describe()["notice"]["text"])
+        self.assertEqual(user_settings.read(), {"other": 1, USE_OTHER_PCS: True, ROUTE: "automatic", SHARES: True})
+        self.assertRegex(self.supervisor.describe()["notice"]["text"], "Use my other GPUs.*Automatic")
         user_settings.write(USE_OTHER_PCS, False)
         self.assertNotIn("notice", self.supervisor.describe())
         self.restart_comfyui()
         for pairings, is_on in ((1, False), (2, True)):
             self.poll(self.ready(pairings=pairings))
             self.assertIs(user_settings.read()[USE_OTHER_PCS], is_on)
+
+    def test_only_a_new_setup_gets_the_automatic_route(self):
+        automatic = {ROUTE: "automatic", SHARES: True}
+        cases = (  # Each has the stored settings, and the values that the next pairing adds.
+            ({USE_OTHER_PCS: False}, automatic),
+            ({USE_OTHER_PCS: False}, {}),
+            ({USE_OTHER_PCS: True}, {}),
+            ({SHARES: False}, {ROUTE: "automatic"}),
+            ({ROUTE: "here"}, {SHARES: True}),
+        )
+        self.begin(self.ready())
+        for pairings, (stored, added) in enumerate(cases, 1):
+            private_file.write(user_settings.find_file(), json.dumps(stored))
+            self.poll(self.ready(pairings=pairings))
+            self.assertEqual(user_settings.read(), {**stored, **added, USE_OTHER_PCS: True})
+            self.assertEqual("Automatic" in self.supervisor.describe()["notice"]["text"], ROUTE in added)
+
+    def test_first_pairing_keeps_the_route_of_a_cluster_that_commands_have_set_up(self):
+        user_settings.write(USE_OTHER_PCS, True)
+        self.begin(self.ready(pairings=1))
+        self.assertEqual(user_settings.read(), {USE_OTHER_PCS: True})
 
 
 class BadPrograms(Archive):
