@@ -6,7 +6,7 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { drawSides, element, openDialog } from "./dialog.js";
-import { describePrompt, post, readSetting, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { describePrompt, post, readSetting, SHARE_IMAGES, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 
 /**
  * @typedef {import("./dialog.js").Frames} Frames
@@ -18,7 +18,6 @@ import { describePrompt, post, readSetting, USE_OTHER_PCS, writeSetting } from "
 
 const TITLE = "Check with my workflow";
 const ROUTE = "/distorch/workflow-check";
-const SHARE_IMAGES = "distorch.shareSingleImages";
 const NOTE =
   "Each time is one measurement. Loading includes copying the models, and does not count for the speed. " +
   "Another GPU rounds differently, so details can change. It is a fault if the middle image is noise or black.";

@@ -51,8 +51,11 @@ function drawRunButtons(names) {
   return [element("div", "distorch-actions", ...buttons), result];
 }
 
-/** Returns the element with the controls, and the function that updates them. */
-export function mountGPUControls() {
+/**
+ * Returns the element with the controls, and the function that updates them.
+ * @param {HTMLElement} route It is placed below the switch.
+ */
+export function mountGPUControls(route) {
   const box = Object.assign(document.createElement("input"), { type: "checkbox" });
   box.onchange = () => writeSetting(USE_OTHER_PCS, box.checked);
   const rows = element("div", "");
@@ -63,7 +66,8 @@ export function mountGPUControls() {
     "div",
     "",
     element("label", "distorch-switch", box, "Use my other GPUs"),
-    element("p", "distorch-soft", "They sample queued prompts, and your workflow stays unchanged."),
+    element("p", "distorch-soft", "They compute prompts, and your workflow stays unchanged."),
+    route,
     rows,
     buttons,
   );

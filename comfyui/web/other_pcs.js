@@ -9,6 +9,15 @@ import { app } from "../../scripts/app.js";
 export const USE_OTHER_PCS = "distorch.useOtherPCs";
 // This setting maps a GPU's key to the user's choice. A GPU without an entry keeps its default.
 export const GPU_CHOICES = "distorch.gpus";
+// This setting is "automatic", "here", "together" or a GPU's key. It is empty in a setup that is older than routes.
+export const ROUTE = "distorch.route";
+// This setting maps the file name of a diffusion model to such a choice, which overrides ROUTE.
+export const MODEL_ROUTES = "distorch.modelRoutes";
+export const ROUTE_OFFER_DISMISSED = "distorch.routeOfferDismissed";
+export const SHARE_IMAGES = "distorch.shareSingleImages";
+export const AUTOMATIC = "automatic";
+// setup/switch.py stores the same values after a first pairing.
+export const AUTOMATIC_SETTINGS = { [ROUTE]: AUTOMATIC, [SHARE_IMAGES]: true };
 const PREPARE_NEXT = "distorch.prepareNext";
 const ALLOWED_PACKS = "distorch.allowedPacks";
 const DECLINED_PACKS = "distorch.declinedPacks";
@@ -24,6 +33,54 @@ export const readSetting = (id) => app.extensionManager?.setting.get(id);
  * @param {unknown} value
  */
 export const writeSetting = async (id, value) => await app.extensionManager?.setting.set(id, value);
+
+/**
+ * Returns the settings as ComfyUI has stored them. The page's copy lacks the changes of other pages and of the setup.
+ * @returns {Promise<Record<string, unknown>>}
+ */
+export async function readStoredSettings() {
+  const answer = await api.fetchApi("/settings");
+  if (!answer.ok) throw new Error(`ComfyUI answers with status ${answer.status}`);
+  return await answer.json();
+}
+
+/**
+ * Stores settings in one write, and then updates the page's copy. writeSetting alone would skip a value that this copy
+ * has already, and would not notice a refusal.
+ * @param {Record<string, unknown>} values
+ */
+export async function storeSettings(values) {
+  const answer = await post("/settings", values);
+  if (!answer.ok) throw new Error(`ComfyUI answers with status ${answer.status}`);
+  for (const [id, value] of Object.entries(values)) await writeSetting(id, value);
+}
+
+/** Updates the page's copy of the settings that a pairing has stored. */
+export async function copyPairingSettings() {
+  const stored = await readStoredSettings();
+  await writeSetting(USE_OTHER_PCS, true);
+  for (const id of Object.keys(AUTOMATIC_SETTINGS)) if (id in stored) await writeSetting(id, stored[id]);
+}
+
+// It is true if the switch had never been stored when this page was loaded, until the switch is turned on.
+let isNewSetup = false;
+
+/** Gives a new setup the route Automatic, and says so. Values that the user has stored stay. */
+async function adoptAutomaticRoute() {
+  isNewSetup = false;
+  const stored = await readStoredSettings();
+  const missing = Object.fromEntries(Object.entries(AUTOMATIC_SETTINGS).filter(([id]) => stored[id] == null));
+  await storeSettings(missing);
+  if (!(ROUTE in missing)) return;
+  const detail = 'The route is "Automatic": each prompt runs on the GPUs that finish it first.';
+  app.extensionManager?.toast.add({ severity: "info", summary: "distorch", detail, life: 8000 });
+}
+
+/** @param {unknown} isOn The switch's new value, from the tab or from ComfyUI's dialog. */
+function followSwitch(isOn) {
+  if (isOn && isNewSetup)
+    adoptAutomaticRoute().catch((error) => console.warn("distorch: cannot store the route:", error));
+}
 
 /**
  * Returns the body with which Run would queue the open workflow.
@@ -79,15 +136,42 @@ function hasCapturingNode(graph) {
 }
 
 let reporting = Promise.resolve();
+let isReportDue = true; // The open workflow may differ from the reported one.
+let reportedPrompt = ""; // This is the JSON of the prompt that ComfyUI has, or "" if that is unknown.
 
-/** Tells ComfyUI which prompt Run would queue now. The reports stay in order. */
+/** Returns whether the tab shows the next prompt's route now. */
+function isRouteVisible() {
+  const tab = /** @type {HTMLElement | null} */ (document.querySelector(".distorch-tab"));
+  return readSetting(USE_OTHER_PCS) === true && !document.hidden && Boolean(tab?.offsetParent);
+}
+
+async function postNext() {
+  const body = hasCapturingNode(app.rootGraph ?? app.graph) ? { prompt: null } : await describePrompt();
+  const prompt = JSON.stringify(body.prompt);
+  // Moving a node changes only the workflow. That matters to a job, but not to the route.
+  if (prompt === reportedPrompt && !readSetting(PREPARE_NEXT)) return;
+  reportedPrompt = "";
+  if ((await post("/distorch/next", body)).ok) reportedPrompt = prompt;
+}
+
+/** Tells ComfyUI which prompt Run would queue now, if a job or the tab needs that. The reports stay in order. */
 function reportNext() {
-  if (!readSetting(PREPARE_NEXT)) return;
+  isReportDue = !readSetting(PREPARE_NEXT) && !isRouteVisible();
+  if (isReportDue) return;
   reporting = reporting
-    .then(async () => {
-      await post("/distorch/next", hasCapturingNode(app.rootGraph ?? app.graph) ? {} : await describePrompt());
-    })
+    .then(postNext)
     .catch((error) => console.warn("distorch: cannot report the next prompt:", error));
+}
+
+/** Makes the next report complete, because ComfyUI may have lost the prompt, or may judge it differently now. */
+export function expireReport() {
+  isReportDue = true;
+  reportedPrompt = "";
+}
+
+/** Sends the report that was left out while the tab was hidden or the switch was off. */
+export function reportNextIfDue() {
+  if (isReportDue && isRouteVisible()) reportNext();
 }
 
 app.registerExtension({
@@ -101,19 +185,28 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 3,
       tooltip:
-        "Your other GPUs, in this PC or in others, sample queued prompts of unchanged workflows. Their images differ from ComfyUI's own by rounding.",
+        "Your other GPUs, in this PC or in others, compute prompts of unchanged workflows. The distorch tab shows and changes each prompt's route. Their images can differ from ComfyUI's own by rounding.",
+      onChange: followSwitch,
+    },
+    { id: ROUTE, name: "Where prompts run", type: "hidden", defaultValue: "" },
+    { id: MODEL_ROUTES, name: "Where the prompts of each model run", type: "hidden", defaultValue: {} },
+    {
+      id: ROUTE_OFFER_DISMISSED,
+      name: "The offer of automatic routes is dismissed",
+      type: "hidden",
+      defaultValue: false,
     },
     { id: GPU_CHOICES, name: "GPUs that are switched on or off", type: "hidden", defaultValue: {} },
     { id: DECLINED_PACKS, name: "Node packs that were not allowed during setup", type: "hidden", defaultValue: "" },
     {
-      id: "distorch.shareSingleImages",
+      id: SHARE_IMAGES,
       category: ["distorch", "Queue", "Single images"],
       name: "Also share single images",
       type: "boolean",
       defaultValue: false,
       sortOrder: 2,
       tooltip:
-        "With Use my other GPUs, a workflow runs on the whole cluster if one image gains clearly, as with guidance, a batch or a faster second GPU.",
+        "With Use my other GPUs, a single prompt runs on a faster GPU, or on all GPUs together, if it gains clearly. If you turn this off, the route Automatic keeps it on this GPU, unless it cannot run here.",
     },
     {
       id: PREPARE_NEXT,
@@ -146,10 +239,22 @@ app.registerExtension({
         "Folder names, separated by commas. They are needed only if the distorch tab names packs that this system cannot confine.",
     },
   ],
+  afterConfigureGraph: expireReport,
+  nodeCreated: expireReport, // Opening a workflow in the API format calls no other hook.
   setup() {
+    readStoredSettings()
+      .then((stored) => {
+        isNewSetup = stored[USE_OTHER_PCS] == null;
+      })
+      .catch((error) => console.warn("distorch: cannot read the settings:", error));
     /** @type {number | undefined} */
     let timer;
-    api.addEventListener("promptQueued", reportNext);
+    document.addEventListener("visibilitychange", expireReport); // Another page may have reported its workflow.
+    api.addEventListener("reconnected", expireReport);
+    api.addEventListener("promptQueued", () => {
+      expireReport();
+      reportNext();
+    });
     api.addEventListener("graphChanged", () => {
       clearTimeout(timer);
       timer = setTimeout(reportNext, EDIT_MILLISECONDS);

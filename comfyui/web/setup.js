@@ -5,7 +5,7 @@
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
-import { USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { copyPairingSettings } from "./other_pcs.js";
 import { drawFix, drawLimit } from "./sidebar.js";
 import { element, isolated } from "./sidebar_elements.js";
 
@@ -229,7 +229,7 @@ export function mountSetup(tab) {
     if (content.screen.state === "removed") appliedPairing = 0;
     if (content.notice && content.notice.pairing !== appliedPairing) {
       appliedPairing = content.notice.pairing;
-      await writeSetting(USE_OTHER_PCS, true);
+      await copyPairingSettings();
     }
   }
   function poll() {

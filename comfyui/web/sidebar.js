@@ -9,10 +9,11 @@ import { makeCheckSections } from "./check.js";
 import { mountChecks } from "./check_status.js";
 import { mountGPUControls } from "./gpu_controls.js";
 import { drawRetry, mountHealth } from "./health.js";
-import { allowPacks } from "./other_pcs.js";
+import { allowPacks, expireReport, reportNextIfDue } from "./other_pcs.js";
+import { mountRoute } from "./route.js";
 import { mountSetup } from "./setup.js";
 import { mountPackQuestion } from "./setup_packs.js";
-import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
+import { drawButton, drawTimes, element, fill, isolated, pair } from "./sidebar_elements.js";
 
 /**
  * @typedef {{ checks?: import("./check_status.js").Check[] } & import("./health.js").Health} Checks
@@ -25,7 +26,7 @@ import { drawButton, element, isolated, pair } from "./sidebar_elements.js";
  * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
  * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
  * @typedef {{ skipped: string[], unanswered?: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ gpus?: import("./gpu_controls.js").GPU[], other_pcs?: string[] }} OtherGPUs
+ * @typedef {{ gpus?: import("./gpu_controls.js").GPU[], other_pcs?: string[], route?: import("./route.js").Route | null }} OtherGPUs
  * @typedef {OtherGPUs & { note: string, prompts: Prompt[], packs?: Packs, returned?: string[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
  * @typedef {{ severity: string, what: string, fix: string }} Limit
@@ -44,37 +45,11 @@ function size(bytes) {
 }
 
 /**
- * Returns a part of a bar, or a legend's swatch.
- * @param {string} colour
- */
-function fill(colour, fraction = 0) {
-  const made = element("i", "");
-  made.style.background = colour;
-  if (fraction) made.style.width = `${100 * fraction}%`;
-  return made;
-}
-
-/**
  * @param {Model[]} models
  * @param {string | undefined} deployment
  */
 function colourOf(models, deployment) {
   return COLOURS[models.findIndex((m) => m.name === deployment) % COLOURS.length] ?? "var(--distorch-other)";
-}
-
-/**
- * Returns a bar for each time. The last row is the one that the others are compared with.
- * @param {Row[]} rows
- */
-function drawTimes(rows) {
-  const longest = Math.max(...rows.map((row) => row.time));
-  return rows.flatMap((row, i) => {
-    const colour = i < rows.length - 1 ? "var(--distorch-accent)" : "var(--distorch-other)";
-    return [
-      pair(isolated(row.label), row.text ?? ""),
-      element("div", "distorch-bar", fill(colour, row.time / longest)),
-    ];
-  });
 }
 
 /** @param {Measured} measured */
@@ -279,7 +254,8 @@ function mount(container) {
   const [returned, lastQueue] = [element("section", ""), element("section", "")];
   const packs = element("section", "");
   const packQuestion = mountPackQuestion();
-  const controls = mountGPUControls();
+  const route = mountRoute(refresh);
+  const controls = mountGPUControls(route.root);
   const machinesTitle = element("h3", "");
   const health = mountHealth();
   const limits = element("section", "");
@@ -319,11 +295,13 @@ function mount(container) {
   async function refresh() {
     if (isReading || document.hidden || tab.offsetParent === null) return;
     isReading = true;
+    reportNextIfDue();
     const content = await read();
     isReading = false;
     const names = content.lookahead?.other_pcs ?? [];
     checking.update(names);
     controls.update(content.lookahead?.gpus ?? [], names);
+    route.update(content.lookahead?.route ?? null);
     if (shown === JSON.stringify(content)) return; // keeps the user's text selection
     shown = JSON.stringify(content);
     const loaded = content.models ?? [];
@@ -358,6 +336,7 @@ function mount(container) {
     result.replaceChildren(isolated(text));
     button.disabled = false;
   };
+  expireReport();
   const timer = setInterval(refresh, POLL_MILLISECONDS);
   requestAnimationFrame(refresh);
   const stopSetup = mountSetup(tab);

@@ -650,7 +650,7 @@ class EveryClass(Check):
 
 # The classes of checks in order, each with its approximate seconds on one core.
 ORDER = {
-    sidebar_tab.SidebarTab: 40,
+    sidebar_tab.SidebarTab: 90,
     moved_workflow.MovedWorkflow: 30,
     quality_dialog.QualityDialog: 40,
     Equality: 120,

@@ -25,10 +25,24 @@ try {
   const stored = page.waitForResponse((answer) => answer.url().endsWith("/settings/distorch.useOtherPCs"));
   await tab.getByLabel("Use my other GPUs").check();
   await stored;
-  await page.evaluate(async (nodes) => {
+  await page.evaluate((nodes) => window.app.loadApiJson(nodes, "unchanged"), prompt);
+
+  // The route appears before Run, and follows the menu.
+  const card = tab.locator(".distorch-route");
+  await card.filter({ hasText: /Next promptRuns on this GPU.*Only for demo/ }).waitFor();
+  await page.screenshot({ path: join(out, "other-pcs-offer.png") });
+  const attic = await card.locator("option", { hasText: /^attic/ }).getAttribute("value");
+  await card.getByRole("combobox").selectOption(attic);
+  await card.filter({ hasText: "Next promptRuns on attic" }).waitFor();
+  await card.getByRole("button", { name: "Use Automatic" }).waitFor({ state: "hidden" });
+  await page.screenshot({ path: join(out, "other-pcs-route.png") });
+  await card.getByRole("combobox").selectOption("This GPU only");
+  await card.filter({ hasText: "Next promptRuns on this GPU" }).waitFor();
+
+  await page.evaluate(async () => {
+    await window.app.extensionManager.setting.set("distorch.route", "");
     await window.app.extensionManager.setting.set("distorch.prepareNext", true);
-    await window.app.loadApiJson(nodes, "unchanged");
-  }, prompt);
+  });
 
   const run = () => page.evaluate(() => window.app.queuePrompt(0, 1));
   await run();

@@ -7,6 +7,7 @@ import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch, press } from "../../../test/page/harness/browser.mjs";
+import { checkRoute } from "./route_menu.mjs";
 import { checkGPUControls, checkPackQuestion, checkSetupGuard, checkSetupScreens } from "./setup_screens.mjs";
 
 const { url, prompt, line, lineFile, out } = JSON.parse(readFileSync(0, "utf8"));
@@ -52,6 +53,7 @@ try {
   await unload.waitFor({ state: "hidden" });
   await tab.locator("b", { hasText: "test-f32" }).waitFor(); // an operator's deployment stays
 
+  await checkRoute(page, url, out);
   await checkGPUControls(page, out);
   await checkPackQuestion(page, out);
 

@@ -5,7 +5,12 @@
 export const api: {
   clientId?: string;
   fetchApi(route: string, options?: RequestInit): Promise<Response>;
-  addEventListener(event: "promptQueued" | "graphChanged", listener: () => void): void;
+  addEventListener(event: "promptQueued" | "graphChanged" | "reconnected", listener: () => void): void;
   addEventListener<T>(event: "distorch_check", listener: (event: CustomEvent<T>) => void): void;
+  addEventListener(
+    event: "progress_text",
+    listener: (event: CustomEvent<{ nodeId: string; text: string }>) => void,
+    options: AddEventListenerOptions,
+  ): void;
   apiURL(route: string): string;
 };

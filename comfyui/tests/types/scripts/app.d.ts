@@ -47,6 +47,7 @@ interface Setting {
   defaultValue: boolean | string;
   sortOrder: number;
   tooltip: string;
+  onChange?(value: unknown, previous: unknown): void;
 }
 
 interface HiddenSetting {
@@ -60,6 +61,7 @@ interface Extension {
   name: string;
   settings?: (Setting | HiddenSetting)[];
   setup?(): void;
+  afterConfigureGraph?(): void;
   nodeCreated?(node: GraphNode): void;
   getNodeMenuItems?(node: GraphNode): { content: string; callback(): void }[];
 }
@@ -70,7 +72,7 @@ export const app: {
   refreshComboInNodes?(): Promise<void>;
   graph?: Graph;
   rootGraph?: Graph;
-  canvas?: { selected_nodes: Record<string, GraphNode> };
+  canvas?: { selected_nodes: Record<string, GraphNode>; graph?: { getNodeById(id: string): GraphNode | null } };
   extensionManager?: {
     registerSidebarTab?(tab: SidebarTab): void;
     setting: { get(id: string): unknown; set(id: string, value: unknown): Promise<void> };

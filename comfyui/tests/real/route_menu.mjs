@@ -1,0 +1,278 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// Tests the route in an open sidebar tab, with prepared answers and ComfyUI's real settings.
+
+import assert from "node:assert/strict";
+import { join } from "node:path";
+
+const SIDEBAR = "**/distorch/sidebar";
+const NEXT = "**/distorch/next";
+const MODEL = "flux1-dev.safetensors";
+const MARKUP = "<img src=x>\u202e";
+const CHOICES = [
+  { value: "automatic", label: "Automatic" },
+  { value: "here", label: "This GPU only" },
+  { value: "attic-key", label: "attic (RTX 4090)" },
+  { value: "together", label: "All together" },
+];
+
+const makeTime = (label, seconds, isMeasured) => ({ label, seconds, is_measured: isMeasured });
+const makeRoute = (next, more) => ({
+  choice: "automatic",
+  choices: CHOICES,
+  model: MODEL,
+  is_for_model: false,
+  is_offered: false,
+  next: next && { is_preview: true, route: "elsewhere", times: [], files: [], warning: "", ...next },
+  ...more,
+});
+const makeLong = (start) => `${start}${MARKUP} ${"W".repeat(100)} ${"word ".repeat(400)}`.slice(0, 2000);
+const HERE = {
+  route: "here",
+  headline: "Runs on this GPU",
+  reason: "No other GPU is clearly faster.",
+  times: [makeTime("On this GPU", 3.5, true), makeTime("On attic", 14.2, false)],
+};
+const MANY_GPUS = Array.from({ length: 8 }, (_, i) => ({ value: `key${i}`, label: makeLong(`pc${i}`) }));
+
+// Each state has a text that only its drawing contains.
+const STATES = {
+  empty: [makeRoute(null, { model: "" }), "Open a workflow"],
+  here: [makeRoute(HERE), /On this GPU3.5 s, measuredOn attic14 s, expected.*RouteAutomatic/],
+  elsewhere: [
+    makeRoute({
+      headline: "Runs on attic",
+      reason: "attic is 6.9 times as fast as this GPU.",
+      times: [makeTime("On attic", 3.5, false), makeTime("On this GPU", 24, true)],
+    }),
+    /Next promptRuns on attic.*6.9 times/,
+  ],
+  together: [
+    makeRoute(
+      {
+        is_preview: false,
+        route: "together",
+        headline: "Runs on all GPUs together",
+        reason: "You have chosen this route.",
+        times: [makeTime("All together", 410, true), makeTime("On this GPU", 780, true)],
+      },
+      { choice: "together", is_for_model: true },
+    ),
+    /The last prompt.*6.8 min.*13 min.*Other models: Automatic/,
+  ],
+  files: [
+    makeRoute({
+      headline: "Runs on attic",
+      reason: "This PC lacks a model file.",
+      times: [makeTime("On attic", 0.84, false)],
+      files: [
+        { name: MODEL, pcs: ["attic"] },
+        { name: "t5xxl_fp16.safetensors", pcs: ["attic", "loft"] },
+      ],
+    }),
+    "t5xxl_fp16.safetensors is on attic, loft.",
+  ],
+  warning: [
+    makeRoute({ ...HERE, warning: "attic is off, so this GPU computes the prompt." }, { choice: "removed-key" }),
+    /attic is off.*A GPU that is not connected/,
+  ],
+  long: [
+    makeRoute(
+      {
+        headline: makeLong("Runs on "),
+        reason: makeLong("The reason "),
+        warning: makeLong("The warning "),
+        times: [makeTime(makeLong("On "), 3.5, false), makeTime("On this GPU", 24, true)],
+        files: [{ name: makeLong("../"), pcs: MANY_GPUS.map(({ label }) => label) }],
+      },
+      { choice: "key7", choices: [...CHOICES, ...MANY_GPUS], model: makeLong("") },
+    ),
+    "The reason <img src=x>\\u202e",
+  ],
+  offer: [makeRoute(HERE, { choice: "", is_offered: true }), "As before"],
+};
+
+/** The tab, with a server whose lookahead.route the test sets. */
+class Scene {
+  constructor(page, url) {
+    this.page = page;
+    this.settingsURL = `${url}/api/settings`;
+    this.root = page.locator(".distorch-route");
+    this.menu = this.root.getByRole("combobox");
+    this.route = null;
+  }
+
+  async show(route, text) {
+    this.route = route;
+    await this.root.filter({ hasText: text }).waitFor();
+  }
+
+  /** Waits until ComfyUI has stored these values, and the page has copied them. */
+  async expectStored(values) {
+    const entries = Object.entries(values).map(([name, value]) => [`distorch.${name}`, value]);
+    const hasCopied = (wanted) =>
+      wanted.every(
+        ([id, value]) => JSON.stringify(window.app.extensionManager.setting.get(id)) === JSON.stringify(value),
+      );
+    await this.page.waitForFunction(hasCopied, entries);
+    const stored = await this.readStored();
+    for (const [id, value] of entries) assert.deepEqual(stored[id], value, id);
+  }
+
+  async readStored() {
+    return await (await this.page.request.get(this.settingsURL)).json();
+  }
+
+  setInPage(name, value) {
+    return this.page.evaluate((entry) => window.app.extensionManager.setting.set(...entry), [name, value]);
+  }
+
+  async awaitPolls(count) {
+    for (let i = 0; i < count; i++) await this.page.waitForResponse(SIDEBAR);
+  }
+}
+
+async function checkStates(scene, out) {
+  const { page, root } = scene;
+  const palettes = ["dark", "light"];
+  for (const [name, [route, text]] of Object.entries(STATES)) {
+    await scene.show(route, text);
+    assert.equal(await root.locator("img").count(), 0, "a name became markup");
+    assert.ok(await root.evaluate((card) => card.scrollWidth <= card.clientWidth), `${name} is too wide`);
+    assert.ok((await root.boundingBox()).height < 800, `${name} fills the tab`);
+    assert.equal(await scene.menu.inputValue(), route.choice);
+    assert.equal(await root.getByRole("button", { name: "Use Automatic" }).isVisible(), route.is_offered);
+    for (const palette of palettes) {
+      await scene.setInPage("Comfy.ColorPalette", palette);
+      await page.waitForFunction((isDark) => !!document.querySelector(".dark-theme") === isDark, palette === "dark");
+      await page.locator("section", { has: root }).screenshot({ path: join(out, `route-${name}-${palette}.png`) });
+    }
+    palettes.reverse(); // The next state begins with the current theme.
+  }
+}
+
+async function checkOpenMenu(scene) {
+  await scene.show(...STATES.here);
+  await scene.menu.click();
+  await scene.show(...STATES.long);
+  assert.equal(await scene.menu.locator("option").count(), CHOICES.length, "the open menu was redrawn");
+  assert.ok(await scene.menu.evaluate((menu) => menu.matches(":open")), "the menu was closed");
+  scene.route = STATES.here[0];
+  await scene.page.keyboard.press("ArrowDown");
+  await scene.page.keyboard.press("Enter");
+  await scene.expectStored({ route: "here" });
+}
+
+async function checkChoices(scene) {
+  const { page, menu, root } = scene;
+  await scene.show(...STATES.here);
+  await scene.setInPage("distorch.shareSingleImages", false);
+  await menu.selectOption("Automatic");
+  await scene.expectStored({ route: "automatic", shareSingleImages: true });
+
+  const others = { "of-another-page.safetensors": "here" };
+  await page.request.post(scene.settingsURL, { data: { "distorch.modelRoutes": others } });
+  const box = root.getByLabel(`Only for ${MODEL}`);
+  scene.route = makeRoute(HERE, { is_for_model: true });
+  await box.check();
+  await menu.selectOption("attic (RTX 4090)");
+  await scene.expectStored({ route: "automatic", modelRoutes: { ...others, [MODEL]: "attic-key" } });
+  await box.uncheck();
+  await scene.expectStored({ route: "automatic", modelRoutes: others });
+
+  scene.route = STATES.here[0];
+  await page.route("**/api/settings", (request) => request.fulfill({ status: 500 }));
+  await menu.selectOption("All together");
+  await root.getByRole("alert").getByText("was not saved").waitFor();
+  await page.waitForFunction(() => document.querySelector(".distorch-route select").value === "automatic");
+  await page.unroute("**/api/settings");
+}
+
+async function checkOffer(scene) {
+  const { root, menu } = scene;
+  await scene.setInPage("distorch.route", "");
+  await scene.setInPage("distorch.shareSingleImages", false);
+  await scene.show(...STATES.offer);
+  await root.getByLabel(`Only for ${MODEL}`).check();
+  await menu.selectOption("Automatic");
+  const modelRoutes = { ...(await scene.readStored())["distorch.modelRoutes"], [MODEL]: "automatic" };
+  await scene.expectStored({ modelRoutes, route: "", shareSingleImages: false });
+
+  await root.getByRole("button", { name: "Use Automatic" }).click();
+  await scene.expectStored({ route: "automatic", shareSingleImages: true });
+  await root.getByRole("button", { name: "Dismiss" }).click();
+  await root.getByText("New: distorch").waitFor({ state: "hidden" });
+  await scene.expectStored({ routeOfferDismissed: true });
+  assert.ok(await menu.isVisible());
+}
+
+/** The page reports its workflow after a change, and only while the tab shows a route. */
+async function checkReports(scene) {
+  const { page } = scene;
+  const opener = page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]");
+  const hasWidth = (width) => (request) => request.url().endsWith("/next") && request.postData().includes(`:${width},`);
+  const edit = (width) =>
+    page.evaluate((value) => {
+      const prompt = { 1: { class_type: "EmptyLatentImage", inputs: { width: value, height: 64, batch_size: 1 } } };
+      return window.app.loadApiJson(prompt, "route");
+    }, width);
+  await Promise.all([page.waitForRequest(hasWidth(128)), edit(128)]);
+  await scene.awaitPolls(2);
+  let reports = 0;
+  await page.route(NEXT, (request) => {
+    reports++;
+    return request.continue();
+  });
+  await page.evaluate(() => window.app.api.dispatchCustomEvent("graphChanged", {}));
+  await scene.awaitPolls(2);
+  assert.equal(reports, 0, "an unchanged prompt was reported again");
+
+  await opener.click();
+  await scene.root.waitFor({ state: "hidden" });
+  await edit(256);
+  await page.evaluate(() => window.app.api.dispatchCustomEvent("promptQueued", { number: 0, batchCount: 1 }));
+  await scene.readStored();
+  assert.equal(reports, 0, "a closed tab reports prompts");
+  await Promise.all([page.waitForRequest(hasWidth(256)), opener.click()]);
+  await page.unroute(NEXT);
+}
+
+/** A blank text clears the text below a node, but adds no box to a node without one. */
+async function checkBlankTexts(page) {
+  const send = (text) =>
+    page.evaluate((value) => {
+      const [node] = window.app.canvas.graph.nodes;
+      window.app.api.dispatchCustomEvent("progress_text", { nodeId: String(node.id), text: value });
+      return node.widgets.slice(3).map((widget) => widget.value);
+    }, text);
+  assert.deepEqual([await send(" "), await send("attic 100 %"), await send(" ")], [[], ["attic 100 %"], [" "]]);
+}
+
+/** It needs a ComfyUI whose switch has never been stored, and leaves the switch off. */
+export async function checkRoute(page, url, out) {
+  const scene = new Scene(page, url);
+  const machines = [{ name: "den", state: "ready", local: true, memories: [] }];
+  await page.route(SIDEBAR, (request) => request.fulfill({ json: { machines, lookahead: { route: scene.route } } }));
+  const box = page.getByLabel("Use my other GPUs");
+  await box.check();
+  await page.getByText('The route is "Automatic"').waitFor();
+  await scene.expectStored({ route: "automatic", shareSingleImages: true });
+
+  await checkStates(scene, out);
+  await checkOpenMenu(scene);
+  await checkChoices(scene);
+  await checkOffer(scene);
+  await checkReports(scene);
+  await checkBlankTexts(page);
+
+  await scene.setInPage("distorch.route", "");
+  await scene.setInPage("distorch.shareSingleImages", false);
+  await scene.setInPage("distorch.modelRoutes", {});
+  await box.uncheck();
+  await box.check();
+  await scene.awaitPolls(1);
+  await scene.expectStored({ route: "", shareSingleImages: false });
+  await box.uncheck();
+  await page.unroute(SIDEBAR);
+}
