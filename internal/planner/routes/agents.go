@@ -92,8 +92,10 @@ func (s sampling) explainRefusal(p placement.Problem, err error) *Estimate {
 		return nil
 	}
 	var largest placement.Bytes
-	for _, offer := range refusal.Offers {
-		n, _ := findNode(p.Nodes, offer.Name)
+	for _, n := range p.Nodes {
+		if slices.ContainsFunc(refusal.Barred, func(u placement.Unused) bool { return u.Node == n.ID }) {
+			continue
+		}
 		hasGPU := slices.ContainsFunc(n.Devices, isGPU)
 		for _, d := range n.Devices {
 			if isGPU(d) || !hasGPU {

@@ -47,6 +47,9 @@ func (c Cluster) ForecastSampling(s Sampling) Layout {
 	}
 	best := d.Chosen
 	if s.Forwards > perCall && len(d.Baseline.DevicesOf(Diffusion)) == 1 {
+		if best.diffusionOption().IsReplicated { // Its time assumes that each replica gets half of the forwards.
+			best = d.Baseline
+		}
 		if replicated := c.withReplicas(p, d.Baseline, s); replicated.ImageSeconds < best.ImageSeconds {
 			best = replicated
 		}
@@ -57,15 +60,21 @@ func (c Cluster) ForecastSampling(s Sampling) Layout {
 	return best
 }
 
+func (l Layout) diffusionIndex() int {
+	return slices.IndexFunc(l.Parts, func(part Location) bool { return part.Role == Diffusion })
+}
+
+// diffusionOption returns the placement of the diffusion model. All parts must be on the cluster.
+func (l Layout) diffusionOption() Option { return l.options[l.diffusionIndex()] }
+
 // withReplicas returns a layout whose forwards are divided between replicas on all devices. The problem's calls have
 // two forwards. The forwards of one image stay within one numerics class, and the images of a batch need not.
 func (c Cluster) withReplicas(p Problem, l Layout, s Sampling) Layout {
-	at := slices.IndexFunc(l.Parts, func(part Location) bool { return part.Role == Diffusion })
 	var all, sameClass []Option
 	for _, device := range p.Devices[:min(len(p.Devices), maxReplicas)] {
 		if o, fits := p.Replica(device, 0); fits {
 			all = append(all, o)
-			if o.Class == l.options[at].Class {
+			if o.Class == l.diffusionOption().Class {
 				sameClass = append(sameClass, o)
 			}
 		}
@@ -79,7 +88,7 @@ func (c Cluster) withReplicas(p Problem, l Layout, s Sampling) Layout {
 	}
 	seconds = max(seconds, float64(s.Forwards)*c.Problem.Model.MinStep)
 	l.Parts = slices.Clone(l.Parts)
-	l.Parts[at].Devices = devices
+	l.Parts[l.diffusionIndex()].Devices = devices
 	l.ImageSeconds += float64(s.Steps)*seconds - l.StepsSeconds
 	return l
 }
@@ -105,7 +114,7 @@ func divideStep(replicas []Option, jobs int, forwards float64) (seconds float64,
 
 // switchSeconds returns the time of a change between two models that both have a layout's placement.
 func (p Problem) switchSeconds(l Layout) float64 {
-	o := l.options[slices.IndexFunc(p.Parts, func(part Part) bool { return part.Role == Diffusion })]
+	o := l.diffusionOption()
 	exceedsDevice := func(u Use) bool { return u.Peak+u.RAMCopy > p.Memory[u.Device] }
 	exceedsRAM := func(u Use) bool { return 2*u.RAM+u.RAMCopy > p.RAM[u.Node] }
 	switch {
