@@ -42,11 +42,12 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
     household = action.household
     forwards = action.subject.forwards_per_step
     forward_sizes = {node: sizes.find_forward_size(action.item.prompt, node) for node in samplers[:MAX_SAMPLINGS]}
-    steps = max(1, round(plan.steps / len(forward_sizes)))
+    count = len(forward_sizes)
+    steps = {node: max(1, (plan.steps + index) // count) for index, node in enumerate(forward_sizes)}  # Equal shares.
     client = endpoint_state.cluster.client()
     endpoint_state.machine.report(client)
     request = {
-        "samplings": [_describe_sampling(plan, node, size, steps) for node, size in forward_sizes.items()],
+        "samplings": [_describe_sampling(plan, node, size, steps[node]) for node, size in forward_sizes.items()],
         "parts": _list_parts(plan),
         "forwards_per_step": forwards,
         "images": min(forwards, *(size.images for size in forward_sizes.values())),
