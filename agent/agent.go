@@ -179,6 +179,7 @@ type Agent struct {
 	loading     sync.RWMutex      // read-locked by loads, and locked while blocks are made resident
 	acquired    sync.RWMutex      // read-locked while work needs open devices, and locked while GPUs are released
 	unloads     unloadLimiter
+	ram         ramLimit
 
 	mu    sync.Mutex
 	lease *store.Lease

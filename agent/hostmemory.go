@@ -6,6 +6,7 @@ package agent
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/distorch/distorch/model/tensor"
@@ -25,45 +26,78 @@ const (
 	loadRAMPercent    = 97
 )
 
-// followAvailableRAM makes the node's RAM limit follow the memory that other programs leave, until ctx ends. It does
-// nothing without Config.ReadRAM or a GPU with its own memory, because a CPU's worker keeps memory outside the account.
-func (a *Agent) followAvailableRAM(ctx context.Context) {
+// ramLimit is the state with which a node's RAM limit follows the available RAM.
+type ramLimit struct {
+	mu      sync.Mutex
+	planned tensor.Bytes   // The announced limit. It is set by the first reading.
+	ceiling tensor.Bytes   // Loaded stages may still allocate the memory that an earlier limit allowed.
+	usable  []tensor.Bytes // The latest readings, which include the agent's own memory.
+}
+
+// followsRAM reports whether the node's RAM limit follows the available RAM. That needs Config.ReadRAM and a GPU with
+// its own memory, because a CPU's worker keeps memory outside the account.
+func (a *Agent) followsRAM() bool {
 	hasDiscreteGPU := slices.ContainsFunc(a.devices, func(u *localDevice) bool { return !u.info.InRAM() })
-	if a.cfg.ReadRAM == nil || a.cfg.Host == nil || !hasDiscreteGPU {
+	return a.cfg.ReadRAM != nil && a.cfg.Host != nil && hasDiscreteGPU
+}
+
+// followAvailableRAM makes the node's RAM limit follow the memory that other programs leave, until ctx ends.
+func (a *Agent) followAvailableRAM(ctx context.Context) {
+	if !a.followsRAM() {
 		return
 	}
 	tick := time.NewTicker(ramPollInterval)
 	defer tick.Stop()
-	planned := a.cfg.Memory
-	ceiling := a.cfg.Memory   // Loaded stages may still allocate the memory that an earlier limit allowed.
-	var usable []tensor.Bytes // The latest readings include the agent's own memory.
 	for {
 		select {
 		case <-tick.C:
+			a.updateRAMLimit(ctx, false)
 		case <-ctx.Done():
 			return
 		}
-		ram, err := a.cfg.ReadRAM()
-		if err != nil {
-			continue
-		}
-		used, _, _ := a.cfg.Host.Use()
-		usable = append(usable[max(0, len(usable)+1-ramReadings):], ram.Available+used+a.models.Tensors.Bytes())
-		lowest := slices.Min(usable)/100*plannedRAMPercent - a.cfg.Reserve
-		highest := slices.Max(usable)/100*plannedRAMPercent - a.cfg.Reserve
-		next := min(max(planned, lowest), highest)
-		hasChanged := max(next-planned, planned-next) > ram.Total/ramStepDivisor
-		if hasChanged {
-			planned = next
-			ceiling = max(ceiling, planned)
-		}
-		if slices.ContainsFunc(a.devices, func(u *localDevice) bool { return u.loads.Load() > 0 }) {
-			a.cfg.Host.SetLimit(min(ceiling, slices.Max(usable)/100*loadRAMPercent-a.cfg.Reserve))
-		} else {
-			a.cfg.Host.SetLimit(ceiling)
-		}
-		if hasChanged { // In the record, 0 would mean the memory of the CPU device.
-			a.publish(ctx, func(r *pb.NodeRecord) { r.HostMemoryBytes = uint64(max(1, planned-overhead)) })
-		}
+	}
+}
+
+// updateRAMLimit reads the machine's RAM, and announces a changed limit before it returns.
+//
+// isHandover means that a program beside the agent has just returned its memory. Its next request is planned at once,
+// so a single reading may raise the limit, unless a load is in progress.
+func (a *Agent) updateRAMLimit(ctx context.Context, isHandover bool) {
+	if !a.followsRAM() {
+		return
+	}
+	l := &a.ram
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	ram, err := a.cfg.ReadRAM()
+	if err != nil {
+		return
+	}
+	if l.usable == nil {
+		l.planned = a.cfg.Memory
+		l.ceiling = a.cfg.Memory
+	}
+	used, _, _ := a.cfg.Host.Use()
+	reading := ram.Available + used + a.models.Tensors.Bytes()
+	l.usable = append(l.usable[max(0, len(l.usable)+1-ramReadings):], reading)
+	isLoading := slices.ContainsFunc(a.devices, func(u *localDevice) bool { return u.loads.Load() > 0 })
+	if isHandover && !isLoading {
+		l.usable = slices.DeleteFunc(l.usable, func(earlier tensor.Bytes) bool { return earlier < reading })
+	}
+	lowest := slices.Min(l.usable)/100*plannedRAMPercent - a.cfg.Reserve
+	highest := slices.Max(l.usable)/100*plannedRAMPercent - a.cfg.Reserve
+	next := min(max(l.planned, lowest), highest)
+	hasChanged := max(next-l.planned, l.planned-next) > ram.Total/ramStepDivisor
+	if hasChanged {
+		l.planned = next
+		l.ceiling = max(l.ceiling, next)
+	}
+	if isLoading {
+		a.cfg.Host.SetLimit(min(l.ceiling, slices.Max(l.usable)/100*loadRAMPercent-a.cfg.Reserve))
+	} else {
+		a.cfg.Host.SetLimit(l.ceiling)
+	}
+	if hasChanged { // In the record, 0 would mean the memory of the CPU device.
+		a.publish(ctx, func(r *pb.NodeRecord) { r.HostMemoryBytes = uint64(max(1, next-overhead)) })
 	}
 }

@@ -39,6 +39,7 @@ func (a *Agent) lending() serve.Lending {
 			if u, err := a.findDevice(device); err == nil {
 				a.reclaimMemory(ctx, u)
 			}
+			a.updateRAMLimit(ctx, true)
 		},
 		Bus:       a.rates.HostToDevice,
 		GiveUp:    a.stepCaches.GiveUp,
