@@ -37,7 +37,7 @@ func (c *Coordinator) Free(ctx context.Context, req FreeRequest) (FreeResult, er
 }
 
 // FreeDevices is like Free, but evicts only the idle cache entries that use one of the devices. Each is NODE/DEVICE,
-// or a node for all its devices.
+// or a node for all its devices. With FreeMemory, an entry keeps its weights on other devices if it can.
 func (c *Coordinator) FreeDevices(ctx context.Context, req FreeRequest, devices []string) (FreeResult, error) {
 	st, err := c.reader.read(ctx)
 	if err != nil {
@@ -48,7 +48,7 @@ func (c *Coordinator) FreeDevices(ctx context.Context, req FreeRequest, devices 
 			return FreeResult{}, toStatus(fmt.Errorf("devices: %w", err))
 		}
 	}
-	result, err := c.cache.FreeDevices(ctx, clientOf(ctx), devices, req.FreeMemory)
+	result, err := c.cache.FreeDevices(ctx, clientOf(ctx), devices, func(string) bool { return req.FreeMemory })
 	return FreeResult(result), toStatus(err)
 }
 

@@ -56,8 +56,9 @@ func checkGuestService(n *pb.NodeRecord) error {
 }
 
 // OpenGuest starts a guest child on a node's device for the client of OnBehalf, and returns the stream of its frames.
-// Idle models of the model cache leave that device first. The end of ctx ends the stream and the child. One goroutine
-// may read while another writes. Errors are *GuestError or gRPC's.
+// Idle models of the model cache leave that device first. Those of this client also leave the node's RAM, because the
+// child loads the same files. The end of ctx ends the stream and the child. One goroutine may read while another
+// writes. Errors are *GuestError or gRPC's.
 func (c *Coordinator) OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
 	st, id, err := c.readWithNode(ctx, node)
 	if err != nil {
@@ -73,9 +74,10 @@ func (c *Coordinator) OpenGuest(ctx context.Context, node, device string) (io.Re
 	// The agent decides on the consent. A client that it will refuse must not evict anything.
 	isListed := slices.ContainsFunc(n.GetDevices(), func(d *pb.Device) bool { return d.GetName() == device })
 	if isListed && DirectJobsOf(n, clientOf(ctx)) == "accepted" {
-		_, err := c.FreeDevices(ctx, FreeRequest{UnloadModels: true}, []string{n.GetName() + "/" + device})
-		if err != nil {
-			return nil, err
+		client := clientOf(ctx)
+		isOwn := func(owner string) bool { return owner == client }
+		if _, err := c.cache.FreeDevices(ctx, client, []string{n.GetName() + "/" + device}, isOwn); err != nil {
+			return nil, toStatus(err)
 		}
 	}
 	return c.startGuest(ctx, n, device)

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/distorch/distorch/internal/base/devicename"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/placement"
 )
@@ -23,6 +24,10 @@ type CacheUse struct {
 	IsExpired    bool   // Free is set because it has been idle for too long
 	IsRecent     bool   // it is claimed, or has been idle no longer than between two prompts of a queue
 	Demand       Demand // zero while it is idle
+
+	Owner string // the client that created it
+	// UnloadFrom asks for Unload only on these devices. Free and Unload are not set for it.
+	UnloadFrom devicename.List
 }
 
 // freeReason returns why Free is set.
@@ -288,8 +293,8 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 		w.discard(e, why)
 		return true
 	}
-	if other := w.otherFormClaimed(e); other != "" {
-		w.discard(e, cause{class: event.CauseChanged, text: "deployment " + other + " loads the same weights"})
+	if other := cmp.Or(w.otherFormClaimed(e), w.claimedDuplicate(e)); other != "" {
+		w.discardFor(e, other)
 		return true
 	}
 	if why := w.otherUseCause(e); why != (cause{}) {
@@ -298,6 +303,9 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 	}
 	if w.mustReturnRAM(e) {
 		w.unload(e, "other programs need its RAM")
+		return true
+	}
+	if w.leaveDevices(e) {
 		return true
 	}
 	reason := e.use().freeReason()

@@ -217,17 +217,23 @@ func (w *reconciler) leastEvicting(spec *Spec, now *Plan, others []*entry, best 
 
 // evictForPlan evicts the idle entries that the target's pending plans leave no memory for. It
 // unloads all and restores as many as fit, most recently used first, so no eviction is needless.
+// The target's idle duplicates on the same devices are never restored.
 // If the target must wait, it evicts nothing and returns why. A target that is not running also
 // waits behind earlier requests for the same devices, which later ones could otherwise starve.
 func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 	spec := target.specs[0]
 	others := w.loadedEntries(spec)
 	reason := label(spec) + " needed its memory"
+	var restorable, evicted, busy []*entry
 	for _, e := range others {
+		if w.isReplacedBy(e, spec) {
+			w.discardFor(e, spec.Name)
+			continue
+		}
 		w.unload(e, reason)
+		restorable = append(restorable, e)
 	}
-	var evicted, busy []*entry
-	for _, e := range others {
+	for _, e := range restorable {
 		if e.isResident() {
 			if w.restoreEntry(e); !w.overcommits(e, target) {
 				continue
@@ -241,7 +247,7 @@ func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 	wait := w.enqueue(target, busy, running)
 	if wait == nil {
 		w.keepInRAM(evicted, reason)
-		if more := w.withIdleNeighbours(others, evicted, w.workflowOf(spec)); len(more) > len(evicted) {
+		if more := w.withIdleNeighbours(restorable, evicted, w.workflowOf(spec)); len(more) > len(evicted) {
 			w.keepInRAM(more, reason)
 		}
 		return nil

@@ -257,7 +257,8 @@ func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
 	switch {
 	case !s.mayHaveReplicas(spec, p):
 		return "the deployment cannot have replicas"
-	case spec.Cache.Free && s.base.plan(spec.Name).Eviction != nil:
+	case spec.Cache.Free && s.base.plan(spec.Name).Eviction != nil,
+		spec.Cache.ClaimedAt == 0 && r.asPlan(p).HoldsMemoryOf(spec.Cache.UnloadFrom, false):
 		return spec.Cache.freeReason()
 	case n == nil || n.Incarnation != r[0].Incarnation: // it holds no memory
 		return ""

@@ -1182,7 +1182,7 @@ paths:
               properties:
                 unload_models: {type: boolean, description: evict from the GPUs}
                 free_memory: {type: boolean, description: evict from the GPUs and from RAM}
-                devices: {type: array, items: {type: string}, description: "NODE/DEVICE or NODE; evict only the idle deployments that use them; implies unload_models"}
+                devices: {type: array, items: {type: string}, description: "NODE/DEVICE or NODE; evict only the idle deployments that use them; implies unload_models; with free_memory, their weights on other devices stay if possible"}
       responses:
         "200":
           description: The idle deployments have released their GPU memory, or 30 s have passed.

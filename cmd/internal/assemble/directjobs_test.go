@@ -91,7 +91,11 @@ type errorAnswer struct {
 
 // open returns a stream to a guest child, or the code of the refusal.
 func (r *directRig) open(c *webClient, node string) (io.ReadWriter, string) {
-	req := c.request(r.Context(), "GET", "/v1/nodes/"+node+"/child?device=cpu", nil)
+	return r.openDevice(c, node, "cpu")
+}
+
+func (r *directRig) openDevice(c *webClient, node, device string) (io.ReadWriter, string) {
+	req := c.request(r.Context(), "GET", "/v1/nodes/"+node+"/child?device="+device, nil)
 	req.Header.Set("Connection", "Upgrade")
 	req.Header.Set("Upgrade", "distorch-child/1")
 	res, err := c.http.Transport.RoundTrip(req)

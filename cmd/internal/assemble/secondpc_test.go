@@ -38,11 +38,12 @@ func testReplicaSurvivesAnEviction(t *testing.T) {
 
 	other := layeredDemoSpec()
 	other["excludes"] = []string{"attic"}
+	stranger := newWebClient(t, pc.conn, "stranger") // The first client's deployment of that file would replace demo.
 	evict := func() {
 		t.Helper()
 		r.client.json("DELETE", "/v1/runs/batch", nil)
-		r.client.json("PUT", "/v1/deployments/other", other)
-		pc.image(r.client, "other")
+		stranger.json("PUT", "/v1/deployments/other", other)
+		pc.image(stranger, "other")
 		pc.expect(r.client, "demo:evicted:ram other:ready:gpu")
 	}
 	hasReplica := func() bool {

@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -59,7 +58,7 @@ func (cl *Cache) Use(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheU
 		return nil
 	}
 	entry := EntryName(spec)
-	use := &reconcile.CacheUse{LastUsed: cl.lastUsed(st, entry)}
+	use := &reconcile.CacheUse{LastUsed: cl.lastUsed(st, entry), Owner: spec.GetClient()}
 	use.Clients, use.ClaimedAt = cl.claimants(st, entry)
 	use.IsRecent = use.ClaimedAt != 0 || time.Now().Before(cl.recentUntil(entry))
 	if use.ClaimedAt != 0 {
@@ -68,7 +67,9 @@ func (cl *Cache) Use(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheU
 	if at, ok := cl.expiryOf(st, entry); ok && use.ClaimedAt == 0 && !time.Now().Before(at) {
 		use.Free, use.IsExpired = true, true
 	}
-	if r := st.Frees[entry].Value; r != nil && r.GetDeploymentId() == st.Specs[entry].Value.GetId() {
+	if r := pendingRequest(st, entry); len(r.GetDevices()) > 0 {
+		use.UnloadFrom = r.GetDevices()
+	} else if r != nil {
 		use.Free, use.Unload = true, r.GetUnload()
 	}
 	if spec.GetClient() == StreamClient {
@@ -165,21 +166,33 @@ func isFreed(st *store.State, entry string, unload bool) bool {
 	return location == view.Unloaded || location == view.InRAM && !unload && !slices.ContainsFunc(namesOf(st, entry), isOnGPU)
 }
 
+// pendingRequest returns the stored request to free an entry, or nil.
+func pendingRequest(st *store.State, entry string) *pb.FreeRecord {
+	if r := st.Frees[entry].Value; r.GetDeploymentId() == st.Specs[entry].Value.GetId() {
+		return r
+	}
+	return nil
+}
+
+// isFulfilled reports whether the plans of an entry hold none of the memory that a request names.
+func isFulfilled(st *store.State, entry string, r *pb.FreeRecord) bool {
+	if len(r.GetDevices()) > 0 {
+		return !holdsMemoryOf(st, entry, r.GetDevices(), true)
+	}
+	return isFreed(st, entry, r.GetUnload())
+}
+
 // freeProgress sorts entries into freed and deferred ones. pending reports that an idle entry
 // still holds memory. It is listed as deferred until then.
-func (cl *Cache) freeProgress(st *store.State, entries []string, unload bool) (result FreeResult, pending bool) {
-	for _, entry := range entries {
-		reported := false
-		for of := range st.Observed {
-			deployment, _, _ := strings.Cut(of.Of, "~") // a node reports a further replica as DEPLOYMENT~DEVICE
-			reported = reported || slices.Contains(namesOf(st, entry), deployment)
-		}
-		if isFreed(st, entry, unload) && !reported {
+func (cl *Cache) freeProgress(st *store.State, requests map[string]*pb.FreeRecord) (result FreeResult, pending bool) {
+	for _, entry := range slices.Sorted(maps.Keys(requests)) {
+		isDone := isFulfilled(st, entry, requests[entry])
+		if isDone && !hasUnplannedStage(st, entry) {
 			result.Freed = append(result.Freed, entry)
 			continue
 		}
 		result.Deferred = append(result.Deferred, entry)
-		pending = pending || !cl.isInUse(st, entry) && st.Frees[entry].Value != nil || isFreed(st, entry, unload)
+		pending = pending || !cl.isInUse(st, entry) && st.Frees[entry].Value != nil || isDone
 	}
 	return result, pending
 }
@@ -189,7 +202,7 @@ func (cl *Cache) freeProgress(st *store.State, entries []string, unload bool) (r
 func (cl *Cache) Prune(ctx context.Context, l *store.Leadership, st *store.State) error {
 	var errs []error
 	for entry, e := range st.Frees {
-		if e.Value.GetDeploymentId() != st.Specs[entry].Value.GetId() || isFreed(st, entry, e.Value.GetUnload()) {
+		if e.Value.GetDeploymentId() != st.Specs[entry].Value.GetId() || isFulfilled(st, entry, e.Value) {
 			errs = append(errs, store.FencedDelete(ctx, l, store.FreeKey(entry), store.Unchanged(store.FreeKey(entry), e.Revision)))
 		}
 	}
@@ -232,15 +245,20 @@ func (cl *Cache) Free(ctx context.Context, unload bool) (FreeResult, error) {
 	if err != nil {
 		return FreeResult{}, err
 	}
-	return cl.freeEntries(ctx, st, cl.entries(st), unload)
+	requests := map[string]*pb.FreeRecord{}
+	for _, entry := range cl.entries(st) {
+		requests[entry] = &pb.FreeRecord{Unload: unload}
+	}
+	return cl.freeEntries(ctx, st, requests)
 }
 
-// freeEntries is Free for some entries of a state.
-func (cl *Cache) freeEntries(ctx context.Context, st *store.State, entries []string, unload bool) (_ FreeResult, err error) {
-	entries = slices.DeleteFunc(entries, func(entry string) bool { return isFreed(st, entry, unload) })
+// freeEntries is Free with a request for each of some entries of a state.
+func (cl *Cache) freeEntries(ctx context.Context, st *store.State, requests map[string]*pb.FreeRecord) (_ FreeResult, err error) {
+	maps.DeleteFunc(requests, func(entry string, r *pb.FreeRecord) bool { return isFulfilled(st, entry, r) })
 	written := int64(0)
-	for _, entry := range entries {
-		r := &pb.FreeRecord{DeploymentId: st.Specs[entry].Value.GetId(), Unload: unload || st.Frees[entry].Value.GetUnload()}
+	for _, entry := range slices.Sorted(maps.Keys(requests)) {
+		r := mergeRequests(requests[entry], pendingRequest(st, entry))
+		r.DeploymentId = st.Specs[entry].Value.GetId()
 		if written, err = store.Put(ctx, cl.Store, store.FreeKey(entry), r); err != nil {
 			return FreeResult{}, fmt.Errorf("free deployment %s: %w", entry, err)
 		}
@@ -252,7 +270,7 @@ func (cl *Cache) freeEntries(ctx context.Context, st *store.State, entries []str
 		if err != nil {
 			return FreeResult{}, err
 		}
-		result, pending := cl.freeProgress(st, entries, unload)
+		result, pending := cl.freeProgress(st, requests)
 		if !pending && st.Revision >= written {
 			return result, nil
 		}

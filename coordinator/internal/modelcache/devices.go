@@ -6,7 +6,9 @@ package modelcache
 import (
 	"context"
 	"slices"
+	"strings"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/holds"
 	"github.com/distorch/distorch/internal/base/devicename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -15,23 +17,32 @@ import (
 
 // FreeDevices is Free for the idle entries that use one of the devices. It first ends the client's reservations of
 // these entries. Entries that runs use are left alone, and are not in the result.
-func (cl *Cache) FreeDevices(ctx context.Context, client string, devices []string, unload bool) (FreeResult, error) {
+//
+// unloads reports whether the entries of an owner must also release the RAM that serves these devices. Such an entry
+// keeps its weights on other devices if it can. Any other entry is evicted from all its GPUs to RAM.
+func (cl *Cache) FreeDevices(
+	ctx context.Context, client string, devices []string, unloads func(owner string) bool,
+) (FreeResult, error) {
 	st, err := cl.Store.ReadState(ctx)
 	if err != nil {
 		return FreeResult{}, err
 	}
-	var idle []string
+	requests := map[string]*pb.FreeRecord{}
 	for _, entry := range cl.entries(st) {
-		isOnDevices := func(name string) bool { return usesDevices(st.Plans[name].Value, devices, unload) }
-		if !slices.ContainsFunc(namesOf(st, entry), isOnDevices) {
+		unload := unloads(st.Specs[entry].Value.GetClient())
+		if !holdsMemoryOf(st, entry, devices, unload) {
 			continue
 		}
 		cl.update(func(t *holds.Table) { t.End(holds.Key{Entry: entry, Client: client}) })
-		if !cl.isInUse(st, entry) {
-			idle = append(idle, entry)
+		if cl.isInUse(st, entry) {
+			continue
+		}
+		requests[entry] = &pb.FreeRecord{}
+		if unload {
+			requests[entry] = &pb.FreeRecord{Unload: true, Devices: devices}
 		}
 	}
-	return cl.freeEntries(ctx, st, idle, unload)
+	return cl.freeEntries(ctx, st, requests)
 }
 
 // isInUse reports whether a client of any coordinator holds an entry.
@@ -46,20 +57,33 @@ func (cl *Cache) isInUse(st *store.State, entry string) bool {
 	return cl.holds.Claims()[entry] != nil
 }
 
-// usesDevices reports whether a plan holds memory of one of the devices. With includeRAM, the stages that were
-// evicted from them to RAM count too.
-func usesDevices(p *pb.Plan, devices devicename.List, includeRAM bool) bool {
-	stages := slices.Concat(p.GetStages(), p.GetEviction().GetReplicas())
-	for _, s := range p.GetEviction().GetInRam().GetStages() {
-		if includeRAM || s.GetRetainedBytes() > 0 {
-			stages = append(stages, s)
+// holdsMemoryOf is reconcile.Plan.HoldsMemoryOf for all models of an entry.
+func holdsMemoryOf(st *store.State, entry string, devices devicename.List, includeRAM bool) bool {
+	return slices.ContainsFunc(namesOf(st, entry), func(name string) bool {
+		p := convert.PlanFromProto(name, st.Plans[name].Value)
+		return p.HoldsMemoryOf(devices, includeRAM)
+	})
+}
+
+// hasUnplannedStage reports whether an agent still reports a stage of an entry that its plans no longer have there.
+func hasUnplannedStage(st *store.State, entry string) bool {
+	for of := range st.Observed {
+		deployment, _, _ := strings.Cut(of.Of, "~") // A node reports a further replica as DEPLOYMENT~DEVICE.
+		if !slices.Contains(namesOf(st, entry), deployment) {
+			continue
+		}
+		if p := convert.PlanFromProto(deployment, st.Plans[deployment].Value); !p.IsReportedAs(of.Of, of.Node) {
+			return true
 		}
 	}
-	return slices.ContainsFunc(store.Seats(&pb.Plan{Stages: stages}), func(s store.Seat) bool {
-		isListed := func(device string) bool { return devices.Covers(s.GetNode(), s.GetNodeName(), device) }
-		isRank := func(r *pb.Rank) bool { return isListed(r.GetDevice()) }
-		isDonor := func(t *pb.BlockTier) bool { return t.GetKind() == pb.BlockTier_DONOR && isListed(t.GetDevice()) }
-		return isListed(s.GetDevice()) || slices.ContainsFunc(s.GetRanks(), isRank) ||
-			slices.ContainsFunc(s.GetTiers(), isDonor)
-	})
+	return false
+}
+
+// mergeRequests returns a request that fulfils a new one and a pending one, which may be nil.
+func mergeRequests(next, pending *pb.FreeRecord) *pb.FreeRecord {
+	merged := &pb.FreeRecord{Unload: next.GetUnload() || pending.GetUnload()}
+	if len(next.GetDevices()) > 0 && (pending == nil || len(pending.GetDevices()) > 0) {
+		merged.Devices = slices.Compact(slices.Sorted(slices.Values(slices.Concat(next.GetDevices(), pending.GetDevices()))))
+	}
+	return merged
 }

@@ -5664,9 +5664,12 @@ func (x *Demand) GetAnyClass() bool {
 // FreeRecord is /frees/<deployment>: a request to evict a cache entry as soon as it is
 // idle. The leader deletes it afterwards.
 type FreeRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	DeploymentId  string                 `protobuf:"bytes,1,opt,name=deployment_id,json=deploymentId,proto3" json:"deployment_id,omitempty"`
-	Unload        bool                   `protobuf:"varint,2,opt,name=unload,proto3" json:"unload,omitempty"` // also from RAM
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	DeploymentId string                 `protobuf:"bytes,1,opt,name=deployment_id,json=deploymentId,proto3" json:"deployment_id,omitempty"`
+	Unload       bool                   `protobuf:"varint,2,opt,name=unload,proto3" json:"unload,omitempty"` // also from RAM
+	// With unload, only these devices and the RAM that serves them have to be freed. Each is NODE/DEVICE or NODE. An
+	// older leader unloads the whole entry.
+	Devices       []string `protobuf:"bytes,3,rep,name=devices,proto3" json:"devices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5713,6 +5716,13 @@ func (x *FreeRecord) GetUnload() bool {
 		return x.Unload
 	}
 	return false
+}
+
+func (x *FreeRecord) GetDevices() []string {
+	if x != nil {
+		return x.Devices
+	}
+	return nil
 }
 
 // CacheStatus is the state of a deployment that a client made.
@@ -11405,11 +11415,12 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06Demand\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\rR\x05ready\x12\x1a\n" +
 	"\bexpected\x18\x02 \x01(\rR\bexpected\x12\x1b\n" +
-	"\tany_class\x18\x03 \x01(\bR\banyClass\"I\n" +
+	"\tany_class\x18\x03 \x01(\bR\banyClass\"c\n" +
 	"\n" +
 	"FreeRecord\x12#\n" +
 	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\x12\x16\n" +
-	"\x06unload\x18\x02 \x01(\bR\x06unload\"Z\n" +
+	"\x06unload\x18\x02 \x01(\bR\x06unload\x12\x18\n" +
+	"\adevices\x18\x03 \x03(\tR\adevices\"Z\n" +
 	"\vCacheStatus\x12\x1a\n" +
 	"\blocation\x18\x01 \x01(\tR\blocation\x12\x18\n" +
 	"\awaiting\x18\x02 \x01(\bR\awaiting\x12\x15\n" +
