@@ -31,6 +31,14 @@ export async function checkWarmQueue(household, template) {
   return results;
 }
 
+/** Returns by how many levels of 8 bits a file differs from ComfyUI's own. That must be far less than another seed's. */
+export function measureRounding(own, file, otherSeed) {
+  const [rounding, scale] = JSON.parse(runScript("compare.py", own, file, otherSeed));
+  assert.ok(scale > 1, `another seed changes the result by only ${scale} levels`);
+  assert.ok(rounding < maxRoundingShare * scale, `${file} differs from ${own} by ${rounding} levels`);
+  return rounding;
+}
+
 /** Repeats a served prompt in ComfyUI alone, and describes the difference in levels of 8 bits. */
 export async function compareWithComfyUI(household, results) {
   const { den } = household;
@@ -43,10 +51,7 @@ export async function compareWithComfyUI(household, results) {
     const { results: repeated, log } = await household.runQueue([served.prompt]);
     const [alone] = repeated;
     assert.ok(!alone.isServed && log.includes(progressBar), "ComfyUI has not sampled the prompt itself");
-    const [rounding, scale] = JSON.parse(runScript("compare.py", alone.file, served.file, computed.file));
-    assert.ok(scale > 1, `another seed changes the result by only ${scale} levels`);
-    assert.ok(rounding < maxRoundingShare * scale, `${served.file} differs from ${alone.file} by ${rounding} levels`);
-    return `${rounding.toFixed(2)} levels from ComfyUI's result (another seed: ${scale.toFixed(0)})`;
+    return `${measureRounding(alone.file, served.file, computed.file).toFixed(2)} levels from ComfyUI's result`;
   } finally {
     den.call("/settings", { "distorch.useOtherPCs": true });
   }

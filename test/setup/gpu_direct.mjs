@@ -9,6 +9,7 @@ import { join } from "node:path";
 import { countServed } from "./gpu_checks.mjs";
 import { runScript } from "./gpu_household.mjs";
 import { poll } from "./gpu_pc.mjs";
+import { chooseRoute, runImage } from "./gpu_routes.mjs";
 
 const steps = 8;
 
@@ -37,6 +38,14 @@ export async function checkDirectImages(household, results) {
   assert.equal(problem, "");
   assert.deepEqual([rows[1].name, rows[1].text], [helper, "Every pixel is equal."], JSON.stringify(rows[1]));
   assert.deepEqual(JSON.parse(runScript("compare.py", own, served.file, chosen)), [0, 0]);
+}
+
+/** Requires a prompt that ComfyUI has computed to have equal pixels if the menu sends it to the helper. */
+async function checkDirectRoute(household, results) {
+  const own = results.find((result) => !result.isServed);
+  chooseRoute(household, household.helper);
+  const { file, route } = await runImage(household, own.prompt).finally(() => chooseRoute(household, "automatic"));
+  assert.deepEqual([route, JSON.parse(runScript("compare.py", own.file, file))], ["elsewhere", [0]]);
 }
 
 /** Cancels a prompt after its first step. ComfyUI's cached nodes then keep a part of that sampling's state. */
@@ -70,6 +79,7 @@ export async function guest(household) {
   assert.ok(served >= 3, `attic served only ${served} of 8. ${readEngine().engine_text}`);
   assert.ok(attic.findChild()?.hasWeights, `no guest child has weights. ${readEngine().engine_text}`);
   await checkDirectImages(household, results);
+  await checkDirectRoute(household, results);
   assert.deepEqual([listOwnersFiles(), attic.call("/history")], [ownersFiles, history]);
 
   const [prompt] = household.makePrompts("klein", 1, 3 * steps);

@@ -94,6 +94,13 @@ export class Household {
     await attic.click("Share this GPU");
     for (const pc of this.pcs) await pc.click("The digits match");
     await this.awaitReady();
+    this.keepSingleImagesHere();
+  }
+
+  /** The narrow models' speeds are not those of a forecast, so only the menu or a lack of memory moves a single image. */
+  keepSingleImagesHere() {
+    assert.equal(this.den.call("/settings/distorch.route"), "automatic", "a new setup must get Automatic");
+    this.den.call("/settings", { "distorch.shareSingleImages": false });
   }
 
   /** Leaves weights on attic's GPU. After the pairing, a prompt of its own would pause attic for two minutes. */

@@ -76,6 +76,7 @@ export async function onePC(paired) {
   try {
     await pc.startComfyUI(household.checkout);
     await useOwnGPUs(pc);
+    household.keepSingleImagesHere();
     assert.ok(readHelper(pc).is_used);
     await household.warmUp("klein", helpersGPU);
     const { results } = await runWatchedQueue(household, 8);
