@@ -79,6 +79,7 @@ class Installation:
         readiness = content.get("readiness", {})
         if obstacle := self._find_obstacle():
             readiness = {"state": "failed", "text": obstacle, "pcs": []}
+            content["route"] = None
         version = getattr(sys.modules.get("comfyui_version"), "__version__", "")
         return {**content, "readiness": {**readiness, "versions": versions.describe_switch_versions(version)}}
 

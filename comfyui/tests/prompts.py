@@ -39,6 +39,7 @@ CLASSES = {
     "KSampler": pure("LATENT"),
     "VAEDecode": pure("IMAGE"),
     "VAEEncode": pure("LATENT"),
+    "LoadImage": pure("IMAGE", may_change=True),
     "ComfySwitchNode": pure("COMFY_MATCHTYPE_V3", is_lazy=True),
     "OtherSwitch": NodeClass(("*",), is_lazy=True),
     "OtherStack": NodeClass(("MODEL", "CLIP")),

@@ -41,6 +41,9 @@ class Routes(Scene):
         self.assert_counts(again, 0, STEPS)
         self.assertTrue(again.values.equal(first.values))
         self.assertIsNone(again.files[0]["extra_pnginfo"])
+        self.rig.write_settings({})
+        unrouted = self.comfyui.run(make_prompt(), extra_pnginfo=saved)
+        self.assertEqual(unrouted.files[0]["extra_pnginfo"], {"workflow": {"extra": {}}})
 
     def test_a_sampler_that_runs_out_of_memory_continues_on_the_other_pc(self):
         self.addCleanup(self.comfyui.request, "/distorch/retry", {})

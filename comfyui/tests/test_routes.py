@@ -60,6 +60,8 @@ class Routes(Script):
         super().carry_out(action)
         if isinstance(action, actions.ReadEstimates) and self.estimates is not None:
             self.post(events.EstimatesRead(action.subject, self.estimates))
+        elif isinstance(action, actions.CancelJob):
+            self.post(events.JobEnded(action.job.id))
 
     def expect_times(self, here, attic, together=None):
         """Makes the estimates true."""
@@ -84,6 +86,8 @@ class Routes(Script):
         while (decision := self.ask(events.TurnReached(), actions.Decision)).choice is actions.Choice.WAIT:
             self.wait(0.25)
             self.make_ready()
+            if decision.job is not None:
+                self.post(events.JobStepped(decision.job.id, "sampler", 1, len(STEPS)))
         route = self.state.running.route
         job = decision.job
         self.post(events.TurnPlaced(job, "" if job else route.gpu, is_delegated=bool(job or route.gpu)))
@@ -182,13 +186,39 @@ class Speed(Routes):
         self.seconds = {HERE: 8, ATTIC: 12}
         self.assertEqual(self.run_images(6), [ATTIC] + [HERE] * 5)
 
-    def test_all_gpus_together_lose_a_workflow_after_three_slow_images(self):
+    def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
         self.estimates = estimate(8, 8, 3)
         self.seconds[TOGETHER] = 9
-        self.assertEqual(self.run_images(6), [TOGETHER] * 3 + [HERE] * 3)
+        self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
+        self.assertIn("much slower than expected", self.read_tab()["returned"][0])
         self.restart()
         self.tick()
         self.assertEqual(self.run_image(), HERE)
+
+    def test_prompts_that_always_load_their_models_correct_a_forecast_too(self):
+        self.estimates = estimate(30, 30, 16)
+        self.seconds = {HERE: 30, ATTIC: 30, TOGETHER: 48}
+        places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
+        self.assertEqual(places[4:], [HERE] * 4)
+
+    def test_a_client_that_keeps_one_prompt_waiting_does_not_stay_together(self):
+        self.estimates = estimate(Estimate(8, load_seconds=5), Estimate(8, load_seconds=5), 4.5)
+        self.seconds[TOGETHER] = 4.5
+        self.run_images(2)
+        places = []
+        for number in range(15):
+            self.queue = [Entry(number, str(number + 1), self.prompt(number + 1), {}, ["save"])]
+            places.append(self.run_image(self.prompt(number), prompt_id=str(number)))
+        self.assertEqual((places[0], places[-1]), (TOGETHER, HERE))
+
+    def test_prompts_wait_only_once_for_a_pc_that_is_off_at_the_start(self):
+        self.expect_times(5, 2)
+        self.run_image()
+        self.household = NOBODY
+        self.restart()
+        start = self.now
+        self.assertEqual(self.run_images(3), [HERE] * 3)
+        self.assertLess(self.now - start, 3 * 5 + 16)
 
     def test_the_route_does_not_alternate_around_its_threshold(self):
         self.expect_times(10, 7.5)
@@ -270,8 +300,8 @@ class Speed(Routes):
     def test_a_silent_coordinator_delays_one_prompt_by_a_second(self):
         self.estimates = None
         start = self.now
-        self.assertEqual(self.reach_turn().place, HERE)
-        self.assertLess(self.now - start, 1.2)
+        self.assertEqual(self.run_images(3), [HERE] * 3)
+        self.assertLess(self.now - start, 3 * 8 + 1.2)
 
     def test_a_failed_place_is_left_alone_for_a_while(self):
         self.expect_times(26, 4)
@@ -287,10 +317,8 @@ class Speed(Routes):
         def make():
             return self.prompt(0, lora=node("OtherStack", model=["model", 0]), sampler=sampler(model=["lora", 0], seed=self.now))
 
-        self.assertEqual(self.run_image(make()), HERE)
-        self.assertIn("OtherStack", self.read_tab()["records"][-1]["reason"])
-        self.finish_idle_job()
-        self.assertEqual(self.run_image(make()), ATTIC)
+        self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
+        self.assertEqual([(job.purpose, job.is_direct) for job in self.list_sent()], [(Purpose.ROUTED, False)])
 
 
 class DirectJobs(Routes):
@@ -308,6 +336,31 @@ class DirectJobs(Routes):
         self.reach_turn()
         self.finish_idle_job()
         self.assertEqual(self.list_started(), ["1"])
+
+    def test_a_much_faster_gpu_leaves_a_later_prompt_for_the_running_one(self):
+        self.expect_times(200, 4)
+        self.enqueue([self.prompt(1, **OTHER_MODEL), self.prompt(2), self.prompt(3)])
+        self.run_image()
+        entry = self.queue.pop(0)
+        self.assertIsNot(self.job.item.prompt, entry.prompt)
+        self.assertEqual(self.run_image(entry.prompt, prompt_id=entry.id), ATTIC)
+
+    def test_an_equal_prompt_with_a_changed_input_image_keeps_its_route(self):
+        self.expect_times(26, 4)
+        nodes = {"image": node("LoadImage"), "latent": node("VAEEncode", pixels=["image", 0], vae=["vae", 0])}
+        prompts = [self.prompt(1, **nodes, sampler=sampler(latent_image=["latent", 0])) for _ in range(3)]
+        self.assertEqual(list(map(self.run_image, prompts)), [ATTIC] * 3)
+        self.assertEqual([job.cut.sent for job in self.list_sent()], [[]] * 3)
+
+    def test_a_repetition_with_other_code_warns_and_keeps_the_record(self):
+        self.expect_times(26, 4)
+        picked = self.prompt(1)
+        self.run_image(picked)
+        for is_direct, engine in ((False, "agent"), (True, "comfyui")):
+            self.configure(allows_direct_jobs=is_direct)
+            self.run_image()
+            self.run_image(dict(picked))
+            self.assertEqual((self.history["samplers"]["sampler"]["engine"], not self.history["warning"]), (engine, is_direct))
 
     def test_comfyui_computes_if_the_job_fails_before_the_prompt_begins(self):
         self.expect_times(26, 4)
@@ -414,7 +467,14 @@ class Memory(Routes):
         self.restart()
         self.tick()
         self.assertEqual(self.run_image(), ATTIC)
+        self.assertIn("run out of memory", self.read_tab()["returned"][0], "the tab shows its button with this")
         self.report(events.RetryRequested())
+        self.assertEqual(self.run_image(), HERE)
+
+    def test_a_need_that_is_only_forecast_does_not_repeat_a_failing_route(self):
+        self.estimates = estimate(Estimate(0, obstacle="it needs 9 GiB"), 20, Estimate(0, obstacle="it needs 9 GiB"))
+        self.assertEqual(self.reach_turn().place, ATTIC)
+        self.end(fallback_reason="attic failed")
         self.assertEqual(self.run_image(), HERE)
 
     def test_if_nothing_fits_the_error_says_what_would(self):
@@ -475,8 +535,31 @@ class PickedImages(Routes):
         self.assertEqual(self.run_image(self.add_upscaler(picked)), ATTIC)
         self.assertEqual(self.history["samplers"], {"sampler": {"route": "elsewhere", "gpus": [ATTIC], "engine": "agent"}})
         self.restart()
+        self.post(events.SettingsRead(self.settings))
+        question = events.RouteAsked(self.find_item(Entry(0, "1", dict(picked), {}, ["save"])))
+        self.assertFalse(self.ask(question, actions.RouteChosen).is_final, "attic is not listed yet")
         self.tick()
         self.assertEqual([self.run_image(dict(picked)), self.run_image()], [ATTIC, HERE])
+
+    def test_a_second_sampler_returns_here_and_leaves_the_cached_first_one_alone(self):
+        picked = self.make_on_attic()
+        self.run_image(dict(picked))
+        for seed in (7, 8, 7):
+            second = sampler(seed=seed, latent_image=["sampler", 0])
+            decode = node("VAEDecode", samples=["second", 0], vae=["vae", 0])
+            route = self.reach_turn({**picked, "second": second, "decode": decode})
+            self.assertEqual((route.place, self.chosen.discards_cache), (HERE, False))
+            self.post(events.SamplingEnded("second", HERE, Engine.COMFYUI))
+            self.end()
+
+    def test_an_image_that_comfyui_has_finished_after_a_failure_cannot_be_promised(self):
+        picked = self.prompt(1)
+        self.reach_turn(picked)
+        self.post(events.SamplingEnded("sampler", HERE, Engine.AGENT))
+        self.end(fallback_reason="attic failed")
+        self.run_image()
+        self.assertEqual(self.run_image(dict(picked)), HERE)
+        self.assertIn("after another GPU had failed", self.history["warning"])
 
     def test_a_local_image_stays_here_although_another_gpu_is_faster_now(self):
         picked = self.prompt(1)

@@ -37,11 +37,13 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
     state.outbox.add(decide_job(state, running, Purpose.CHOSEN, event.returned))
 
 
-def decide_job(state: State, running: Running, purpose: Purpose, returned: Link | None = None) -> Decision:
-    """Starts a direct job on Running.chosen_gpu as soon as that GPU's child is idle."""
+def decide_job(
+    state: State, running: Running, purpose: Purpose, returned: Link | None = None, is_direct: bool = True
+) -> Decision:
+    """Starts a job on Running.chosen_gpu as soon as that GPU's child is idle."""
     gpu = running.chosen_gpu
     plan = running.item.plan
-    if gpu not in state.pool.direct_gpus:
+    if is_direct != (gpu in state.pool.direct_gpus) or running.chosen_obstacle:
         return Decision(Choice.COMPUTE, running.chosen_obstacle or state.explain_agent(plan, gpu))
     job = state.jobs.get(plan.key)
     if job is not None and job.purpose is Purpose.CHOSEN:
@@ -65,7 +67,7 @@ def decide_job(state: State, running: Running, purpose: Purpose, returned: Link 
 
 def _find_obstacle(state: State, running: Running, child: Child | None) -> str:
     if running.has_had_chosen_job:
-        return "a job with ComfyUI's own code has ended without a result"
+        return "its job has ended without a result"
     if child is not None or running.chosen_gpu in state.pool.guest_gpus and state.pool.list_relaying():
         return ""
     return state.shortage if state.pool.may_start(state.now) else f"{CHILD} has failed repeatedly"

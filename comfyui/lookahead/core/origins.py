@@ -31,6 +31,8 @@ class Origin(NamedTuple):
 
 
 LOCAL = Origin(HERE, name_place(HERE), Engine.COMFYUI)
+# ComfyUI has sampled after another GPU had failed. That GPU may have encoded the texts, so no route repeats the image.
+AFTER_FAILURE = Origin(HERE, name_place(HERE), Engine.AGENT)
 
 
 class StoredOrigins(NamedTuple):
@@ -40,7 +42,7 @@ class StoredOrigins(NamedTuple):
 
 def make_origin(household: Household, place: str, engine: Engine) -> Origin:
     if place == HERE:
-        return LOCAL
+        return LOCAL if engine is Engine.COMFYUI else AFTER_FAILURE
     if place == TOGETHER:
         members = graph.digest(sorted(gpu.key or gpu.name for gpu in household.usable))
         return Origin(TOGETHER + members[:DIGEST_CHARACTERS], name_place(place), engine)

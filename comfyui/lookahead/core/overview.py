@@ -48,7 +48,7 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
         "gpus": [_describe_gpu(state, gpu) for gpu in state.household.gpus],
         "other_pcs": list(state.household.others),
         "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
-        "returned": state.switch.list_returns(),
+        "returned": state.switch.list_returns() + route_view.list_notices(state),
         "packs": reasons.describe_packs(state.imports, state.settings.declined_packs),
     }
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from ...prompts import graph
 from ...prompts.plan import Plan
 from . import options, origins
 from .estimates import TOGETHER
@@ -70,18 +71,35 @@ def follow_choice(choice: str, household: Household) -> Finding:
     return Finding(warning=f"you chose {name}, but {household.explain_absence(name)}")
 
 
-def follow_origin(item: Queued, known: Origins, household: Household, is_cached: Callable[[str], bool]) -> Finding:
-    """A sampling whose own result is still in ComfyUI's cache does not run again, and so fixes no place."""
-    wanted: list[Origin] = []
-    warning = ""
+def list_wanted(item: Queued, known: Origins) -> dict[str, Origin]:
+    """Returns the origin of each sampler that has run before. The id of an opened image comes first."""
+    wanted = {}
     for node in item.plan.loaders:
         digest = item.plan.digests[node]
         stamp = origins.read_stamp(item.extra_data, digest)
-        origin = stamp and known.resolve_stamp(digest, stamp) or known.find(digest)
-        if origin is None and stamp:
-            warning = STRANGER
-        elif origin is not None and not (is_cached(digest) and known.cached.get(digest, origin) == origin):
-            wanted.append(origin)
+        if origin := stamp and known.resolve_stamp(digest, stamp) or known.find(digest):
+            wanted[node] = origin
+    return wanted
+
+
+def may_change(item: Queued) -> bool:
+    """Returns whether equal prompts may sample again, as with an input image that a paint program overwrites."""
+    classes = item.plan.classes
+    return any(classes[node].may_change for node in graph.ancestors(item.prompt, item.plan.loaders))
+
+
+def follow_origin(item: Queued, known: Origins, household: Household, is_cached: Callable[[str], bool]) -> Finding:
+    """A sampling whose own result is still in ComfyUI's cache does not run again, and so fixes no place."""
+    digests = item.plan.digests
+    by_node = list_wanted(item, known)
+    new_digests = [digests[node] for node in item.plan.loaders if node not in by_node]
+    warning = STRANGER if any(origins.read_stamp(item.extra_data, digest) for digest in new_digests) else ""
+    trusts_cache = bool(new_digests) or not may_change(item)
+    wanted = [
+        origin
+        for node, origin in by_node.items()
+        if not (trusts_cache and is_cached(digests[node]) and known.cached.get(digests[node], origin) == origin)
+    ]
     if not wanted:
         return Finding(warning=warning)
     origin = wanted[0]
@@ -92,6 +110,8 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
         is_shared = origin.key.startswith(TOGETHER)
         absence = "no other GPU is ready" if is_shared else household.explain_absence(gpu.name if gpu else origin.name)
         return Finding(warning=f"{differs}: {absence}")
+    if origin == origins.AFTER_FAILURE:
+        return Finding(Pin(HERE, Cause.ORIGIN), f"{differs} after another GPU had failed")
     if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origin:
         warning = f"{differs}: other GPUs are ready now"
     elif len(set(wanted)) > 1:

@@ -12,6 +12,7 @@ from .actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMe
 from .gpus import GPU
 from .job import Purpose
 from .pace import Loaded
+from .routes import Engine
 from .state import State
 
 MAX_CHILDREN = 7
@@ -122,8 +123,7 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         child_events.apply_loss(state, loss)
     direct_gpus = _list_wanted_direct(state, wanted)
     without_child = [gpu for gpu in direct_gpus if pool.find_own(gpu.name) is None]
-    is_guest_chosen = state.running is not None and state.running.chosen_gpu in pool.guest_gpus
-    wanted_relaying = max(int(is_guest_chosen), wanted - len(direct_gpus))
+    wanted_relaying = max(int(_awaits_relaying_child(state)), wanted - len(direct_gpus))
     if without_child:
         state.shortage = tick.ram_shortage
     elif wanted_relaying > len(pool.list_relaying()):
@@ -142,6 +142,14 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
     elif state.is_comfyui_idle and not state.has_asked_for_space:  # Asking again cannot help against another program.
         state.has_asked_for_space = True
         state.outbox.add(EvictWeights())
+
+
+def _awaits_relaying_child(state: State) -> bool:
+    running = state.running
+    if running is None or not running.chosen_gpu:
+        return False
+    is_for_agent = running.chosen_gpu == running.route.gpu and running.route.engine is Engine.AGENT
+    return is_for_agent or running.chosen_gpu in state.pool.guest_gpus
 
 
 def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:

@@ -119,6 +119,7 @@ class Running:
     has_had_job_before: bool = False  # A job for it had begun before its turn.
     has_exhausted_memory: bool = False  # Of ComfyUI's GPU.
     is_rescued: bool = False  # It has continued on other GPUs after that.
+    wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     job: Job | None = None  # The job that answers its forwards, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.

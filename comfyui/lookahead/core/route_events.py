@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 
 from ...prompts.plan import Mode
 from . import choices, events, jobs, options, origins, ownership, pins, route_times, routes, situations
@@ -21,7 +22,7 @@ from .state import State
 ESTIMATE_SECONDS = 1.0
 RESCUE_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
 QUEUE_SECONDS = 0.3  # For the rest of a queue that a client is still posting, before the GPUs change their owners.
-LISTING_SECONDS = 15.0  # For the GPU of the previous prompt, soon after ComfyUI's start.
+LISTING_SECONDS = 15.0  # For the GPU that had its workflow or its image, once, soon after ComfyUI's start.
 STARTUP_SECONDS = 60.0
 SAVE_SECONDS = 60.0  # The origins are stored this often during a queue.
 PLANNED_PROMPTS = 4  # So many queued prompts get their estimates before their turn.
@@ -33,7 +34,7 @@ def restore_origins(state: State, event: events.OriginsRead) -> None:
 
 
 def read_estimates(state: State, event: events.EstimatesRead) -> None:
-    state.routing.answer(event.subject, event.estimates)
+    state.routing.answer(state.now, event.subject, event.estimates)
     if slowdowns := route_times.list_slowdowns(event.estimates):
         state.forecast.set_estimated_slowdowns(event.subject.shape, slowdowns)
     state.outbox.tick_soon()
@@ -56,10 +57,10 @@ def choose(state: State, event: events.RouteAsked) -> None:
         state.outbox.add(RouteChosen(Route(is_required=bool(item.plan.remote_files))))
         return
     subject = situations.find_subject(state, item)
-    lacks_estimates = subject is not None and route_times.request_estimates(state, item, subject, is_at_turn=True)
+    request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
     situation = situations.describe(state, item, event.queue_length, is_at_turn=True)
     route = routes.choose_route(situation)
-    if event.waited_seconds < _find_wait_seconds(state, item, situation, route, lacks_estimates):
+    if event.waited_seconds < _find_wait_seconds(state, item, situation, route, request_age):
         if not event.waited_seconds:
             state.outbox.tick_soon()
         state.outbox.add(RouteChosen(route, is_final=False))
@@ -67,18 +68,21 @@ def choose(state: State, event: events.RouteAsked) -> None:
         state.outbox.add(RouteChosen(route, discards_cache=_has_other_results(state, item, route)))
 
 
-def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, lacks_estimates: bool) -> float:
-    """Returns how long a better basis for the choice is worth waiting for."""
+def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, request_age: float) -> float:
+    """Returns how long a better basis for the choice is worth waiting for, or infinity until that is asked again."""
     choice = pins.find_choice(state.settings, item.plan)
     if not situation.is_automatic or situation.obstacle or choice == options.THIS_GPU and not situation.lacks_files:
         return 0.0
     if not state.origins.is_restored:
         return ESTIMATE_SECONDS
-    expects_gpu = choice != options.AUTOMATIC or bool(situation.awaited)
-    if expects_gpu and not state.household.others and state.now - state.routing.start < STARTUP_SECONDS:
-        return 0.0 if situation.has_waited else LISTING_SECONDS
-    if lacks_estimates and (situation.need or not situation.has_waited):
-        return RESCUE_SECONDS if situation.need else ESTIMATE_SECONDS
+    routing = state.routing
+    expects_gpu = choice != options.AUTOMATIC or bool(situation.awaited or situation.warning)
+    if expects_gpu and not state.household.others and state.now - routing.start < STARTUP_SECONDS:
+        routing.listing_end = min(routing.listing_end, state.now + LISTING_SECONDS)
+        if state.now < routing.listing_end:
+            return math.inf
+    if request_age < (RESCUE_SECONDS if situation.need else 0.0 if situation.has_waited else ESTIMATE_SECONDS):
+        return math.inf
     is_new = route_times.find_change(state, item.plan, TOGETHER, route.engine) is Change.FILES
     return QUEUE_SECONDS if route.place == TOGETHER and route.cause is Cause.SPEED and is_new else 0.0
 
@@ -88,9 +92,11 @@ def _has_other_results(state: State, item: Queued, route: Route) -> bool:
     pin = state.find_pin(item).pin
     if pin is None or pin.place != route.place:
         return False
-    key = origins.make_origin(state.household, route.place, route.engine).key
-    cached = (state.origins.cached.get(digest) for digest in item.plan.sampler_digests)
-    return any(origin is not None and origin.key != key for origin in cached)
+    made = origins.make_origin(state.household, route.place, route.engine)
+    cached = {node: state.origins.cached.get(item.plan.digests[node], made) for node in item.plan.loaders}
+    if pin.cause is Cause.CHOICE:
+        return any(origin.key != made.key for origin in cached.values())
+    return any(origin == made != cached[node] for node, origin in pins.list_wanted(item, state.origins).items())
 
 
 def begin(state: State, running: Running, route: Route) -> None:
@@ -102,7 +108,7 @@ def begin(state: State, running: Running, route: Route) -> None:
     plan = route_times.unshare(item.plan)
     running.is_single = not state.queue_length and not state.records.has_waited(item.id)
     running.is_warm = route_times.find_change(state, plan, route.place, route.engine) is Change.NONE
-    state.routing.note_prompt(plan, running.is_single)
+    state.routing.note_prompt(plan, running.is_single, state.records.has_waited(item.id))
     if route.place == HERE and route.reason:
         running.local_reason = route.reason
     if route.warning:
@@ -113,6 +119,10 @@ def begin(state: State, running: Running, route: Route) -> None:
         return
     if route.place != HERE:
         state.outbox.log(f"this prompt runs on {routes.name_place(route.place)}, because {route.reason}")
+    running.wanted = pins.list_wanted(item, state.origins)
+    if running.wanted.keys() == plan.loaders.keys() and pins.may_change(item):  # Its job must not skip a sampler.
+        results = {plan.digests[node] for node in plan.sampled}
+        state.held = {digest: outputs for digest, outputs in state.held.items() if digest not in results}
     _remember(state, running)
     if route_times.find_estimates(state, route_times.make_subject(state, plan)).exceeds_ram:
         jobs.require_replay(state, plan, "models that exceed this PC's memory")
@@ -158,13 +168,13 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     digest = item.plan.digests[event.node]
     origin = origins.make_origin(state.household, event.place, event.engine)
     running.origins[event.node] = origin
-    known = state.origins.find(digest)
+    known = running.wanted.get(event.node) or state.origins.find(digest)
     is_run_on = bool(item.run_on) and event.place != HERE
-    is_intended = running.route.cause in (Cause.CHOICE, Cause.ORIGIN) and running.route.place == event.place
+    is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
     is_automatic = situations.is_automatic(state, item)
-    if known is None or is_run_on or is_intended or not is_automatic and not item.run_on:
+    if known is None or known == origin or is_run_on or is_chosen or not is_automatic and not item.run_on:
         state.origins.record(digest, origin)
-    elif is_automatic and known != origin and not running.route.warning:
+    elif is_automatic and not running.route.warning:
         running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
         state.setbacks.report(running.route.warning)
     if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
@@ -172,7 +182,8 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
 
 
 def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
-    return f"this image may differ from the earlier one, which {known.name} made, because {origin.name} has sampled it"
+    cause = "other code has computed it" if known.key == origin.key else f"{origin.name} has sampled it"
+    return f"this image may differ from the earlier one, which {known.name} made, because {cause}"
 
 
 def rescue(state: State, running: Running, event: events.MemoryExhausted) -> None:
@@ -186,7 +197,8 @@ def rescue(state: State, running: Running, event: events.MemoryExhausted) -> Non
     if not running.has_exhausted_memory:
         running.has_exhausted_memory = True
         route_times.record_out_of_memory(state, plan)
-    if route_times.request_estimates(state, item, subject, is_at_turn=True) and event.waited_seconds < RESCUE_SECONDS:
+    request_age = route_times.request_estimates(state, item, subject, is_at_turn=True)
+    if max(request_age, event.waited_seconds) < RESCUE_SECONDS:
         state.outbox.add(RouteChosen(running.route, is_final=False))
         return
     situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
@@ -250,6 +262,10 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
     if is_typical and route.engine is not Engine.MIXED:
         route_times.record_total(state, plan, route.place, state.now - running.began)
+    elif route.place == TOGETHER and route.engine is not Engine.MIXED and running.pace.is_timed:
+        # No job measures this place, and a user who alternates between models has only prompts that load them.
+        step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
+        route_times.record_total(state, plan, TOGETHER, step_seconds + state.now - running.pace.last_step)
     if route.place == HERE:
         route_times.record_local_success(state, plan)
         _plan_trials(state, running)

@@ -9,6 +9,7 @@ All plans here have Mode.OTHER_PCS, whichever route their prompts take. The meas
 from __future__ import annotations
 
 import dataclasses
+import math
 
 from ...prompts.plan import Mode, Plan
 from . import schedule
@@ -25,6 +26,7 @@ from .times import Key, Series
 CHILD_START_SECONDS = 20.0  # A direct child starts like ComfyUI. This is a guess.
 REQUEST_SECONDS = 60.0  # After this time, a request for estimates counts as lost.
 RETRY_SECONDS = 5.0  # Between two requests that give no estimates.
+QUICK_SECONDS = 1.0  # A coordinator that fails more slowly hangs, so no prompt waits for the next request.
 REFRESH_SECONDS = 60.0  # Copies and free memory change, so older estimates are read again at the next prompt.
 DOUBT_SECONDS = 600.0  # ComfyUI's GPU gets a second try this long after a single slow or failed prompt.
 TOTAL_SAMPLES = 2
@@ -81,8 +83,8 @@ def find_estimates(state: State, subject: Subject) -> Estimates:
     return reading.estimates if reading else Estimates()
 
 
-def request_estimates(state: State, item: Queued, subject: Subject, is_at_turn: bool = False) -> bool:
-    """Asks for missing or outdated estimates. Returns whether an answer is on its way that a prompt should wait for."""
+def request_estimates(state: State, item: Queued, subject: Subject, is_at_turn: bool = False) -> float:
+    """Asks for missing or outdated estimates. Returns the age of a request that is worth waiting for, or infinity."""
     routing = state.routing
     reading = routing.readings.get(subject)
     is_missing = reading is None or reading.gpus != state.household.others
@@ -93,7 +95,9 @@ def request_estimates(state: State, item: Queued, subject: Subject, is_at_turn: 
     if not is_requested and (is_missing or is_at_turn and (has_failed or age > REFRESH_SECONDS)):
         routing.requests[subject] = Reading(Estimates(), state.now, state.household.others)
         state.outbox.add(ReadEstimates(subject, item, state.household))
-    return subject in routing.requests and (is_missing or has_failed)
+    may_succeed = has_failed and reading is not None and reading.answer_seconds < QUICK_SECONDS
+    request = routing.requests.get(subject)
+    return state.now - request.time if request is not None and (is_missing or may_succeed) else math.inf
 
 
 def _estimate_seconds(estimates: Estimates, place: str) -> float | None:
@@ -151,6 +155,13 @@ def _is_doubted(state: State, plan: Plan, quantity: str) -> bool:
 
 def has_run_out_of_memory(state: State, plan: Plan) -> bool:
     return bool(_find(state, HERE, plan.kind, MEMORY_COUNT)) and not _is_doubted(state, plan, MEMORY_COUNT)
+
+
+def has_disappointed_together(state: State, plan: Plan) -> bool:
+    """Returns whether all GPUs together were measured to be much slower than estimated."""
+    estimates = find_estimates(state, make_subject(state, plan))
+    timing = _time_together(state, plan, estimates)
+    return timing is not None and timing.seconds > schedule.SLOW * (_estimate_seconds(estimates, TOGETHER) or math.inf)
 
 
 def has_run_at(state: State, plan: Plan, place: str) -> bool:
@@ -234,7 +245,7 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
         timing = Timing(expected) if expected else None
     if timing is None:
         return None
-    setup_seconds = CHILD_START_SECONDS if engine is Engine.COMFYUI and _needs_child(state, place) else 0.0
+    setup_seconds = CHILD_START_SECONDS if _needs_child(state, plan, place, engine) else 0.0
     if estimate is None or find_change(state, plan, place, engine) is not Change.FILES:
         return timing._replace(setup_seconds=setup_seconds)
     gpus = state.household.others if place == TOGETHER else [place]
@@ -243,10 +254,12 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
     return timing._replace(setup_seconds=setup_seconds + estimate.load_seconds, copy_seconds=copy_seconds)
 
 
-def _needs_child(state: State, place: str) -> bool:
+def _needs_child(state: State, plan: Plan, place: str, engine: Engine) -> bool:
     gpu = state.household.find(place)
     if gpu is None:
         return False
+    if engine is not Engine.COMFYUI:
+        return not state.pool.ready_count and bool(state.switch.find_untried_node(plan))
     if gpu.accepts_guests:
         return place not in state.pool.open_guests
     child = state.pool.find_own(place)

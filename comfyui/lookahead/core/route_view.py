@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from ...prompts.plan import Mode, Plan
-from . import health, options, pins, reasons, routes, situations
+from . import health, options, pins, reasons, route_times, routes, situations
 from .estimates import TOGETHER
 from .forecast import HERE
 from .origins import Origin
 from .queued import Queued, Running
-from .routes import Route
+from .routes import Engine, Route
 from .state import State
 
 NOT_AUTOMATIC = "single images stay on this GPU until you choose another route"
@@ -76,6 +76,19 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
     }
 
 
+def list_notices(state: State) -> list[str]:
+    """Returns the lasting conclusions about the latest workflow, which the user can undo with Try again."""
+    if state.latest is None or not situations.is_automatic(state, state.latest):
+        return []
+    plan = route_times.unshare(state.latest.plan)
+    notices = []
+    if route_times.has_run_out_of_memory(state, plan):
+        notices.append("This GPU has run out of memory with the latest size, so that size starts on another GPU.")
+    if route_times.has_disappointed_together(state, plan):
+        notices.append("All GPUs together were much slower than expected with the latest workflow.")
+    return notices
+
+
 def name_route(route: Route) -> str:
     return {HERE: "here", TOGETHER: "together"}.get(route.place, "elsewhere")
 
@@ -109,6 +122,6 @@ def describe_history(state: State) -> dict[str, Any]:
         samplers[node] = {
             "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
             "gpus": [routes.name_place(HERE), *state.household.others] if is_shared else [origin.name],
-            "engine": origin.engine.value,
+            "engine": Engine.COMFYUI.value if origin.key == HERE else origin.engine.value,
         }
     return {"samplers": samplers, "warning": running.route.warning}

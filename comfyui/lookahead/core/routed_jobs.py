@@ -33,24 +33,34 @@ def decide_turn(state: State, running: Running) -> Decision:
         may_overlap = job.is_direct and job.phase is Phase.STARTING and route.cause is Cause.SPEED
         can_begin = job.has_sampled or job.phase is Phase.SAMPLING or may_overlap
         return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, route.reason, job)
-    if route.engine is not Engine.COMFYUI:
+    if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
         return Decision(Choice.COMPUTE, route.reason)
-    if not running.item.cut(state.held).targets:
+    cut = running.item.cut(state.held)
+    if cut.missing:
+        return route_events.give_up(state, running, "its job would need data that only ComfyUI can compute")
+    if not cut.targets:
         running.route = Route(HERE, "ComfyUI has its results already", Cause.CACHE)
         return Decision(Choice.COMPUTE, running.route.reason)
-    return _start_direct_job(state, running)
+    return _start_job(state, running)
 
 
-def _start_direct_job(state: State, running: Running) -> Decision:
+def _needs_relaying_job(state: State, running: Running) -> bool:
+    """Returns whether a confined child must run an unknown node before ComfyUI gives it the cluster's model."""
+    route = running.route
+    is_optional = route.cause is Cause.SPEED and route.engine is Engine.AGENT and bool(route.gpu)
+    return is_optional and bool(state.switch.find_untried_node(running.item.plan))
+
+
+def _start_job(state: State, running: Running) -> Decision:
     route = running.route
     if running.chosen_gpu != route.gpu:
         running.chosen_gpu = route.gpu
         state.shortage = ""  # It may be about another kind of child.
         state.outbox.tick_soon()
     ownership.update(state)
-    decision = chosen.decide_job(state, running, Purpose.ROUTED)
-    if decision.choice is Choice.COMPUTE and route.cause is Cause.SPEED:  # The agent would first have to load it all.
-        return route_events.give_up(state, running, f"{route.gpu} cannot run ComfyUI's own code: {decision.reason}")
+    decision = chosen.decide_job(state, running, Purpose.ROUTED, is_direct=route.engine is Engine.COMFYUI)
+    if decision.choice is Choice.COMPUTE and route.cause is Cause.SPEED:  # The agent would start from nothing.
+        return route_events.give_up(state, running, f"it gets no job on {route.gpu}: {decision.reason}")
     return decision
 
 

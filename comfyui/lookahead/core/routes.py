@@ -56,7 +56,8 @@ class Option:
     engine: Engine = Engine.AGENT
     obstacle: str = ""  # A clause on why the prompt does not fit there.
     doubt: str = ""  # A clause on why it is not worth a try if ComfyUI can compute the prompt.
-    is_busy: bool = False  # It samples another prompt of the queue.
+    has_failed: bool = False  # That doubt is a recent failure.
+    busy_seconds: float = 0.0  # It samples another prompt of the queue, whose work would be lost.
     memory_bytes: int = 0
 
 
@@ -76,7 +77,9 @@ class Situation:
     pin: Pin | None = None
     warning: str = ""  # A clause on why a pin cannot be followed exactly.
     need: str = ""  # A clause on why ComfyUI should not compute it.
+    advice: str = ""  # A sentence on what would fit, if nothing does.
     lacks_files: bool = False
+    has_failed_here: bool = False  # ComfyUI has run out of memory, so the need is more than a forecast.
     is_required: bool = False  # ComfyUI cannot even try.
     awaited: str = ""  # An absent PC or GPU that could compute it.
     repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
@@ -85,6 +88,7 @@ class Situation:
     current: str = HERE  # The place of the workflow's previous single prompt.
     run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
     waiting: int = 0  # The number of prompts behind it.
+    queue_position: int = 0  # The number of prompts of its queue that ran before it.
     has_waited: bool = False  # It was queued while the previous prompt ran.
 
 
@@ -157,20 +161,21 @@ def _choose_without_automatic(situation: Situation) -> Route:
 
 def _cost(situation: Situation, place: str) -> float:
     """Returns a prompt's seconds with its share of the setup. A copy counts in full, because it can run unnoticed."""
-    timing = situation.options[place].timing
+    option = situation.options[place]
+    timing = option.timing
     if timing is None:
         return math.inf
     prompts = min(MAX_REPAYING_PROMPTS, situation.run_length)
-    return timing.seconds + timing.setup_seconds / prompts + timing.copy_seconds
+    return timing.seconds + timing.setup_seconds / prompts + timing.copy_seconds + option.busy_seconds
 
 
 def _find_best(situation: Situation, gpus: list[str]) -> str:
     """Returns the fastest of some GPUs. The current one stays unless another is clearly faster."""
 
-    def rank(gpu: str) -> tuple[bool, float, int]:
+    def rank(gpu: str) -> tuple[float, float, int]:
         option = situation.options[gpu]
         margin = MIN_SPEEDUP if gpu == situation.current else 1.0
-        return option.is_busy, _cost(situation, gpu) / margin, -option.memory_bytes
+        return _cost(situation, gpu) / margin, option.busy_seconds, -option.memory_bytes
 
     return min(gpus, key=rank, default=HERE)
 
@@ -178,12 +183,15 @@ def _find_best(situation: Situation, gpus: list[str]) -> str:
 def _choose_fitting(situation: Situation) -> Route:
     """Prefers one GPU, because all GPUs together include the one that lacks the memory or the files."""
     fitting = {place: option for place, option in situation.options.items() if place != HERE and not option.obstacle}
+    if not situation.is_required and not situation.has_failed_here:
+        fitting = {place: option for place, option in fitting.items() if not option.has_failed}
     gpus = [place for place in fitting if place != TOGETHER]
     place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or gpus)
     if place == HERE and TOGETHER in fitting:
         place = TOGETHER
     elif place == HERE and situation.is_required:  # The cluster then waits for the absent PC, or says what would fit.
-        place = situation.awaited or TOGETHER
+        route = _make_route(situation, situation.awaited or TOGETHER, situation.need, Cause.NEED)
+        return route if situation.awaited else dataclasses.replace(route, warning=situation.advice.removesuffix("."))
     if place == HERE:
         return Route(HERE, "no other GPU can take it now", warning=situation.need)
     return _make_route(situation, place, situation.need, Cause.NEED)
@@ -192,7 +200,7 @@ def _choose_fitting(situation: Situation) -> Route:
 def _choose_fastest(situation: Situation) -> Route:
     options = situation.options
     timed = {place: option for place, option in options.items() if option.timing and not option.obstacle}
-    usable = [place for place, option in timed.items() if place != HERE and not option.doubt and not option.is_busy]
+    usable = [place for place, option in timed.items() if place != HERE and not option.doubt]
     if HERE not in timed:
         return Route(HERE, _explain_staying(situation))
     best = _find_best(situation, [place for place in usable if place != TOGETHER])
@@ -228,19 +236,23 @@ def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup
         return False
     if place == situation.current and (place == TOGETHER or not situation.waiting):
         return cost < other_cost
-    is_lasting = min_speedup * _seconds(situation, place) <= _seconds(situation, other)
+    busy_seconds = situation.options[place].busy_seconds
+    is_lasting = min_speedup * _seconds(situation, place) + busy_seconds <= _seconds(situation, other)
     return is_lasting and other_cost - cost >= MIN_SAVED_SECONDS
 
 
 def _may_share(situation: Situation, gpus: list[str]) -> bool:
     """A queue is faster with one prompt on each GPU. It stays together only if loading the models would cost more."""
+    if situation.options[TOGETHER].busy_seconds:
+        return False
     if not situation.waiting and not situation.has_waited:
         return True
     timings = {place: option.timing for place, option in situation.options.items() if option.timing}
     if timings[TOGETHER].setup_seconds or situation.current != TOGETHER:
         return False
     apart_seconds = 1 / sum(1 / timings[gpu].seconds for gpu in gpus)
-    lost_seconds = (1 + situation.waiting) * (timings[TOGETHER].seconds - apart_seconds)
+    # A client such as SwarmUI keeps only one prompt waiting, so the earlier ones tell the length of its queue.
+    lost_seconds = (situation.queue_position + 1 + situation.waiting) * (timings[TOGETHER].seconds - apart_seconds)
     return lost_seconds <= max(timings[gpu].setup_seconds for gpu in gpus)
 
 
@@ -267,6 +279,6 @@ def _explain_staying(situation: Situation) -> str:
         return f"{name} would save less than a second"
     if option.doubt:
         return option.doubt
-    if situation.waiting or option.is_busy:
+    if situation.waiting or option.busy_seconds:
         return "the other GPUs sample the prompts that wait"
     return f"{name} would first have to {'copy' if option.timing.copy_seconds else 'load'} the models"

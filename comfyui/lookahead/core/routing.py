@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import itertools
+import math
 import statistics
 from typing import NamedTuple
 
@@ -26,6 +27,7 @@ class Reading(NamedTuple):
     estimates: Estimates
     time: float  # Of the request.
     gpus: tuple[str, ...]  # Those that were usable then.
+    answer_seconds: float = 0.0
 
 
 class _Block(NamedTuple):
@@ -37,6 +39,8 @@ class _Block(NamedTuple):
 class Routing:
     def __init__(self) -> None:
         self.start = 0.0  # The time of ComfyUI's start.
+        self.listing_end = math.inf  # After this time, no prompt waits for the first list of the cluster's GPUs.
+        self.queue_position = 0  # The number of prompts of the present queue that have begun.
         self.readings: dict[Subject, Reading] = {}  # The latest one is last.
         self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
@@ -45,14 +49,15 @@ class Routing:
         self._blocks: dict[tuple[str, str], _Block] = {}  # By place and Plan.shape, as is the next.
         self._trials: dict[tuple[str, str], float] = {}
 
-    def answer(self, subject: Subject, estimates: Estimates) -> None:
+    def answer(self, now: float, subject: Subject, estimates: Estimates) -> None:
         if (request := self.requests.pop(subject, None)) is not None:
             self.readings.pop(subject, None)
-            self.readings[subject] = request._replace(estimates=estimates)
+            self.readings[subject] = request._replace(estimates=estimates, answer_seconds=now - request.time)
             self.readings = dict(list(self.readings.items())[-MAX_SUBJECTS:])
 
-    def note_prompt(self, plan: Plan, is_single: bool) -> None:
+    def note_prompt(self, plan: Plan, is_single: bool, has_waited: bool) -> None:
         """A whole queue counts as one interruption of the single prompts."""
+        self.queue_position = self.queue_position + 1 if has_waited else 1
         if is_single:
             self._recent.append(plan.files)
         elif not self._recent or self._recent[-1] is not None:

@@ -63,6 +63,8 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         pin=pin,
         warning=warning,
         need=_find_need(state, plan, estimates),
+        advice=estimates.advice,
+        has_failed_here=route_times.has_run_out_of_memory(state, plan),
         lacks_files=bool(plan.remote_files),
         is_required=bool(plan.remote_files) or exceeds_ram and not estimates.reads_from_disk,
         awaited=_find_awaited(state, plan),
@@ -71,6 +73,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
         run_length=state.routing.expect_run_length(plan),
         waiting=waiting,
+        queue_position=state.routing.queue_position if has_waited else 0,
         has_waited=has_waited,
     )
 
@@ -94,10 +97,11 @@ def _list_options(
         engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else Engine.AGENT
     jobs = state.list_computing_jobs() if is_at_turn else []
     waiting_keys = {other.plan.key for other in state.window} - {item.plan.key}
-    busy = {job.gpu for job in jobs if job.plan.key in waiting_keys and job.purpose is not Purpose.TRIAL}
+    serving = (job for job in jobs if job.plan.key in waiting_keys and job.purpose is not Purpose.TRIAL)
+    busy = {job.gpu: state.now - job.pace.start + state.ready_in(job) for job in serving}
     own_job = state.jobs.get(item.plan.key)
     if busy or own_job is not None and not own_job.is_loading and not own_job.error:
-        busy.add(TOGETHER)
+        busy[TOGETHER] = math.inf
     by_place = {}
     for place, engine in engines.items():
         listed = state.household.find(place)
@@ -106,7 +110,8 @@ def _list_options(
             engine=engine,
             obstacle=_find_obstacle(state, plan, place, estimates),
             doubt=_find_doubt(state, plan, place, engine) if place != HERE else "",
-            is_busy=place in busy,
+            has_failed=bool(state.routing.find_block(state.now, plan, place)),
+            busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
         )
     return by_place
@@ -134,7 +139,8 @@ def _find_doubt(state: State, plan: Plan, place: str, engine: Engine) -> str:
         return f"{place} has failed repeatedly with this workflow"
     if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
         return "the other GPUs prepare the next image instead"
-    if engine is not Engine.COMFYUI and (node := state.switch.find_untried_node(plan)):
+    can_have_job = place != TOGETHER and state.settings.samples_ahead
+    if engine is not Engine.COMFYUI and not can_have_job and (node := state.switch.find_untried_node(plan)):
         return f"{node} must first run once in the background, to show that it has no side effects"
     return ""
 
@@ -163,6 +169,8 @@ def _find_awaited(state: State, plan: Plan) -> str:
 def _find_repeated(state: State, item: Queued) -> Pin | None:
     digests = item.plan.sampler_digests
     if state.is_next_seed(item) or not digests <= state.held.keys() & state.origins.cached.keys():
+        return None
+    if pins.may_change(item):
         return None
     origin = state.origins.cached[min(digests)]
     place = pins.find_place(state.household, origin)

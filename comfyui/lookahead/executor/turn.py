@@ -269,15 +269,21 @@ class Turn(progress.ProgressHandler):
             return self._rescue.route.place, Engine.AGENT
         placement = self._substitution.placement if self._substitution else None
         has_left = self._fallback and self._fallback.reason or self._adoption and self._adoption.reason
-        if placement is None or has_left or sampler not in placement.on_cluster:
+        if placement is None or sampler not in placement.on_cluster:
             return HERE, Engine.COMFYUI
+        if has_left:  # See origins.AFTER_FAILURE.
+            return HERE, Engine.AGENT
         return placement.gpu or TOGETHER, placement.engine
 
     def _stamp_workflow(self) -> None:
         """Adds the ids of the samplers' GPUs to the workflow that ComfyUI writes into saved images, if it has one."""
         extra = origins.find_workflow_extra(self._item.extra_data)
-        if extra is not None and (stamps := self._dispatcher.query(route_view.list_stamps)):
+        if extra is None:
+            return
+        if stamps := self._dispatcher.query(route_view.list_stamps):
             extra[origins.STAMP_KEY] = stamps
+        else:  # An opened image has brought its own ids.
+            extra.pop(origins.STAMP_KEY, None)
 
     def _choose_call_handler(self, node: str) -> call_cache.Handler | None:
         """A job's result may only enter a node whose cache key is that of a sampler, or belongs to the job's GPU."""
