@@ -9,20 +9,27 @@ import { app } from "../../scripts/app.js";
 
 const BLANK = " ";
 
+const nodesWithText = new WeakSet();
+
+/**
+ * Records a text for a node, and returns whether it would only add an empty box.
+ * @param {{ nodeId: string, text: string }} message
+ */
+function isNeedless({ nodeId, text }) {
+  const node = app.canvas?.graph?.getNodeById(nodeId);
+  if (!node) return false;
+  if (text !== BLANK) nodesWithText.add(node);
+  return !nodesWithText.has(node);
+}
+
 app.registerExtension({
   name: "distorch.nodeTexts",
   setup() {
-    const nodesWithText = new WeakSet();
-    api.addEventListener(
-      "progress_text",
-      (event) => {
-        const { nodeId, text } = event.detail;
-        const node = app.canvas?.graph?.getNodeById(nodeId);
-        if (!node) return;
-        if (text !== BLANK) nodesWithText.add(node);
-        else if (!nodesWithText.has(node)) event.stopImmediatePropagation();
-      },
-      { capture: true }, // The page's own listener then comes later.
-    );
+    // A listener cannot stop the event, because the page has added its own listener earlier.
+    const dispatch = api.dispatchCustomEvent?.bind(api);
+    if (!dispatch) return;
+    api.dispatchCustomEvent = (type, detail) =>
+      (type === "progress_text" && isNeedless(/** @type {{ nodeId: string, text: string }} */ (detail))) ||
+      dispatch(type, detail);
   },
 });

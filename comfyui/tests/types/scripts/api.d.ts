@@ -7,10 +7,6 @@ export const api: {
   fetchApi(route: string, options?: RequestInit): Promise<Response>;
   addEventListener(event: "promptQueued" | "graphChanged" | "reconnected", listener: () => void): void;
   addEventListener<T>(event: "distorch_check", listener: (event: CustomEvent<T>) => void): void;
-  addEventListener(
-    event: "progress_text",
-    listener: (event: CustomEvent<{ nodeId: string; text: string }>) => void,
-    options: AddEventListenerOptions,
-  ): void;
+  dispatchCustomEvent?(type: string, detail?: unknown): boolean;
   apiURL(route: string): string;
 };
