@@ -274,6 +274,8 @@ class Choices(Scene):
     def test_the_next_image_is_prepared_only_on_request(self):
         self.addCleanup(self.expect, None)
         prompts = make_prompts(3)
+        self.assertFalse(self.expect({"unfinished": node("Text", text="")}))
+        self.assertNotIn("Failed to validate", self.read_log())
         self.assertFalse(self.expect(prompts[0]))
         self.rig.write_settings({**SWITCH_ON, "distorch.prepareNext": True})
         self.assertTrue(self.expect(prompts[0]))

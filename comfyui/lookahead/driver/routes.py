@@ -6,7 +6,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import math
+import threading
+from collections.abc import Iterator
 from typing import Any
 
 import execution
@@ -44,7 +48,24 @@ def serve(server: Any, dispatcher: Dispatcher) -> None:
     server.routes.post("/distorch/retry")(retry)
 
 
+@contextlib.contextmanager
+def _muting_task() -> Iterator[None]:
+    """Drops the running task's records to the root logger. A workflow that the user still edits is often invalid."""
+    task = asyncio.current_task()
+    thread = threading.get_ident()
+
+    def is_of_other_task(_: logging.LogRecord) -> bool:
+        return threading.get_ident() != thread or asyncio.current_task() is not task
+
+    logging.root.addFilter(is_of_other_task)
+    try:
+        yield
+    finally:
+        logging.root.removeFilter(is_of_other_task)
+
+
 async def _validate(prompt: dict[str, Any]) -> list[str]:
     """Returns the output nodes. Validation also converts the values of inputs, as it does for a queued prompt."""
-    is_valid, _, outputs, _ = await execution.validate_prompt("", prompt, None)
+    with _muting_task():
+        is_valid, _, outputs, _ = await execution.validate_prompt("", prompt, None)
     return list(outputs) if is_valid else []

@@ -109,6 +109,7 @@ async def validate_prompt(prompt_id, prompt, partial_execution_list):
     classes = {node: nodes.NODE_CLASS_MAPPINGS.get(value["class_type"]) for node, value in prompt.items()}
     outputs = [node for node, cls in classes.items() if getattr(cls, "OUTPUT_NODE", False)]
     if None in classes.values() or not outputs:
+        logging.error("Failed to validate prompt")
         return False, {"message": "the prompt has an unknown node class, or no output node"}, [], {}
     return True, None, outputs, {}
 
