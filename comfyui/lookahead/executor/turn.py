@@ -79,6 +79,8 @@ class Turn(progress.ProgressHandler):
     @property
     def placement(self) -> Placement | None:
         """Where the prompt samples now. It is None for ComfyUI's own models, also after a fallback to them."""
+        if (route := self._rescue.route) is not None:
+            return Placement(route.gpu, (), frozenset())
         has_fallen_back = self._fallback is not None and bool(self._fallback.reason)
         return None if self._substitution is None or has_fallen_back else self._substitution.placement
 
