@@ -13,11 +13,12 @@ allocates no more memory for blocks than the file has bytes.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import struct
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from fractions import Fraction
 from typing import Any, BinaryIO
 
@@ -89,13 +90,29 @@ def read(read_into: Callable[[memoryview], object], size: int, device: torch.dev
     read_into fills a buffer with the file's next bytes. device replaces every device of the
     sender except the CPU, because the sender's GPU does not exist here.
     """
-    try:
+    return read_tensors(read_into, size)(device)
+
+
+def read_tensors(read_into: Callable[[memoryview], object], size: int) -> Callable[[torch.device], Any]:
+    """Does the slow part of read, which needs no GPU. Returns a function for the rest. Both may raise Malformed."""
+    with _reporting_invalid_header():
         header, data_bytes = _read_header(read_into, size)
         metadata = header.pop("__metadata__", {})
         if METADATA_KEY not in metadata:
             raise Malformed(f"it has no {METADATA_KEY}. Install the same version of the node pack on all workers")
         blocks = _read_blocks(read_into, header, data_bytes)
-        return _Decoder(blocks, device).decode(json.loads(metadata[METADATA_KEY]), 0)
+
+    def decode(device: torch.device) -> Any:
+        with _reporting_invalid_header():
+            return _Decoder(blocks, device).decode(json.loads(metadata[METADATA_KEY]), 0)
+
+    return decode
+
+
+@contextlib.contextmanager
+def _reporting_invalid_header() -> Iterator[None]:
+    try:
+        yield
     except Malformed:
         raise
     except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError, struct.error) as e:

@@ -115,6 +115,8 @@ class Transport(unittest.TestCase):
         with mock.patch.object(call_recorder, "PART_BYTES", 1000), mock.patch.object(answers, "MAX_RAM_BYTES", 0):
             self.call(video)
         self.assertIsNone(self.answers._file)
+        self.calls._assembled[NAME].result()
+        self.assertEqual(len(self.answers), 0, "its tensors are ready before its turn, and replace its parts")
         self.assertTrue(self.calls.read(NAME)["value"].equal(video))
 
     def test_a_guest_defers_only_a_decoded_result_and_its_end(self):

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 import io
+import itertools
 import os
 import tempfile
 import threading
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import IO, TypeVar
 
 MAX_RAM_BYTES = 16 << 20  # A job keeps this much in RAM even if none is spare.
@@ -106,6 +107,7 @@ class Answers:
         self._lock = threading.Lock()
         self._answers: dict[str, Answer] = {}
         self._file: IO[bytes] | None = None
+        self._numbers = itertools.count()
         self._latest_used = -1
         self._is_closed = False
 
@@ -122,7 +124,7 @@ class Answers:
             fits_ram = self.size + len(body) <= max(MAX_RAM_BYTES, self._spare_ram_bytes)
             place = bytes(body) if fits_ram else self._spill(body)
             checksum = 0 if fits_ram else zlib.crc32(body)
-            self._answers[key] = Answer(len(self._answers), branch, begin, end, len(body), checksum, place)
+            self._answers[key] = Answer(next(self._numbers), branch, begin, end, len(body), checksum, place)
             self.size += len(body)
         if branch is None and is_shared:
             self._recent.add((*self._revisions, key), body)
@@ -163,6 +165,16 @@ class Answers:
             return answer.place
         answer_and_body = self.find(key, _copy_body)
         return None if answer_and_body is None else answer_and_body[1]
+
+    def is_in_ram(self, key: str) -> bool:
+        answer = self._answers.get(key)
+        return answer is not None and isinstance(answer.place, bytes)
+
+    def release(self, keys: Iterable[str]) -> None:
+        """Frees answers whose data the caller has copied. They still count in size."""
+        with self._lock:
+            for key in keys:
+                self._answers.pop(key, None)
 
     def has_passed(self, branch: int | None) -> bool:
         """Returns whether the child is beyond a forward that has no answer, so that waiting for one is useless.

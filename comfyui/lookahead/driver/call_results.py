@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import time
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import comfy.model_management
@@ -31,6 +33,7 @@ class CallResults:
         self._passed: set[str] = set()
         self._sizes: dict[str, list[int]] = {}  # Of the parts of each result, by its name.
         self._complete: set[str] = set()
+        self._assembled: dict[str, concurrent.futures.Future[Callable[[Any], Any]]] = {}  # By name.
 
     def note_call(self, message: messages.CallState) -> None:
         now = time.perf_counter()
@@ -49,8 +52,23 @@ class CallResults:
         is_shared = message["is_reusable"] and message["is_last"] and not message["number"]
         self._answers.add(_name_part(name, message["number"]), body, None, 0.0, 0.0, is_shared)
         self._sizes.setdefault(name, []).append(len(body))
-        if message["is_last"]:
-            self._complete.add(name)
+        if not message["is_last"]:
+            return
+        is_in_ram = all(map(self._answers.is_in_ram, self._list_parts(name)))
+        if message["number"] and not message["is_reusable"] and is_in_ram:
+            thread = concurrent.futures.ThreadPoolExecutor(1, "distorch-result")
+            self._assembled[name] = thread.submit(self._assemble, name)
+            thread.shutdown(wait=False)
+        self._complete.add(name)
+
+    def _list_parts(self, name: str) -> list[str]:
+        return [_name_part(name, number) for number in range(len(self._sizes[name]))]
+
+    def _assemble(self, name: str) -> Callable[[Any], Any]:
+        """Moves a large result into tensors before its turn, at which that would keep ComfyUI's GPU waiting."""
+        decode = values.read_tensors(_PartReader(self._answers, name).fill, sum(self._sizes[name]))
+        self._answers.release(self._list_parts(name))
+        return decode
 
     def find_call(self, node: str, number: int) -> JobCall | None:
         return self._calls.get((node, number))
@@ -65,7 +83,10 @@ class CallResults:
         return (node, number) in self._calls or node in self._passed
 
     def read(self, name: str) -> Any:
-        """Returns a result of this job or a reusable one of an earlier job, or None. It reads one part at a time."""
+        """Returns a result of this job or a reusable one of an earlier job, or None.
+
+        A result in several parts may be readable only once, because its tensors then belong to the caller.
+        """
         device = comfy.model_management.get_torch_device()
         if len(self._sizes.get(name, ())) < 2:
             found = self._answers.find(_name_part(name, 0), lambda fill, size: values.read(fill, size, device))
@@ -73,6 +94,8 @@ class CallResults:
         if name not in self._complete:
             return None
         try:
+            if assembled := self._assembled.pop(name, None):
+                return assembled.result()(device)
             return values.read(_PartReader(self._answers, name).fill, sum(self._sizes[name]), device)
         except OSError:
             return None
