@@ -8,6 +8,8 @@ from __future__ import annotations
 import functools
 import logging
 import urllib.parse
+from collections.abc import Callable
+from typing import TypeVar
 
 from . import gantt, same
 from .endpoint import state as endpoint_state
@@ -29,8 +31,10 @@ HIDDEN_REPLICA_INPUTS = {"mixes_numerics": ("BOOLEAN", {})}  # The route All tog
 
 log = logging.getLogger("distorch")
 
+T = TypeVar("T")
 
-def wait_for_files(attempt, names):
+
+def wait_for_files(attempt: Callable[[], T], names: list[str]) -> T:
     """Returns the result of attempt, which is repeated during an outage. names has the files that it may need.
 
     A mistyped name waits for no PC. A file that only another PC has waits for that PC, however long it has been off.

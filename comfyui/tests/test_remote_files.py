@@ -307,9 +307,15 @@ class LoRAs(Laptop):
             asyncio.run(execution.get_output_data("", "1", object(), inputs))
 
 
-class Outages(Laptop, test_outage.Waiting):
+class Outages(Laptop):
+    def setUp(self):
+        super().setUp()
+        self.waiting = test_outage.Waiting()  # A subclass would repeat its tests.
+        self.addCleanup(self.waiting.doCleanups)
+        self.waiting.setUp()
+
     def load_vae(self):
-        if self.now < 60:
+        if self.waiting.now < 60:
             raise ClusterError("the cluster has no such file", "not_found")
         return "loaded"
 
@@ -319,4 +325,4 @@ class Outages(Laptop, test_outage.Waiting):
         self.enterContext(mock.patch.object(outage.Waiter, "_list_nodes", return_value=listed))
         self.assertRaises(ClusterError, wait_for_files, self.load_vae, ["mistyped.safetensors"])
         self.assertEqual(wait_for_files(self.load_vae, [AE]), "loaded")
-        self.assertRegex(self.texts[0], f"^Waiting for attic, for up to 30 min: {AE} is only on attic: ")
+        self.assertRegex(self.waiting.texts[0], f"^Waiting for attic, for up to 30 min: {AE} is only on attic: ")
