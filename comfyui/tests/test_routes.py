@@ -141,6 +141,14 @@ class Speed(Routes):
         self.tick()
         self.assertEqual(self.run_images(2), [ATTIC] * 2)
 
+    def test_only_the_first_prompt_waits_for_an_unknown_cluster(self):
+        self.household = Household()
+        self.tick()
+        question = events.RouteAsked(self.find_item(Entry(0, "1", self.prompt(1), {}, ["save"])), 0, 0.0)
+        self.assertFalse(self.ask(question, actions.RouteChosen).is_final)
+        self.assertEqual(self.run_image(), HERE)
+        self.assertTrue(self.ask(question, actions.RouteChosen).is_final)
+
     def test_the_tab_shows_the_route_and_both_times_before_run(self):
         self.expect_times(24, 3.5)
         shown = self.preview()

@@ -81,6 +81,8 @@ def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: 
         routing.listing_end = min(routing.listing_end, state.now + LISTING_SECONDS)
         if state.now < routing.listing_end:
             return math.inf
+    if routing.is_before_first_prompt and not state.household.nodes and not state.household.others:
+        return ESTIMATE_SECONDS  # The cluster may not have been asked yet. If it is off, later prompts do not wait.
     if request_age < (RESCUE_SECONDS if situation.need else 0.0 if situation.has_waited else ESTIMATE_SECONDS):
         return math.inf
     is_new = route_times.find_change(state, item.plan, TOGETHER, route.engine) is Change.FILES

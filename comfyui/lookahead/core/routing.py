@@ -55,6 +55,10 @@ class Routing:
             self.readings[subject] = request._replace(estimates=estimates, answer_seconds=now - request.time)
             self.readings = dict(list(self.readings.items())[-MAX_SUBJECTS:])
 
+    @property
+    def is_before_first_prompt(self) -> bool:
+        return not self._recent
+
     def note_prompt(self, plan: Plan, is_single: bool, has_waited: bool) -> None:
         """A whole queue counts as one interruption of the single prompts."""
         self.queue_position = self.queue_position + 1 if has_waited else 1
