@@ -237,19 +237,18 @@ func (h *eveningHome) addModel(ctx context.Context, m eveningModel) error {
 
 // close keeps the logs if -logs asks for that, ends all processes and deletes the home's folder.
 func (h *eveningHome) close() error {
-	err := errors.Join(h.keepLogsAs(h.name), h.Stop())
+	err := errors.Join(h.keepLogs(), h.Stop())
 	if h.mounted != "" {
 		err = errors.Join(err, exec.CommandContext(context.Background(), "umount", "--lazy", h.mounted).Run())
 	}
 	return errors.Join(err, os.RemoveAll(h.dir))
 }
 
-// keepLogsAs copies the logs into a subfolder of -logs.
-func (h *eveningHome) keepLogsAs(name string) error {
+func (h *eveningHome) keepLogs() error {
 	if h.options.Logs == "" {
 		return nil
 	}
-	dir := filepath.Join(h.options.Logs, name)
+	dir := filepath.Join(h.options.Logs, h.name)
 	err := os.MkdirAll(dir, 0o755)
 	for _, pattern := range []string{"cluster-*/*.log", "ComfyUI/*.txt"} {
 		logs, _ := filepath.Glob(filepath.Join(h.dir, pattern)) // the patterns are valid

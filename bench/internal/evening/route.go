@@ -129,7 +129,7 @@ func (h *eveningHome) runRouteScene(ctx context.Context, r routeReport, alone []
 	if !s.restarts {
 		return nil
 	}
-	if err := errors.Join(h.keepLogsAs(h.name+"-before-restart"), h.restartComfyUI(ctx)); err != nil {
+	if err := h.restartComfyUI(ctx); err != nil {
 		return err
 	}
 	h.awaitIdle(ctx)
