@@ -19,6 +19,7 @@ MIB = 1 << 20
 LARGE_BYTES = 16 * MIB  # from this size on, a buffer or a download is assumed to hold weights
 MAX_RESIDENT_BYTES = 1024 * MIB  # below this, nothing is trimmed
 IDLE_SECONDS = 0.5  # a buffer that is uploaded more often is a staging buffer, whose pages would return at once
+SAMPLE_STRIDE_BYTES = 16411  # a prime, so that the samples are different bytes of their values
 ZEROS = bytes(MIB // 4)
 
 
@@ -78,9 +79,17 @@ class Memory:
             if to.host and source.host:
                 run()
             elif to.host and command["n"] < LARGE_BYTES:
-                to.part(command["d"][1], command["n"]).zero_()
+                self.clear(command["d"][0], to.part(command["d"][1], command["n"]))
         elif command["op"] != "run":
             run()
+
+    def clear(self, buffer: int, part: Any) -> None:
+        """Writes the zeros of a download, unless a sample of a large buffer shows that they are there.
+
+        A GPU's download takes no CPU time, and GPUs that share a forward download gigabytes in each.
+        """
+        if buffer not in self.files or part[::SAMPLE_STRIDE_BYTES].any():
+            part.zero_()
 
     def mark_used(self, buffer: int) -> None:
         if file := self.files.get(buffer):
