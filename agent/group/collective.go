@@ -96,7 +96,7 @@ func (x *forward) addToBatch(to int, m Message) {
 func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []shares.Stretch, to func(func(int))) {
 	for _, s := range parts {
 		s.At += at
-		send := func() { to(func(member int) { x.addToBatch(member, Message{Item: item, Stretch: s}) }) }
+		send := func() { to(func(member int) { x.offerOrBatch(member, Message{Item: item, Stretch: s}) }) }
 		if x.copier == nil {
 			send()
 			continue
@@ -111,10 +111,21 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 // await waits for the rows of others in stretches of the window.
 func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(member int) []shares.Stretch) error {
 	others, err := x.receive(ctx, item, of)
-	if err == nil && len(others) > 0 && x.copier != nil {
-		x.last = x.copier.copyIn(others, at, x.last)
+	if err != nil || len(others) == 0 || x.copier == nil {
+		return err
 	}
-	return err
+	for k := range x.f.Shares {
+		if k == x.f.Rank {
+			continue
+		}
+		source, err := x.locateRows(k)
+		if err != nil {
+			return err
+		}
+		x.copier.upload(source, of(k), at)
+	}
+	x.last = x.copier.joinUploads(x.last)
+	return nil
 }
 
 // poller is the optional part of an Exchange that saves the goroutine and the timer of a wait.

@@ -68,9 +68,19 @@ func (c *hostCopier) copyOut(s shares.Stretch, made engine.Event, send func()) {
 
 // copyIn copies received ranges to the device. Work issued after the result waits for them.
 func (c *hostCopier) copyIn(parts []shares.Stretch, at tensor.Bytes, before stage.Issued) stage.Issued {
+	c.upload(c.memory.host, parts, at)
+	return c.joinUploads(before)
+}
+
+// upload copies ranges of a member's host window to the same place on the device.
+func (c *hostCopier) upload(source engine.Buffer, parts []shares.Stretch, at tensor.Bytes) {
 	for _, s := range parts {
-		c.copied = c.session.Fetch(c.memory.window, s.At+at, c.memory.host, s.At+at, s.Bytes)
+		c.copied = c.session.Fetch(c.memory.window, s.At+at, source, s.At+at, s.Bytes)
 	}
+}
+
+// joinUploads returns work that follows before and all uploads.
+func (c *hostCopier) joinUploads(before stage.Issued) stage.Issued {
 	return stage.Copied(c.session.Copy(c.memory.window, 0, c.memory.host, 0, 0, before.Event(), c.copied))
 }
 

@@ -13,8 +13,8 @@
 // graph. It must not import the transport.
 //
 // Each member has a window: host memory with the same layout on all members. Rows are written from
-// an offset in one window to the same offset in another. There is no flow control. A member sends
-// rows of a block only after it has received the previous block's rows from all others, so no
-// member is two blocks ahead. The leader, member 0, ends a forward when it has all rows of the
-// last block.
+// an offset in one window to the same offset in another. The GPUs of one process skip that copy,
+// and upload the rows from the sender's window. There is no flow control. A member sends rows of a
+// block only after it has received the previous block's rows from all others, so no member is two
+// blocks ahead. The leader, member 0, ends a forward when it has all rows of the last block.
 package group

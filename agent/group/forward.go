@@ -92,10 +92,14 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	if own.Len() == 0 {
 		return res, nil
 	}
+	var k *cacheEntry
 	ctx, porter := r.member.startCopier(ctx)
 	defer func() {
 		if ended := porter.end(ctx); ended != nil { // which is why the others failed
 			err = ended
+		}
+		if err == nil && hasIntactRows(f.Exchange) {
+			k.MarkFilled()
 		}
 	}()
 	var redundant shares.Span
@@ -105,7 +109,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	} else if f.RedundantKeys {
 		redundant = r.redundantTokens()
 	}
-	k := r.cacheFor(&f, cachedTokens)
+	k = r.cacheFor(&f, cachedTokens)
 	for i := range r.items {
 		if err := st.Begin(); err != nil {
 			return res, err
@@ -118,7 +122,6 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 			return res, err
 		}
 	}
-	k.MarkFilled()
 	return res, nil
 }
 

@@ -6,6 +6,8 @@ package group
 import (
 	"context"
 	"sync"
+
+	"github.com/distorch/distorch/agent/engine"
 )
 
 // Local is an in-process Exchange for one forward.
@@ -47,6 +49,29 @@ type localEnd struct {
 
 func (e *localEnd) Send(to int, m Message) {
 	copy(e.members[to].Window()[m.At:][:m.Bytes], e.members[e.member].Window()[m.At:][:m.Bytes])
+	e.count(to, m)
+}
+
+func (e *localEnd) Offer(to int, m Message) bool {
+	canBorrow := e.members[to].CanBorrowFrom(e.members[e.member])
+	if canBorrow {
+		e.count(to, m)
+	}
+	return canBorrow
+}
+
+func (e *localEnd) Borrow(from int) (window engine.Buffer, _ error) {
+	if lender := e.members[from]; e.members[e.member].CanBorrowFrom(lender) {
+		window = lender.HostWindow()
+	}
+	return window, nil
+}
+
+// AreLoansIntact returns true, because the members of a Local end a forward before any of them begins another.
+func (e *localEnd) AreLoansIntact() bool { return true }
+
+// count records that a message has arrived.
+func (e *localEnd) count(to int, m Message) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.got[to][m.Item] += int64(m.Bytes)

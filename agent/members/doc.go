@@ -46,7 +46,8 @@
 // The leader sends each follower its inputs and rows on their Meet stream. Members write keys and
 // values directly into each other's regions, the most urgent part first. The small parts of an exchange
 // share one transfer, which the forward's goroutine sends itself. Members on one machine copy in
-// memory. After an aborted attempt all regions get new keys, so late writes are rejected.
+// memory, except that GPUs of one process upload from each other's regions. After an aborted attempt
+// all regions get new keys, so late writes are rejected.
 //
 // If members wait for the link, the leader tries two measures, and keeps them if forwards get
 // faster. Members finish each block in four chunks, and send the next block's keys and values after

@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -50,12 +51,15 @@ type inbox struct {
 	memory []byte
 	from   map[transport.NodeID][16]byte // members and their incarnations
 	imm    transport.Immediate           // whose deployment, epoch and stage it is
+	node   string                        // the id of this node
+	lender *lender                       // nil if other members cannot read the memory
 
 	mu      sync.Mutex
 	region  *transport.Region
 	local   *localBuffer // the same memory, to members of this process
 	attempt uint64       // that is computed; earlier ones are over
 	got     map[arrival]uint64
+	offers  map[offerKey]offer
 	changed chan struct{}
 }
 
@@ -72,6 +76,7 @@ func (b *inbox) open() (transport.RemoteKey, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.region, b.local, b.got, b.changed = r, &localBuffer{memory: b.memory}, map[arrival]uint64{}, make(chan struct{})
+	b.offers = map[offerKey]offer{}
 	return r.Key(), nil
 }
 
@@ -131,6 +136,7 @@ func (b *inbox) begin(attempt uint64) {
 			delete(b.got, a)
 		}
 	}
+	maps.DeleteFunc(b.offers, func(k offerKey, _ offer) bool { return k.attempt < attempt })
 }
 
 // await waits until so many bytes of an item are here.
@@ -172,6 +178,9 @@ type exchange struct {
 	timeout time.Duration
 	waited  time.Duration
 	sending busyTimer
+
+	own   offer         // this member's rows
+	loans map[int]offer // the borrowed windows, by member
 }
 
 // writers is how many writes to one member are under way at a time: the wire need not
@@ -179,9 +188,12 @@ type exchange struct {
 const writers = 2
 
 func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, sender [16]byte, attempt uint64, others []target) *exchange {
-	x := &exchange{box: b, imm: b.imm, ctx: ctx, fail: fail}
+	x := &exchange{box: b, imm: b.imm, ctx: ctx, fail: fail, loans: map[int]offer{}}
 	x.imm.Sequence, x.imm.SenderIncarnation = attempt, sender
 	b.begin(attempt)
+	b.mu.Lock()
+	x.own = offer{b.lender, b.local}
+	b.mu.Unlock()
 	for _, t := range others {
 		q := &queue{target: t, wake: make(chan struct{}, writers)}
 		if t.bundles && t.local == nil {
@@ -194,10 +206,8 @@ func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, send
 
 // Send implements group.Exchange.
 func (x *exchange) Send(to int, m group.Message) {
-	for _, q := range x.queues {
-		if q.member == to {
-			x.enqueue(q, m)
-		}
+	if q := x.findQueue(to); q != nil {
+		x.enqueue(q, m)
 	}
 }
 
@@ -230,8 +240,9 @@ func (x *exchange) Await(ctx context.Context, item uint64, n int64) error {
 	return x.box.await(ctx, arrival{x.imm.Sequence, item}, uint64(n))
 }
 
-// flush waits until everything is written.
+// flush ends the attempt's loans, and waits until everything is written. The forward must have returned.
 func (x *exchange) flush() {
+	x.returnLoans()
 	for _, q := range x.queues {
 		q.end()
 	}

@@ -83,7 +83,7 @@ func (s *Server) lead(g *Group, index int) (_ *Group, err error) {
 		}
 	}()
 	st := g.plan.Stages[index]
-	if g.inbox, err = s.newInbox(g.plan, index, g.Window()); err != nil {
+	if g.inbox, err = s.newInbox(g.plan, index, group.Leader, g.shard); err != nil {
 		return nil, err
 	}
 	g.imm = g.inbox.imm
@@ -157,6 +157,7 @@ func (g *Group) closeInbox() {
 	}
 	if g.inbox != nil {
 		g.inbox.close()
+		g.inbox.lender.revoke()
 	}
 }
 

@@ -110,6 +110,16 @@ func (r *localBuffer) put(at uint64, from []byte) bool {
 	return r.memory != nil && copy(r.memory[at:], from) == len(from)
 }
 
+// isOpen reports whether close has not been called. r may be nil.
+func (r *localBuffer) isOpen() bool {
+	if r == nil {
+		return false
+	}
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.memory != nil
+}
+
 func (r *localBuffer) close() {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -103,14 +103,15 @@ func (s *Server) Run(ctx context.Context) error {
 }
 
 // newInbox creates the receive buffer of this agent's member of a stage.
-func (s *Server) newInbox(plan *pb.Plan, index int, memory []byte) (*inbox, error) {
+func (s *Server) newInbox(plan *pb.Plan, index, member int, own shard) (*inbox, error) {
 	id, err := transport.ParseID(plan.DeploymentId)
 	if err != nil {
 		return nil, fmt.Errorf("plan of %s: deployment id: %w", plan.Deployment, err)
 	}
 	b := &inbox{
-		host: s.cfg.Transport, queue: s.queue, memory: memory, from: map[transport.NodeID][16]byte{},
-		imm: transport.Immediate{DeploymentID: id, Epoch: plan.Epoch, Stage: uint32(index)},
+		host: s.cfg.Transport, queue: s.queue, memory: own.Window(), from: map[transport.NodeID][16]byte{},
+		imm:  transport.Immediate{DeploymentID: id, Epoch: plan.Epoch, Stage: uint32(index)},
+		node: plan.Stages[index].Members[member].Node, lender: newLender(own, member),
 	}
 	for _, m := range plan.Stages[index].Members {
 		if b.from[transport.NodeID(m.Node)], err = transport.ParseID(m.Incarnation); err != nil {
@@ -145,7 +146,7 @@ func (s *Server) Sit(plan *pb.Plan, index, member int, m *group.Member) (*Seat, 
 func (s *Server) sit(plan *pb.Plan, index, member int, m shard) (*Seat, error) {
 	t := &Seat{server: s, key: key{plan.DeploymentId, plan.Epoch, uint32(index), uint32(member)}, plan: plan, leader: plan.Stages[index].Members[0], shard: m}
 	var err error
-	if t.inbox, err = s.newInbox(plan, index, m.Window()); err != nil {
+	if t.inbox, err = s.newInbox(plan, index, member, m); err != nil {
 		m.Close()
 		return nil, err
 	}
@@ -192,6 +193,7 @@ func (t *Seat) Release() *stage.Stage {
 	}
 	t.unregister()
 	t.inbox.close()
+	t.inbox.lender.revoke()
 	return t.shard.Release()
 }
 
