@@ -30,7 +30,7 @@ type routeScene struct {
 func routeHouseholds() []routeHousehold {
 	twoPCs := []simulatedPC{{rtx3060}, {rtx3060}}
 	sdxl := workload{model: "sdxl", isPlainUNet: true, hasNoPatch: true}
-	batch := workload{model: "klein", batch: 4}
+	batch := workload{model: "klein", batch: 4, pixels: 768}
 	zImage := workload{model: "z-image", pixels: 512}
 	wan := workload{model: "distilled-wan"}
 	small := scaledMemory{gpuMiB: 6 << 10, ram: 5e9}
