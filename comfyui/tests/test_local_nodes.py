@@ -13,10 +13,11 @@ import nodes
 import torch
 from prompts import CLASSES, make_node_classes, node, plan_of, unchanged
 
+from comfyui.errors import ClusterError
 from comfyui.lookahead.core.queued import Held, Queued
 from comfyui.lookahead.driver import files
 from comfyui.lookahead.executor import local, substitution
-from comfyui.lookahead.executor.fallback import Fallback
+from comfyui.lookahead.executor.fallback import Fallback, _describe_cause
 from comfyui.prompts import graph
 
 
@@ -99,6 +100,15 @@ class Fallbacks(Nodes):
         result, _ = self.run_substituted("KSampler")
         self.assertIn("KSampler(LoraLoader(UNETLoader(large.safetensors, default), OtherWildcards())", result)
         self.assertEqual([self.ran.count(name) for name in ("OtherWildcards", "CLIPTextEncode", "UNETLoader")], [1] * 3)
+
+    def test_the_cause_names_the_pc_instead_of_the_deployment(self):
+        causes = (
+            (ClusterError("deployment x is infeasible: none", "conflict", {"feasible": False}), "attic has left, or has"),
+            (ClusterError("deployment x: run distorch resume", "paused"), "attic is paused"),
+            (ClusterError("distorch, deployment x, step 1: node attic lost; retry", "unavailable"), "node attic lost"),
+        )
+        for error, cause in causes:
+            self.assertTrue(_describe_cause(error, "attic").startswith(cause), cause)
 
     def test_refused_loader_is_replaced_by_the_users(self):
         result, _ = self.run_substituted("DistorchLoadDiffusionModel")

@@ -21,6 +21,7 @@ import comfy.model_management
 import execution
 
 from ... import late
+from ...endpoint import faults
 from ...endpoint import state as endpoint_state
 from ...prompts import graph
 from ..core.queued import Inputs, Outputs, Queued
@@ -59,7 +60,7 @@ class Fallback:
             except Exception as e:
                 if not is_moved or isinstance(e, comfy.model_management.InterruptProcessingException):
                     raise
-                self.reason = _describe_cause(e)
+                self.reason = _describe_cause(e, self._substitution.placement.gpu)
                 log.warning("distorch: %s continues on ComfyUI's own model: %s", graph.describe_node(self._item.prompt, node), self.reason)
         if result is None:
             result = await self._run_locally(node, call, instance, inputs)
@@ -105,7 +106,14 @@ class Fallback:
             self._cache.set_local(self._substitution.copies[node], execution.CacheEntry(ui=None, outputs=outputs))
 
 
-def _describe_cause(error: Exception) -> str:
-    """Omits the advice that follows a cause, because the prompt continues."""
-    cause = re.split(r"; |\. ", " ".join(str(error).split()))[0]
+def _describe_cause(error: Exception, gpu: str) -> str:
+    """Omits the deployment's name and the advice that follows a cause, because the prompt continues."""
+    fault = faults.find_fault(error)
+    if fault is not None and fault.stage == faults.PAUSED:
+        return f"{gpu or 'a PC'} is paused"
+    if fault is not None and fault.stage == faults.PLAN and gpu:  # A lost GPU leaves the deployment without a plan too.
+        return f"{gpu} has left, or has too little free memory"
+    cause = re.split(r"; |\. ", " ".join((fault.detail if fault else str(error)).split()))[0]
+    if fault is not None and fault.node:
+        cause = f"{fault.summary}: {cause}"
     return textwrap.shorten(cause, MAX_REASON_CHARACTERS) or type(error).__name__
