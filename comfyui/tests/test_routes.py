@@ -24,7 +24,7 @@ from comfyui.lookahead.core.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.routes import Engine
 from comfyui.lookahead.core.times import StoredTimes
-from comfyui.lookahead.driver import stored_origins
+from comfyui.lookahead.driver import input_files, stored_origins
 from comfyui.lookahead.driver.plans import Entry
 
 ATTIC = "attic"
@@ -209,6 +209,23 @@ class Speed(Routes):
         places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
         self.assertEqual(places[4:], [HERE] * 4)
 
+    def test_one_slow_shared_image_does_not_raise_the_claimed_gain(self):
+        self.estimates = estimate(2, 2, 1)
+        self.seconds[TOGETHER] = 16
+        self.configure(route="here")
+        self.run_image()
+        self.configure()
+        self.assertEqual(self.run_image(), TOGETHER)
+        self.assertIn("2.0 times", self.preview()["reason"])
+
+    def test_slow_steps_outweigh_an_earlier_fast_prompt(self):
+        self.run_images(3)
+        self.seconds[HERE] = 40
+        self.reach_turn()
+        self.finish(is_cold=True)
+        self.run_image()
+        self.assertGreater(self.preview()["times"][-1 if self.preview()["gpu"] else 0]["seconds"], 30)
+
     def test_a_client_that_keeps_one_prompt_waiting_does_not_stay_together(self):
         self.estimates = estimate(Estimate(8, load_seconds=5), Estimate(8, load_seconds=5), 4.5)
         self.seconds[TOGETHER] = 4.5
@@ -359,6 +376,17 @@ class DirectJobs(Routes):
         prompts = [self.prompt(1, **nodes, sampler=sampler(latent_image=["latent", 0])) for _ in range(3)]
         self.assertEqual(list(map(self.run_image, prompts)), [ATTIC] * 3)
         self.assertEqual([job.cut.sent for job in self.list_sent()], [[]] * 3)
+
+    def test_another_input_image_makes_another_sampling(self):
+        nodes = {"image": node("LoadImage"), "latent": node("VAEEncode", pixels=["image", 0], vae=["vae", 0])}
+        self.expect_times(26, 4)
+        places = []
+        for content, route in (("cat", "here"), ("dog", "automatic"), ("bird", "automatic"), ("cat", "automatic")):
+            self.configure(route=route)
+            self.plans._digest_inputs = lambda _, content=content: content
+            places.append(self.run_image(self.prompt(1, **nodes, sampler=sampler(latent_image=["latent", 0]))))
+        self.assertEqual(places, [HERE, ATTIC, ATTIC, HERE])
+        self.assertEqual([job.cut.sent for job in self.list_sent(Purpose.ROUTED)], [[]] * 2)
 
     def test_a_repetition_with_other_code_warns_and_keeps_the_record(self):
         self.expect_times(26, 4)
@@ -643,6 +671,18 @@ class Storage(unittest.TestCase):
     def setUp(self):
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
+
+    def test_an_input_file_is_known_by_its_content(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch("folder_paths.get_input_directory", return_value=folder))
+        digests = []
+        for time, content in enumerate((b"cat", b"dog", b"cat")):
+            with open(os.path.join(folder, "a.png"), "wb") as file:
+                file.write(content)
+            os.utime(file.name, (time, time))
+            digests.append(input_files.digest(node("LoadImage", image="a.png [input]", mode="\0")))
+        self.assertEqual((digests[0], len(set(digests))), (digests[2], 2))
+        self.assertEqual(input_files.digest(node("LoadImage", image="missing.png", folder="")), "")
 
     def test_origins_survive_and_a_damaged_file_gives_a_new_salt(self):
         stored = StoredOrigins("salt", {"a": origins.LOCAL, "b": Origin("attic/GPU-1", ATTIC, Engine.AGENT)})

@@ -3,7 +3,7 @@
 
 """Remembers the place that has made each sampling, so that a picked image can be made again.
 
-A sampling is named by the beginning of its Plan digest, which covers all nodes before it. The driver stores the table.
+A sampling is named by the beginning of Queued.name_sampling, which covers its inputs. The driver stores the table.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def list_wanted(item: Queued, known: Origins) -> dict[str, Origin]:
     """Returns the origin of each sampler that has run before. The id of an opened image comes first."""
     wanted = {}
     for node in item.plan.loaders:
-        digest = item.plan.digests[node]
+        digest = item.name_sampling(node)
         stamp = origins.read_stamp(item.extra_data, digest)
         if origin := stamp and known.resolve_stamp(digest, stamp) or known.find(digest):
             wanted[node] = origin
@@ -92,14 +92,14 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
     """A sampling whose own result is still in ComfyUI's cache does not run again, and so fixes no place."""
     digests = item.plan.digests
     by_node = list_wanted(item, known)
-    new_digests = [digests[node] for node in item.plan.loaders if node not in by_node]
+    new_digests = [item.name_sampling(node) for node in item.plan.loaders if node not in by_node]
     warning = STRANGER if any(origins.read_stamp(item.extra_data, digest) for digest in new_digests) else ""
     trusts_cache = bool(new_digests) or not may_change(item)
-    wanted = [
-        origin
-        for node, origin in by_node.items()
-        if not (trusts_cache and is_cached(digests[node]) and known.cached.get(digests[node], origin) == origin)
-    ]
+
+    def has_result(node: str, origin: Origin) -> bool:
+        return trusts_cache and is_cached(digests[node]) and known.cached.get(item.name_sampling(node)) == origin
+
+    wanted = [origin for node, origin in by_node.items() if not has_result(node, origin)]
     if not wanted:
         return Finding(warning=warning)
     origin = wanted[0]

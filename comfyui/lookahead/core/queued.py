@@ -51,6 +51,7 @@ class Queued:
     plan: Plan
     extra_data: dict[str, Any]
     outputs: Sequence[str] = ()
+    input_digests: Mapping[str, str] = dataclasses.field(default_factory=dict)  # By sampler: of its input files.
     is_refused: bool = False  # A job for it has failed, or could not be made.
     unavailable: set[str] = dataclasses.field(default_factory=set)  # The Plan.inputs that cannot be computed early.
     _cut_key: tuple[set[str], set[str]] | None = None
@@ -59,6 +60,11 @@ class Queued:
     @property
     def run_on(self) -> str:
         return find_run_on(self.extra_data)
+
+    def name_sampling(self, sampler: str) -> str:
+        """Returns the digest under which a sampler's origin is recorded. It also covers input images."""
+        digest = self.plan.digests[sampler]
+        return graph.digest([digest, self.input_digests[sampler]]) if sampler in self.input_digests else digest
 
     def list_classes(self) -> set[str]:
         return {value["class_type"] for value in self.prompt.values()}

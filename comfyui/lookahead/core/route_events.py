@@ -95,7 +95,7 @@ def _has_other_results(state: State, item: Queued, route: Route) -> bool:
     if pin is None or pin.place != route.place:
         return False
     made = origins.make_origin(state.household, route.place, route.engine)
-    cached = {node: state.origins.cached.get(item.plan.digests[node], made) for node in item.plan.loaders}
+    cached = {node: state.origins.cached.get(item.name_sampling(node), made) for node in item.plan.loaders}
     if pin.cause is Cause.CHOICE:
         return any(origin.key != made.key for origin in cached.values())
     return any(origin == made != cached[node] for node, origin in pins.list_wanted(item, state.origins).items())
@@ -122,7 +122,7 @@ def begin(state: State, running: Running, route: Route) -> None:
     if route.place != HERE:
         state.outbox.log(f"this prompt runs on {routes.name_place(route.place)}, because {route.reason}")
     running.wanted = pins.list_wanted(item, state.origins)
-    if running.wanted.keys() == plan.loaders.keys() and pins.may_change(item):  # Its job must not skip a sampler.
+    if _may_sample_again(state, running):  # Its job must not skip a sampler.
         results = {plan.digests[node] for node in plan.sampled}
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest not in results}
     _remember(state, running)
@@ -132,6 +132,14 @@ def begin(state: State, running: Running, route: Route) -> None:
     running.has_had_job_before = job is not None
     if job is not None and (pin := state.find_pin(item).pin) and not state.follows_pin(pin, plan, job.gpu):
         jobs.drop(state, job, "its prompt must run on another GPU")
+
+
+def _may_sample_again(state: State, running: Running) -> bool:
+    """Returns whether ComfyUI may run a sampler again although an earlier prompt's result for its digest is held."""
+    item = running.item
+    held = [node for node in item.input_digests if item.plan.digests[node] in state.held]
+    has_other_files = any(item.name_sampling(node) not in state.origins.cached for node in held)
+    return has_other_files or running.wanted.keys() == item.plan.loaders.keys() and pins.may_change(item)
 
 
 def _remember(state: State, running: Running) -> None:
@@ -167,7 +175,7 @@ def record_work(state: State, running: Running, event: events.WorkCounted) -> No
 def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:
     """An earlier origin stays if only a setback has kept the sampling from returning there."""
     item = running.item
-    digest = item.plan.digests[event.node]
+    digest = item.name_sampling(event.node)
     origin = origins.make_origin(state.household, event.place, event.engine)
     running.origins[event.node] = origin
     known = running.wanted.get(event.node) or state.origins.find(digest)

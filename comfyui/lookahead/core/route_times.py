@@ -161,7 +161,8 @@ def has_disappointed_together(state: State, plan: Plan) -> bool:
     """Returns whether all GPUs together were measured to be much slower than estimated."""
     estimates = find_estimates(state, make_subject(state, plan))
     timing = _time_together(state, plan, estimates)
-    return timing is not None and timing.seconds > schedule.SLOW * (_estimate_seconds(estimates, TOGETHER) or math.inf)
+    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * _find_local_correction(state, plan, estimates)
+    return timing is not None and timing.is_measured and timing.seconds > schedule.SLOW * expected
 
 
 def has_run_at(state: State, plan: Plan, place: str) -> bool:
@@ -172,11 +173,12 @@ def _measure(state: State, plan: Plan, place: str) -> float | None:
     """Returns the latest measurement of this size, either of a whole prompt or from a job's steps."""
     total = state.forecast.times.find(place, plan.kind, TOTAL)
     step = state.forecast.times.find(place, plan.kind, STEP)
-    if total is not None and (step is None or total.time >= step.time):
-        return total.best
     if step is None:
-        return None
-    return state.forecast.seconds(plan, place) + (state.forecast.replay_seconds(plan) if place != HERE else 0.0)
+        return total.best if total else None
+    by_steps = state.forecast.seconds(plan, place) + (state.forecast.replay_seconds(plan) if place != HERE else 0.0)
+    # A total is more exact. But a prompt that loads its models has none, so the better one may be outdated.
+    is_total_current = total is not None and total.time >= step.time and by_steps <= MIN_SPEEDUP * total.best
+    return total.best if total and is_total_current else by_steps
 
 
 def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
@@ -195,13 +197,18 @@ def _expect_elsewhere(state: State, plan: Plan, place: str, estimates: Estimates
     """An estimate is assumed to be as wrong as that of ComfyUI's GPU, until this place has shown otherwise."""
     here = _time_here(state, plan, estimates)
     estimated = _estimate_seconds(estimates, place)
-    local_estimate = _estimate_seconds(estimates, HERE)
     if estimated and (correction := _find(state, place, name_models(plan.models), CORRECTION)):
         return estimated * correction
     if here and (slowdown := state.forecast.find_slowdown(plan, place)):
         return here.seconds * slowdown
-    local_correction = here.seconds / local_estimate if here and local_estimate else 1.0
-    return estimated and estimated * max(local_correction, _find(state, place, ANY_WORK, CORRECTION) or 0.0)
+    correction = max(_find_local_correction(state, plan, estimates), _find(state, place, ANY_WORK, CORRECTION) or 0.0)
+    return estimated and estimated * correction
+
+
+def _find_local_correction(state: State, plan: Plan, estimates: Estimates) -> float:
+    here = _time_here(state, plan, estimates)
+    local_estimate = _estimate_seconds(estimates, HERE)
+    return here.seconds / local_estimate if here and local_estimate else 1.0
 
 
 def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | None:
@@ -222,9 +229,9 @@ def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | N
     if total is None:
         expected = _expect_together(state, plan, estimates)
         return Timing(expected) if expected else None
-    estimated = _estimate_seconds(estimates, TOGETHER)
-    if len(total.values) < TOTAL_SAMPLES and estimated and total.best > MIN_SPEEDUP * estimated:
-        return Timing(estimated)
+    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * _find_local_correction(state, plan, estimates)
+    if len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
+        return Timing(expected)
     return Timing(total.best, is_measured=True)
 
 

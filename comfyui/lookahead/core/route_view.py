@@ -95,9 +95,9 @@ def name_route(route: Route) -> str:
 
 def list_origins(state: State, running: Running) -> dict[str, Origin]:
     """Returns the origin of each sampler of the running prompt that has ended, or whose result was cached."""
-    plan = running.item.plan
-    cached = {} if running.item.run_on else state.origins.cached
-    origins = {node: running.origins.get(node) or cached.get(plan.digests[node]) for node in plan.loaders}
+    item = running.item
+    cached = {} if item.run_on else state.origins.cached
+    origins = {node: running.origins.get(node) or cached.get(item.name_sampling(node)) for node in item.plan.loaders}
     return {node: origin for node, origin in origins.items() if origin is not None}
 
 
@@ -106,8 +106,8 @@ def list_stamps(state: State) -> dict[str, str]:
     running = state.running
     if running is None or pins.find_choice(state.settings, running.item.plan) == options.UNCHOSEN:
         return {}
-    digests = running.item.plan.digests
-    return state.origins.list_stamps((digests[node], origin) for node, origin in list_origins(state, running).items())
+    origins = list_origins(state, running)
+    return state.origins.list_stamps((running.item.name_sampling(node), origin) for node, origin in origins.items())
 
 
 def describe_history(state: State) -> dict[str, Any]:

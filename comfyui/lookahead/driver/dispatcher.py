@@ -33,7 +33,7 @@ from ..core.queued import Queued
 from ..core.records import Record
 from ..core.scheduler import Scheduler
 from ..core.state import State
-from . import claims, gpus, settings
+from . import claims, gpus, input_files, settings
 from .catalog import Catalog
 from .checks import Checks
 from .effects import Effects
@@ -54,7 +54,7 @@ class Dispatcher:
         self.checks = checks
         self.clock = clock
         self.claims = claims.Claims(queue)
-        self.plans = Plans(self._is_shared)
+        self.plans = Plans(self._is_shared, input_files.digest)
         self.effects = Effects(self.post, self.find_catalog, lambda: self.read_household().gpus, self.read_usage, queue, checks)
         self.poller = Poller(self)
         self._scheduler = Scheduler()

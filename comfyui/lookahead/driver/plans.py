@@ -9,8 +9,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from ...prompts import planner
-from ...prompts.graph import Prompt
+from ...prompts import graph, planner
+from ...prompts.graph import Node, Prompt
 from ...prompts.plan import Mode, Plan
 from ..core import queued
 from ..core.options import Imports, Permissions, PlanRules
@@ -34,7 +34,9 @@ class Entry(NamedTuple):
 class Plans:
     """Any thread may use it. Its lock is not held while a plan is made."""
 
-    def __init__(self, is_shared: Callable[[Plan], bool]) -> None:
+    def __init__(self, is_shared: Callable[[Plan], bool], digest_inputs: Callable[[Node], str] = lambda _: "") -> None:
+        """digest_inputs returns a digest of the input files that a node names, or "" if there are none."""
+        self._digest_inputs = digest_inputs
         self._is_shared = is_shared
         self._lock = threading.Lock()
         self._catalog = Catalog(Permissions(), Imports())
@@ -58,6 +60,7 @@ class Plans:
         if item is None or is_replaced:
             plan = self._make(entry, rules, is_shared)
             item = Queued(entry.id, entry.number, entry.prompt, plan, entry.extra_data, entry.outputs)
+            item.input_digests = self._digest_samplers_inputs(entry.prompt, plan)
         with self._lock:
             known = self._items.pop(key, item)
             item = item if is_replaced else known
@@ -65,6 +68,14 @@ class Plans:
             if len(self._items) > MAX_ITEMS:
                 del self._items[next(iter(self._items))]
         return item
+
+    def _digest_samplers_inputs(self, prompt: Prompt, plan: Plan) -> dict[str, str]:
+        digests = {}
+        for sampler in plan.loaders if plan.moves else ():
+            readers = (node for node in graph.ancestors(prompt, [sampler]) if plan.classes[node].may_change)
+            if files := sorted(filter(None, (self._digest_inputs(prompt[node]) for node in readers))):
+                digests[sampler] = graph.digest(files)
+        return digests
 
     def _make(self, entry: Entry, rules: PlanRules, is_shared: bool | None) -> Plan:
         run_on = queued.find_run_on(entry.extra_data)
