@@ -104,7 +104,7 @@ func (c ComfyUI) lookUpDevice() placement.Device {
 }
 
 func findDevice(nodes []placement.Node, want workflow.Device) (placement.Node, placement.Device, bool) {
-	n, _ := findNode(nodes, want.Node)
+	n := findNode(nodes, want.Node)
 	i := slices.IndexFunc(n.Devices, func(d placement.Device) bool { return d.ID == want.ID && len(d.Rates) > 0 })
 	if i < 0 {
 		return placement.Node{}, placement.Device{}, false

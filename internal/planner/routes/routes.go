@@ -208,14 +208,15 @@ func (q Question) withFiles(e Estimate, machines []placement.Node, sampling, par
 // diskRate returns the bytes per second at which a node reads its files. An unknown disk counts as a slow NVMe drive.
 func diskRate(machines []placement.Node, node string) float64 {
 	const assumedRate = 1e9
-	n, _ := findNode(machines, node)
+	n := findNode(machines, node)
 	return cmp.Or(n.Load, assumedRate)
 }
 
-func findNode(nodes []placement.Node, name string) (placement.Node, bool) {
+// findNode returns the node of a name, or the zero Node.
+func findNode(nodes []placement.Node, name string) placement.Node {
 	i := slices.IndexFunc(nodes, func(n placement.Node) bool { return n.Label() == name })
 	if i < 0 {
-		return placement.Node{}, false
+		return placement.Node{}
 	}
-	return nodes[i], true
+	return nodes[i]
 }
