@@ -19,6 +19,10 @@ const minBackupDelay = 2
 // overdueMargin is how late a forward may be without a backup, as a fraction of the backup's time.
 const overdueMargin = 0.25
 
+// maxWarmUpAttempts is the number of overtaken attempts that do not count as a new replica's speed. Its first
+// forwards also compile the graph, and a replica that seems slow gets no forward that could correct that.
+const maxWarmUpAttempts = 4
+
 // startBackups starts a backup on each idle pipeline that has an overdue forward to help with.
 func (c *Core) startBackups() {
 	for _, idle := range c.candidates {
@@ -84,9 +88,12 @@ func (c *Core) adoptBackup(b *forward) *forward {
 	f, slow, fast := b.original, b.original.plan, b.plan
 	f.backup, slow.wasOvertaken = nil, true
 	c.requeue(f)
+	isWarmingUp := slow.lastRun == nil && slow.warmUpAttempts < maxWarmUpAttempts
 	// The cancelled attempt has no measurement. Its time so far counts as one if that is longer than expected.
 	ratio := float64(c.now-slow.busySince+1) / float64(max(c.now-fast.busySince, 1))
-	if costs := fast.costs; len(costs) > 0 && !slow.hasInFlight() && ratio > c.interval(slow)/c.interval(fast) {
+	if isWarmingUp {
+		slow.warmUpAttempts++
+	} else if costs := fast.costs; len(costs) > 0 && !slow.hasInFlight() && ratio > c.interval(slow)/c.interval(fast) {
 		c.measure(Measured{slow.Epoch, slow.Pipeline, ratio * costs[len(costs)-1]})
 	}
 	f.plan, f.attempt, f.class, f.missingParts, f.unfinished = fast, b.attempt, b.class, nil, nil

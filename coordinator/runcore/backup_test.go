@@ -127,6 +127,19 @@ func TestWorkFollowsMeasuredSpeeds(t *testing.T) {
 	}
 }
 
+func TestSlowFirstForwardsDoNotIdleAReplica(t *testing.T) {
+	t.Parallel()
+	const forward = 20
+	r := newBatchRig(forward, 10*forward, forward)
+	for range 3 {
+		r.runBatch(2)
+	}
+	r.ticks[1] = forward
+	if took := r.runBatch(2); took != forward {
+		t.Errorf("after the replica has warmed up, two forwards take %d ticks, want %d", took, forward)
+	}
+}
+
 func TestPunctualReplicaGetsABackupOnlyInTheFirstStep(t *testing.T) {
 	t.Parallel()
 	r := newBatchRig(20, 22, 20)

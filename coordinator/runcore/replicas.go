@@ -42,6 +42,8 @@ type replicaState struct {
 	// wasOvertaken means that a backup has finished first since that answer. Its speed is then unknown, so
 	// its forwards get their backups without delay.
 	wasOvertaken bool
+	// warmUpAttempts counts the attempts that were overtaken before its first answer.
+	warmUpAttempts int
 }
 
 // retire removes a pipeline that has left its plan, and requeues its forwards.
