@@ -262,9 +262,15 @@ func (p Problem) diffusionOptions(part Part, spread Option) (options []Option, d
 	slices.SortStableFunc(options, func(a, b Option) int { return cmp.Compare(a.Call*a.RequiredGain(), b.Call*b.RequiredGain()) })
 	options = append(options, spread)
 	if part.PlaceStored != nil && len(p.Parts) > 1 {
-		if o, fits := part.PlaceStored(options[0].Devices()); fits {
-			o.isStored = true
-			options = append(options, o)
+		choices := [][]Device{options[0].Devices()}
+		if spread.IsGroup && !spread.joinsNodes() { // Each of these GPUs has all weights, and so may fill up alike.
+			choices = append(choices, spread.Devices())
+		}
+		for _, devices := range choices {
+			if o, fits := part.PlaceStored(devices); fits {
+				o.isStored = true
+				options = append(options, o)
+			}
 		}
 	}
 	devices = append([]Device{options[0].Uses[0].Device}, fast...)
