@@ -209,6 +209,14 @@ class Speed(Routes):
         places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
         self.assertEqual(places[4:], [HERE] * 4)
 
+    def test_sharing_ends_if_every_other_image_loses_more_than_the_rest_gain(self):
+        self.expect_times(11, 11, 7)
+        places = []
+        for seconds in (7, 25, 7, 25):
+            self.seconds[TOGETHER] = seconds
+            places.append(self.run_image())
+        self.assertEqual(places, [TOGETHER, TOGETHER, HERE, HERE])
+
     def test_one_slow_shared_image_does_not_raise_the_claimed_gain(self):
         self.estimates = estimate(2, 2, 1)
         self.seconds[TOGETHER] = 16

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import statistics
 
 from ...prompts.plan import Mode, Plan
 from . import schedule
@@ -30,6 +31,7 @@ QUICK_SECONDS = 1.0  # A coordinator that fails more slowly hangs, so no prompt 
 REFRESH_SECONDS = 60.0  # Copies and free memory change, so older estimates are read again at the next prompt.
 DOUBT_SECONDS = 600.0  # ComfyUI's GPU gets a second try this long after a single slow or failed prompt.
 TOTAL_SAMPLES = 2
+SHARED_SAMPLES = 6  # Of the total of all GPUs together, whose mean counts.
 CORRECTION_SAMPLES = 3
 
 # These quantities are kept for a model with a size.
@@ -116,7 +118,7 @@ def list_slowdowns(estimates: Estimates) -> dict[str, float]:
 
 
 def record_total(state: State, plan: Plan, place: str, seconds: float) -> None:
-    _add(state, Key(place, plan.kind, TOTAL), seconds, TOTAL_SAMPLES)
+    _add(state, Key(place, plan.kind, TOTAL), seconds, SHARED_SAMPLES if place == TOGETHER else TOTAL_SAMPLES)
     estimated = _estimate_seconds(find_estimates(state, make_subject(state, plan)), place)
     for work in (name_models(plan.models), ANY_WORK) if estimated else ():
         _add(state, Key(place, work, CORRECTION), seconds / (estimated or 1.0), CORRECTION_SAMPLES)
@@ -224,7 +226,10 @@ def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | 
 
 
 def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
-    """One slow prompt is no verdict, because a replica may still have been loading."""
+    """One slow prompt is no verdict, because a replica may still have been loading.
+
+    Later ones are no disturbance: the encoder of each new text may evict a model that fills all GPUs.
+    """
     total = state.forecast.times.find(TOGETHER, plan.kind, TOTAL)
     if total is None:
         expected = _expect_together(state, plan, estimates)
@@ -232,7 +237,7 @@ def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | N
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * _find_local_correction(state, plan, estimates)
     if len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
         return Timing(expected)
-    return Timing(total.best, is_measured=True)
+    return Timing(statistics.mean(total.values), is_measured=True)
 
 
 def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: Estimates) -> Timing | None:
