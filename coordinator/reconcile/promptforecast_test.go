@@ -152,6 +152,14 @@ const (
 	atticGPU = "attic/cuda:0"
 )
 
+func TestPromptOnTwoGPUsKeepsWeightsStoredForTheEncoder(t *testing.T) {
+	t.Parallel()
+	r := newPromptRig(t, "24 rtx3090 rtx3090").sample(wanVideo, routes.Size{Width: 480, Height: 480, Frames: 17})
+	r.Samplings[0].Steps = 4
+	f := r.forecast()
+	checkSpeedup(t, f, f.Together, 1.6, 2)
+}
+
 func TestPromptSpeedups(t *testing.T) {
 	t.Parallel()
 	equalPCs, unequalGPUs := []string{"64 rtx3090", "64 rtx3090"}, []string{"64 rtx3090 rtx3060"}
