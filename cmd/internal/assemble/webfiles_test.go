@@ -48,7 +48,7 @@ func testFilesOfNoFamily(t *testing.T) {
 
 	id, _ := web.json("GET", "/v1/files/header?folder=text_encoders&name=model.safetensors", nil)["id"].(string)
 	for path, want := range map[string]string{
-		"/v1/files?folder=text_encoders":                 `{"files":[{"id":"` + id + `","name":"model.safetensors","folder":"text_encoders","bytes":1572952}]}`,
+		"/v1/files?folder=text_encoders":                 `{"files":[{"id":"` + id + `","name":"model.safetensors","folder":"text_encoders","bytes":1572952,"holders":["a"]}]}`,
 		"/v1/files?folder=fonts":                         `folder \"fonts\" is not known`,
 		"/v1/files/header?id=" + id:                      `"tensors":[{"name":"spiece_model","shape":[1572864],"dtype":"U8"}]`,
 		"/v1/files/header?folder=vae&name=model":         `"name":"decoder.conv_in.weight"`,

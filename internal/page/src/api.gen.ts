@@ -1802,6 +1802,78 @@ export type PlannerSplit = {
 /** The part of the answer to compute. The default is plan, which is the fastest. */
 export type PlannerStage = "plan" | "splits" | "networks" | "upgrades";
 
+export type PromptEstimate = {
+  /** To copy the missing files, to the slowest node. */
+  copy_seconds: number;
+  /** To read the files from disk, on the slowest node. */
+  load_seconds: number;
+  /** A clause on why the prompt does not fit. If it is present, the times are 0. */
+  obstacle?: string;
+  /** Of the whole prompt, with its models loaded. */
+  seconds: number;
+};
+
+export type PromptForecast = {
+  /** A sentence on the memory or the size with which the prompt would fit, if no route fits. */
+  advice?: string;
+  /** A diffusion model is larger than ComfyUI's GPU and RAM together. */
+  exceeds_ram: boolean;
+  /** By NODE/DEVICE. */
+  gpus: { [key: string]: PromptEstimate };
+  here?: PromptEstimate;
+  together?: PromptEstimate;
+};
+
+export type PromptRequest = {
+  comfyui: {
+    /** NODE/DEVICE on which ComfyUI computes, if an agent lists it. */
+    device?: string;
+    /** ComfyUI reads weights beyond its RAM from disk. */
+    dynamic_vram?: boolean;
+    /** 0 means the memory that the agent or the catalogue states. */
+    gpu_bytes?: number;
+    /** As PyTorch names it, such as cuda, mps or cpu. */
+    kind?: string;
+    /** The GPU's product name. */
+    model?: string;
+    ram_bytes: number;
+  };
+  /** The nodes and devices that take no part in together. */
+  excludes?: Array<string>;
+  /** The forwards that can run concurrently. */
+  forwards_per_step: number;
+  /** Up to 256 devices that are forecast alone. */
+  gpus?: Array<{
+    /** NODE/DEVICE */
+    device: string;
+    /** ComfyUI's own code computes there, if the model fits that way. */
+    direct?: boolean;
+  }>;
+  /** The images of its batch, which may run in different numerics classes. 0 means 1. */
+  images?: number;
+  /** any lets different GPUs share a forward in together. Empty means the default of deployments. */
+  numerics?: string;
+  /** The file names of up to 64 text encoders, VAEs and similar models. Unknown names are ignored. */
+  parts?: Array<string>;
+  /** One entry for each sampler, and at most 16. */
+  samplings: Array<{
+    /** f32, bf16 or f16. Empty means the model's default. */
+    dtype?: string;
+    /** Of the diffusion model's file, as in GET /v1/files. */
+    folder: string;
+    frames?: number;
+    height?: number;
+    name: string;
+    /** It runs as a recorded model, so it is split only by layers. */
+    recorded?: boolean;
+    steps: number;
+    /** The dtype to which the loader converts the weights, such as f8_e4m3. */
+    stored?: string;
+    /** Of one forward, in pixels. 0 means the model's usual value, also for height and frames. */
+    width?: number;
+  }>;
+};
+
 /** A number that is not finite is absent. */
 export type QualityPoint = {
   differing: number;
