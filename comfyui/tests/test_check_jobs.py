@@ -30,7 +30,7 @@ class Checks(Script):
         self.stamp = self.enterContext(mock.patch.object(files, "stamp", return_value={"path": (1, 2)}))
         self.replaced_code = self.enterContext(mock.patch.object(model_changes, "find_replaced_code", return_value=""))
         self.checker = automatic.Checker()
-        self.effects = Effects(self.post, None, None, None, self.checker)
+        self.effects = Effects(self.post, None, None, None, None, self.checker)
         self.warm_up()
 
     def read_cluster(self):

@@ -83,7 +83,7 @@ class Driver(unittest.TestCase):
         gpu = {"get_torch_device": lambda: torch.device("cuda"), "EXTRA_RESERVED_VRAM": 5, "freed": []}
         self.enterContext(mock.patch.multiple(comfy.model_management, **gpu))
         self.queue = execution.PromptQueue()
-        self.effects = Effects(None, None, None, self.queue, Checker())
+        self.effects = Effects(None, None, None, None, self.queue, Checker())
 
     def reserve(self, starting_children, children):
         self.effects._carry_out(actions.ReserveMemory(starting_children, children, caps.WORKING_BYTES))

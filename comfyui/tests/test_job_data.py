@@ -45,7 +45,7 @@ class Prepared(Script):
         self.enterContext(mock.patch.object(endpoint_state.cluster, "client"))
         self.read_revisions = self.enterContext(mock.patch.object(files, "read_revisions", return_value={}))
         self.has_free_memory = self.enterContext(mock.patch.object(demo_model, "has_free_memory", return_value=True))
-        self.effects = Effects(self.post, None, None, None, Checker())
+        self.effects = Effects(self.post, None, None, None, None, Checker())
         self.requests = []
 
     def prepare(self, action):
@@ -152,7 +152,7 @@ class Demands(Script):
     def setUp(self):
         super().setUp()
         self.enterContext(mock.patch.object(forwards_state, "replicas", replicas.Directory()))
-        self.effects = Effects(self.post, None, None, None, Checker())
+        self.effects = Effects(self.post, None, None, None, None, Checker())
         self.target = mock.Mock(part="flux")
 
     def carry_out(self, action):

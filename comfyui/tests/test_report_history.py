@@ -72,7 +72,7 @@ class History(Script):
         reporter = report.Reporter(types.SimpleNamespace(queue=[], currently_running={0: entry}, history={}), [])
         with self.assertLogs("distorch", logging.INFO) as logs:
             for action in self.list_actions(actions.Log):
-                Effects(self.post, None, None, None, Checker())._carry_out(action)
+                Effects(self.post, None, None, None, None, Checker())._carry_out(action)
         for record in logs.records:
             reporter.handle(record)
         with mock.patch.object(report, "_describe_cluster"):
