@@ -450,8 +450,8 @@ class OtherPCs(Household):
         runs, _ = self.serve(habit, count=1)
         self.release()
         self.image(runs[-1])
-        wait_for("the choice", WAIT_SECONDS, lambda: "share this workflow's images" in self.log(), 0.2)
         shared = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (10, 11, 12)]
+        self.assertIn("share this workflow's images", self.log())
         self.assertLessEqual({run.graph.tag for run in shared}, set(self.journal("end", "comfyui")))
         self.assertIn("ComfyUI alone", shared[-1].texts[-1])
 
