@@ -1,21 +1,20 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives each prompt its route, and learns from the outcome."""
+"""Gives each prompt its route."""
 
 from __future__ import annotations
 
-import dataclasses
 import math
 
 from ...prompts.plan import Mode
-from . import choices, events, jobs, options, origins, ownership, pins, route_times, routes, situations
-from .actions import Choice, Decision, Refusal, RouteChosen, SaveOrigins
+from . import events, jobs, options, origins, pins, route_times, routes, situations
+from .actions import Choice, Decision, RouteChosen, SaveOrigins
 from .estimates import TOGETHER
 from .forecast import HERE
 from .pace import Change, Loaded
 from .queued import Queued, Running
-from .routes import Cause, Engine, Route, Situation
+from .routes import Cause, Route, Situation
 from .state import State
 
 # A prompt's route waits at most so long for each of these.
@@ -125,7 +124,7 @@ def begin(state: State, running: Running, route: Route) -> None:
     if _may_sample_again(state, running):  # Its job must not skip a sampler.
         results = {plan.digests[node] for node in plan.sampled}
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest not in results}
-    _remember(state, running)
+    remember(state, running)
     if route_times.find_estimates(state, route_times.make_subject(state, plan)).exceeds_ram:
         jobs.require_replay(state, plan, "models that exceed this PC's memory")
     job = state.jobs.get(item.plan.key)
@@ -142,7 +141,7 @@ def _may_sample_again(state: State, running: Running) -> bool:
     return has_other_files or running.wanted.keys() == item.plan.loaders.keys() and pins.may_change(item)
 
 
-def _remember(state: State, running: Running) -> None:
+def remember(state: State, running: Running) -> None:
     """Keeps the route for the workflow's next prompts."""
     route = running.route
     plan = running.item.plan
@@ -167,84 +166,6 @@ def note_placement(state: State, running: Running) -> None:
         state.routing.loaded.pop(TOGETHER, None)
 
 
-def record_work(state: State, running: Running, event: events.WorkCounted) -> None:
-    if running.item.plan.mode is Mode.OTHER_PCS:
-        route_times.record_work(state, running.item.plan, event.work)
-
-
-def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:
-    """An earlier origin stays if only a setback has kept the sampling from returning there."""
-    item = running.item
-    digest = item.name_sampling(event.node)
-    origin = origins.make_origin(state.household, event.place, event.engine)
-    running.origins[event.node] = origin
-    known = running.wanted.get(event.node) or state.origins.find(digest)
-    is_run_on = bool(item.run_on) and event.place != HERE
-    is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
-    is_automatic = situations.is_automatic(state, item)
-    if known is None or known == origin or is_run_on or is_chosen or not is_automatic and not item.run_on:
-        state.origins.record(digest, origin)
-    elif is_automatic and not running.route.warning:
-        running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
-        state.setbacks.report(running.route.warning)
-    if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
-        state.origins.note_cached(digest, origin)
-
-
-def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
-    cause = "other code has computed it" if known.key == origin.key else f"{origin.name} has sampled it"
-    return f"this image may differ from the earlier one, which {known.name} made, because {cause}"
-
-
-def rescue(state: State, running: Running, event: events.MemoryExhausted) -> None:
-    """Chooses where a node continues after ComfyUI's GPU has run out of memory."""
-    item = running.item
-    plan = route_times.unshare(item.plan)
-    subject = situations.find_subject(state, item)
-    if subject is None or pins.find_choice(state.settings, plan) == options.THIS_GPU:
-        state.outbox.add(Refusal(""))
-        return
-    if not running.has_exhausted_memory:
-        running.has_exhausted_memory = True
-        route_times.record_out_of_memory(state, plan)
-    request_age = route_times.request_estimates(state, item, subject, is_at_turn=True)
-    if max(request_age, event.waited_seconds) < RESCUE_SECONDS:
-        state.outbox.add(RouteChosen(running.route, is_final=False))
-        return
-    situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
-    route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
-    if route.place == HERE:
-        advice = route_times.find_estimates(state, subject).advice
-        state.outbox.add(Refusal(f"No other GPU can take it now. {advice}".strip()))
-    elif obstacle := event.obstacle or _explain_untried(state.switch.find_untried_node(plan)):
-        name = routes.name_place(route.place)
-        state.outbox.add(Refusal(f"This prompt cannot continue, because {obstacle}. The next one starts on {name}."))
-    else:
-        _move(state, running, dataclasses.replace(route, engine=Engine.AGENT, is_required=True))
-        state.outbox.add(RouteChosen(running.route))
-
-
-def _explain_untried(node: str) -> str:
-    return node and f"{node} would run twice, and may have side effects"
-
-
-def _move(state: State, running: Running, route: Route) -> None:
-    if running.job is not None:
-        jobs.drop(state, running.job, "its prompt has run out of memory")
-    running.job = None
-    running.route = route
-    running.is_rescued = True
-    running.is_delegated = True
-    running.gpu = route.gpu
-    running.chosen_gpu = "" if route.gpu else TOGETHER
-    state.own_models = Loaded()
-    state.setbacks.report(f"this GPU ran out of memory, so the prompt continues on {routes.name_place(route.place)}")
-    _remember(state, running)
-    choices.reserve_home(state)
-    ownership.update(state)
-    state.outbox.tick_soon()
-
-
 def give_up(state: State, running: Running, reason: str) -> Decision:
     """Returns the running prompt to ComfyUI before it has begun."""
     state.routing.block(state.now, running.item.plan, running.route.place, reason)
@@ -252,45 +173,3 @@ def give_up(state: State, running: Running, reason: str) -> Decision:
     running.route = Route(HERE, reason, warning=running.route.warning)
     running.chosen_gpu = ""
     return Decision(Choice.COMPUTE, reason)
-
-
-def learn(state: State, running: Running, event: events.PromptEnded) -> None:
-    """Learns from a prompt that has ended."""
-    item = running.item
-    route = running.route
-    plan = route_times.unshare(item.plan)
-    if not situations.is_routed(state, item) or running.is_rescued:
-        return
-    if route.place != HERE and event.fallback_reason:
-        state.routing.block(state.now, plan, route.place, event.fallback_reason)
-        state.routing.loaded.pop(route.place, None)
-    if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
-        return
-    if running.taken_job is not None and running.taken_job.gpu != route.place:
-        return  # It was sampled ahead.
-    # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
-    is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
-    if is_typical and route.engine is not Engine.MIXED:
-        route_times.record_total(state, plan, route.place, state.now - running.began)
-    elif route.place == TOGETHER and route.engine is not Engine.MIXED and running.pace.is_timed:
-        # No job measures this place, and a user who alternates between models has only prompts that load them.
-        step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
-        route_times.record_total(state, plan, TOGETHER, step_seconds + state.now - running.pace.last_step)
-    if route.place == HERE:
-        route_times.record_local_success(state, plan)
-        _plan_trials(state, running)
-        return
-    state.routing.unblock(plan, route.place)
-    if running.taken_job is None:
-        state.routing.loaded[route.place] = Loaded.of(plan)
-    if running.taken_job is None and route.gpu:
-        state.switch.note_computed(plan, route.gpu)
-
-
-def _plan_trials(state: State, running: Running) -> None:
-    """Has an idle GPU repeat the prompt if it may be faster than its times say."""
-    plan = running.item.plan
-    if running.is_single and running.route.cause is Cause.SPEED and situations.is_automatic(state, running.item):
-        for gpu in route_times.list_promising(state, plan):
-            if state.routing.claim_trial(state.now, plan, gpu):
-                state.switch.request_warm_up(plan, gpu)

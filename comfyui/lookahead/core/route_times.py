@@ -120,8 +120,9 @@ def list_slowdowns(estimates: Estimates) -> dict[str, float]:
 def record_total(state: State, plan: Plan, place: str, seconds: float) -> None:
     _add(state, Key(place, plan.kind, TOTAL), seconds, SHARED_SAMPLES if place == TOGETHER else TOTAL_SAMPLES)
     estimated = _estimate_seconds(find_estimates(state, make_subject(state, plan)), place)
-    for work in (name_models(plan.models), ANY_WORK) if estimated else ():
-        _add(state, Key(place, work, CORRECTION), seconds / (estimated or 1.0), CORRECTION_SAMPLES)
+    if estimated:
+        for work in (name_models(plan.models), ANY_WORK):
+            _add(state, Key(place, work, CORRECTION), seconds / estimated, CORRECTION_SAMPLES)
 
 
 def record_local_success(state: State, plan: Plan) -> None:

@@ -8,7 +8,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from . import child_events, chosen, cluster_events, events, idle_jobs, planning, queue_events, route_events, turn_events
+from . import (
+    child_events,
+    chosen,
+    cluster_events,
+    events,
+    idle_jobs,
+    planning,
+    queue_events,
+    route_events,
+    route_learning,
+    route_rescue,
+    turn_events,
+)
 from .actions import Action
 from .queued import Running
 from .state import State
@@ -57,9 +69,9 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.SamplingBegan: turn_events.begin_sampling,
     events.InputUnavailable: turn_events.give_up_input,
     events.StepMade: turn_events.note_step,
-    events.SamplingEnded: route_events.note_sampling,
-    events.MemoryExhausted: route_events.rescue,
-    events.WorkCounted: route_events.record_work,
+    events.SamplingEnded: route_learning.note_sampling,
+    events.MemoryExhausted: route_rescue.rescue,
+    events.WorkCounted: route_learning.record_work,
     events.AnswerMissing: turn_events.decide_wait,
     events.ForwardDiffered: turn_events.decide_after_miss,
     events.CallMissed: turn_events.note_missed_call,

@@ -6,7 +6,19 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import binding, choices, events, idle_jobs, inputs, jobs, ownership, placements, route_events, waiting
+from . import (
+    binding,
+    choices,
+    events,
+    idle_jobs,
+    inputs,
+    jobs,
+    ownership,
+    placements,
+    route_events,
+    route_learning,
+    waiting,
+)
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .job import Job, Phase, Purpose
 from .pace import Change, Loaded, Pace
@@ -201,7 +213,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
     _learn_times(state, running, event)
-    route_events.learn(state, running, event)
+    route_learning.learn(state, running, event)
     if not event.is_success:
         inputs.forget_failing_classes(state, set(plan.digests.values()))
     if running.job is not None:
