@@ -11,8 +11,6 @@ import (
 	"slices"
 	"testing"
 
-	"google.golang.org/grpc/credentials"
-
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/agent/engine/sim"
@@ -25,13 +23,7 @@ import (
 // openGPUInboxes returns the inboxes of two members on simulated GPUs of one process, and a target for each.
 func openGPUInboxes(t *testing.T) (inboxes []*inbox, targets []target) {
 	t.Helper()
-	host, err := transport.New(transport.Config{
-		PeerFrom:    func(context.Context) (string, string, error) { return "", "", errors.ErrUnsupported },
-		Credentials: func(transport.NodeID) (credentials.TransportCredentials, error) { return nil, errors.ErrUnsupported },
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	host := newTransportWithoutPeers(t)
 	t.Cleanup(func() { _ = host.Close() })
 	gpu := sim.Device{Name: "sim:0", Memory: tensor.GiB, Threads: 1}
 	account := engine.NewAccount(tensor.GiB, "")

@@ -23,8 +23,7 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// groupOn has a member on each of these nodes, and a transport that is closed.
-func groupOn(t *testing.T, nodes ...string) *Group {
+func newTransportWithoutPeers(t *testing.T) *transport.Host {
 	t.Helper()
 	host, err := transport.New(transport.Config{
 		PeerFrom:    func(context.Context) (string, string, error) { return "", "", errors.ErrUnsupported },
@@ -33,6 +32,13 @@ func groupOn(t *testing.T, nodes ...string) *Group {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return host
+}
+
+// groupOn has a member on each of these nodes, and a transport that is closed.
+func groupOn(t *testing.T, nodes ...string) *Group {
+	t.Helper()
+	host := newTransportWithoutPeers(t)
 	if err := host.Close(); err != nil {
 		t.Fatal(err)
 	}
