@@ -282,9 +282,15 @@ def find(choice: str) -> tuple:
     try:
         name, entry = endpoint_state.cluster.find(choice)
     except ClusterError as e:
-        if e.code in ("not_found", "bad_request") and (file := find_file(choice)):
+        file = find_file(choice) if e.code in ("not_found", "bad_request") else None
+        if file is None:
+            raise
+        # The error says nothing about the family. After a coordinator's restart, the file may just have been listed.
+        entry = diffusion.find_known(endpoint_state.cluster, file)
+        if entry is None:
             return None, None, file
-        raise
+        # The coordinator compares the copies of a name, which it can do only if that name is unambiguous.
+        return None, {**entry, "file": choice} if e.code == "not_found" else entry, None
     if entry is not None and (entry.get("problem") or not entry.get("architecture")):
         if file := diffusion.find_unknown(endpoint_state.cluster, entry["id"]):
             return None, None, file
@@ -310,10 +316,11 @@ def revision(choice: str) -> str:
     try:
         return endpoint_state.cluster.revision(choice)
     except ClusterError:
-        file = find(choice)[2]
-        if file is None:
+        name, entry, file = find(choice)
+        if name is not None:
             raise
-        return endpoint_state.revisions.resolve(endpoint_state.cluster, "", choice, lambda: file.id)
+        file_id = entry["id"] if file is None else file.id
+        return endpoint_state.revisions.resolve(endpoint_state.cluster, "", choice, lambda: file_id)
 
 
 def model_of(deployment: dict) -> dict:

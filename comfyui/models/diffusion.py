@@ -44,16 +44,22 @@ def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
     return None
 
 
+def find_known(cluster: Cluster, file: loading.File) -> Spec | None:
+    """Returns a file's entry in the cluster's list of models, or None if the file has no hand-written graph."""
+    if not file.header.get("architecture"):
+        return None
+    _, entry = cluster.find(file.id)
+    return None if entry is None or entry.get("problem") else entry
+
+
 def load_file(
     cluster: Cluster, file: loading.File, options: Spec, storage: Storage | None = None
 ) -> patcher.RemotePatcher:
     """Returns the MODEL of a file of the cluster. options are fields of a deployment's spec."""
     if storage is not None and storage.changes_model(file):
         return load_unknown(cluster, file, options, storage)
-    if file.header.get("architecture"):
-        _, entry = cluster.find(file.id)
-        if entry is not None and not entry.get("problem"):
-            return load_known(cluster, entry, options)
+    if entry := find_known(cluster, file):
+        return load_known(cluster, entry, options)
     return load_unknown(cluster, file, options)
 
 
