@@ -94,6 +94,39 @@ class FirstChild(Script):
         self.assertEqual([action.is_warning for action in self.list_actions(actions.Log)], [True, True])
 
 
+class Overload(Script):
+    """A child sends no message in time, because other programs take the CPU."""
+
+    def run_child(self, seconds, cpu_share):
+        cpu_seconds = self.child_status.cpu_seconds + cpu_share * seconds
+        self.child_status = events.ChildStatus(cpu_seconds=cpu_seconds)
+        self.wait(seconds)
+
+    def begin_node(self):
+        self.start(self.prompts(2))
+        self.post(events.JobActive(self.job.id))
+        return self.job
+
+    def test_slowed_child_may_start_late(self):
+        self.state.pool.start(self.now, "a test needs it")
+        for _ in range(pool.MAX_EXTENSIONS):
+            self.run_child(pool.START_SECONDS + 1, 0.1)
+        self.assertEqual((list(self.state.pool.children), self.list_actions(actions.StopChild)), ([1], []))
+
+    def test_slowed_child_keeps_its_job_for_a_limited_time(self):
+        job = self.begin_node()
+        for _ in range(pool.MAX_EXTENSIONS):
+            self.run_child(pool.START_SECONDS + 1, 0.1)
+        self.assertEqual((job.error, self.list_actions(actions.StopChild)), ("", []))
+        self.run_child(pool.START_SECONDS + 1, 0.1)
+        self.assertIn("hangs", job.error)
+
+    def test_child_in_an_endless_loop_gets_no_more_time(self):
+        job = self.begin_node()
+        self.run_child(pool.START_SECONDS + 1, 1.0)
+        self.assertIn("hangs", job.error)
+
+
 class Deadlines(Script):
     def setUp(self):
         super().setUp()
