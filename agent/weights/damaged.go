@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 
 	"github.com/distorch/distorch/internal/base/wholefile"
@@ -53,7 +52,7 @@ func (s *Shelf) withdraw(dir, model string) error {
 		return x.unpublish()
 	case names == nil:
 		defer s.mu.Unlock()
-		return os.RemoveAll(dir) // nothing says what its pieces are
+		return removeCopy(dir) // Its pieces are unknown without the file list.
 	}
 	defer s.mu.Unlock()
 	x = s.newEntry(dir, model, names, sums, known)
@@ -100,5 +99,5 @@ func (s *Shelf) Remove(path string) error {
 		return x.unpublish()
 	}
 	defer s.mu.Unlock()
-	return os.RemoveAll(dir)
+	return removeCopy(dir)
 }

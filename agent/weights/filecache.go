@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -44,6 +45,10 @@ type Shelf struct {
 	Limit int64 // of all copies together
 	// Free returns the free disk space. Nil or an error means unknown.
 	Free func(dir string) (int64, error)
+	// MinFree returns the bytes that copies must leave free on the disk. Nil means no minimum.
+	MinFree func(dir string) int64
+	// MustExist forbids creating Dir. It may be on a removed drive, whose mount point belongs to another disk.
+	MustExist bool
 	// Wanted reports whether a model is in use, which protects its copy from eviction. It may be nil.
 	Wanted func(model string) bool
 	// Whole receives the hashes of a completed copy, so that it need not be hashed again. It may be
@@ -156,7 +161,10 @@ func (s *Shelf) newEntry(dir, model string, names []string, sums *content.Sums, 
 
 // openFiles finds the existing pieces and opens the files.
 func (x *cacheEntry) openFiles() error {
-	if err := os.MkdirAll(x.dir, 0o700); err != nil {
+	if err := x.cache.prepareDir(); err != nil {
+		return err
+	}
+	if err := os.Mkdir(x.dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	x.loadManifest()
@@ -477,12 +485,12 @@ func (s *Shelf) copies() (all []diskEntry, used int64) {
 		return nil, 0
 	}
 	for _, d := range dirs {
-		if !isCopyName(d.Name()) {
+		if !d.IsDir() || !isCopyName(d.Name()) {
 			continue
 		}
 		c := diskEntry{dir: filepath.Join(s.Dir, d.Name())}
-		files, err := os.ReadDir(c.dir)
-		if err != nil {
+		files, isCopy := listOwnFiles(c.dir)
+		if !isCopy {
 			continue
 		}
 		for _, f := range files {

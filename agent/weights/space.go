@@ -17,24 +17,108 @@ import (
 // marginBytes covers a copy's file list and manifest, and the piece that is being written.
 const marginBytes = 8 << 20
 
+// The causes of a copy that does not fit. errors.Is finds them in the errors of MakeSpace and Copy.Fetch.
+var (
+	ErrLimit    = errors.New("the copies would exceed their limit")
+	ErrDiskFull = errors.New("the copies would fill the disk")
+)
+
+// spaceError is ErrLimit or ErrDiskFull, with a message that has the numbers.
+type spaceError struct {
+	cause   error
+	message string
+}
+
+func (e spaceError) Error() string { return e.message }
+func (e spaceError) Unwrap() error { return e.cause }
+
 // checkFit returns an error if more bytes do not fit after freed of the used bytes are deleted.
 func (s *Shelf) checkFit(more, used, freed int64) error {
 	if used-freed+more > s.Limit {
-		return fmt.Errorf("models.cache allows %d MB; raise it, or delete other copies", s.Limit/1e6)
+		return spaceError{ErrLimit, fmt.Sprintf("models.cache allows %d MB; raise it, or delete other copies", s.Limit/1e6)}
 	}
 	if s.Free == nil {
 		return nil
 	}
-	if free, err := s.Free(s.Dir); err == nil && more > disk.Spare(free+freed, used-freed) {
-		return fmt.Errorf("the disk has %d MB left; free some space", free/1e6)
+	free, err := s.Free(s.Dir)
+	if err != nil {
+		return nil // The free space is unknown.
+	}
+	if minFree := s.readMinFree(); minFree > 0 && free+freed-more < minFree {
+		const format = "the disk has %d MB left, and copies leave %d MB free; free some space"
+		return spaceError{ErrDiskFull, fmt.Sprintf(format, free/1e6, minFree/1e6)}
+	}
+	if more > disk.Spare(free+freed, used-freed) {
+		return spaceError{ErrDiskFull, fmt.Sprintf("the disk has %d MB left; free some space", free/1e6)}
 	}
 	return nil
+}
+
+func (s *Shelf) readMinFree() int64 {
+	if s.MinFree == nil {
+		return 0
+	}
+	return s.MinFree(s.Dir)
+}
+
+// prepareDir creates Dir, or with MustExist checks that it exists.
+func (s *Shelf) prepareDir() error {
+	if !s.MustExist {
+		return os.MkdirAll(s.Dir, 0o700)
+	}
+	if _, err := os.Stat(s.Dir); err != nil {
+		return fmt.Errorf("the folder for copies is unavailable: %w; connect its drive, or choose another folder", err)
+	}
+	return nil
+}
+
+// Trim evicts the least recently used copies until the rest is within Limit and leaves MinFree. It skips open copies
+// and the models that isKept reports. It does nothing without MinFree.
+func (s *Shelf) Trim(isKept func(model string) bool) (evicted int, err error) {
+	if s.MinFree == nil {
+		return 0, nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	all, used := s.copies()
+	excess := used - s.Limit
+	// The free space is read once, because some file systems report deletions late.
+	if free, err := s.Free(s.Dir); err == nil {
+		excess = max(excess, s.MinFree(s.Dir)-free)
+	}
+	for _, c := range all {
+		if excess <= 0 || s.open[c.dir] != nil || isKept(c.model) {
+			continue
+		}
+		if removeErr := removeCopy(c.dir); removeErr != nil {
+			err = errors.Join(err, removeErr)
+			continue
+		}
+		excess -= c.bytes
+		evicted++
+	}
+	return evicted, err
+}
+
+// UsedBytes returns the disk space of all copies.
+func (s *Shelf) UsedBytes() int64 {
+	_, used := s.copies()
+	return used
+}
+
+// DeleteAll deletes every copy, and nothing else in Dir. No process may be using the copies.
+func (s *Shelf) DeleteAll() (err error) {
+	all, _ := s.copies()
+	for _, c := range all {
+		err = errors.Join(err, removeCopy(c.dir))
+	}
+	return err
 }
 
 // MakeSpace evicts the least recently used copies until the whole copy with a checksum id and a size
 // in bytes fits. It evicts nothing if that is impossible without the models that isKept reports.
 func (s *Shelf) MakeSpace(sums string, size int64, isKept func(model string) bool) (hasEvicted bool, err error) {
-	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
+	if err := s.prepareDir(); err != nil {
 		return false, err
 	}
 	s.mu.Lock()
@@ -125,19 +209,4 @@ func (s *Shelf) Delete(model string) error {
 		}
 	}
 	return nil
-}
-
-// removeCopy deletes a copy's folder. It keeps the file list and the manifest if the weights cannot be
-// deleted, as on Windows while another program has them open.
-func removeCopy(dir string) error {
-	files, _ := os.ReadDir(dir) // RemoveAll reports the error
-	for _, f := range files {
-		if f.Name() == manifestName || f.Name() == fileListName {
-			continue
-		}
-		if err := os.RemoveAll(filepath.Join(dir, f.Name())); err != nil {
-			return err
-		}
-	}
-	return os.RemoveAll(dir)
 }

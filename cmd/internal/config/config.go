@@ -287,9 +287,15 @@ type Models struct {
 	// Files in the format of `extra_model_paths.yaml` that name further folders. If empty, those that
 	// Comfy Desktop keeps for `models.comfyui`.
 	PathFiles []string `mapstructure:"path_files"`
-	// Disk space in `data_dir` for weights that were copied from other nodes. A tenth of
+	// Disk space for weights that were copied from other nodes. A tenth of
 	// the free space always stays free. With 0, nothing is cached.
 	Cache Bytes `mapstructure:"cache"`
+	// Folder for these copies. It is never created, so nothing is written while its drive is missing.
+	// Empty means `weights` in `data_dir`.
+	CacheDir string `mapstructure:"cache_dir"`
+	// Disk space that copies leave free, but at most a tenth of the disk. Unless it is 0, idle copies are also
+	// deleted when other programs need that space, and when their original file was replaced.
+	CacheKeepFree Bytes `mapstructure:"cache_keep_free"`
 	// Copy the models that ComfyUI uses to this node in the background, if it could help with them.
 	// With false, the node downloads weights only when it loads them.
 	BackgroundCopies bool `mapstructure:"background_copies"`

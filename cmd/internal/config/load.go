@@ -193,6 +193,7 @@ func (c *Config) paths() []*string {
 	return []*string{
 		&c.DataDir, &etcd.CAFile, &etcd.CertFile, &etcd.KeyFile, &c.Agent.JoinFile, &c.Coordinator.JoinFile, &c.Coordinator.CADir, &torch.Python, &torch.ComfyUI, &c.Models.ComfyUI,
 		&pod.TokenFile, &pod.CAFile, &pod.AccountDir, &c.Comfy.S3.AccessKeyFile, &c.Comfy.S3.SecretKeyFile, &c.Comfy.S3.CAFile,
+		&c.Models.CacheDir,
 	}
 }
 

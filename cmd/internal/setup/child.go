@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/url"
 	"os"
@@ -57,6 +58,7 @@ func (s *localSystem) specifyChild(ctx context.Context, stored storedState) chil
 // buildCommand returns the child's command. The user's settings take precedence over the manager's.
 func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cmd {
 	args, settings := []string{"agent"}, map[string]string{"log.level": "warn"}
+	maps.Copy(settings, s.openCopies().listSettings())
 	if spec.role == flow.First {
 		args = []string{"up"}
 		settings["agent.beside_client"] = "true"

@@ -210,6 +210,7 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 	node.IsAbsent = n.GetSigns().GetHeartbeat() == "silent" && !node.CannotHelp
 	if p := r.GetPause(); p != nil {
 		node.IsPaused = true
+		node.IsPausedForGame = p.Cause == pausefile.CauseGPUBusy
 		if p.Cause != pausefile.CauseOwner {
 			node.AutoPause = cmp.Or(p.Detail, "another program uses its GPU")
 		}

@@ -21,6 +21,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/bytesize"
+	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/internal/base/workfile"
 	"github.com/distorch/distorch/transport/identity"
 )
 
@@ -34,13 +36,14 @@ type fileGroup struct {
 var daemonLocks = []string{"etcd.lock", "coordinator.lock", "agent.lock"}
 
 // createdFiles lists the entries that distorch creates in a data directory. It omits the ComfyUI API's
-// folder, which holds the user's uploads and results. The locks come last, so that a removal can be repeated.
+// folder, which holds the user's uploads and results. It also omits the folder for copies,
+// of which copyStore deletes only the copies. The locks come last, so that a removal can be repeated.
 var createdFiles = []fileGroup{
-	{"Cached copies of models", []string{"weights", "fetched", "patches", "blobs", "built-in"}},
+	{"Cached copies of models", []string{"fetched", "patches", "blobs", "built-in"}},
 	{"Keys, cluster state, measurements and logs", slices.Concat(identity.MemberFiles(), []string{
 		"removed.json", "removals.pb", "join-token", "etcd", "etcd.removed-*", "leading", "copies", "history", "results", ".snapshot-*", ".restore-*",
 		"calibration", "content", "guest-scratch", "recent.log", "agent.json", "health.json", "up-flags.json", "paused", "pause-status.json",
-		backup.OthersFile, advertise.CoordinatorFile, advertise.AgentFile,
+		workfile.Name, pausefile.IgnoreGamesName, backup.OthersFile, advertise.CoordinatorFile, advertise.AgentFile,
 	}, daemonLocks)},
 }
 
@@ -118,6 +121,7 @@ func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 	} else if membership != "" {
 		items = append(items, "This PC's membership in its cluster")
 	}
+	items = append(items, s.openCopies().describeCopies()...)
 	for _, g := range createdFiles {
 		if paths := g.findPaths(s.Config.DataDir); len(paths) > 0 {
 			items = append(items, describeFiles(g.label, s.Config.DataDir, paths...)+nameFolders(paths))
@@ -148,6 +152,11 @@ func (s *localSystem) deleteCreated(ctx context.Context) (notes []string, _ erro
 		if err := autostart.Disable(); err != nil {
 			return nil, err
 		}
+	}
+	if note, err := s.openCopies().deleteFolder(ctx); err != nil {
+		return nil, err
+	} else if note != "" {
+		notes = append(notes, note)
 	}
 	var paths []string
 	if installed := pytorch.Inspect(); installed.IsOurs && exists(s.folder(), torchClaim) {

@@ -84,6 +84,7 @@ func (m *manager) startJob(parent context.Context, run func(context.Context)) *j
 // newManager loads the stored state. comfyUI is nil outside the node pack.
 func newManager(ctx context.Context, sys system, folder string, comfyUI *ComfyUI, log *slog.Logger) *manager {
 	m := &manager{ctx: ctx, system: sys, folder: folder, log: log, facts: flow.Facts{IsWindows: runtime.GOOS == "windows"}}
+	m.facts.Owner.Copies.LimitBytes = sys.openCopies().findLimit() // The pairing states it.
 	membership := sys.readMembership()
 	if err := readJSON(folder, stateFile, &m.stored); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("cannot read the setup state; using the role of this machine's identity", "folder", folder, "error", err)
@@ -215,6 +216,8 @@ func (m *manager) act(request Request) error {
 		m.begin(flow.Listing, id, m.listCreated)
 	case flow.ConfirmRemove:
 		m.begin(flow.Deleting, flow.Remove, m.stopSupervisor, m.remove)
+	default:
+		return m.actForOwner(id, request.Value)
 	}
 	return nil
 }

@@ -63,6 +63,7 @@ func (m *manager) supervise(ctx context.Context) {
 	if stored, _ := m.snapshot(); !stored.listensOnLoopback() { // Windows Firewall does not filter loopback.
 		defer m.startJob(ctx, m.watchFirewall).stop()
 	}
+	defer m.startJob(ctx, m.watchOwner).stop()
 	retry := backoff.Retry{First: time.Second, Max: time.Minute}
 	for ctx.Err() == nil {
 		if m.system.findExternal() != "" {

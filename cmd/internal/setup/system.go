@@ -39,6 +39,7 @@ type system interface {
 	setPaused(bool) error
 	startsAtLogin() bool
 	setStartAtLogin(bool) error
+	openCopies() copyStore
 
 	specifyChild(context.Context, storedState) childSpec
 	// runChild returns when the child has exited. The end of the context stops it.

@@ -50,6 +50,24 @@ func (d Dir) IsRequested() bool {
 	return d != "" && err == nil
 }
 
+// IgnoreGamesName is the file that exists while the owner shares the GPU even during a game.
+const IgnoreGamesName = "share-anyway"
+
+// SetIgnoresGames records whether the node keeps working while another program keeps its GPU busy.
+func (d Dir) SetIgnoresGames(ignoresGames bool) error {
+	path := filepath.Join(string(d), IgnoreGamesName)
+	if ignoresGames {
+		return wholefile.Bytes(path, wholefile.Private, nil)
+	}
+	return remove(path)
+}
+
+// IgnoresGames reports whether the PC's owner has turned off the pauses with the cause CauseGPUBusy.
+func (d Dir) IgnoresGames() bool {
+	_, err := os.Stat(filepath.Join(string(d), IgnoreGamesName))
+	return d != "" && err == nil
+}
+
 // WriteStatus records the agent's status.
 func (d Dir) WriteStatus(s Status) error {
 	text, err := json.Marshal(s)

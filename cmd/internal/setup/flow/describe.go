@@ -64,6 +64,8 @@ func Describe(f Facts) screen.Screen {
 			dangerButton(ConfirmRemovePC+":"+d.Peer, "Remove "+d.Peer), cancelButton)
 	case AskingToInstall, Installing:
 		return describeInstallation(d)
+	case AskingToDeleteCopies, ChangingCopies:
+		return describeCopiesDialog(f)
 	case Failed:
 		return describeFailure(f)
 	default:
@@ -123,7 +125,7 @@ func describeDigits(f Facts) screen.Screen {
 		addWarning(&s, d.Error, "Compare the digits again, even if the earlier ones matched.")
 		return s
 	}
-	text := "That PC, named " + d.Peer + ", will be able to use this PC's GPU and to read its models."
+	text := "That PC, named " + d.Peer + ", will be able to use this PC's GPU and to read its models. " + describeDiskUse(f.Owner.Copies)
 	if f.Role == First {
 		text = "That PC, named " + d.Peer + ", will be able to read your models and the data of your prompts."
 	}
@@ -169,6 +171,8 @@ func describeFailure(f Facts) screen.Screen {
 		s.Title = "Pairing has not finished"
 	case Remove:
 		s.Title = "The removal is incomplete"
+	case ConfirmDeleteCopies, ChangeCopies:
+		s.Title = "The change of the copies has failed"
 	case InstallTorch:
 		s.Title = "PyTorch is not installed"
 	case Retry:

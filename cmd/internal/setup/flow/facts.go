@@ -71,6 +71,8 @@ const (
 	Deleting
 	Removed
 	Failed
+	AskingToDeleteCopies
+	ChangingCopies // their limit or folder
 )
 
 // Inviter is a PC that announces an invitation.
@@ -102,6 +104,8 @@ type Node struct {
 	HasClosedPort bool   // a connection to or from it has failed
 	AutoPause     string // the cause of an automatic pause
 	Problems      []screen.Problem
+	// IsPausedForGame is true if the cause of the automatic pause is a busy GPU.
+	IsPausedForGame bool
 }
 
 // Cluster is the result of the last poll.
@@ -140,6 +144,7 @@ type Facts struct {
 	IsElevating   bool   // Windows' administrator prompt is open
 	Dialog        Dialog
 	Child         Child
+	Owner         Owner
 
 	// IsSinglePC is true after "Use this PC's GPUs", while the node listens only on loopback.
 	IsSinglePC bool

@@ -44,6 +44,7 @@ func describeStatus(f Facts) (s screen.Screen) {
 	} else if f.Role == Second && !f.Child.Cluster.IsReachable && !f.Child.IsRemoved {
 		s.Actions = append(s.Actions, button(ShareGPU, "Pair again"))
 	}
+	s = addCopies(s, f)
 	if f.IsPage || f.StartsAtLogin {
 		s.Actions = append(s.Actions, screen.Action{ID: Autostart, Label: "Start at login", Checked: &f.StartsAtLogin})
 	}
@@ -85,25 +86,6 @@ func describeFirst(f Facts) screen.Screen {
 		return newScreen(screen.Waiting, "No other PC can help right now", text, add)
 	}
 	return newScreen(screen.Ready, "Your PCs are ready", "Press Run as usual.", add)
-}
-
-func describeSecond(f Facts) screen.Screen {
-	c, first, pause := f.Child.Cluster, cmp.Or(f.Inviter, "your other PC"), button(Pause, "Pause")
-	switch {
-	case f.IsPaused:
-		return newScreen(screen.Paused, "Paused", "This PC takes no work until you resume.", primaryButton(Resume, "Resume"))
-	case !c.IsReachable:
-		return newScreen(screen.Waiting, "Waiting for "+first, "This PC connects by itself while ComfyUI runs there. Pair again only if distorch was removed there.", pause)
-	case c.Self == nil:
-		return newScreen(screen.Starting, "Paired with "+first, "Starting distorch. "+measuringText, pause)
-	case c.Self.CannotHelp:
-		return newScreen(screen.Failed, "This PC cannot help yet", "It is paired with "+first+".", primaryButton(Retry, "Restart distorch"), pause)
-	case c.Self.AutoPause != "":
-		return newScreen(screen.Paused, "Paused automatically", "This PC takes no work while "+c.Self.AutoPause+". It resumes by itself.", pause)
-	case f.IsPage:
-		return newScreen(screen.Ready, "Sharing with "+first, "Press Run on "+first+". You can close this page, but keep the program running.", pause)
-	}
-	return newScreen(screen.Ready, "Sharing with "+first, "Press Run on "+first+". Keep ComfyUI running on this PC.", pause)
 }
 
 // addNodes adds this PC's problems. On the first PC it also lists the others, with the cause if one cannot help.

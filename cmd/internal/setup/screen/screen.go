@@ -37,6 +37,9 @@ type Screen struct {
 	Progress *Progress `json:"progress,omitempty"`
 	Items    []string  `json:"items,omitempty"`
 	Problems []Problem `json:"problems,omitempty"`
+	// Devices say what each GPU of a sharing PC does now. Progress then describes a running copy.
+	Devices []Device `json:"devices,omitempty"`
+	Copies  *Copies  `json:"copies,omitempty"`
 	// IsSinglePC marks the ready screen of a cluster that consists of this PC's GPUs.
 	IsSinglePC bool `json:"single_pc,omitempty"`
 	// Actions is never nil.
@@ -49,6 +52,26 @@ type Progress struct {
 	Total int64  `json:"total"`
 	Text  string `json:"text"`
 }
+
+// Device is a GPU and its present work.
+type Device struct {
+	Name     string `json:"name"`
+	Activity string `json:"activity"`
+	IsBusy   bool   `json:"busy,omitempty"`
+}
+
+// Copies describes the disk space that copies of other PCs' models take. Its buttons are the actions of GroupCopies.
+type Copies struct {
+	Title      string   `json:"title"`
+	UsedBytes  int64    `json:"used_bytes"`
+	LimitBytes int64    `json:"limit_bytes"`
+	Lines      []string `json:"lines"`
+	// IsFolded hides the section until the user opens it.
+	IsFolded bool `json:"folded,omitempty"`
+}
+
+// GroupCopies is the Group of the actions that belong to Screen.Copies.
+const GroupCopies = "copies"
 
 // The severities of a Problem.
 const (
@@ -74,6 +97,8 @@ type Action struct {
 	ID    string `json:"id"`
 	Label string `json:"label"`
 	Style string `json:"style,omitempty"`
+	// Group names the section that shows the action. It is empty for the screen's own buttons.
+	Group string `json:"group,omitempty"`
 	// Field is a text field whose content is posted as the action's value.
 	Field *Field `json:"field,omitempty"`
 	// Checked makes the action a checkbox. Posting the id toggles it.
@@ -83,4 +108,5 @@ type Action struct {
 // Field describes an action's text field.
 type Field struct {
 	Label string `json:"label"`
+	Value string `json:"value,omitempty"` // the initial text
 }
