@@ -245,11 +245,11 @@ func (d Dir) InitCluster(now time.Time) (*CA, error) {
 }
 
 // Ensure returns the slot's identity. It issues a new certificate if the current one is missing, is from
-// another CA, does not match the subject, or expires within a year. The key is kept.
+// another CA, does not match the subject, is not valid yet, or expires within a year. The key is kept.
 func (d Dir) Ensure(ca *CA, s Slot, subject Subject, now time.Time) (*Credentials, error) {
 	c, err := d.Load(s)
 	if err == nil && c.ca.Equal(ca.cert) && c.peer.Role == subject.Role && c.peer.Name == subject.Name &&
-		coversHosts(c.cert.Load(), subject.Hosts) && c.NotAfter().Sub(now) > renewBefore {
+		coversHosts(c.cert.Load(), subject.Hosts) && c.NotAfter().Sub(now) > renewBefore && !c.isPremature(now) {
 		return c, nil
 	}
 	key, err := d.ensureKey(s)
