@@ -73,8 +73,10 @@ func newTracker(file, setting string) *Tracker {
 
 // ForCoordinator returns the tracker of a machine that runs a coordinator, or nil if everything
 // listens on loopback. Listen addresses in cfg that still have their default get the machine's
-// address: the configured one or, without one, that of the coordinator's port. It writes no file.
+// address: the configured one or, without one, that of the coordinator's port. They also get the
+// saved Ports. It writes no file.
 func ForCoordinator(ctx context.Context, cfg *config.Config) (*Tracker, error) {
+	LoadPorts(cfg.DataDir).Apply(cfg)
 	co := &cfg.Coordinator
 	asked, listen := cfg.Address, ""
 	if asked == "" && !isDefault(cfg, "coordinator.listen") {
@@ -135,6 +137,7 @@ func explainAddressError(err error) error {
 // ForAgent is ForCoordinator for a machine that runs only an agent. Without a configured address,
 // the agent is reached at the IP address from which it reaches the current coordinators of dir.
 func ForAgent(ctx context.Context, cfg *config.Config, dir identity.Dir) (*Tracker, error) {
+	LoadPorts(dir.Path()).Apply(cfg)
 	if cfg.Address == "" && !isDefault(cfg, "agent.listen") {
 		return nil, nil
 	}
