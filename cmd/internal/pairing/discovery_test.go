@@ -14,7 +14,7 @@ import (
 func TestParseAddress(t *testing.T) {
 	for text, want := range map[string]string{
 		" 192.0.2.1\n": "192.0.2.1:7801", "den.local:9000": "den.local:9000", "fd00::1": "[fd00::1]:7801", "[fd00::1]": "[fd00::1]:7801", "[fd00::1]:9": "[fd00::1]:9",
-		"": "", ":7801": "", "den:": "", "den:0": "", "den:65536": "", "den:1:2": "", "http://den:8188": "", "<b>den</b>": "", "my pc": "", strings.Repeat("a", 254): "",
+		"": "", ":7801": "", "den:": "", "den:0": "", "den:65536": "", "den:1:2": "", "ftp://den": "", "<b>den</b>": "", "my pc": "", strings.Repeat("a", 254): "",
 	} {
 		if got, err := ParseAddress(text); got != want || errors.Is(err, ErrAddress) != (want == "") {
 			t.Errorf("%q: got %q, %v, want %q", text, got, err, want)

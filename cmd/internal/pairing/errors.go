@@ -10,7 +10,7 @@ var (
 	ErrAlreadyMember = errors.New("this PC already belongs to a cluster")
 	ErrAddress       = errors.New("enter the address that the other PC shows, such as 192.168.1.10")
 	ErrUnreachable   = errors.New("cannot reach the other PC")
-	ErrNotInviting   = errors.New("the other PC is not inviting; click \"Add a PC\" or run `distorch pair` there, and upgrade its distorch if it has neither")
+	ErrNotInviting   = errors.New("the other PC is not inviting; click \"Add a PC\" there, and upgrade its distorch if it has no such button; in a terminal, run `distorch pair` there")
 )
 
 // Reason is the error code of a failed attempt or invitation. Only the code is transmitted, so that an
@@ -29,6 +29,7 @@ const (
 	ErrReplaced     Reason = "replaced"
 	ErrNoToken      Reason = "no_token"
 	ErrJoinFailed   Reason = "join_failed"
+	ErrClock        Reason = "clock"
 )
 
 // Error returns a message that is valid on both PCs. An unknown code has the message of ErrProtocol.
@@ -49,7 +50,9 @@ func (r Reason) Error() string {
 	case ErrReplaced:
 		return "a newer invitation replaced this one; continue in the window that opened it"
 	case ErrNoToken:
-		return "the inviting PC cannot create a join token; run `distorch doctor` there, then invite again"
+		return "the inviting PC cannot create a join token; restart distorch there, then invite again; `distorch doctor` there shows the cause"
+	case ErrClock:
+		return "the date of one PC is wrong; compare the dates of both PCs, correct the wrong one, and try again"
 	case ErrJoinFailed:
 		return "the digits matched, but the new PC did not report that it joined; fix the error that it shows, then invite again"
 	}

@@ -40,6 +40,7 @@ type fixture struct {
 	address string
 	dir     identity.Dir
 	creds   *identity.Credentials
+	mux     *identity.Mux
 
 	tokens, announcements atomic.Int32
 	isStoreDown           atomic.Bool
@@ -50,11 +51,17 @@ func simulate(t *testing.T, test func(*fixture)) {
 }
 
 func newFixture(ctx context.Context, t *testing.T) *fixture {
+	return newFixtureAt(ctx, t, "127.0.0.1:0", time.Now())
+}
+
+// newFixtureAt returns a coordinator that listens at an address, and was set up at a time.
+func newFixtureAt(ctx context.Context, t *testing.T, address string, setupTime time.Time) *fixture {
 	f := &fixture{T: t, ctx: ctx}
 	f.dir = f.newDir()
-	ca := must(f.dir.InitCluster(time.Now()))
+	ca := must(f.dir.InitCluster(setupTime))
 	f.creds = f.issue(identity.SlotCoordinator, identity.RoleCoordinator)
-	mux := must(identity.NewMux(identity.MuxConfig{Listener: f.listen(), TLS: f.creds.ServerTLSWithWeb([]string{identity.ALPNControl})}))
+	mux := must(identity.NewMux(identity.MuxConfig{Listener: f.listenAt(address), TLS: f.creds.ServerTLSWithWeb([]string{identity.ALPNControl})}))
+	f.mux = mux
 	f.address = mux.Addr().String()
 	join := must(identity.NewJoinServer(identity.JoinConfig{CA: ca, Tokens: f, GossipKey: must(f.dir.GossipKey()), Cluster: func() identity.Cluster {
 		return identity.Cluster{ID: ca.Cluster(), Coordinators: []string{f.address}}
@@ -78,8 +85,10 @@ func (f *fixture) newDir() identity.Dir {
 	return must(identity.OpenDir(filepath.Join(f.TempDir(), "data")))
 }
 
-func (f *fixture) listen() net.Listener {
-	ln := must(network.ListenConfig{}.Listen(f.ctx, "tcp", "127.0.0.1:0"))
+func (f *fixture) listen() net.Listener { return f.listenAt("127.0.0.1:0") }
+
+func (f *fixture) listenAt(address string) net.Listener {
+	ln := must(network.ListenConfig{}.Listen(f.ctx, "tcp", address))
 	f.Cleanup(func() { ln.Close() })
 	return ln
 }

@@ -10,6 +10,9 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
+	"sync"
+	"time"
 
 	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/internal/base/network"
@@ -34,7 +37,7 @@ func CheckUnpaired(dir identity.Dir) error {
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf("%w (%s); to pair it again, first click \"Remove from this PC\" or run `distorch leave`", ErrAlreadyMember, cluster.ID)
+	return fmt.Errorf("%w (%s); to pair it again, first click \"Remove from this PC\"; in a terminal, run `distorch leave`", ErrAlreadyMember, cluster.ID)
 }
 
 // Join makes one attempt to pair with the PC at an address in a form of ParseAddress. After both confirmations
@@ -46,14 +49,15 @@ func Join(ctx context.Context, dir identity.Dir, address, name string, confirm C
 	if err := CheckUnpaired(dir); err != nil {
 		return Joined{}, err
 	}
-	if address, err = ParseAddress(address); err != nil {
+	addresses, err := listAddresses(address)
+	if err != nil {
 		return Joined{}, err
 	}
 	names, err := listNodeNames(name)
 	if err != nil {
 		return Joined{}, err
 	}
-	p, err := dialInviter(ctx, address)
+	p, address, err := dialAnyInviter(ctx, addresses)
 	if err != nil {
 		return Joined{}, cmp.Or(context.Cause(ctx), err)
 	}
@@ -89,6 +93,35 @@ func listNodeNames(configured string) ([]string, error) {
 	return names, err
 }
 
+// dialAnyInviter dials all addresses at once, and returns the first that invites. A connection uses no attempt before
+// its commitment. The error is that of a coordinator which does not invite, or else that of the first address.
+func dialAnyInviter(ctx context.Context, addresses []string) (*peer, string, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	peers := make([]*peer, len(addresses))
+	errs := make([]error, len(addresses))
+	var dials sync.WaitGroup
+	for i, address := range addresses {
+		dials.Go(func() {
+			if peers[i], errs[i] = dialInviter(ctx, address); errs[i] == nil {
+				cancel()
+			}
+		})
+	}
+	dials.Wait()
+	first := slices.Index(errs, nil)
+	if first < 0 {
+		notInviting := slices.IndexFunc(errs, func(err error) bool { return errors.Is(err, ErrNotInviting) })
+		return nil, "", errs[max(0, notInviting)]
+	}
+	for _, other := range peers[first+1:] {
+		if other != nil {
+			other.close(nil)
+		}
+	}
+	return peers[first], addresses[first], nil
+}
+
 func dialInviter(ctx context.Context, address string) (*peer, error) {
 	ctx, cancel := context.WithTimeout(ctx, messageTimeout)
 	defer cancel()
@@ -118,6 +151,9 @@ func requestToken(ctx context.Context, p *peer, name string, confirm Confirm) (s
 	if err != nil {
 		return "", identity.Token{}, err
 	}
+	if err := checkClock(p, inviter.Name); err != nil { // The attempt has begun, so the inviter shows the reason too.
+		return "", identity.Token{}, err
+	}
 	p.send(message{Type: typeReveal, Value: nonce})
 	attempt, err := newAttempt(p, inviter.Name, nonce, inviter.Value)
 	if err == nil {
@@ -136,4 +172,14 @@ func requestToken(ctx context.Context, p *peer, name string, confirm Confirm) (s
 		return "", identity.Token{}, ErrProtocol
 	}
 	return inviter.Name, token, nil
+}
+
+// checkClock returns ErrClock with both dates if this PC would refuse the inviter's certificates after the digits.
+func checkClock(p *peer, inviter string) error {
+	wrong := identity.CheckValidity(time.Now(), p.conn.ConnectionState().PeerCertificates...)
+	if wrong == nil {
+		return nil
+	}
+	return fmt.Errorf("this PC's date is %s, but the date of %s was %s when it was set up, so %w",
+		wrong.Now.Format(time.DateOnly), shortenName(inviter), wrong.Issued.Format(time.DateOnly), ErrClock)
 }
