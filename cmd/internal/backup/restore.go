@@ -180,7 +180,7 @@ func (s *Staged) Discard() error { return os.RemoveAll(s.Dir.Path()) }
 // folder to which it moved the old contents, or "" if there were none.
 func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) {
 	names := append([]string{etcdDir, OthersFile}, identity.MemberFiles()...)
-	aside := filepath.Join(to.Path(), "before-restore-"+now.UTC().Format("20060102-150405"))
+	aside := nameAsideFolder(to, now)
 	// cluster.json goes first and comes last: it says that the rest is there.
 	for _, name := range slices.Backward(append(s.staleState(to), names...)) {
 		from := filepath.Join(to.Path(), name)
