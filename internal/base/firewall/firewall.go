@@ -36,6 +36,7 @@ const (
 // Network is a connected network.
 type Network struct {
 	Name       string   `json:"name"`
+	Interface  uint32   `json:"interface,omitempty"` // Windows' index of the adapter
 	Profile    Profile  `json:"profile"`
 	Addresses  []string `json:"addresses"`   // of this machine
 	IsEnabled  bool     `json:"enabled"`     // the firewall is on for this profile
@@ -60,7 +61,7 @@ function Test-Program($path) { $path -and [Environment]::ExpandEnvironmentVariab
 	readScript = preamble + `$policy = New-Object -ComObject HNetCfg.FwPolicy2
 $networks = @(Get-NetConnectionProfile -ErrorAction SilentlyContinue | ForEach-Object {
   $bit = @{DomainAuthenticated = 1; Private = 2; Public = 4}[[string]$_.NetworkCategory]
-  @{name = $_.Name; profile = $bit; addresses = @(Get-NetIPAddress -InterfaceIndex $_.InterfaceIndex | ForEach-Object { $_.IPAddress })
+  @{name = $_.Name; interface = $_.InterfaceIndex; profile = $bit; addresses = @(Get-NetIPAddress -InterfaceIndex $_.InterfaceIndex | ForEach-Object { $_.IPAddress })
     enabled = $policy.FirewallEnabled($bit); blocks_all = $policy.BlockAllInboundTraffic($bit); allows_rest = $policy.DefaultInboundAction($bit) -eq 1}
 })
 $rules = @($policy.Rules | Where-Object {
@@ -78,7 +79,7 @@ $old | ForEach-Object { $_ | Remove-NetFirewallRule }`
 	removeScript = preamble + `Get-NetFirewallApplicationFilter | Where-Object { Test-Program $_.Program } | Get-NetFirewallRule |
   Where-Object { $_.Direction -eq 'Inbound' } | Remove-NetFirewallRule`
 
-	// elevateScript is a format for the name of a subcommand.
+	// elevateScript is a format for a subcommand and its flags.
 	// It avoids -Wait, which can be denied when another account gives the consent. An unknown exit
 	// code counts as a failure.
 	elevateScript = preamble + `$child = Start-Process -FilePath $program -ArgumentList 'firewall %s --no-prompt' -Verb RunAs -WindowStyle Hidden -PassThru
@@ -133,7 +134,7 @@ func (f Firewall) change(ctx context.Context, command, script, fix string, mayPr
 		return errors.New("only an administrator can change Windows Firewall; " + fix)
 	default:
 		if _, err := f.Run(ctx, fmt.Sprintf(elevateScript, command)); err != nil {
-			return fmt.Errorf("the administrator's step was cancelled or failed: %w; accept Windows' prompt, or %s", err, fix)
+			return fmt.Errorf("the administrator's step was cancelled or failed: %w; try again, and accept Windows' prompt; otherwise %s", err, fix)
 		}
 	}
 	return nil

@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/examine"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/base/firewall"
 )
@@ -35,6 +36,8 @@ On other systems it changes nothing. It fails with the commands for that system.
 		Args:    cmdutil.Args(0),
 	}
 	noPrompt := allow.Flags().Bool("no-prompt", false, "fail instead of asking for an administrator's consent")
+	homeNetwork := allow.Flags().String("home-network", "", "for the setup screen: also make the network with this `id` private")
+	help.Advanced(allow.Flags(), "home-network")
 	allow.RunE = func(cmd *cobra.Command, _ []string) error {
 		f, err := firewall.Open()
 		if errors.Is(err, errors.ErrUnsupported) {
@@ -44,6 +47,9 @@ On other systems it changes nothing. It fails with the commands for that system.
 		}
 		if err != nil {
 			return err
+		}
+		if *homeNetwork != "" {
+			return f.AllowAtHome(cmd.Context(), *homeNetwork, !*noPrompt)
 		}
 		return allowProgram(cmd.Context(), env.Stdout, f, !*noPrompt)
 	}
