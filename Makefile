@@ -20,7 +20,9 @@ DOWNLOAD_URL :=
 REGISTRY :=
 $(if $(filter-out https://%,$(DOWNLOAD_URL)),$(error DOWNLOAD_URL=$(DOWNLOAD_URL) is not one https:// address: name the folder that will serve the files of dist/))
 location = $(if $2, -X github.com/distorch/distorch/internal/base/joinline.$1=$(patsubst oci://%,%,$(2:/=)))
-LDFLAGS := -s -w -X main.stamp=$(VERSION)$(call location,downloadURL,$(DOWNLOAD_URL))$(call location,registry,$(REGISTRY))
+# The setup manager orders the builds of one release by the times of their commits.
+COMMIT_TIME := -X github.com/distorch/distorch/cmd/internal/setup.commitTime=$(shell git log -1 --format=%ct 2>/dev/null)
+LDFLAGS := -s -w $(COMMIT_TIME) -X main.stamp=$(VERSION)$(call location,downloadURL,$(DOWNLOAD_URL))$(call location,registry,$(REGISTRY))
 
 # cgo is off: one static binary that runs wherever the kernel does. The race
 # detector is the exception and needs a C compiler (see internal/testing/testsum).

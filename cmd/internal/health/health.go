@@ -5,7 +5,7 @@
 // port. /healthz succeeds while the process runs. /readyz succeeds when every part of
 // the process can work.
 //
-// The commands import it. It knows nothing of what the parts are.
+// The commands and the setup manager import it. It knows nothing of what the parts are.
 package health
 
 import (

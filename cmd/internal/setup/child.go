@@ -7,15 +7,12 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"maps"
-	"net"
 	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
@@ -25,7 +22,6 @@ import (
 	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 	"github.com/distorch/distorch/internal/base/child"
-	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/store"
 )
 
@@ -98,7 +94,7 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cm
 }
 
 func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
-	if exit, isTaken := s.findTakenPort(ctx, spec.role); isTaken {
+	if exit, isBlocked := s.replaceTakenPorts(ctx, spec.role); isBlocked {
 		return exit
 	}
 	failToStart := func(err error) childExit {
@@ -129,33 +125,9 @@ func (s *localSystem) runChild(ctx context.Context, spec childSpec) childExit {
 			return childExit{problem: screen.Problem{What: "Your other PC has removed this PC."}, reason: exitRemoved}
 		}
 	}
-	what := fmt.Sprintf("distorch has stopped (%v).", cmd.ProcessState)
-	if line, isError := strings.CutPrefix(process.Tail(1)[0], "distorch: "); isError && cmd.ProcessState.ExitCode() > 0 {
-		what = "distorch has stopped: " + line
-	}
-	return newExit(exitCrashed, what, "If this continues, report it with the file "+filepath.Join(s.Config.DataDir, "recent.log")+".")
+	return s.explainExit(cmd.ProcessState.ExitCode(), cmd.ProcessState.String(), process.Tail(1)[0])
 }
 
 func newExit(reason exitReason, what, fix string) childExit {
 	return childExit{problem: screen.Problem{Severity: screen.Error, What: what, Fix: fix}, reason: reason}
-}
-
-// findTakenPort tests the child's ports on loopback, where listening shows no firewall prompt.
-func (s *localSystem) findTakenPort(ctx context.Context, role flow.Role) (_ childExit, isTaken bool) {
-	type setting struct{ key, address string }
-	ports := []setting{{"agent.listen", s.Config.Agent.Listen}}
-	if c := s.Config.Coordinator; role == flow.First {
-		ports = append(ports, setting{"coordinator.listen", c.Listen}, setting{"coordinator.etcd.client_listen", c.Etcd.ClientListen})
-	}
-	for _, p := range ports {
-		_, port, _ := net.SplitHostPort(p.address) //nolint:errcheck // the configuration is validated
-		listener, err := network.ListenConfig{}.Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", port))
-		if err != nil {
-			return newExit(exitBlocked, "TCP port "+port+" is taken by another program, or reserved by the system.",
-				"Close that program, which may be a distorch service or another user's distorch. If you cannot find it, restart the PC. "+
-					"To use another port, set the environment variable "+config.Env(p.key)+"."), true
-		}
-		_ = listener.Close() // it has accepted nothing
-	}
-	return childExit{}, false
 }

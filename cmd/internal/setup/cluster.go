@@ -9,13 +9,13 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/cmd/internal/pairing"
@@ -37,7 +37,8 @@ const (
 
 // connect dials this PC's coordinator as the operator.
 func (s *localSystem) connect(ctx context.Context) (*client.Conn, error) {
-	return client.Connect(ctx, client.Config{DataDir: s.Config.DataDir, Address: hostport.Loopback(s.Config.Coordinator.Listen), Timeout: s.Config.Client.Timeout})
+	coordinator := hostport.Loopback(s.findListenAddress(advertise.CoordinatorListen))
+	return client.Connect(ctx, client.Config{DataDir: s.Config.DataDir, Address: coordinator, Timeout: s.Config.Client.Timeout})
 }
 
 func (s *localSystem) invite(ctx context.Context, user pairing.Callbacks) (string, error) {
@@ -190,18 +191,6 @@ func summariseCluster(list *pb.ListNodesResponse, self string, pid int64) flow.C
 	return cluster
 }
 
-// fixesWithoutCommands replaces the fixes that need a terminal, by check.
-var fixesWithoutCommands = map[string]string{
-	problems.CheckLink: "Connect both PCs by cable to gigabit ports.",
-	problems.CheckNode: "Check that it is on, awake and connected.",
-}
-
-// rewordFix adapts a fix of `doctor` to a PC on which the manager starts the agent.
-func rewordFix(fix string) string {
-	const place = "where ComfyUI or distorch is started. Then close that program and start it again"
-	return strings.ReplaceAll(nameFirewallButton(fix), "where the agent is started", place)
-}
-
 func summariseNode(n *pb.NodeStatus) flow.Node {
 	r := n.GetRecord()
 	condition := problems.Condition(r, n.Problems)
@@ -225,7 +214,7 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 		if severity, ok := severities[f.Severity]; ok {
 			node.HasFullGPU = node.HasFullGPU || f.Check == problems.CheckFullGPU
 			node.HasClosedPort = node.HasClosedPort || f.Check == problems.CheckPort
-			node.Problems = append(node.Problems, screen.Problem{Severity: severity, What: f.Text, Fix: cmp.Or(fixesWithoutCommands[f.Check], rewordFix(f.Mend))})
+			node.Problems = append(node.Problems, screen.Problem{Severity: severity, What: f.Text, Fix: adaptFix(f.Check, f.Mend)})
 		}
 	}
 	return node

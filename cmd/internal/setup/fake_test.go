@@ -40,6 +40,14 @@ type fakeState struct {
 	allowsJobs         bool // the latest child did
 	hasJobSetting      bool
 
+	isFrozen       bool // the child does not answer at all
+	isUnregistered bool // the child answers only its health endpoint
+	wrongClock     *flow.WrongClock
+	database       string // the result of the last repair
+	replacedPorts  []int
+	publicNetwork  *flow.Network
+	elevations     int
+
 	starts, children, joins, invitations, firewallChecks int
 }
 
@@ -97,12 +105,37 @@ func (p *fakePC) try(change func(*fakeState)) error {
 	return nil
 }
 
-func (p *fakePC) checkFirewall(context.Context) []screen.Problem {
-	return p.set(func(s *fakeState) { s.firewallChecks++ }).firewall
+func (p *fakePC) checkFirewall(context.Context) ([]screen.Problem, *flow.Network) {
+	s := p.set(func(s *fakeState) { s.firewallChecks++ })
+	return s.firewall, s.publicNetwork
 }
 
-func (p *fakePC) allowFirewall(context.Context) error {
-	return p.try(func(s *fakeState) { s.firewall = nil })
+func (p *fakePC) allowFirewall(_ context.Context, networkID string) error {
+	return p.try(func(s *fakeState) {
+		s.elevations++
+		if s.publicNetwork == nil || s.publicNetwork.ID == networkID {
+			s.firewall = nil
+			s.publicNetwork = nil
+		}
+	})
+}
+
+func (p *fakePC) isChildAlive(context.Context) bool { return !p.get().isFrozen }
+func (p *fakePC) listReplacedPorts(flow.Role) []int { return p.get().replacedPorts }
+
+func (p *fakePC) checkClock(context.Context, flow.Role) *flow.WrongClock { return p.get().wrongClock }
+
+func (p *fakePC) restoreDatabase(context.Context) error { return p.repair("restored") }
+func (p *fakePC) resetDatabase(context.Context) error   { return p.repair("empty") }
+
+func (p *fakePC) repair(result string) error {
+	if p.get().children > 0 {
+		p.t.Error("the database is replaced while the child runs")
+	}
+	return p.try(func(s *fakeState) {
+		s.database = result
+		s.crash = nil
+	})
 }
 
 func (p *fakePC) removePC(_ context.Context, name string) error {
@@ -145,7 +178,7 @@ func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
 }
 
 func (p *fakePC) observe(context.Context, flow.Role) flow.Cluster {
-	if s := p.get(); s.children > 0 {
+	if s := p.get(); s.children > 0 && !s.isFrozen && !s.isUnregistered && s.wrongClock == nil {
 		return flow.Cluster{IsReachable: true, Self: &flow.Node{GPUs: s.gpus}, Others: s.others}
 	}
 	return flow.Cluster{}

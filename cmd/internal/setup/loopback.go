@@ -74,7 +74,7 @@ func (s *localSystem) hasLoopbackCluster() bool {
 func (s *localSystem) findNetworkSetting() string {
 	c := s.Config
 	if s.HasSavedNetwork {
-		return "a network flag that `distorch up` remembers"
+		return "a network flag that is remembered from a start in a terminal"
 	}
 	if c.Address != "" && !address.Local(c.Address) {
 		return "the setting address"

@@ -171,11 +171,10 @@ func (m *manager) act(request Request) error {
 	case flow.JoinFound:
 		m.begin(flow.Preparing, flow.ShareGPU, m.shareWith(argument))
 	case flow.JoinTyped:
-		address, err := pairing.ParseAddress(request.Value)
-		if err != nil {
+		if _, err := pairing.ParseAddress(request.Value); err != nil {
 			return err
 		}
-		m.begin(flow.Preparing, flow.ShareGPU, m.shareWith(address))
+		m.begin(flow.Preparing, flow.ShareGPU, m.shareWith(request.Value))
 	case flow.ShowDigits:
 		m.facts.Dialog.Error = ""
 	case flow.Match:
@@ -203,8 +202,17 @@ func (m *manager) act(request Request) error {
 	case flow.Autostart:
 		return m.system.setStartAtLogin(!m.system.startsAtLogin())
 	case flow.AllowFirewall:
-		m.facts.IsElevating = true
-		m.startJob(m.ctx, m.allowFirewall)
+		m.askOrAllowFirewall()
+	case flow.HomeNetwork:
+		m.startElevation(argument)
+	case flow.OtherNetwork:
+		m.declinePublicNetwork()
+	case flow.RestoreBackup:
+		m.begin(flow.Preparing, id, m.stopSupervisor, m.repairWith(m.system.restoreDatabase), m.runRole)
+	case flow.ResetDatabase:
+		m.begin(flow.Preparing, id, m.stopSupervisor, m.repairWith(m.system.resetDatabase), m.runRole)
+	case flow.SetUpAgain:
+		m.askToSetUpAgain()
 	case flow.InstallTorch:
 		m.begin(flow.Installing, id, m.installTorch, m.runRole)
 	case flow.RemovePC:

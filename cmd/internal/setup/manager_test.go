@@ -244,7 +244,7 @@ func TestMovedComfyUIIsStored(t *testing.T) {
 }
 
 func TestPCWithoutComfyUI(t *testing.T) {
-	blocked := describeFirewall(&firewall.State{Networks: []firewall.Network{{Name: "Home", Profile: firewall.Private, IsEnabled: true}}}, "")
+	blocked, _ := describeFirewall(&firewall.State{Networks: []firewall.Network{{Name: "Home", Profile: firewall.Private, IsEnabled: true}}}, "")
 	simulate(t, fakeState{inviters: onlyDen, torchPlan: []string{"3 GB"}, firewall: blocked, failure: errors.New("the disk is full")}, func(t *testing.T, pc *fakePC) {
 		u := pc.open(nil)
 		u.click("Share this GPU", screen.Confirming, "")

@@ -58,15 +58,6 @@ func (m *manager) installTorch(ctx context.Context) error {
 	})
 }
 
-func (m *manager) allowFirewall(ctx context.Context) {
-	err := m.system.allowFirewall(ctx)
-	problems, failure := m.system.checkFirewall(ctx), ""
-	if err != nil {
-		failure = toSentence(err.Error())
-	}
-	m.update(ctx, func(f *flow.Facts) { f.Firewall, f.FirewallError, f.IsElevating = problems, failure, false })
-}
-
 func (m *manager) listCreated(ctx context.Context) error {
 	m.show(ctx, flow.Dialog{Step: flow.AskingToRemove, Items: m.system.listCreated(ctx)})
 	return nil

@@ -111,7 +111,10 @@ func (m *manager) search(ctx context.Context, mayChoose bool) flow.Inviter {
 // Each attempt gives an interceptor one guess, so the next one needs a click.
 func (m *manager) shareWith(address string) func(context.Context) error {
 	return func(ctx context.Context) error {
-		pc := flow.Inviter{Name: hostport.Host(address), Address: address}
+		pc := flow.Inviter{Address: address}
+		if parsed, err := pairing.ParseAddress(address); err == nil {
+			pc.Name = hostport.Host(parsed)
+		}
 		if address == "" {
 			m.show(ctx, flow.Dialog{Step: flow.Searching})
 			if pc = m.search(ctx, true); ctx.Err() != nil {

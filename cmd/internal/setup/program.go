@@ -28,17 +28,35 @@ func (o Options) programPath() string {
 	return filepath.Join(o.folder(), "distorch")
 }
 
-// InstallCopy copies the running program to its fixed path, and returns that path. Windows ties firewall rules
-// to paths, and a running program would lock the node pack's folder against upgrades.
+// InstallCopy copies the running program to its fixed path, unless a newer one is there, and returns that path.
+// Windows ties firewall rules to paths, and a running program would lock the node pack's folder against upgrades.
 func InstallCopy(o Options) (string, error) {
 	source, err := os.Executable()
 	if err == nil {
-		err = copyProgram(source, o.programPath())
+		err = upgradeCopy(source, o.programPath(), describeThisBuild())
 	}
 	if err != nil {
 		return "", fmt.Errorf("cannot copy the program to %s: %w; free some disk space, and check the folder's permissions", o.programPath(), err)
 	}
 	return o.programPath(), nil
+}
+
+// upgradeCopy replaces target by source, whose build is own, unless target is an intact newer build. Several ComfyUIs
+// with different node packs share the copy, and an older program may not read a newer one's data.
+func upgradeCopy(source, target string, own build) error {
+	folder := filepath.Dir(target)
+	var installed build
+	_ = readJSON(folder, buildFile, &installed) // Earlier releases wrote none.
+	if installed.isNewerThan(own) && hashFile(target) == installed.SHA256 {
+		return os.Chmod(target, 0o700)
+	}
+	if err := copyProgram(source, target); err != nil {
+		return err
+	}
+	if own.SHA256 = hashFile(source); own == installed {
+		return nil
+	}
+	return writeJSON(folder, buildFile, own)
 }
 
 // copyProgram replaces target if its content differs from source. After an error the old target remains.

@@ -35,6 +35,7 @@ type childSpec struct {
 type childExit struct {
 	problem screen.Problem
 	reason  exitReason
+	damage  *flow.Damage // nil unless the database is damaged
 }
 
 type exitReason int
@@ -78,9 +79,13 @@ func (m *manager) supervise(ctx context.Context) {
 		if time.Since(began) > stableTime {
 			retry.Reset()
 		}
+		stored, _ := m.snapshot()
+		clock := m.system.checkClock(ctx, stored.Role) // A child that exits at once is never examined.
 		m.log.Warn("distorch has stopped and will be restarted", "cause", exit.problem.What)
 		m.update(ctx, func(f *flow.Facts) {
 			f.Child.Problem, f.Child.IsRemoved = exit.problem, f.Child.IsRemoved || exit.reason == exitRemoved
+			f.Child.Damage = exit.damage
+			f.Child.WrongClock = clock
 			if f.Child.Crashes++; exit.reason == exitBlocked {
 				f.Child.Crashes = flow.MaxCrashes
 			}
@@ -97,7 +102,10 @@ func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
 		return childExit{problem: describeUnsavedFolders(err), reason: exitBlocked}, true
 	}
 	spec := m.system.specifyChild(ctx, stored)
-	m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning = true })
+	m.update(ctx, func(f *flow.Facts) {
+		f.Child.IsRunning = true
+		f.Child.IsUnresponsive = false
+	})
 	defer m.update(ctx, func(f *flow.Facts) { f.Child.IsRunning, f.Child.Cluster = false, flow.Cluster{} })
 	running, restart := context.WithCancel(ctx)
 	defer m.startJob(running, func(ctx context.Context) {
@@ -108,9 +116,10 @@ func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
 	return exit, running.Err() == nil
 }
 
-// watchChild polls the cluster until ctx ends or spec is outdated.
+// watchChild polls the cluster until ctx ends, spec is outdated or the child needs a restart.
 func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 	began, needsConnection := time.Now(), spec.role == flow.First
+	dog := watchdog{role: spec.role, lastPoll: began}
 	for {
 		stored, _ := m.snapshot()
 		if m.system.specifyChild(ctx, stored) != spec {
@@ -135,6 +144,9 @@ func (m *manager) watchChild(ctx context.Context, spec childSpec) {
 		}
 		isStable := time.Since(began) > stableTime
 		m.update(ctx, func(f *flow.Facts) { recordCluster(f, spec.role, cluster, isStable) })
+		if m.examineChild(ctx, &dog, cluster) {
+			return
+		}
 		interval := pollInterval
 		if cluster.Self == nil && !isStable {
 			interval = startPollInterval
@@ -167,8 +179,7 @@ func recordCluster(f *flow.Facts, role flow.Role, cluster flow.Cluster, isStable
 func (m *manager) watchFirewall(ctx context.Context) {
 	retry := backoff.Retry{First: 10 * time.Second, Max: 10 * time.Minute}
 	for {
-		problems := m.system.checkFirewall(ctx)
-		m.update(ctx, func(f *flow.Facts) { f.Firewall = problems })
+		m.readFirewall(ctx)
 		if !retry.Wait(ctx) {
 			return
 		}

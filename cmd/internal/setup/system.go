@@ -45,6 +45,14 @@ type system interface {
 	// runChild returns when the child has exited. The end of the context stops it.
 	runChild(context.Context, childSpec) childExit
 	observe(context.Context, flow.Role) flow.Cluster
+	// isChildAlive reports whether the child's process answers. It also does so while it starts or measures.
+	isChildAlive(context.Context) bool
+	// checkClock returns nil unless this PC's date makes the cluster's certificates invalid.
+	checkClock(context.Context, flow.Role) *flow.WrongClock
+	listReplacedPorts(flow.Role) []int
+	// restoreDatabase and resetDatabase keep the damaged database aside. The child must be stopped.
+	restoreDatabase(context.Context) error
+	resetDatabase(context.Context) error
 	// ensureConnection returns a valid connection line for the node pack. It keeps the token of line if possible.
 	ensureConnection(ctx context.Context, line string) (string, error)
 
@@ -57,8 +65,10 @@ type system interface {
 	// planTorch describes the installation that installTorch performs. It returns nil if none is needed.
 	planTorch(context.Context) ([]string, error)
 	installTorch(context.Context, func(screen.Progress)) error
-	checkFirewall(context.Context) []screen.Problem
-	allowFirewall(context.Context) error
+	// checkFirewall also returns this PC's network if its Public profile keeps other PCs out, and otherwise nil.
+	checkFirewall(context.Context) ([]screen.Problem, *flow.Network)
+	// allowFirewall also makes the network with the id private, unless the id is empty.
+	allowFirewall(ctx context.Context, networkID string) error
 	listCreated(context.Context) []string
 	deleteCreated(context.Context) (notes []string, err error)
 }

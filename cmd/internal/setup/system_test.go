@@ -5,6 +5,7 @@ package setup
 
 import (
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -24,7 +25,7 @@ func newLocalSystem(t *testing.T) *localSystem {
 	t.Setenv("DISTORCH_DATA_DIR", t.TempDir())
 	cfg, err := config.Load(nil, "")
 	requireEqual(t, "error", err, nil)
-	s := &localSystem{Options: Options{Config: cfg}}
+	s := &localSystem{Options: Options{Config: cfg, Log: slog.New(slog.DiscardHandler)}}
 	os.MkdirAll(s.folder(), 0o700)
 	return s
 }
@@ -50,6 +51,7 @@ func TestOnlyTheFirstPCIsBesideAClient(t *testing.T) {
 }
 
 func TestChildThatCannotStart(t *testing.T) {
+	t.Setenv("DISTORCH_AGENT_LISTEN", "127.0.0.1:0")
 	s := newLocalSystem(t)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	requireEqual(t, "error", err, nil)

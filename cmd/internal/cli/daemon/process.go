@@ -37,26 +37,8 @@ const (
 	componentEtcd        = "etcd" // locked by coordinators of earlier versions
 )
 
-// healthFile is the file in the data directory that holds the address of the health endpoint.
-const healthFile = "health.json"
-
-type healthRecord struct {
-	Address string `json:"address"`
-	PID     int    `json:"pid"`
-}
-
 func addHealthFlag(flags *pflag.FlagSet) {
 	config.Flag(flags, "health-listen", "health.listen", "`ip:port` for /healthz, /readyz and /metrics over plain HTTP; empty turns them off; a free port is used if the default is taken")
-}
-
-// readHealthRecord returns the health address and process id recorded in a data directory.
-func readHealthRecord(dir string) (healthRecord, error) {
-	var r healthRecord
-	raw, err := wholefile.Read(filepath.Join(dir, healthFile))
-	if err != nil {
-		return r, err
-	}
-	return r, json.Unmarshal(raw, &r)
 }
 
 // lockComponents locks components of a data directory against other processes. The caller must call
@@ -181,9 +163,9 @@ func (r *process) listen(ctx context.Context, cfg *config.Config, version string
 	}
 	s.Handle("GET /metrics", r.metrics.Handler())
 	r.health = s
-	b, err := json.Marshal(healthRecord{s.Address(), os.Getpid()})
+	b, err := json.Marshal(health.Record{Address: s.Address(), PID: os.Getpid()})
 	if err == nil {
-		err = wholefile.Bytes(filepath.Join(r.dir.Path(), healthFile), wholefile.Private, append(b, '\n'))
+		err = wholefile.Bytes(filepath.Join(r.dir.Path(), health.RecordFile), wholefile.Private, append(b, '\n'))
 	}
 	if err != nil {
 		r.log.Warn("cannot record health address", "address", s.Address(), "error", err)
@@ -204,7 +186,7 @@ func (r *process) close() {
 	r.stop()
 	<-r.done
 	if r.health != nil {
-		if err := os.Remove(filepath.Join(r.dir.Path(), healthFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := os.Remove(filepath.Join(r.dir.Path(), health.RecordFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			r.log.Warn("cannot remove health address file", "error", err)
 		}
 	}

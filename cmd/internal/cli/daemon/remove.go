@@ -99,7 +99,7 @@ func leaveOrEndCluster(ctx context.Context, cfg *config.Config) (note string, _ 
 	has := func(name string) bool { return cmdutil.FileExists(filepath.Join(cfg.DataDir, name)) }
 	v, err := leaveCluster(ctx, cfg, has("ca.key") && !has(backup.OthersFile))
 	if v.Note != "" {
-		note = fmt.Sprintf("The other PC did not answer. If it still uses distorch, it lists %s until you run `distorch nodes remove %[1]s` there.", v.Node)
+		note = fmt.Sprintf("The other PC did not answer. If it still uses distorch, it lists %s until you click \"Remove %[1]s\" there. In a terminal there, run `distorch nodes remove %[1]s` instead.", v.Node)
 	}
 	return note, err
 }

@@ -17,12 +17,12 @@ import (
 
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/setup"
 	"github.com/distorch/distorch/internal/base/home"
 	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
-// savedFlagsFile is the file in the data directory that holds the flags of the last successful `up`.
-const savedFlagsFile = "up-flags.json"
+const savedFlagsFile = setup.SavedFlagsFile
 
 // The flags that `up` remembers. Tokens and the ports without authentication are left out on purpose.
 var (

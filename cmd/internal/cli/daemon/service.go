@@ -157,7 +157,7 @@ func serviceStatus(ctx context.Context) (serviceView, error) {
 // localHealth returns the health address and status of the process that uses cfg's data directory.
 // It compares process ids, because another process may have taken over the port of a killed one.
 func localHealth(ctx context.Context, cfg *config.Config) (string, health.Status, error) {
-	r, err := readHealthRecord(cfg.DataDir)
+	r, err := health.ReadRecord(cfg.DataDir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return cfg.Health.Listen, health.Status{}, errStarting

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/setup"
 )
 
 const (
@@ -70,8 +71,10 @@ func supervise(ctx context.Context, env *cmdutil.Env, program string, args []str
 		switch {
 		case err != nil:
 			return fmt.Errorf("run %s: %w", program, err)
-		case code == exitChildUsage:
+		case code == exitChildUsage, code == setup.ExitDamagedFlags:
 			return cmdutil.ChildExitError(cmdutil.ExitUsage)
+		case code == setup.ExitDamagedDatabase, code == setup.ExitFullDisk:
+			return cmdutil.ChildExitError(cmdutil.ExitFailure)
 		case code != exitPanic || isStopped:
 			return cmdutil.ChildExitError(code)
 		case crashes == maxCrashes:
@@ -118,6 +121,9 @@ func runAsChild(cmd *cobra.Command, env *cmdutil.Env, serve func() error) error 
 		}
 	}()
 	err := serve()
+	if code := setup.FindExitCode(err); code != 0 {
+		return cmdutil.WithExitCode(code, err)
+	}
 	if cmdutil.ExitCode(err) == cmdutil.ExitUsage {
 		return cmdutil.WithExitCode(exitChildUsage, err)
 	}

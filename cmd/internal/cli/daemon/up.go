@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/cmd/internal/setup"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -150,7 +151,7 @@ func (c *upCommand) applySavedFlags(cmd *cobra.Command, cfg *config.Config) (*co
 	}
 	line, err := restoreFlags(cmd.Flags(), cfg)
 	if err != nil {
-		return nil, cmdutil.UsageError(fmt.Errorf("%w; start with --forget and your flags", err))
+		return nil, cmdutil.UsageError(fmt.Errorf("%w; start with --forget and your flags", setup.DamagedFlagsError{Err: err}))
 	}
 	if line == "" {
 		return cfg, nil

@@ -41,7 +41,12 @@ func Offers(s screen.Screen, id string) bool {
 }
 
 // Describe returns the screen for the facts.
-func Describe(f Facts) screen.Screen {
+func Describe(f Facts) screen.Screen { return adaptScreen(describeStep(f)) }
+
+func describeStep(f Facts) screen.Screen {
+	if isAskingAboutNetwork(f) {
+		return askAboutNetwork(*f.PublicNetwork)
+	}
 	switch d := f.Dialog; d.Step {
 	case Idle, Opening:
 		return describeStatus(f)

@@ -125,6 +125,11 @@ type Child struct {
 	Crashes   int
 	Problem   screen.Problem // of the last exit
 	Cluster   Cluster
+
+	IsUnresponsive bool
+	WrongClock     *WrongClock // nil unless the date keeps this PC from connecting
+	Damage         *Damage     // nil unless the database is damaged
+	ReplacedPorts  []int       // that the child uses because other programs had the defaults
 }
 
 // Facts are the inputs of Describe.
@@ -145,6 +150,10 @@ type Facts struct {
 	Dialog        Dialog
 	Child         Child
 	Owner         Owner
+
+	// PublicNetwork is this PC's network if Windows' Public profile keeps other PCs out, and otherwise nil.
+	PublicNetwork        *Network
+	IsAskingAboutNetwork bool
 
 	// IsSinglePC is true after "Use this PC's GPUs", while the node listens only on loopback.
 	IsSinglePC bool

@@ -22,6 +22,8 @@ const screensFile = "testdata/screens.json"
 
 const exampleGPU = "NVIDIA GeForce RTX 3060"
 
+const exampleDataDir = `C:\Users\me\AppData\Local\distorch`
+
 var (
 	longName  = "<img src=x onerror=alert(1)>" + strings.Repeat("W", 100)
 	longError = strings.Repeat("CUDA error: <b>an illegal memory access</b> at "+strings.Repeat("f", 52)+" ", 20)
@@ -34,6 +36,10 @@ func withDialog(d Dialog) example { return func(f *Facts) { f.Dialog = d } }
 
 func withActivity(a workfile.Activity) example {
 	return func(f *Facts) { f.Owner.Work.Devices[0].Activity = a }
+}
+
+func withWrongDate(f *Facts) {
+	f.Child = Child{WrongClock: &WrongClock{Today: "2 January 2026", SetupDay: "2 January 2027"}}
 }
 
 func newRunningPC(role Role) Facts {
@@ -86,6 +92,23 @@ var firstPCExamples = map[string]example{
 	"long-names":   func(f *Facts) { f.Child.Cluster.Others[0] = Node{Name: longName, GPUs: []string{longName}} },
 	"firewall": func(f *Facts) {
 		f.Firewall = []screen.Problem{{Severity: screen.Warning, What: "Windows Firewall blocks distorch.", Fix: "Allow it."}}
+	},
+	"home-network": func(f *Facts) {
+		f.PublicNetwork = &Network{ID: "12-0123456789abcdef", Name: "FRITZ!Box 7590"}
+		f.IsAskingAboutNetwork = true
+	},
+	"unresponsive": func(f *Facts) { f.Child = Child{IsUnresponsive: true} },
+	"wrong-date":   withWrongDate,
+	"damaged-database": func(f *Facts) {
+		f.Child = Child{Damage: &Damage{Folder: exampleDataDir, BackupTime: "2 January 2027, 09:30"}}
+	},
+	"damaged-database-without-backup": func(f *Facts) { f.Child = Child{Damage: &Damage{Folder: exampleDataDir}} },
+	"reinstalled-pc": func(f *Facts) {
+		f.Child.Cluster.Others = []Node{{Name: "attic-2", GPUs: []string{exampleGPU}}, {Name: "attic", IsAbsent: true}}
+	},
+	"replaced-ports": func(f *Facts) {
+		f.Child.Cluster.Others[0].IsAbsent = true
+		f.Child.ReplacedPorts = []int{17801, 17802}
 	},
 	"elevating":      func(f *Facts) { f.IsElevating = true },
 	"leave-cluster":  withDialog(Dialog{Step: AskingToLeave, Action: ShareGPU, IsCoordinator: true}),
@@ -161,6 +184,7 @@ var secondPCExamples = map[string]example{
 	"crashing": func(f *Facts) {
 		f.Child = Child{Crashes: MaxCrashes, Problem: screen.Problem{Severity: screen.Error, What: longError, Fix: "Report it."}}
 	},
+	"wrong-date":   withWrongDate,
 	"unpaired":     func(f *Facts) { f.Child = Child{IsRemoved: true} },
 	"listing":      withDialog(Dialog{Step: Listing}),
 	"asks-removal": withDialog(Dialog{Step: AskingToRemove, Items: []string{"This PC's membership in its cluster"}}),

@@ -20,6 +20,8 @@ func describeStatus(f Facts) (s screen.Screen) {
 	case f.Child.IsRemoved:
 		s = newScreen(screen.Failed, "This PC is no longer paired", `To share this GPU again, click "Add a PC" on your other PC, and "Pair again" here.`,
 			primaryButton(LeaveAndShare, "Pair again"))
+	case hasFault(f.Child):
+		s = describeFault(f)
 	case f.Child.Crashes >= MaxCrashes:
 		s = newScreen(screen.Failed, "distorch cannot run on this PC", "It starts by itself within a minute after this problem is solved:", primaryButton(Retry, "Try again"))
 		s.Problems = []screen.Problem{f.Child.Problem}
@@ -32,7 +34,7 @@ func describeStatus(f Facts) (s screen.Screen) {
 	case f.Role == "":
 		return newScreen(screen.New, "Help your other PC", "Let the ComfyUI on your other PC use this PC's GPU.", primaryButton(ShareGPU, "Share this GPU"), removeButton)
 	case f.Role == First:
-		s = addNodes(describeFirst(f), f)
+		s = explainAbsences(addNodes(describeFirst(f), f), f)
 	default:
 		s = offerDirectJobs(addNodes(describeSecond(f), f), f)
 	}
@@ -100,7 +102,7 @@ func addNodes(s screen.Screen, f Facts) screen.Screen {
 	}
 	for _, n := range f.Child.Cluster.Others {
 		if !n.IsAbsent && n.Version != self.Version {
-			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Unpack the archives of one version on both PCs.")
+			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Unpack the archive of the newer version on both PCs.")
 		}
 		if f.Role == First {
 			s.Actions = append(s.Actions, button(RemovePC+":"+n.Name, "Remove "+n.Name))

@@ -54,7 +54,7 @@ func checkOwnership(dir string) error {
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(entries) == 0 || exists(dir, ownerDir) {
 		return nil
 	}
-	return fmt.Errorf("%s exists, and distorch did not create it: rename it, or install PyTorch there as `distorch doctor` describes", dir)
+	return fmt.Errorf("%s exists, and distorch did not create it: rename it and try again, or install ComfyUI on this PC, which brings its own PyTorch", dir)
 }
 
 func (p Plan) path(name string) string { return filepath.Join(p.dir, name) }

@@ -73,7 +73,7 @@ func (p Plan) testPyTorch(ctx context.Context) error {
 	if err == nil {
 		return nil
 	}
-	fix := "Run `distorch doctor`"
+	fix := "Install ComfyUI on this PC instead, which brings its own PyTorch"
 	if runtime.GOOS == "windows" {
 		fix = "Install Microsoft's Visual C++ Redistributable, which PyTorch needs, and try again"
 	}

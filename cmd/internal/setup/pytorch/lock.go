@@ -46,7 +46,7 @@ func parseLock(content []byte, dir string) (lock, error) {
 			}
 			w := wheel{url: cmp.Or(entry.URL, fileURL(entry.Path)), sha256: entry.Hashes["sha256"], size: entry.Size}
 			if w.sha256 == "" || !wheelName.MatchString(w.name()) {
-				return lock{}, fmt.Errorf("the package index lists %s %s without a checksum or a valid file name. Install PyTorch as `distorch doctor` describes", pkg.Name, pkg.Version)
+				return lock{}, fmt.Errorf("the package index lists %s %s without a checksum or a valid file name. Try again later, or install ComfyUI on this PC, which brings its own PyTorch", pkg.Name, pkg.Version)
 			}
 			wheels = append(wheels, w)
 			fmt.Fprintf(&requirements, " --hash=sha256:%s", w.sha256)

@@ -96,7 +96,7 @@ func (p Plan) resolvePackages(ctx context.Context) (_ lock, err error) {
 			return lock{}, fmt.Errorf("cannot read the package index. Check the internet connection, and try again. Cause: %w", err)
 		}
 	}
-	return lock{}, fmt.Errorf("the package index has no PyTorch for this PC. Install one as `distorch doctor` describes. Cause: %w", err)
+	return lock{}, fmt.Errorf("the package index has no PyTorch for this PC. Install ComfyUI on this PC instead, which brings its own. Cause: %w", err)
 }
 
 // unpackPackages installs the downloaded wheels. Hard links from uv's cache avoid a second copy.
