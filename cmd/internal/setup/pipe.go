@@ -40,7 +40,7 @@ func ServePipe(ctx context.Context, o Options, in io.Reader, out io.Writer) erro
 			reply = session.Handle(request)
 		} else {
 			reply = session.Handle(Request{})
-			reply.Error = `a request must be a JSON object with the strings "action" and "value"`
+			reply.Error = `a request must be a JSON object of at most 1 MiB, with the strings "action" and "value"`
 		}
 		reply.DataDir = o.Config.DataDir
 		if err := json.NewEncoder(out).Encode(reply); err != nil {
@@ -53,23 +53,40 @@ func ignoreEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
-	return fmt.Errorf("--pipe: read a line of at most %d bytes: %w", maxMessageBytes, err)
+	return fmt.Errorf("--pipe: read a line: %w", err)
 }
 
 // readLines returns a function that waits for the next line. It returns io.EOF when in or ctx has ended.
 func readLines(ctx context.Context, in io.Reader) func() (string, error) {
-	scanner := bufio.NewScanner(in)
-	scanner.Buffer(nil, maxMessageBytes)
-	return func() (string, error) {
-		scanned := make(chan bool, 1)
-		go func() { scanned <- scanner.Scan() }()
-		select {
-		case hasLine := <-scanned:
-			if hasLine || scanner.Err() != nil {
-				return scanner.Text(), scanner.Err()
-			}
-		case <-ctx.Done():
-		}
-		return "", io.EOF
+	reader := bufio.NewReaderSize(in, maxMessageBytes)
+	type result struct {
+		line string
+		err  error
 	}
+	return func() (string, error) {
+		read := make(chan result, 1)
+		go func() {
+			line, err := readLine(reader)
+			read <- result{line, err}
+		}()
+		select {
+		case r := <-read:
+			return r.line, r.err
+		case <-ctx.Done():
+			return "", io.EOF
+		}
+	}
+}
+
+// readLine returns "" for a line that exceeds the reader's buffer. That is invalid JSON, so the sender gets an error
+// and the manager keeps its node running.
+func readLine(reader *bufio.Reader) (string, error) {
+	line, isTooLong, err := reader.ReadLine()
+	if !isTooLong {
+		return string(line), err
+	}
+	for isTooLong && err == nil {
+		_, isTooLong, err = reader.ReadLine()
+	}
+	return "", err
 }

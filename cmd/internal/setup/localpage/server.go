@@ -61,7 +61,7 @@ func Start(ctx context.Context, act Act) (*Server, error) {
 	routes.Handle("GET /page.css", serveFile(page.Files, "page.css", "text/css"))
 	routes.HandleFunc("POST /session", s.serveSession)
 	routes.HandleFunc("POST /action", s.serveAction)
-	s.http = &http.Server{Handler: requireLocal(routes), ReadHeaderTimeout: 10 * time.Second, IdleTimeout: time.Minute,
+	s.http = &http.Server{Handler: requireLocal(limitBody(routes)), ReadHeaderTimeout: 10 * time.Second, IdleTimeout: time.Minute,
 		BaseContext: func(net.Listener) context.Context { return ctx }}
 	go func() {
 		defer close(s.done)
@@ -126,7 +126,7 @@ func (s *Server) serveAction(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	var action struct{ ID, Value string }
-	decoder := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRequestBytes))
+	decoder := json.NewDecoder(r.Body)
 	decoder.DisallowUnknownFields()
 	if decoder.Decode(&action) != nil {
 		http.Error(w, "Send an action as JSON of at most 4 KiB, with only an id and a value.", http.StatusBadRequest)
