@@ -9,6 +9,8 @@ distorch.txt in ComfyUI's user directory, the managed line that the setup in the
 sidebar stores in a file of its own. The variable and the setting may hold
 the line itself or the path of a file with it. The line holds a secret: it is
 never an input of a node, so no workflow or picture carries it.
+
+On a paired ComfyUI, the setting counts only after the owner has confirmed its value.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from dataclasses import dataclass
 
 import folder_paths
 
+from .endpoint import confirmed_line
 from .host import private_file, user_settings
 from .errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
 from .host import bundle
@@ -48,7 +51,7 @@ def _words() -> tuple[tuple[str, str], ...]:
     """What stands in the places before the file, and what they are called."""
     return (
         (f"the environment variable {VARIABLE}", os.environ.get(VARIABLE, "").strip()),
-        ("ComfyUI's setting distorch › Connection", _setting().strip()),
+        ("ComfyUI's setting distorch › Connection", _read_confirmed_setting()),
     )
 
 
@@ -115,7 +118,7 @@ def save(line: str):
 def find() -> Connection:
     """The connection, or a ClusterError that says where a line belongs."""
     for source, text in _words():
-        if PREFIX in text or JOIN in text:
+        if text and not names_file(text):
             return parse(text, source)
         if text:
             return _read(text, f"the file {text} that {source} names")
@@ -125,7 +128,7 @@ def find() -> Connection:
         raise Unreachable(f"distorch has not started on this PC yet; {SEE_TAB}", "unavailable")
     path = _file()
     if not os.path.exists(path):
-        if bundle.is_bundled():
+        if bundle.is_set_up_in_tab():
             raise ClusterError("this ComfyUI uses no cluster; set one up in the distorch tab of its sidebar", "no_connection")
         raise ClusterError(
             f"no cluster is set: put a connection line into {path} or into ComfyUI's settings under distorch; {NEW_LINE}",
@@ -160,7 +163,53 @@ def _decode(raw: bytes) -> str:
 
 def _setting() -> str:
     value = (user_settings.read() or {}).get(SETTING)
-    return value if isinstance(value, str) else ""
+    return value.strip() if isinstance(value, str) else ""
+
+
+def names_file(text: str) -> bool:
+    """Returns whether the value of the variable or the setting is a path, and not a line or a token."""
+    return bool(text) and PREFIX not in text and JOIN not in text
+
+
+def _read_named_file(setting: str) -> bytes:
+    """Returns b"" if the setting names no readable file."""
+    if not names_file(setting):
+        return b""
+    try:
+        with open(setting, "rb") as f:
+            return f.read(2 * LIMIT + 4)
+    except (OSError, ValueError):
+        return b""
+
+
+def _read_confirmed_setting() -> str:
+    setting = _setting()
+    return setting if setting and confirmed_line.allows(setting, _read_named_file) else ""
+
+
+def find_unconfirmed_setting() -> str:
+    """Returns the setting's value if it is ignored until the owner confirms it, or ""."""
+    setting = _setting()
+    return setting if setting and not confirmed_line.allows(setting, _read_named_file) else ""
+
+
+def confirm_setting(setting: str) -> None:
+    """Makes this the only value of the setting that counts. It raises OSError."""
+    confirmed_line.write(setting, _read_named_file(setting))
+
+
+def require_confirmation() -> None:
+    """Starts to ignore new values of the setting. The value that is in use stays valid. It raises OSError."""
+    if not confirmed_line.is_required():
+        confirm_setting(_setting())
+
+
+def end_confirmation() -> None:
+    """Undoes require_confirmation. It first discards an unconfirmed value, which would count now. It raises OSError."""
+    if not confirmed_line.is_required() or user_settings.read() is None:
+        return
+    if not find_unconfirmed_setting() or user_settings.write(SETTING, ""):
+        confirmed_line.delete()
 
 
 def parse(line: str, source: str) -> Connection:
@@ -179,7 +228,7 @@ def parse(line: str, source: str) -> Connection:
         d = _body(after)
         addresses = tuple(_address(a) for a in d["a"])
         ca, token = d["ca"], d["t"]
-    except (binascii.Error, ValueError, KeyError, TypeError, AttributeError):
+    except (binascii.Error, RecursionError, ValueError, KeyError, TypeError, AttributeError):
         raise bad from None
     if not (
         addresses

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from . import gantt, same
 from .endpoint import state as endpoint_state
+from .node_classes import local_demo
 from .node_classes import state as node_classes_state
 from .endpoint import causal_loading, coded_state, exclusion, namesakes, outage
 from .forwards import outcome
@@ -225,6 +226,8 @@ class LoadDiffusionModel:
         dynamic_vram=False,
         mixes_numerics=False,
     ):
+        if local_demo.is_needed(model) and not (instead_of or allocation.strip() or run_on.strip()):
+            return (local_demo.load(),)
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
         options.update(replica_spec(numerics, run_on, mixes_numerics))
         options.update(coded_state.spec_of(state_bits), **exclusion.spec_of(excludes))

@@ -12,21 +12,22 @@ import nodes as comfy_nodes
 
 from . import connection, discovery
 from .endpoint import state as endpoint_state
-from .endpoint import unload
+from .endpoint import confirmed_line, unload
 from .lookahead import state as lookahead_state
 from .node_classes import quality_prompt
 from .ui import comparison, sidebar
 from .checking import report
 from .client import Client
 from .errors import ClusterError
-from .host import bundle
+from .host import bundle, request_bodies
+from .setup import guard
 
 
 def clusters() -> dict:
     """What the local network offers a ComfyUI without a connection line."""
     if connection.given():
         return {"connected": True, "clusters": []}
-    if bundle.is_bundled():  # the sidebar offers pairing, and a PC that shares its GPU needs no line
+    if bundle.is_set_up_in_tab():  # the sidebar offers pairing, and a PC that shares its GPU needs no line
         return {"connected": False, "clusters": []}
     found = [
         {"cluster": f.cluster, "machine": f.machine, "address": f"{f.address[0]}:{f.address[1]}"}
@@ -73,6 +74,7 @@ def serve(server):
         return
     from aiohttp import web
 
+    request_bodies.install(server)
     report.serve(server)
     routes = server.routes
     queue = getattr(server, "prompt_queue", None)
@@ -96,7 +98,7 @@ def serve(server):
             return web.json_response(rewrite_for_quality(await request.json()))
         except ClusterError as e:
             return web.Response(status=400, text=str(e))
-        except (AttributeError, KeyError, TypeError, ValueError) as e:
+        except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError) as e:
             return web.Response(status=400, text=f"cannot compare: the request has no prompt in ComfyUI's API format ({e!r})")
 
     @routes.post("/distorch/unload")
@@ -108,6 +110,8 @@ def serve(server):
 
     @routes.post("/distorch/connection")
     async def _connect(request):
+        if confirmed_line.is_required() and (refusal := await guard.find_owner_refusal(request)):
+            return web.Response(status=403, text=f"This ComfyUI is paired, so only its owner can connect it to another cluster. {refusal}")
         try:
             return web.json_response(await asyncio.to_thread(connect, await request.text()))
         except (ClusterError, OSError) as e:

@@ -30,7 +30,9 @@ from .recording import api, blobs, dirty_flags, guards, overrides, reading, reus
 from .recording import state as recording_state
 from .sampling import known_code
 from .sampling import state as sampling_state
+from .setup import demo_weights, local_proxy, owner_codes, terminal
 from .setup import routes as setup_routes
+from .setup import state as setup_state
 from .weights import module_copies, weight_guard
 from .weights import state as weights_state
 
@@ -84,8 +86,12 @@ def _create_state(server: Any) -> None:
     weights_state.weight_guard_lock = threading.Lock()
 
     node_classes_state.loader_generations = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
+    node_classes_state.read_demo_weights = demo_weights.read
     node_classes_state.sampling_times = quality_timer.SamplingTimes()
     node_classes_state.upload_generations = stale.Generations(weight_guard.WeightGuard.has_refused)
+
+    setup_state.owner_codes = owner_codes.OwnerCodes(terminal.print_secret)
+    setup_state.proxy_detector = local_proxy.Detector()
 
     checking_state.results = workflow_results.Results(server)
     checking_state.stores = store.Stores()

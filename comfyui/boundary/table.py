@@ -431,6 +431,7 @@ _PUBLIC = [
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.sd",
         "CLIPType", "load_clip(ckpt_paths, embedding_directory=, clip_type=, model_options=)",
         "load_diffusion_model(unet_path)", "load_checkpoint_guess_config(ckpt_path, output_vae=, output_clip=, ...)",
+        "load_diffusion_model_state_dict(sd, ...)",
         ".comfy_has_chunked_io optional", ".comfy_decode_estimate_is_reliable optional", ".preferred_decode_tile optional"),
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy.weight_adapter.bypass", "BypassForwardHook optional"),
     *declare(Feature.SINGLE_NODES, Use.READ, _IN_NODE, "comfy_execution.graph", "ExecutionBlocker"),

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from ..setup.guard import local_only
+from ..setup.guard import owner_only
 from . import verdict
 from .store import Outcome
 
@@ -56,8 +56,9 @@ def serve(server: Any, act: Callable[[str, str], bool]) -> None:
             name, action = body["pc"], body["action"]
         except (LookupError, TypeError, ValueError):
             return web.Response(status=400, text='The request must be a JSON object with the fields "pc" and "action".')
-        if not await asyncio.to_thread(act, name, action):
+        is_text = isinstance(name, str) and isinstance(action, str)
+        if not (is_text and await asyncio.to_thread(act, name, action)):
             return web.Response(status=409, text="That PC has left, or its check has changed. Wait for the tab to update.")
         return web.json_response({})
 
-    server.routes.post("/distorch/check-status")(local_only(post))
+    server.routes.post("/distorch/check-status")(owner_only(post))

@@ -25,7 +25,7 @@ def read() -> dict[str, Any] | None:
             return dict(json.load(file))
     except FileNotFoundError:
         return {}
-    except (OSError, TypeError, ValueError):
+    except (OSError, RecursionError, TypeError, ValueError):
         return None
 
 

@@ -8,9 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from ..host.stale import Generations
     from .quality_timer import SamplingTimes
 
 loader_generations: Generations  # by the entry of the loader's menu
+read_demo_weights: Callable[[], bytes]  # A higher layer finds the program that contains them.
 sampling_times: SamplingTimes
 upload_generations: Generations  # of Run on the cluster, by kind of input

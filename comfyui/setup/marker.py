@@ -12,6 +12,7 @@ import pathlib
 import folder_paths
 
 from .. import connection
+from ..endpoint import confirmed_line
 from ..host import private_file
 
 FILE = "distorch-setup.json"
@@ -44,7 +45,8 @@ def write(marker: Marker) -> None:
 
 def list_created_files() -> list[str]:
     """Returns the names of the files that Remove from this PC deletes with the marker."""
-    return [name for name in (FILE, connection.MANAGED_FILE, *RESULT_FILES) if _find_file(name).exists()]
+    names = (FILE, connection.MANAGED_FILE, confirmed_line.FILE, *RESULT_FILES)
+    return [name for name in names if _find_file(name).exists()]
 
 
 def delete(with_results: bool) -> None:

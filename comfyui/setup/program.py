@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Verifies and installs the program that the node pack's archive contains, and explains why it cannot run."""
+"""Verifies and runs the program from the node pack's archive, or an installed one, and explains why it cannot run."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ import os
 import pathlib
 import platform
 import re
+import shutil
 import subprocess
 import sys
 
 from ..host import bundle
 from ..host.job_object import CREATION_FLAGS
-from . import visibility
+from . import installed, visibility
 
 MANIFEST = "program.json"
 INSTALL_SECONDS = 120.0  # a virus scanner may first read the whole program
@@ -40,6 +41,10 @@ class SetupError(Exception):
         self.what, self.fix = what, fix
 
 
+class NotInstalled(SetupError):
+    """The pack came without the program, and the PC has none that is recent enough."""
+
+
 class Crash(SetupError):
     """A failure that a restart may fix."""
 
@@ -53,40 +58,55 @@ def find_platform() -> tuple[str, str]:
     return GO_NAMES.get(sys.platform, sys.platform), GO_NAMES.get(machine, machine)
 
 
-def advise_unpacking() -> str:
+def advise_installing() -> str:
+    if (clone := bundle.find_clone()) and not bundle.is_bundled():
+        start = "Run" if shutil.which("go") else "Install Go from go.dev/dl, and run"
+        return f'{start} `go -C "{clone}" install ./cmd/distorch` in a terminal. This tab then continues by itself.'
     return f"Unpack distorch-comfyui-{'-'.join(find_platform())}.zip in custom_nodes, in place of this node pack, and restart ComfyUI."
 
 
 def find() -> tuple[pathlib.Path, str]:
-    """Returns the program's path and its expected SHA-256, or raises SetupError. It does not read the program."""
+    """Returns the program's path and its expected SHA-256, or raises SetupError. An installed program has none."""
     if not bundle.is_bundled():
-        raise SetupError("This node pack came without the distorch program.", advise_unpacking())
+        return _find_installed(), ""
     try:
         manifest = json.loads((bundle.FOLDER / MANIFEST).read_bytes())
         its_system, its_arch, digest = manifest["os"], manifest["arch"], manifest["sha256"]
     except (OSError, KeyError, TypeError, ValueError):
-        raise SetupError(f"{bundle.FOLDER / MANIFEST} is missing or damaged.", advise_unpacking()) from None
+        raise SetupError(f"{bundle.FOLDER / MANIFEST} is missing or damaged.", advise_installing()) from None
     system, arch = find_platform()
     # Windows and macOS emulate other architectures, possibly for this Python.
     if its_system != system or (system == "linux" and its_arch != arch):
-        raise SetupError(f"This archive is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_unpacking())
+        raise SetupError(f"This archive is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_installing())
     path = bundle.FOLDER / ("distorch.exe" if system == "windows" else "distorch")
     if not os.path.isfile(path):
         raise explain_os_error(FileNotFoundError(), str(path))
     return path, digest
 
 
-def install_copy() -> str:
-    """Has the program copy itself to its fixed path, and returns that path. Raises SetupError."""
+def _find_installed() -> pathlib.Path:
+    needed = installed.read_pack_version()
+    what = "This node pack came without the distorch program."
+    for path in installed.list_programs():
+        version = installed.read_version(path)
+        if installed.is_recent(version, needed):
+            return path
+        has = f"is version {version}" if version else "does not report its version"
+        what = f"This node pack needs distorch {needed} or newer, but {path} {has}."
+    raise NotInstalled(what, advise_installing())
+
+
+def run(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+    """Verifies the program, and runs it to its end. Raises SetupError if it cannot run."""
     path, digest = find()
     try:
-        if _hash_file(path) != digest:
-            raise SetupError(f"{path} is damaged: its checksum differs from the archive's.", advise_unpacking())
+        if bundle.is_bundled() and _hash_file(path) != digest:
+            raise SetupError(f"{path} is damaged: its checksum differs from the archive's.", advise_installing())
         if not os.access(path, os.X_OK):  # Python's zip extraction drops the bit
             with contextlib.suppress(OSError):  # the start reports it
                 path.chmod(0o755)
         done = subprocess.run(
-            [str(path), "setup", "--install-copy"],
+            [str(path), *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             env=make_environment(),
@@ -100,10 +120,16 @@ def install_copy() -> str:
         raise SetupError(f"{path} did not finish starting within {INSTALL_SECONDS:g} s.", fix) from None
     if done.returncode == KILLED and find_platform()[0] == "darwin":
         raise SetupError(f"macOS stopped {path}, as it does with quarantined downloads.", ALLOW_ON_MACOS)
+    return done
+
+
+def install_copy() -> str:
+    """Has the program copy itself to its fixed path, and returns that path. Raises SetupError."""
+    done = run("setup", "--install-copy")
     copy = done.stdout.decode(errors="replace").strip()
     if done.returncode or not os.path.isabs(copy):
         what = f"distorch could not install itself (exit code {done.returncode})."
-        raise SetupError(what, redact(done.stderr)[:500] or advise_unpacking())
+        raise SetupError(what, redact(done.stderr)[:500] or advise_installing())
     return copy
 
 
@@ -130,9 +156,9 @@ def explain_os_error(error: OSError, path: str) -> SetupError:
     if code in VIRUS_CODES:
         return SetupError(f"A virus scanner blocked {path} (error {code}).", "If you trust the archive, allow the file in the scanner.")
     if code in FORMAT_CODES or error.errno in (errno.ENOEXEC, EBADARCH):
-        return SetupError(f"{path} is not a program for this PC.", advise_unpacking())
+        return SetupError(f"{path} is not a program for this PC.", advise_installing())
     if isinstance(error, FileNotFoundError):
-        return SetupError(f"{path} is missing.", f"{RESTORE} Otherwise: {advise_unpacking()}")
+        return SetupError(f"{path} is missing.", f"{RESTORE} Otherwise: {advise_installing()}")
     if isinstance(error, PermissionError):
         on_linux = "Its drive may be mounted with noexec, or the file may belong to another user. Use a folder of your own that allows programs."
         fixes = {"windows": "Allow it in your virus scanner, and check the file's permissions.", "darwin": ALLOW_ON_MACOS}

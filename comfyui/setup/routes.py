@@ -16,12 +16,17 @@ import folder_paths
 
 from ..endpoint import state as endpoint_state
 from ..host.running_prompt import CHILD_VARIABLE
-from . import marker, visibility
-from .guard import local_only
+from . import marker, screens, visibility
+from . import state as setup_state
+from .guard import owner_only
+from .owner_codes import CodeError
 from .readiness_screen import apply_readiness
 from .supervisor import Supervisor
 
 MAX_BODY_BYTES = 1024
+SHOW_CODE = "show-code"
+ENTER_CODE = "enter-code"
+NO_STORE = {"Cache-Control": "no-store"}
 LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "127.0.0.1": "127.0.0.1", "localhost": "127.0.0.1", "::": "[::1]", "::1": "[::1]"}
 BAD_CLICK = f"The request must be a JSON object of at most {MAX_BODY_BYTES} bytes, with only the texts id and value."
 
@@ -38,7 +43,7 @@ def install(server: Any, read_readiness: Callable[[], dict[str, Any]]) -> None:
     async def respond(read_content: Callable[[], dict[str, Any]]) -> Any:
         content = await asyncio.to_thread(read_content)
         screen = await asyncio.to_thread(apply_readiness, content["screen"], read_readiness)
-        return web.json_response({**content, "screen": screen}, headers={"Cache-Control": "no-store"})
+        return web.json_response({**content, "screen": screen}, headers=NO_STORE)
 
     async def start(_: Any) -> None:
         supervisor.start()
@@ -47,18 +52,39 @@ def install(server: Any, read_readiness: Callable[[], dict[str, Any]]) -> None:
     server.app.on_startup.append(start)
 
     @server.routes.get("/distorch/setup")
-    @local_only
+    @owner_only
     async def describe(request: Any) -> Any:
         return await respond(supervisor.describe)
 
     @server.routes.post("/distorch/setup")
-    @local_only
+    @owner_only
     async def click(request: Any) -> Any:
-        # A form cannot send this content type, even in a browser that omits Origin.
-        found = parse_click(await request.read()) if request.content_type == "application/json" else None
-        if found is None:
+        if (clicked := await read_click(request)) is None:
             return web.Response(status=400, text=BAD_CLICK)
-        return await respond(lambda: supervisor.click(*found))
+        return await respond(lambda: supervisor.click(*clicked))
+
+    @server.routes.get("/distorch/owner")
+    async def describe_for_visitor(_: Any) -> Any:
+        screen = await asyncio.to_thread(lambda: apply_readiness(supervisor.describe()["screen"], read_readiness))
+        return web.json_response(screens.summarise(screen), headers=NO_STORE)
+
+    @server.routes.post("/distorch/owner")
+    async def prove_ownership(request: Any) -> Any:
+        action, code = await read_click(request) or ("", "")
+        try:
+            if action == ENTER_CODE:
+                return web.json_response({"token": setup_state.owner_codes.redeem(code)}, headers=NO_STORE)
+            if action == SHOW_CODE:
+                await asyncio.to_thread(setup_state.owner_codes.show_code)
+                return web.json_response({})
+        except CodeError as e:
+            return web.Response(status=403, text=str(e))
+        return web.Response(status=400, text=f"{BAD_CLICK} The id is {SHOW_CODE} or {ENTER_CODE}.")
+
+
+async def read_click(request: Any) -> tuple[str, str] | None:
+    """Requires a content type that a form on another website cannot send, even in a browser that omits Origin."""
+    return parse_click(await request.read()) if request.content_type == "application/json" else None
 
 
 def parse_click(body: bytes) -> tuple[str, str] | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .program import SetupError
+from .program import NotInstalled, SetupError
 
 Screen = dict[str, Any]
 
@@ -50,6 +50,12 @@ def is_offered(screen: Screen, action: str) -> bool:
     return any(offered["id"] == action for offered in screen["actions"])
 
 
+def summarise(screen: Screen) -> dict[str, str]:
+    """Returns the part of a screen that a visitor may see. It has no digits, addresses or paths."""
+    is_unpaired = screen["state"] == "new" and screen["title"] != ALREADY_SET_UP["title"]
+    return {"state": screen["state"], "title": "This PC is not paired yet" if is_unpaired else screen["title"]}
+
+
 def fit_to_gpus(screen: Screen, gpu_count: int) -> Screen:
     """Adapts a screen that offers Use this PC's GPUs. That is the main action with several GPUs, and absent otherwise."""
     if gpu_count < 2:
@@ -65,6 +71,8 @@ def describe_configured(source: str) -> Screen:
 
 def describe_unusable(error: SetupError) -> Screen:
     """Returns the screen of a pack that cannot offer a first click."""
+    if isinstance(error, NotInstalled):
+        return {"state": "failed", "title": "Install the distorch program", "text": str(error), "actions": []}
     return add_problem({"state": "failed", "title": "PCs cannot be added here", "text": "", "actions": []}, "warning", error.what, error.fix)
 
 

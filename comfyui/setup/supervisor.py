@@ -8,6 +8,7 @@ One thread changes the state. Other threads queue clicks, and read fields that t
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -20,7 +21,7 @@ from typing import Any
 
 from .. import connection
 from ..host import user_settings
-from . import data_dirs, gpu_count, marker, program, screens, switch
+from . import data_dirs, gpu_count, line_question, marker, program, screens, switch
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, SetupError
@@ -57,6 +58,8 @@ class Supervisor:
         self._error = ""  # of the latest click
         self._switched_on_at = 0  # the number of the pairing that turned the switch on in this process
         self._crashes, self._started_at = 0, 0.0
+        with contextlib.suppress(OSError):  # It precedes the first request. _store tries again, and reports a failure.
+            _protect_connection(is_paired=bool(self._marker) or connection.read_managed() is not None)
 
     def start(self) -> None:
         """Call it once, after ComfyUI has imported its packs, which may add model folders."""
@@ -64,13 +67,16 @@ class Supervisor:
 
     def describe(self) -> dict[str, Any]:
         """Returns the content for the page, which has no secret. Any thread may call it."""
-        content = {"screen": self._find_screen(), "error": self._error, "connected": connection.given()}
+        screen = line_question.add_question(self._find_screen())
+        content = {"screen": screen, "error": self._error, "connected": connection.given()}
         if self._switched_on_at and (notice := switch.describe()):
             content["notice"] = {"pairing": self._switched_on_at, "text": notice}
         return content
 
     def click(self, action: str, value: str) -> dict[str, Any]:
         """Queues an action of the current screen, and returns the content after it. Any thread may call it."""
+        if line_question.is_answer(action):
+            return self._answer_line_question(action)
         if not screens.is_offered(self._find_screen(), action):
             return {**self.describe(), "error": STALE}
         click = Click(action, value)
@@ -88,6 +94,14 @@ class Supervisor:
             return self._ask(self._manager, click) if self._manager else None
         except SetupError as e:
             return self._record_failure(e)
+
+    def _answer_line_question(self, action: str) -> dict[str, Any]:
+        try:
+            is_applied = line_question.apply_answer(action)
+        except OSError as e:
+            content = self.describe()
+            return {**content, "screen": _add_storage_problem(content["screen"], e)}
+        return self.describe() if is_applied else {**self.describe(), "error": STALE}
 
     def _run_forever(self) -> None:
         delay: float | None = 0
@@ -180,6 +194,7 @@ class Supervisor:
     def _store(self, reply: Reply) -> None:
         """Updates the connection, the switch and the marker."""
         state, known = reply.screen["state"], self._marker or Marker()
+        _protect_connection(is_paired=bool(reply.role) or state != "new")
         awaits_line = reply.role == "first" and state != "external"
         connection.set_managed(reply.connection or ("" if awaits_line else None))
         pairings = reply.pairings if state == "new" else known.pairings
@@ -196,6 +211,7 @@ class Supervisor:
         try:
             connection.set_managed(None)
             marker.delete(deletes_results)
+            connection.end_confirmation()
             if deletes_results and not connection.given() and (user_settings.read() or {}).get(USE_OTHER_PCS):
                 user_settings.write(USE_OTHER_PCS, False)
         except OSError as e:
@@ -221,6 +237,14 @@ class Supervisor:
         else:
             self._screen, self._first_action = screens.describe_failure(error), ""  # pairing must not begin unattended
         return min(2 ** (self._crashes - 1), MAX_BACKOFF_SECONDS)
+
+
+def _protect_connection(is_paired: bool) -> None:
+    """An unpaired ComfyUI accepts any connection line, because a farm's coordinator sends one. It raises OSError."""
+    if is_paired:
+        connection.require_confirmation()
+    else:
+        connection.end_confirmation()
 
 
 def _add_storage_problem(screen: Screen, error: OSError) -> Screen:

@@ -16,6 +16,9 @@ import threading
 folder = pathlib.Path(os.environ["FAKE_MANAGER"])
 if "DISTORCH_WAIT_MINUTES" in os.environ:
     sys.exit("unknown variable")
+if sys.argv[1:] == ["version"]:
+    print("version   99.0.0")
+    sys.exit()
 if sys.argv[1:] == ["setup", "--install-copy"]:
     if (folder / "full").exists():
         sys.exit("no space left on device")

@@ -24,7 +24,7 @@ from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, private_file, user_settings
-from comfyui.setup import data_dirs, gpu_count, guard, marker, pipe, program, routes, screens, supervisor
+from comfyui.setup import data_dirs, gpu_count, guard, installed, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
 
@@ -242,6 +242,7 @@ class Supervision(Archive):
 
 class BadPrograms(Archive):
     def test_faults_that_show_before_a_click(self):
+        self.enterContext(mock.patch.object(installed, "list_programs", return_value=[]))
         faults = (
             (self.program.unlink, "virus scanner"),
             (lambda: self.unpack(b"", os="plan9"), "This archive is for plan9"),
@@ -346,7 +347,7 @@ class Connections(Archive):
 class Routes(unittest.TestCase):
     def setUp(self):
         self.handlers, self.app = {}, types.SimpleNamespace(frozen=False, on_startup=[])
-        table = {method: lambda _, method=method: lambda f: self.handlers.update({method: f}) for method in ("get", "post")}
+        table = {method: lambda path, method=method: lambda f: self.handlers.update({(method, path): f}) for method in ("get", "post")}
         self.server = types.SimpleNamespace(app=self.app, routes=types.SimpleNamespace(**table))
         web = types.SimpleNamespace(Response=lambda status, text: status, json_response=lambda *_, **__: 200)
         self.enterContext(mock.patch.dict(sys.modules, aiohttp=mock.Mock(web=web)))
@@ -356,7 +357,9 @@ class Routes(unittest.TestCase):
 
     def send(self, method, body=b'{"id": "join", "value": " den "}', **fields):
         fields = {"remote": "127.0.0.1", "headers": OWN, "content_type": "application/json", **fields}
-        return asyncio.run(self.handlers[method](types.SimpleNamespace(read=mock.AsyncMock(return_value=body), **fields)))
+        request = types.SimpleNamespace(read=mock.AsyncMock(return_value=body), version=(1, 1), transport=mock.Mock(), **fields)
+        request.transport.get_extra_info.return_value = ("127.0.0.1", 0)
+        return asyncio.run(self.handlers[method, "/distorch/setup"](request))
 
     def test_supervisor_starts_with_the_server_and_never_in_a_child(self):
         with mock.patch.dict(os.environ, {routes.CHILD_VARIABLE: "1"}):
@@ -369,7 +372,7 @@ class Routes(unittest.TestCase):
 
     def test_only_a_local_click_reaches_the_supervisor(self):
         routes.install(self.server, dict)
-        self.assertEqual([self.send(method, remote="192.0.2.7") for method in self.handlers], [403, 403])
+        self.assertEqual([self.send(method, remote="192.0.2.7") for method in ("get", "post")], [403, 403])
         self.assertEqual(self.send("post", content_type="text/plain"), 400)
         for body in (b"", b"[]", b"\xff", b'{"id": 1}', b'{"id": "a", "python": "b"}', b'{"id": "%s"}' % (b"a" * 2000)):
             self.assertEqual(self.send("post", body), 400, body)

@@ -37,7 +37,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if not connection.given() and not connection.is_managed():
-        if bundle.is_bundled():  # the setup screen says what to do, and a PC that shares its GPU needs no connection
+        if bundle.is_set_up_in_tab():  # the setup screen says what to do, and a PC that shares its GPU needs no connection
             return {"state": "no_connection"}
         return _problem(
             "no_connection",

@@ -3,9 +3,9 @@
 
 // The setup part of the sidebar tab. It draws the screen that setup/supervisor.py returns, and posts clicks.
 
-import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { copyPairingSettings } from "./other_pcs.js";
+import { fetchAsOwner, requestSetup } from "./setup_owner.js";
 import { drawFix, drawLimit } from "./sidebar.js";
 import { element, isolated } from "./sidebar_elements.js";
 
@@ -30,15 +30,8 @@ let appliedPairing = 0; // the pairing for which this page has updated its copy 
  * @returns {Promise<Content | null>}
  */
 async function request(click) {
-  const options = click && {
-    method: "POST",
-    headers: { "Content-Type": "application/json" },
-    body: JSON.stringify(click),
-  };
   try {
-    const answer = await api.fetchApi("/distorch/setup", options);
-    if (answer.status !== 403) return answer.ok ? await answer.json() : null;
-    return { screen: { state: "refused", title: "Adding a PC", text: await answer.text(), actions: [] } };
+    return await requestSetup(click);
   } catch {
     return null;
   }
@@ -49,7 +42,7 @@ async function askForLine() {
   const message = "If your cluster was set up with commands, paste its connection line.";
   const body = await app.extensionManager?.dialog.prompt({ title: "Connect to a cluster", message, defaultValue: "" });
   if (!body) return;
-  const answer = await api.fetchApi("/distorch/connection", { method: "POST", body });
+  const answer = await fetchAsOwner("/distorch/connection", { method: "POST", body });
   if (answer.ok) return await app.refreshComboInNodes?.();
   app.extensionManager?.toast.add({ severity: "error", summary: "distorch", detail: await answer.text(), life: 20000 });
 }
@@ -134,7 +127,8 @@ function makeList(parent, draw) {
  * @param {Content} content
  */
 function isCompact({ screen, connected }) {
-  return screen.state === "refused" || (connected === true && !screen.digits && SETTLED_STATES.includes(screen.state));
+  if (screen.state === "refused") return !screen.text;
+  return connected === true && !screen.digits && SETTLED_STATES.includes(screen.state);
 }
 
 /**
@@ -191,7 +185,7 @@ function makeView(root, click) {
   );
   return (content) => {
     const { screen } = content;
-    more.hidden = !isCompact(content) || screen.actions.length === 0;
+    more.hidden = !isCompact(content) || screen.actions.length === 0 || screen.state === "refused";
     const rare = more.hidden ? [] : screen.actions.filter(isRare);
     root.dataset.setupState = screen.state;
     root.classList.toggle("distorch-compact", isCompact(content));

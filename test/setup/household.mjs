@@ -131,6 +131,11 @@ export class PC {
   /** Unpacks an archive as ComfyUI's Manager does, which drops the executable bits. */
   unpack(archive) {
     execFileSync(python, ["-m", "zipfile", "--extract", archive, join(this.comfyUI, "custom_nodes")]);
+    this.writeSettings();
+  }
+
+  /** Stores the settings that keep ComfyUI's tutorial and minimap off the page. */
+  writeSettings() {
     mkdirSync(join(this.comfyUI, "user/default"), { recursive: true });
     const settings = { "Comfy.TutorialCompleted": true, "Comfy.Minimap.Visible": false };
     writeFileSync(join(this.comfyUI, "user/default/comfy.settings.json"), JSON.stringify(settings));
@@ -153,7 +158,7 @@ export class PC {
     this.page = await this.#browser.newPage({ viewport: { width: 1280, height: 1000 }, reducedMotion: "reduce" });
     this.page.setDefaultTimeout(120_000);
     await this.page.route(
-      (address) => address.hostname !== "127.0.0.1",
+      (address) => address.hostname !== new URL(url).hostname,
       (route) => route.abort(),
     );
     await this.page.goto(url);

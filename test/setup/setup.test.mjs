@@ -5,13 +5,14 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { root, until } from "../page/harness/cluster.mjs";
 import { comfyURL, PC, python } from "./household.mjs";
 import { ManagerPipe } from "./manager_pipe.mjs";
 import { click, compareDigits, modelFile, openTab, postClick, remove, runQueue, see } from "./steps.mjs";
+import { cloneRepository, makeLine, proxyPort, send, startProxy } from "./visitor.mjs";
 
 const { COMFYUI_DIR: checkout, PACK_ARCHIVE: archive } = process.env;
 
@@ -248,4 +249,61 @@ test("a second PC without ComfyUI", async (t) => {
   await see(den, "ready", "Your PCs are ready");
   await remove(attic);
   await assertRemoved(attic, "");
+});
+
+test("a clone on a PC without a screen is paired from another device", async (t) => {
+  const pcs = await createHousehold(t, "no-screen");
+  const [den, attic] = pcs;
+  for (const pc of pcs) Object.assign(pc.env, { DISTORCH_AGENT_ENGINE: "native", DISTORCH_TEST_RATES: "fixed" });
+  cloneRepository(attic);
+  await startProxy(attic);
+  await attic.startComfyUI(checkout);
+  const url = `http://${attic.address}:8188`;
+  await den.open(url);
+  await openTab(den);
+  await see(den, "refused", "Install the distorch program");
+  await attic.open(comfyURL); // Its own browser needs no code.
+  await openTab(attic);
+  await see(attic, "failed", "install ./cmd/distorch");
+  assert.doesNotMatch(await attic.page.locator(".distorch-tab").innerText(), /token create|Paste|Unpack/);
+  await attic.page.close();
+  cpSync(join(root, "bin/distorch"), join(attic.home, "go/bin/distorch"));
+  await see(den, "refused", "not paired yet");
+
+  const proxied = { body: '{"id": "add-pc"}', header: "Host: 127.0.0.1:8188" };
+  assert.match(send(den, `http://${attic.address}:${proxyPort}/distorch/setup`, proxied).text, /through a proxy/);
+  await click(den, "Show a code");
+  await den.page.getByLabel("Code", { exact: true }).fill("wrong");
+  await click(den, "Confirm");
+  await see(den, "refused", "That code is wrong");
+  await den.page.getByLabel("Code", { exact: true }).fill(attic.readLog().match(/this PC is (\S+)/)[1]);
+  await click(den, "Confirm");
+  const first = new ManagerPipe(den);
+  await first.click("Add a PC");
+  await click(den, "Share this GPU");
+  await see(den, "confirming");
+  await first.click("The digits match");
+  await click(den, "The digits match");
+  await see(den, "ready", "Sharing with den");
+
+  const isConnected = () => JSON.parse(send(den, `${url}/distorch/clusters`).text).connected;
+  assert.equal(send(den, `${url}/distorch/connection`, { body: makeLine("posted") }).status, 403);
+  const writes = {
+    "/settings": { "distorch.connection": makeLine("all") },
+    "/settings/distorch.connection": makeLine("one"),
+    "/userdata/comfy.settings.json": { "distorch.connection": makeLine("file") },
+  };
+  for (const [route, value] of Object.entries(writes)) {
+    assert.equal(send(den, url + route, { body: JSON.stringify(value) }).status, 200, route);
+    assert.equal(isConnected(), false, route);
+  }
+  for (const name of ["distorch.txt", "distorch-confirmed-line.txt"]) {
+    assert.equal(send(den, `${url}/userdata/..%2F${name}`, { body: makeLine("outside") }).status, 403, name);
+  }
+  await see(den, "ready", "for the cluster at 127.0.0.1:1");
+  await click(den, "Discard the line");
+  await den.page.getByText("for the cluster at").waitFor({ state: "detached" });
+  await den.page.evaluate(() => sessionStorage.removeItem("distorch.ownerToken"));
+  await see(den, "refused", "Sharing with den");
+  await first.close();
 });

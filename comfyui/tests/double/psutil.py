@@ -10,6 +10,10 @@ def virtual_memory():
     return types.SimpleNamespace(total=64 << 30, available=48 << 30)
 
 
+def net_connections(kind):
+    return []
+
+
 class Error(Exception):
     pass
 

@@ -22,7 +22,7 @@ class PromptServer:
     def __init__(self, loop):
         PromptServer.instance = self
         self.loop = loop
-        self.app = types.SimpleNamespace(frozen=False, on_startup=[])
+        self.app = types.SimpleNamespace(frozen=False, on_startup=[], middlewares=[])
         self.routes = web.RouteTableDef()
         self.prompt_queue = execution.PromptQueue(self)
         self.client_id = None

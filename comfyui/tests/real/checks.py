@@ -37,6 +37,7 @@ import simulated_gpu
 import speed_nodes
 import templates
 import timing
+import visitor
 import workflow_check
 import workflows
 from graph import DISABLED, Graph
@@ -652,6 +653,7 @@ class EveryClass(Check):
 ORDER = {
     sidebar_tab.SidebarTab: 90,
     moved_workflow.MovedWorkflow: 30,
+    visitor.Visitor: 40,
     quality_dialog.QualityDialog: 40,
     Equality: 120,
     HalfPrecision: 50,
@@ -710,6 +712,7 @@ def run(a) -> int:
     sys.stdout.reconfigure(line_buffering=True)  # keeps the order with the output of child processes
     Asked.record, EveryClass.options = a.write_nodes, a
     differential.Differential.options = a
+    visitor.Visitor.options = a
     suite, estimate, left_out = select(a)
     selected = suite.countTestCases()
     if not selected:
@@ -725,6 +728,7 @@ def run(a) -> int:
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
+        visitor.Visitor.world = world
         moved_workflow.MovedWorkflow.world = templates.Templates.world = world
         sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world

@@ -87,7 +87,7 @@ export async function checkSetupScreens(page, out) {
   const root = page.locator("[data-setup-state]");
   let answer = { status: 403, body: "This is not possible from another PC." };
   await page.route(ROUTE, (route) => route.fulfill(answer));
-  await root.getByText(answer.body).waitFor();
+  await root.getByRole("button", { name: /Show a code|Change the setup/ }).waitFor();
   async function show(screen, more = {}) {
     answer = { json: { screen: { text: `A text about ${NAME}.`, ...screen }, ...more } };
     await root.getByText(screen.title, { exact: true }).waitFor();

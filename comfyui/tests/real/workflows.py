@@ -69,6 +69,8 @@ def note_text(prompt: dict) -> str:
         return "\n".join(f"- `models/{folder}/` " + (f"[{name}]({links[name]})" if name in links else name) for folder, _, name in split)
 
     models = [path for path in files(prompt, CLUSTER_FOLDERS) if not path.endswith(DEMO_MODEL)]
+    if any(node["class_type"] == "DistorchDemoPicture" for node in prompt.values()):
+        return "This workflow needs no files and no setup. Press Run. To use your other GPUs, open the distorch tab in the sidebar."
     if not models:
         return "This workflow needs no files. Set up distorch in its sidebar tab, and run it."
     return (

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	carried "github.com/distorch/distorch"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/cli/open"
@@ -47,8 +49,13 @@ distorch setup`,
 	atLogin := flags.Bool("at-login", false, "for the login entry: open no browser, and minimise the console on Windows")
 	pipe := flags.Bool("pipe", false, "for the node pack: answer JSON lines on standard input instead of serving the page")
 	onlyCopy := flags.Bool("install-copy", false, "for the node pack: copy this program into the data directory, print its path and exit")
-	help.Advanced(flags, "at-login", "pipe", "install-copy")
+	printsDemo := flags.Bool("print-demo", false, "for the node pack: write the demo model to standard output and exit")
+	help.Advanced(flags, "at-login", "pipe", "install-copy", "print-demo")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if *printsDemo {
+			_, err := io.WriteString(env.Stdout, carried.DemoModel)
+			return err
+		}
 		if *pipe && *onlyCopy {
 			return cmdutil.UsageError(errors.New("--pipe and --install-copy are both given; use one"))
 		}

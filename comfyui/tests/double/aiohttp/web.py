@@ -7,12 +7,24 @@ import functools
 import json
 
 
+class _Transport:
+    def get_extra_info(self, name):
+        return "127.0.0.1", 0
+
+
+def middleware(function):
+    return function
+
+
 class Request:
+    version = (1, 1)
+
     def __init__(self, body, headers, query, remote):
         self._body = body
         self.headers = headers
         self.query = query
         self.remote = remote
+        self.transport = _Transport()
         self.content_type = headers.get("Content-Type", "")
 
     async def read(self):

@@ -1,0 +1,15 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Declares the objects in which this layer keeps the state of the process. startup.py creates them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from .local_proxy import Detector
+    from .owner_codes import OwnerCodes
+
+owner_codes: OwnerCodes
+proxy_detector: Detector
