@@ -15,7 +15,7 @@ from .endpoint import state as endpoint_state
 from .endpoint import confirmed_line, unload
 from .lookahead import state as lookahead_state
 from .node_classes import quality_prompt
-from .ui import comparison, sidebar
+from .ui import comparison, dashboard, sidebar
 from .checking import report
 from .client import Client
 from .errors import ClusterError
@@ -76,6 +76,7 @@ def serve(server):
 
     request_bodies.install(server)
     report.serve(server)
+    dashboard.serve(server)
     routes = server.routes
     queue = getattr(server, "prompt_queue", None)
     unload.follow_queue(queue, lambda flags: endpoint_state.cluster.free(flags), defers=lookahead_state.installation.defers_free)

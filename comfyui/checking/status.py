@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Describes each PC's checks for web/check_status.js, and serves the route of its buttons."""
+"""Describes each PC's checks for its row in the tab, and serves the route of its buttons."""
 
 from __future__ import annotations
 

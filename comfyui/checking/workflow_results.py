@@ -10,6 +10,7 @@ import dataclasses
 from typing import Any
 
 from .workflow_measures import DIFFERENCE_GAIN, Times
+from .workflow_verdict import judge
 
 EVENT = "distorch_check"
 MAX_RESULTS = 8
@@ -55,8 +56,11 @@ class Results:
 
     def publish(self, result: Result) -> None:
         """Stores a copy, and sends it to the page that has queued the running prompt."""
-        self.latest = dataclasses.asdict(result)
+        fields = dataclasses.asdict(result)
         if not result.activity:
-            self.ended.append(self.latest)
+            verdict = judge(result.rows, result.problem)
+            fields |= {"verdict": verdict.text, "has_passed": verdict.has_passed}
+            self.ended.append(fields)
+        self.latest = fields
         if self._server.client_id is not None:
             self._server.send_sync(EVENT, self.latest, self._server.client_id)

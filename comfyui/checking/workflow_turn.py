@@ -34,10 +34,10 @@ from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition
 from .workflow_rendering import Forwards, Rendering
 from .workflow_results import Result, Row
+from .workflow_verdict import LOCAL, SHARED
 
 log = logging.getLogger("distorch")
 
-LOCAL, SHARED = "ComfyUI alone", "Whole cluster"
 
 
 class _Rendered(NamedTuple):
@@ -160,7 +160,7 @@ class CheckTurn(Turn):
             rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
         if len(slowdowns) == len(household.usable) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= routes.MIN_SHARED_SPEEDUP:
-            self._announce("Repeating it on the whole cluster…")
+            self._announce("Repeating it on all GPUs together…")
             try:
                 rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.shared_excludes), None))
             finally:

@@ -94,7 +94,7 @@ class Queues:
         alone = sum(queue.runs[key] * min(seconds, queue.max_seconds.get(key, seconds)) for key, seconds in known.items())
         obstacle = queue.obstacle
         if not queue.cluster_samplers:
-            obstacle = obstacle or "ComfyUI computed every prompt itself. Another GPU can help once distorch has started, and that GPU has the model"
+            obstacle = obstacle or "ComfyUI computed every prompt itself"
         elif not queue.cluster_samplers <= known.keys():
             obstacle = obstacle or UNMEASURED
         return Summary(queue.prompts, self._clock() - queue.start, dict(queue.shares), None if obstacle else alone, obstacle)

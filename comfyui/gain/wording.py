@@ -14,10 +14,17 @@ def describe_duration(seconds: float, alone_seconds: float | None) -> str:
     """Returns a text such as "2 s, 1.5 times as fast as ComfyUI alone". Without a baseline it has no ratio."""
     if not alone_seconds or not seconds:
         return cluster.seconds(seconds)
+    return f"{cluster.seconds(seconds)}, {describe_ratio(seconds, alone_seconds)}"
+
+
+def describe_ratio(seconds: float, alone_seconds: float) -> str:
+    """Returns a text such as "1.5 times as fast as ComfyUI alone", or "" if a time is 0."""
+    if not alone_seconds or not seconds:
+        return ""
     if alone_seconds > SAME_SPEED * seconds:
         ratio = f"{alone_seconds / seconds:.1f} times as fast as"
     elif seconds > SAME_SPEED * alone_seconds:
         ratio = f"{seconds / alone_seconds:.1f} times as long as"
     else:
         ratio = "no faster than"
-    return f"{cluster.seconds(seconds)}, {ratio} ComfyUI alone"
+    return f"{ratio} ComfyUI alone"

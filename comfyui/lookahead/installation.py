@@ -78,6 +78,7 @@ class Installation:
                 content["last_queue"] = dataclasses.asdict(last_queue)
         readiness = content.get("readiness", {})
         if obstacle := self._find_obstacle():
+            content["obstacle"] = obstacle
             readiness = {"state": "failed", "text": obstacle, "pcs": []}
             content["route"] = None
         version = getattr(sys.modules.get("comfyui_version"), "__version__", "")

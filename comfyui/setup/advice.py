@@ -14,7 +14,7 @@ FIXES = {
     "card": f"Open {THERE}, which shows the fix.",
     "link": "Connect both PCs by cable to gigabit ports.",
     "node": f"Check that it is on, awake and connected. Then open {THERE}.",
-    "pause": f"An automatic pause ends by itself. Otherwise press Resume in {THERE}.",
+    "pause": f"To use it now, open {THERE}.",
     "port": f"A firewall probably blocks it. Open {THERE}, which shows the fix.",
 }
 

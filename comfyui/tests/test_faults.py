@@ -105,8 +105,9 @@ class Copies(unittest.TestCase):
             ({"error": "no space"}, "attic could not copy the model: no space"),
         ):
             own = mock.Mock(**{"get.return_value": {"total_bytes": 1000, "copied_bytes": 439, "seconds_left": 0, **answer}})
-            self.assertEqual(copies.read_progress(own, "attic"), want)
-        self.assertEqual(copies.read_progress(mock.Mock(**{"get.side_effect": ClusterError("x", "not_found")}), "attic"), "")
+            copy = copies.read_progress(own, "attic")
+            self.assertEqual(copy.describe() if copy else "", want)
+        self.assertIsNone(copies.read_progress(mock.Mock(**{"get.side_effect": ClusterError("x", "not_found")}), "attic"))
 
     def test_a_request_is_repeated_only_after_a_while(self):
         clock = mock.Mock(return_value=0.0)

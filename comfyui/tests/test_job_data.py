@@ -141,11 +141,10 @@ class Prepared(Script):
     def test_early_copy_goes_to_the_gpus_pc(self):
         plan = plan_of(unchanged())
         with mock.patch.object(copies, "CopyStarter") as starter, mock.patch.object(copies, "read_progress") as read:
-            read.return_value = "attic is copying the models: 43 %"
             early_copies = EarlyCopies()
             early_copies.follow(0.0, [(plan, "attic/cuda:1")], [])
         starter().start.assert_called_once_with(plan.child_prompt, "attic")
-        self.assertEqual(early_copies.progress, "attic is copying the models: 43 %")
+        self.assertEqual(early_copies.progress, (read.return_value,))
 
 
 class Demands(Script):

@@ -7,6 +7,7 @@ from prompts import node, sampler
 from scripted import NO_RAM, SWITCH_ON, Script, make_household, node_error
 
 from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.activities import Copy
 from comfyui.lookahead.core.job import ClusterFault, Purpose
 from comfyui.lookahead.core.options import Imports
 from comfyui.lookahead.core.queued import Held
@@ -71,7 +72,7 @@ class WarmUps(Script):
         self.enqueue(self.prompts(1))
         self.tick()
         self.assertEqual(self.list_actions(actions.FollowCopies)[-1].wanted, [(self.state.latest.plan, "attic")])
-        self.assertEqual(self.read_tab(copy_progress="attic is copying: 43 %")["note"], "attic is copying: 43 %.")
+        self.assertEqual(self.read_tab(copies=(Copy("attic", 43, 100),))["note"], "attic is copying the models: 43 %.")
 
 
 class Jobs(Script):

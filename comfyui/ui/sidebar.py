@@ -3,7 +3,8 @@
 
 """The content of the sidebar tab: the queue, measured and expected times, loaded models and machines.
 
-The browser gets only this content. The connection line and its token stay in this process.
+tab.py turns it into the view that the page draws. The browser gets only this content.
+The connection line and its token stay in this process.
 """
 
 from __future__ import annotations
@@ -12,16 +13,17 @@ import functools
 from typing import Any
 
 from .. import boundary, connection
+from ..checking import state as checking_state
 from ..client import Client
 from ..cluster import Cluster, lacks_route, seconds
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, Unreachable
 from ..forwards import outcome
 from ..gain import queues, wording
-from ..host import bundle
+from ..host import bundle, user_settings
 from ..lookahead import state as lookahead_state
 from ..setup import advice
-from . import comparison
+from . import comparison, gpu_rows, tab
 
 TIMEOUT_SECONDS = 10
 MAX_LIMITS = 8  # problems of machines that the tab shows
@@ -32,7 +34,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
     content = _describe_cluster(cluster)
     if boundary.notices:
         content["turned_off"] = boundary.list_sentences()
-    return content
+    return {**content, "view": tab.build_view(content).to_json()}
 
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
@@ -66,13 +68,32 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     content["limits"] = _describe_limits(machines)
     if waiting := endpoint_state.waiter.describe():  # the node shows only two lines of it, and may be off the screen
         content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
+        content["waiting"] = waiting
     content["lookahead"] = lookahead_state.installation.describe()
+    content["settings"] = _read_switches(content["lookahead"])
+    content["workflow_check"] = _summarise_workflow_check()
     if queue := content["lookahead"].pop("last_queue", None):
         content["last_queue"] = _describe_queue(queues.Summary(**queue), machines)
     if image := cluster.last_image:
         content["image"] = _describe_image(image)
         content["comparison"] = _describe_comparison(client, image, machines)
     return content
+
+
+def _read_switches(lookahead: dict[str, Any]) -> dict[str, bool]:
+    """Reads the stored switches, because the planning thread sees a click only later.
+
+    While ComfyUI is writing their file, that thread's values apply.
+    """
+    stored = user_settings.read()
+    if stored is None:
+        return dict(lookahead.get("switches") or {"uses_other_gpus": False, "prepares_next": False})
+    return {"uses_other_gpus": stored.get(gpu_rows.USE_OTHER_GPUS) is True, "prepares_next": stored.get(tab.PREPARE_NEXT) is True}
+
+
+def _summarise_workflow_check() -> dict[str, Any] | None:
+    latest = checking_state.results.latest
+    return latest and {field: latest.get(field) for field in ("activity", "verdict", "has_passed")}
 
 
 def unload(cluster: Cluster) -> dict[str, str]:
@@ -141,6 +162,7 @@ def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> di
         "prompts": queue.prompts,
         "seconds": queue.seconds,
         "shares": counts,
+        "own_label": own_label,
     }
 
 

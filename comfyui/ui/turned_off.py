@@ -9,6 +9,7 @@ from typing import Any
 
 from .. import boundary
 from ..host import running_prompt
+from .view import Item, Tone, View
 
 PROBLEM = {
     "what": "distorch cannot run in this ComfyUI.",
@@ -25,6 +26,8 @@ def serve() -> None:
     from aiohttp import web
 
     async def describe(_: Any) -> web.Response:
-        return web.json_response({"state": "error", "problem": PROBLEM, "turned_off": boundary.list_sentences()})
+        causes = boundary.list_sentences()
+        view = View(alerts=(Item(PROBLEM["what"], tone=Tone.FAULT, lines=(PROBLEM["fix"], *causes)),))
+        return web.json_response({"state": "error", "problem": PROBLEM, "turned_off": causes, "view": view.to_json()})
 
     routes.get("/distorch/sidebar")(describe)

@@ -13,14 +13,15 @@ import { describePrompt, post, readSetting, SHARE_IMAGES, USE_OTHER_PCS, writeSe
  * @typedef {{ loading: number, sampling: number, decoding: number }} Times
  * @typedef {{ worst: number, visibility: string, text: string, frames: Frames, differences: Frames }} Images
  * @typedef {Images & { name: string, times: Times | null, speed: string, pcs: string[], notes: string[], problem: string }} Row
- * @typedef {{ activity: string, problem: string, rows: Row[], offers_sharing: boolean, difference_gain: number }} Result
+ * @typedef {{ verdict: string, has_passed: boolean }} Verdict
+ * @typedef {Verdict & { activity: string, problem: string, rows: Row[], offers_sharing: boolean, difference_gain: number }} Result
  */
 
 const TITLE = "Check with my workflow";
 const ROUTE = "/distorch/workflow-check";
 const NOTE =
   "Each time is one measurement. Loading includes copying the models, and does not count for the speed. " +
-  "Another GPU rounds differently, so details can change. It is a fault if the middle image is noise or black.";
+  "Details of an image can change on another GPU. It is a fault if the middle image is noise or black.";
 
 /** @param {number} seconds */
 const formatSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
@@ -91,7 +92,7 @@ function askForConsent(classes) {
   return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "allowed")));
 }
 
-const startCheck = makeHandler(TITLE, async () => {
+export const startCheck = makeHandler(TITLE, async () => {
   const body = await describePrompt();
   const { pcs, unknown_classes: classes } = await readAnswer(post(`${ROUTE}/plan`, body));
   if (classes.length > 0 && !(await askForConsent(classes))) return;
@@ -100,7 +101,7 @@ const startCheck = makeHandler(TITLE, async () => {
   app.extensionManager?.toast.add({ severity: "info", summary: "Check queued", detail, life: 6000 });
 });
 
-const saveReport = makeHandler("Save a report", async () => {
+export const saveReport = makeHandler("Save a report", async () => {
   const text = JSON.stringify(await readAnswer(api.fetchApi("/distorch/report")), null, 2);
   const href = `data:application/json;charset=utf-8,${encodeURIComponent(text)}`;
   element("a", { href, download: "distorch-report.json" }).click();
@@ -132,13 +133,8 @@ function drawComparison(row, local, gain) {
     { caption: `Difference × ${gain}`, frames: row.differences },
   ];
   const { images, controls } = drawSides(sides, row.worst);
-  const verdict = element(
-    "p",
-    { className: `distorch-verdict distorch-${row.visibility}` },
-    name,
-    `: ${[row.text, ...row.notes].join(" ")}`,
-  );
-  return element("section", {}, verdict, images, ...(controls.length > 0 ? [element("footer", {}, ...controls)] : []));
+  const text = element("p", {}, element("b", {}, name), `: ${[row.text, ...row.notes].join(" ")}`);
+  return element("section", {}, text, images, ...(controls.length > 0 ? [element("footer", {}, ...controls)] : []));
 }
 
 function drawSharingOffer() {
@@ -148,14 +144,25 @@ function drawSharingOffer() {
     await writeSetting(SHARE_IMAGES, box.checked);
   };
   const label = element("label", {}, box, " Also share single images");
-  return element("p", { className: "distorch-offer" }, "One image was faster on the whole cluster.", label);
+  return element("p", { className: "distorch-offer" }, "One image was faster on all GPUs together.", label);
 }
 
 /** @param {Result} result */
-function showResult({ problem, rows, offers_sharing: offersSharing, difference_gain: gain }) {
+function showResult({
+  verdict,
+  has_passed: hasPassed,
+  problem,
+  rows,
+  offers_sharing: offersSharing,
+  difference_gain: gain,
+}) {
   const [local, ...others] = rows;
   /** @type {Node[]} */
-  const content = problem ? [drawAlert(`The check is incomplete: ${problem}`)] : [];
+  const content = [
+    problem
+      ? drawAlert(`The check is incomplete: ${problem}`)
+      : element("p", { className: `distorch-verdict ${hasPassed ? "" : "distorch-slightly_visible"}` }, verdict),
+  ];
   if (local) {
     content.push(drawTimes(rows), ...(offersSharing ? [drawSharingOffer()] : []));
     content.push(...others.map((row) => drawComparison(row, local, gain)), element("small", {}, NOTE));
@@ -165,41 +172,7 @@ function showResult({ problem, rows, offers_sharing: offersSharing, difference_g
   );
 }
 
-/** Returns the sidebar's two sections. The first one appears when update gets another GPU, as after pairing. */
-export function makeCheckSections() {
-  const status = element("p", { className: "distorch-soft", role: "status" });
-  const start = element("button", { onclick: startCheck }, TITLE);
-  const last = element("button", { hidden: true }, "Last result");
-  const check = element(
-    "section",
-    { hidden: true },
-    status,
-    element("div", { className: "distorch-actions" }, start, last),
-  );
-  const report = element(
-    "section",
-    {},
-    element(
-      "p",
-      { className: "distorch-soft" },
-      "For a bug report: hardware, versions, checks and recent errors, without secrets, prompts or images. Nothing is sent.",
-    ),
-    element("div", { className: "distorch-actions" }, element("button", { onclick: saveReport }, "Save a report")),
-  );
-  /** @param {string[]} names The other GPUs. */
-  async function update(names) {
-    /** @type {Result | null} */
-    const result = await readAnswer(api.fetchApi(ROUTE)).catch(() => null);
-    const offer = `Does your workflow give the same image on ${names.join(" and ") || "another GPU"}, and how fast? Open it, and check.`;
-    const text = result?.activity || offer;
-    if (status.textContent !== text) status.textContent = text; // a screen reader would repeat it
-    check.hidden = names.length === 0 && !result;
-    start.disabled = Boolean(result?.activity);
-    last.hidden = !result || start.disabled;
-    last.onclick = () => result && showResult(result);
-  }
-  return { check, report, update };
-}
+export const showLastResult = makeHandler(TITLE, async () => showResult(await readAnswer(api.fetchApi(ROUTE))));
 
 app.registerExtension({
   name: "distorch.check",

@@ -163,7 +163,7 @@ app.registerExtension({
 			type: "text",
 			defaultValue: "",
 			attrs: { type: "password", autocomplete: "off" },
-			tooltip: "Leave this empty if you add PCs in the distorch tab. For a cluster that was set up with commands: its connection line, or the path of a file with it. If empty, distorch.txt in ComfyUI's user directory is used.",
+			tooltip: "Leave this empty if you add PCs in the distorch tab. For a cluster that was set up with commands: its connection line, or the path of a file with it. If empty, distorch.txt in ComfyUI's user directory is used. On a paired ComfyUI, a new line counts only after you confirm it in the distorch tab.",
 			// A coordinator's page refuses it and says where it counts; ComfyUI's own page shows no refusal.
 			onChange: async (value) => {
 				if (!value) {
@@ -187,10 +187,10 @@ app.registerExtension({
 		{
 			id: "distorch.sampleAhead",
 			category: ["distorch", "Queue", "Sample ahead"],
-			name: "Sample queued prompts on idle GPUs",
+			name: "Start queued prompts early",
 			type: "boolean",
 			defaultValue: true,
-			tooltip: "While one prompt runs, other GPUs of the cluster sample the next ones, where that is expected to be faster. Order, history and saved files stay the same.",
+			tooltip: "Leave this on: without it, a queue does not get faster. While one prompt runs, your other GPUs compute the next ones. Order, history and saved files stay the same.",
 		},
 	],
 	beforeRegisterNodeDef(nodeType, nodeData) {

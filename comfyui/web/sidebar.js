@@ -1,242 +1,185 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The sidebar tab. It only draws what sidebar.py returns.
+// The sidebar tab. It only draws the view that ui/tab.py builds.
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
-import { makeCheckSections } from "./check.js";
-import { mountChecks } from "./check_status.js";
-import { mountGPUControls } from "./gpu_controls.js";
-import { drawRetry, mountHealth } from "./health.js";
-import { allowPacks, expireReport, reportNextIfDue } from "./other_pcs.js";
+import { mountRows } from "./gpu_rows.js";
+import { expireReport, reportNextIfDue } from "./other_pcs.js";
 import { mountRoute } from "./route.js";
 import { mountSetup } from "./setup.js";
 import { mountPackQuestion } from "./setup_packs.js";
-import { drawButton, drawTimes, element, fill, isolated, pair } from "./sidebar_elements.js";
+import { ACTIONS, attempt, changeSettings, useGPU } from "./sidebar_actions.js";
+import { drawFix, element, isolated, redrawOnChange } from "./sidebar_elements.js";
+import { drawButtons, drawItem, mountKeyed, mountSummary, mountToggle } from "./view.js";
+
+export { drawFix };
 
 /**
- * @typedef {{ checks?: import("./check_status.js").Check[] } & import("./health.js").Health} Checks
- * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
- * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
- * @typedef {{ name: string, state: string, condition?: string, local: boolean, memories: Memory[] }} Machine
- * @typedef {{ name: string, title: string, state_text: string, text: string, cached: boolean }} Model
- * @typedef {{ label: string, time: number, text?: string }} Row
- * @typedef {{ headline: string, detail: string, rows: Row[] }} Measured
- * @typedef {{ title?: string, text?: string, rows?: Row[], options?: { text: string, detail: string }[] }} Comparison
- * @typedef {{ label: string, machine: string, state: string, step: number, steps: number, is_next?: boolean }} Prompt
- * @typedef {{ skipped: string[], unanswered?: string[], risk: string, failed: string[] }} Packs
- * @typedef {{ gpus?: import("./gpu_controls.js").GPU[], other_pcs?: string[], route?: import("./route.js").Route | null }} OtherGPUs
- * @typedef {OtherGPUs & { note: string, prompts: Prompt[], packs?: Packs, returned?: string[] }} Lookahead
- * @typedef {{ what: string, fix: string, command?: string }} Problem
+ * @typedef {import("./view.js").View} View
+ * @typedef {import("./view.js").Item} Item
+ * @typedef {import("./view.js").Press} Press
+ * @typedef {(action: () => Promise<unknown>) => Promise<boolean>} Run
  * @typedef {{ severity: string, what: string, fix: string }} Limit
- * @typedef {{ image?: Measured, last_queue?: Measured, comparison?: Comparison, lookahead?: Lookahead & Checks, limits?: Limit[] }} Work
- * @typedef {Work & { problem?: Problem, turned_off?: string[], machines?: Machine[], models?: Model[] }} Content
  */
 
 const POLL_MILLISECONDS = 2000;
-const COLOURS = ["#7c86f2", "#2fae9b", "#d874b4", "#4aa3e0", "#9bb83d", "#b183e8"];
+// The server's planning thread needs about this long to see a click.
+const FOLLOW_UP_MILLISECONDS = 400;
 
-/** @param {number} bytes */
-function size(bytes) {
-  return bytes >= 2 ** 30
-    ? `${(bytes / 2 ** 30).toFixed(1)} GiB`
-    : `${(bytes / 2 ** 20).toFixed(bytes < 10 * 2 ** 20 ? 1 : 0)} MiB`;
-}
-
-/**
- * @param {Model[]} models
- * @param {string | undefined} deployment
- */
-function colourOf(models, deployment) {
-  return COLOURS[models.findIndex((m) => m.name === deployment) % COLOURS.length] ?? "var(--distorch-other)";
-}
-
-/** @param {Measured} measured */
-function drawMeasured({ headline, rows, detail }) {
-  return [
-    element("p", "distorch-headline", isolated(headline)),
-    ...drawTimes(rows),
-    element("p", "distorch-soft", isolated(detail.replaceAll(" %", "\u00a0%"))),
-  ];
-}
-
-/** @param {Measured | undefined} image */
-function drawImage(image) {
-  if (!image) return [element("p", "distorch-soft", "The cluster has not sampled an image yet.")];
-  return drawMeasured(image);
-}
-
-/** @param {Measured | undefined} queue */
-function drawLastQueue(queue) {
-  if (!queue) return [];
-  const made = element("div", "", ...drawMeasured(queue));
-  made.toggleAttribute("data-last-queue");
-  return [element("h3", "", "Last queue"), made];
-}
-
-/** @param {string[]} notices One for each workflow that has returned to ComfyUI. */
-function drawReturned(notices) {
-  if (notices.length === 0) return [];
-  return [
-    ...notices.map((text) => element("p", "distorch-item distorch-limit", isolated(text))),
-    ...drawRetry("Try my other GPUs again"),
-  ];
-}
-
-/** @param {Comparison} comparison */
-function drawComparison({ title = "", text = "", rows = [], options = [] }) {
-  if (rows.length === 0) return [];
-  return [
-    element("h3", "", title),
-    ...drawTimes(rows),
-    element("p", "distorch-soft", isolated(text)),
-    ...options.flatMap((option) => [
-      element("p", "", isolated(option.text)),
-      element("p", "distorch-soft", isolated(option.detail)),
-    ]),
-  ];
-}
-
-/** @param {Prompt} prompt */
-function drawPrompt({ label, machine, state, step, steps, is_next: isNext }) {
-  const isSampling = ["running", "sampling"].includes(state) && steps > 0;
-  const ready = isNext ? "ready for Run" : "ready for its turn";
-  const progress = isSampling ? `step ${step} of ${steps}` : state === "done" ? ready : state;
-  const colour = state === "done" ? "var(--distorch-other)" : "var(--distorch-accent)";
-  const title = element("span", "", element("b", "", isolated(machine || "This ComfyUI")));
-  if (state === "running") title.append(" · current prompt");
-  if (isNext) title.append(" · next image");
-  return element(
-    "div",
-    "distorch-item",
-    pair(title, element("span", "distorch-soft", progress)),
-    element("div", "distorch-bar", fill(colour, state === "done" ? 1 : step / Math.max(steps, 1))),
-    element("p", "distorch-soft distorch-one-line", isolated(label)),
-  );
-}
-
-/** @param {Lookahead | undefined} lookahead */
-function drawQueue(lookahead) {
-  const { prompts = [], note = "" } = lookahead ?? {};
-  if (prompts.length === 0 && !note) return [];
-  const started = prompts.filter((prompt) => prompt.state !== "waiting");
-  const reason = note || (started.length < prompts.length ? "Further prompts are waiting for a free GPU." : "");
-  return [
-    element("h3", "", "Queue"),
-    ...started.map(drawPrompt),
-    ...(reason ? [element("p", "distorch-item distorch-soft", isolated(reason))] : []),
-  ];
-}
-
-/** @param {Packs | undefined} packs */
-function drawPacks(packs) {
-  const { unanswered = [], risk = "", failed = [] } = packs ?? {};
-  const skipped = (packs?.skipped ?? []).filter((name) => !unanswered.includes(name)); // Setup asks about the others.
-  if (skipped.length + failed.length === 0) return [];
-  const offer = [
-    element("p", "", "These packs run only in ComfyUI: ", isolated(skipped.join(", ")), "."),
-    element("p", "distorch-soft", risk),
-    element(
-      "div",
-      "distorch-actions",
-      drawButton("Allow these packs", () => allowPacks(skipped)),
-    ),
-  ];
-  return [
-    element("h3", "", "Node packs"),
-    ...(skipped.length > 0 ? [element("div", "distorch-item", ...offer)] : []),
-    ...failed.map((text) => element("p", "distorch-item distorch-soft", isolated(text))),
-  ];
-}
-
-/** @param {Model[]} models */
-function drawModels(models) {
-  if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded on the cluster.")];
-  return models.map((model) =>
-    element(
-      "div",
-      "distorch-item",
-      pair(element("b", "", fill(colourOf(models, model.name)), isolated(model.title)), model.state_text),
-      element("p", "distorch-soft", isolated(model.text)),
-    ),
-  );
-}
-
-/**
- * @param {Machine} machine
- * @param {Model[]} models
- */
-function drawMachine(machine, models) {
-  const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this PC" : "");
-  const showsCondition = machine.state === "ready" || machine.condition === "unreachable";
-  const label = (showsCondition && machine.condition?.replace("gpu_", "GPU ")) || machine.state;
-  const classes = ["ready", "paused", "measuring"].includes(label) ? "" : "distorch-warning";
-  // Only a test job shows that a PC is ready, and its result is above.
-  const state = element("span", classes, label === "ready" ? "connected" : label);
-  const memories = machine.memories.flatMap((memory) => [
-    pair(isolated(memory.name), `${size(memory.free_bytes)} of ${size(memory.total_bytes)} free`, "distorch-memory"),
-    element(
-      "div",
-      "distorch-bar",
-      ...memory.owners.map((o) => fill(colourOf(models, o.deployment), o.bytes / memory.total_bytes)),
-    ),
-    ...memory.owners.map((o) =>
-      pair(
-        element("span", "", fill(colourOf(models, o.deployment)), isolated(o.label)),
-        size(o.bytes),
-        "distorch-soft",
-      ),
-    ),
-  ]);
-  return element("div", "distorch-item", pair(title, state), ...memories);
-}
-
-/** @param {string} fix Its backticks mark commands. */
-export function drawFix(fix) {
-  const parts = fix.split("`").map((part, i) => (i % 2 ? element("kbd", "", isolated(part)) : isolated(part)));
-  return element("p", "distorch-soft", ...parts);
-}
-
-/** @param {Limit} limit A problem of one machine, or the wait of the running prompt. */
+/** @param {Limit} limit A problem on a screen of the setup. */
 export function drawLimit({ severity, what, fix }) {
   const classes = `distorch-item distorch-limit ${severity === "note" ? "" : "distorch-fault"}`;
   return element("div", classes, element("p", "", isolated(what)), drawFix(fix));
 }
 
-/** @param {Problem} problem */
-function drawProblem({ what, fix, command }) {
-  const parts = [element("p", "distorch-headline", what), drawFix(fix)];
-  return command ? [...parts, element("code", "", command)] : parts;
+/**
+ * Returns the view of a server that has sent none.
+ * @param {string} title
+ * @param {string} fix
+ * @returns {View}
+ */
+function describeFailure(title, fix) {
+  return {
+    pack_question: { unanswered: [], risk: "" },
+    switch: null,
+    alerts: [{ title, value: "", tone: "warning", bars: [], lines: [fix], buttons: [], details: [] }],
+    rows: [],
+    route: null,
+    gain: null,
+    prepare_next: null,
+    check: null,
+    links: [],
+    folds: [],
+  };
 }
 
-/** @returns {Promise<Content>} */
-async function read() {
+/** @returns {Promise<View>} */
+async function readView() {
   try {
     const answer = await api.fetchApi("/distorch/sidebar");
-    if (answer.ok) return await answer.json();
+    const view = answer.ok && (await answer.json()).view;
     const fix =
-      "Restart ComfyUI after an update of the node pack. On a coordinator's ComfyUI address, run this command instead.";
-    return {
-      problem: {
-        what: `This server has no data for the tab (status ${answer.status}).`,
-        fix,
-        command: "distorch open",
-      },
-    };
+      "Restart ComfyUI after an update of the node pack. On a coordinator's ComfyUI address, run `distorch open`.";
+    return view || describeFailure(`This server has no data for the tab (status ${answer.status}).`, fix);
   } catch {
-    return { problem: { what: "ComfyUI does not answer.", fix: "This tab updates when it is back." } };
+    return describeFailure("ComfyUI does not answer.", "This tab updates when it is back.");
   }
 }
 
-/** Unloads the models, and returns a sentence about the result. */
-async function unload() {
-  try {
-    const answer = await api.fetchApi("/distorch/unload", { method: "POST" });
-    return answer.ok ? String((await answer.json()).text) : `The models were not unloaded: ${await answer.text()}`;
-  } catch {
-    return "The models were not unloaded: ComfyUI does not answer.";
+/**
+ * Returns the switch of a boolean setting, and the function that updates it.
+ * @param {Run} run
+ */
+function mountSwitch(run) {
+  let setting = "";
+  const toggle = mountToggle((isOn) => run(() => changeSettings(() => ({ [setting]: isOn }))));
+  const label = element("span", "");
+  const hint = element("p", "distorch-soft");
+  const root = element("div", "distorch-setting", element("label", "", label, toggle.box), hint);
+  /** @param {import("./view.js").Switch | null} value */
+  function update(value) {
+    root.hidden = !value;
+    if (!value) return;
+    setting = value.setting;
+    if (label.textContent !== value.label) label.textContent = value.label;
+    if (hint.textContent !== value.hint) hint.textContent = value.hint;
+    toggle.update(value.is_on);
   }
+  return { root, update };
+}
+
+function mountGain() {
+  const title = element("h3", "");
+  const summary = mountSummary();
+  const root = element("section", "distorch-gain", title, summary.root);
+  /** @param {import("./view.js").Gain | null} gain */
+  function update(gain) {
+    root.hidden = !gain;
+    root.toggleAttribute("data-last-queue", gain?.is_queue === true);
+    if (!gain) return;
+    title.textContent = gain.title;
+    summary.update(gain, gain.text);
+  }
+  return { root, update };
+}
+
+/**
+ * @param {string} key
+ * @param {Press} press
+ */
+function mountFold(key, press) {
+  const title = element("span", "");
+  const badge = element("span", "distorch-badge");
+  const items = element("div", "");
+  const root = element("details", "distorch-fold", element("summary", "", title, badge), items);
+  const showItems = redrawOnChange(items, (/** @type {Item[]} */ all) => all.map((item) => drawItem(item, press)));
+  root.dataset.fold = key;
+  /** @param {import("./view.js").Fold} fold */
+  function update(fold) {
+    title.textContent = fold.title;
+    badge.textContent = fold.badge;
+    badge.dataset.tone = fold.tone;
+    showItems(fold.items);
+  }
+  return { root, update };
+}
+
+/**
+ * Fills the tab, and returns the function that draws a view.
+ * @param {HTMLElement} tab
+ * @param {() => void} refresh It reads the view again.
+ * @returns {(view: View) => void}
+ */
+function mountView(tab, refresh) {
+  /** @type {Run} */
+  async function run(action) {
+    const hasSucceeded = await attempt(action);
+    refresh();
+    return hasSucceeded;
+  }
+  /** @type {Press} */
+  async function press({ action, values }) {
+    await run(async () => await ACTIONS[action]?.(...values));
+  }
+  const drawItems = (/** @type {Item[]} */ items) => items.map((item) => drawItem(item, press));
+  const packQuestion = mountPackQuestion();
+  const mainSwitch = mountSwitch(run);
+  const alerts = element("div", "distorch-alerts");
+  const rows = mountRows(press, (key, isOn) => run(() => useGPU(key, isOn)));
+  const route = mountRoute(refresh);
+  const gain = mountGain();
+  const prepareNext = mountSwitch(run);
+  const check = element("section", "distorch-check-verdict");
+  const folds = element("div", "distorch-folds");
+  const links = element("div", "distorch-links");
+  const gpus = element("section", "distorch-overview", mainSwitch.root, alerts, rows.root);
+  const prepareSection = element("section", "", prepareNext.root);
+  const main = element("div", "", gpus, route.root, gain.root, route.offer, prepareSection, check);
+  const showAlerts = redrawOnChange(alerts, drawItems);
+  const showCheck = redrawOnChange(check, drawItems);
+  const showLinks = redrawOnChange(links, (/** @type {View["links"]} */ buttons) => drawButtons(buttons, press));
+  const showFolds = mountKeyed(folds, (key) => mountFold(key, press));
+  alerts.role = check.role = "status";
+  main.hidden = true;
+  tab.append(packQuestion.root, main, links, folds);
+  return (view) => {
+    main.hidden = false;
+    gpus.hidden = !view.switch && view.alerts.length === 0;
+    prepareSection.hidden = !view.prepare_next;
+    tab.toggleAttribute("data-has-other-gpus", view.rows.length > 1);
+    packQuestion.update(view.pack_question);
+    mainSwitch.update(view.switch);
+    showAlerts(view.alerts);
+    rows.update(view.rows);
+    route.update(view.route);
+    gain.update(view.gain);
+    prepareNext.update(view.prepare_next);
+    showCheck(view.check ? [view.check] : []);
+    showLinks(view.links);
+    showFolds(view.folds);
+  };
 }
 
 /**
@@ -244,104 +187,29 @@ async function unload() {
  * @param {HTMLElement} container
  */
 function mount(container) {
-  const [problem, image, models, machines] = [
-    element("section", ""),
-    element("div", ""),
-    element("div", ""),
-    element("div", ""),
-  ];
-  const [queue, comparison] = [element("section", ""), element("section", "")];
-  const [returned, lastQueue] = [element("section", ""), element("section", "")];
-  const packs = element("section", "");
-  const packQuestion = mountPackQuestion();
-  const route = mountRoute(refresh);
-  const controls = mountGPUControls(route.root);
-  const machinesTitle = element("h3", "");
-  const health = mountHealth();
-  const limits = element("section", "");
-  const checks = mountChecks();
-  const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
-  const checking = makeCheckSections();
-  const sections = element(
-    "div",
-    "",
-    health.alerts,
-    checks.alerts,
-    limits,
-    element("section", "", controls.root, health.readiness),
-    checking.check,
-    returned,
-    queue,
-    lastQueue,
-    health.records,
-    packs,
-    element("section", "", element("h3", "", "Last image on the cluster"), image),
-    comparison,
-    checks.section,
-    element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
-    element("section", "", machinesTitle, machines),
-  );
-  button.textContent = "Unload";
-  button.title = "Unload the models that ComfyUI loaded. They load again on their next use.";
-  problem.role = result.role = "status";
-  problem.append(element("p", "distorch-soft", "Reading the cluster…"));
-  sections.hidden = true;
-  const tab = element("div", "distorch-tab", element("h2", "", "distorch"), packQuestion.root, problem, sections);
+  const tab = element("div", "distorch-tab", element("h2", "", "distorch"));
+  const show = mountView(tab, () => {
+    refresh();
+    setTimeout(refresh, FOLLOW_UP_MILLISECONDS);
+  });
   container.replaceChildren(tab);
-  tab.append(checking.report);
-
-  let [shown, shownReturns] = ["", ""];
   let isReading = false;
   async function refresh() {
     if (isReading || document.hidden || tab.offsetParent === null) return;
     isReading = true;
     reportNextIfDue();
-    const content = await read();
+    const view = await readView();
     isReading = false;
-    const names = content.lookahead?.other_pcs ?? [];
-    checking.update(names);
-    controls.update(content.lookahead?.gpus ?? [], names);
-    route.update(content.lookahead?.route ?? null);
-    if (shown === JSON.stringify(content)) return; // keeps the user's text selection
-    shown = JSON.stringify(content);
-    const loaded = content.models ?? [];
-    sections.hidden = !content.machines;
-    problem.hidden = !sections.hidden;
-    button.hidden = !loaded.some((model) => model.cached);
-    if (!button.hidden) result.replaceChildren();
-    problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
-    const notices = (content.turned_off ?? []).map((text) => element("p", "distorch-item", isolated(text)));
-    queue.replaceChildren(...drawQueue(content.lookahead));
-    health.update(content.lookahead ?? {});
-    checks.update(content.lookahead?.checks ?? []);
-    (sections.hidden ? problem : queue).prepend(...notices);
-    limits.replaceChildren(...(content.limits ?? []).map(drawLimit));
-    packQuestion.update(content.lookahead?.packs ?? {});
-    packs.replaceChildren(...drawPacks(content.lookahead?.packs));
-    const returns = content.lookahead?.returned ?? [];
-    if (returns.join() !== shownReturns) returned.replaceChildren(...drawReturned(returns)); // keeps the focus otherwise
-    shownReturns = returns.join();
-    lastQueue.replaceChildren(...drawLastQueue(content.last_queue));
-    image.replaceChildren(...drawImage(content.image));
-    comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
-    models.replaceChildren(...drawModels(loaded));
-    machinesTitle.textContent = content.machines?.length === 1 ? "PC" : "PCs";
-    machines.replaceChildren(...(content.machines ?? []).map((machine) => drawMachine(machine, loaded)));
-    if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No PC has joined the cluster."));
+    show(view);
   }
-  button.onclick = async () => {
-    button.disabled = true;
-    const text = await unload();
-    await refresh();
-    result.replaceChildren(isolated(text));
-    button.disabled = false;
-  };
   expireReport();
   const timer = setInterval(refresh, POLL_MILLISECONDS);
+  document.addEventListener("visibilitychange", refresh);
   requestAnimationFrame(refresh);
   const stopSetup = mountSetup(tab);
   return () => {
     clearInterval(timer);
+    document.removeEventListener("visibilitychange", refresh);
     stopSetup();
   };
 }
@@ -358,7 +226,7 @@ app.registerExtension({
       type: "custom",
       icon: "pi pi-server",
       title: "distorch",
-      tooltip: "distorch cluster",
+      tooltip: "distorch: your other GPUs",
       render(container) {
         stop?.();
         stop = mount(container);

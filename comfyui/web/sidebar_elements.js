@@ -36,30 +36,10 @@ export function pair(left, right, classes = "") {
   return element("div", `distorch-pair ${classes}`, element("span", "", left), element("span", "", right));
 }
 
-/**
- * Returns a part of a bar, or a legend's swatch.
- * @param {string} colour
- */
-export function fill(colour, fraction = 0) {
-  const made = element("i", "");
-  made.style.background = colour;
-  if (fraction) made.style.width = `${100 * fraction}%`;
-  return made;
-}
-
-/**
- * Returns a bar for each time. The last row is the one that the others are compared with.
- * @param {{ label: string, time: number, text?: string }[]} rows
- */
-export function drawTimes(rows) {
-  const longest = Math.max(...rows.map((row) => row.time));
-  return rows.flatMap((row, i) => {
-    const colour = i < rows.length - 1 ? "var(--distorch-accent)" : "var(--distorch-other)";
-    return [
-      pair(isolated(row.label), row.text ?? ""),
-      element("div", "distorch-bar", fill(colour, row.time / longest)),
-    ];
-  });
+/** @param {string} fix Its backticks mark commands. */
+export function drawFix(fix) {
+  const parts = fix.split("`").map((part, i) => (i % 2 ? element("kbd", "", isolated(part)) : isolated(part)));
+  return element("p", "distorch-soft", ...parts);
 }
 
 /**

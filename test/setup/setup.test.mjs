@@ -11,7 +11,17 @@ import { test } from "node:test";
 import { root, until } from "../page/harness/cluster.mjs";
 import { comfyURL, PC, python } from "./household.mjs";
 import { ManagerPipe } from "./manager_pipe.mjs";
-import { click, compareDigits, modelFile, openTab, postClick, remove, runQueue, see } from "./steps.mjs";
+import {
+  checkDashboard,
+  click,
+  compareDigits,
+  modelFile,
+  openTab,
+  postClick,
+  remove,
+  runQueue,
+  see,
+} from "./steps.mjs";
 import { cloneRepository, makeLine, proxyPort, send, startProxy } from "./visitor.mjs";
 
 const { COMFYUI_DIR: checkout, PACK_ARCHIVE: archive } = process.env;
@@ -135,6 +145,7 @@ test("two ComfyUIs", async (t) => {
   await attic.page.close();
   t.diagnostic(`first queue: ${await runQueue(den, 8)}`);
   await den.page.locator("[data-pc-check=checked]").waitFor();
+  await checkDashboard(den);
 
   await Promise.all(pcs.map((pc) => pc.switchOff()));
   den.setAddress(20);

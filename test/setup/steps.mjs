@@ -46,22 +46,26 @@ function makeWorkflow() {
   return nodes;
 }
 
-/** Runs in the page. It fits the workflow into the window of README's screenshot. */
+/**
+ * Runs in the page. It fits the workflow into the window of README's screenshot. The node that slows the steps down is
+ * removed from the canvas, and stays in the queued prompts.
+ */
 function arrangeNodes() {
   const { graph, canvas } = window.app;
-  const places = { 1: [0, 0], 9: [0, 130], 2: [0, 190], 3: [0, 300], 4: [0, 345], 5: [0, 390], 6: [310, 0] };
+  graph.remove(graph.getNodeById(9));
+  const sampler = graph.getNodeById(6);
+  graph.getNodeById(1).connect(0, sampler, sampler.findInputSlot("model"));
+  const places = { 1: [0, 0], 2: [0, 150], 3: [0, 290], 4: [0, 345], 5: [0, 400], 6: [310, 0] };
   Object.assign(places, { 7: [620, 65], 8: [620, 120] }); // below ComfyUI's progress bar
   for (const [id, place] of Object.entries(places)) graph.getNodeById(id).pos = place;
-  for (const id of [3, 4, 5, 7, 9]) graph.getNodeById(id).collapse();
-  graph.getNodeById(9).title = "Wait 1 s per step";
+  for (const id of [3, 4, 5, 7]) graph.getNodeById(id).collapse();
   Object.assign(canvas.ds, { scale: 0.9, offset: [450, 140] });
 }
 
 /** Saves the image that README has as docs/img/comfyui-two-pcs.png. */
-async function saveReadmeImage(pc, item) {
+async function saveReadmeImage(pc) {
   const size = pc.page.viewportSize();
-  await pc.page.setViewportSize({ ...size, height: 530 });
-  await item.evaluate((shown) => shown.closest("section").scrollIntoView({ block: "end" }));
+  await pc.page.setViewportSize({ ...size, height: 600 });
   await pc.saveScreenshot("readme");
   await pc.page.setViewportSize(size);
 }
@@ -69,12 +73,12 @@ async function saveReadmeImage(pc, item) {
 /** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
 export async function runQueue(pc, count) {
   await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
-  await pc.page.evaluate(arrangeNodes);
   await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
+  await pc.page.evaluate(arrangeNodes);
   const tab = pc.page.locator(".distorch-tab");
-  await tab.locator(".distorch-item", { hasText: /^attic.*step [3-8]/ }).waitFor();
+  await tab.locator(".distorch-gpu", { hasText: /^attic.*queued prompt.*step [3-8]/ }).waitFor();
   await pc.saveScreenshot("working");
-  await saveReadmeImage(pc, tab.locator("h3", { hasText: /^Queue$/ }));
+  await saveReadmeImage(pc);
   const summary = await tab.locator("[data-last-queue]").innerText();
   await pc.saveScreenshot("finished");
   const history = await pc.page.evaluate(async () => Object.values(await (await fetch("/history")).json()));
@@ -84,6 +88,13 @@ export async function runQueue(pc, count) {
   assert.ok(log.includes("sampled ahead on attic") && !log.includes("Traceback"), `see ${pc.log}`);
   assert.match(summary, /attic/);
   return summary.replaceAll(/\n+/g, " | ");
+}
+
+/** Opens the dashboard from the tab, which must show both PCs without a sign-in. */
+export async function checkDashboard(pc) {
+  const [dashboard] = await Promise.all([pc.page.waitForEvent("popup"), click(pc, "Open the dashboard")]);
+  await dashboard.getByText("attic").first().waitFor();
+  await dashboard.close();
 }
 
 /** Clicks Remove from this PC, and confirms. */

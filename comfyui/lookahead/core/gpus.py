@@ -9,6 +9,8 @@ import dataclasses
 import functools
 from typing import NamedTuple
 
+SWITCHED_OFF = "it is switched off"  # This is the absence of a GPU that the user has switched off.
+
 
 class Identity(NamedTuple):
     """A GPU with its current software. Checks, proofs and failures apply only while all fields stay equal."""

@@ -38,15 +38,25 @@ DEFAULT_FIX = f"Update the GPU driver and PyTorch on that PC, and restart ComfyU
 STOPPED = "It has failed repeatedly, so distorch has stopped trying."
 
 
-def list_current_failures(state: State) -> list[Series]:
-    """Returns the unresolved failures of the child, of the readiness jobs and of the latest workflow."""
+def _list_current_works(state: State) -> list[failures.Work]:
     plans = [proofs.PLAN, *([state.latest.plan] if state.latest else [])]
     lost = (gpu.name for gpu in state.household.gpus if gpu.lost_cause)
     gpus = sorted({*state.household.others, *lost, *state.candidates.all_seconds})
     works = [failures.CHILD, failures.LOADERS]
-    works += [failures.identify_work(plan, gpu) for gpu in gpus for plan in plans]
-    by_summary = {series.latest.summary: series for series in filter(None, map(state.failures.find, works))}
-    return list(by_summary.values())
+    return works + [failures.identify_work(plan, gpu) for gpu in gpus for plan in plans]
+
+
+def list_current_failures(state: State) -> list[Series]:
+    """Returns the unresolved failures of the child, of the readiness jobs and of the latest workflow."""
+    unresolved = filter(None, map(state.failures.find, _list_current_works(state)))
+    return list({series.latest.summary: series for series in unresolved}.values())
+
+
+def _list_failed_gpus(state: State, summary: str) -> list[str]:
+    """Returns the GPUs on which a failure has occurred. It is empty for a failure that affects all."""
+    by_work = ((work, state.failures.find(work)) for work in _list_current_works(state))
+    gpus = {work.gpu for work, series in by_work if series is not None and series.latest.summary == summary}
+    return [] if "" in gpus else sorted(gpus)
 
 
 def describe_failures(state: State) -> list[dict[str, Any]]:
@@ -58,6 +68,7 @@ def describe_failures(state: State) -> list[dict[str, Any]]:
             "fix": _describe_fix(series),
             "frames": list(series.latest.frames),
             "is_stopped": series.is_stopped,
+            "gpus": _list_failed_gpus(state, series.latest.summary),
         }
         for series in list_current_failures(state)
     ]
@@ -81,7 +92,7 @@ def describe_readiness(state: State) -> dict[str, Any]:
     if not state.settings.uses_other_gpus:
         return {"state": OFF, "text": 'Turn on "Use my other GPUs" to let them help.', "pcs": []}
     if not state.settings.samples_ahead:
-        return {"state": OFF, "text": 'Turn on the setting "Sample queued prompts on idle GPUs".', "pcs": []}
+        return {"state": OFF, "text": 'Turn on the setting "Start queued prompts early".', "pcs": []}
     gpus = [_describe_gpu(state, gpu) for gpu in idle_jobs.list_gpus(state)]
     # A node that fails in one workflow says nothing about the GPUs.
     faults = [series for series in list_current_failures(state) if series.latest.stage not in failures.WORKFLOW_STAGES]
@@ -95,13 +106,16 @@ def describe_readiness(state: State) -> dict[str, Any]:
     return {"state": READY, "text": " ".join(gpu["text"] for gpu in gpus), "pcs": gpus}
 
 
-def _describe_gpu(state: State, gpu: GPU) -> dict[str, str]:
+def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
     if state.proofs.is_proven(idle_jobs.identify(state, gpu)):
         return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test job."}
     series = state.failures.find(failures.CHILD) or state.failures.find(failures.identify_work(proofs.PLAN, gpu.name))
     if series is not None:
         return {"name": gpu.name, "state": FAILED, "text": write_sentence(series.latest.summary, state)}
-    return {"name": gpu.name, "state": WAITING, "text": _explain_wait(state, gpu)}
+    attempts = state.proofs.find_attempts(idle_jobs.identify(state, gpu))
+    lacks_memory = attempts.is_gpu_full or bool(state.shortage and not state.pool.ready_count)
+    is_starting = state.is_comfyui_idle and not lacks_memory and not attempts.error
+    return {"name": gpu.name, "state": WAITING, "text": _explain_wait(state, gpu), "is_starting": is_starting}
 
 
 def _explain_wait(state: State, gpu: GPU) -> str:

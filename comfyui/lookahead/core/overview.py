@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import failures, health, options, outlook, pins, reasons, route_view
+from . import activities, failures, health, options, outlook, pins, reasons, route_view
 from .forecast import HERE
-from .gpus import GPU
+from .gpus import GPU, SWITCHED_OFF
 from .queued import Queued
 from .refusals import ALL_WORK
 from .state import State
@@ -27,8 +27,8 @@ SILENT_CHILD = (
 class Texts(NamedTuple):
     """The parts of the tab that only the driver knows."""
 
-    copy_progress: str = ""  # A clause about the copies for the switch's jobs.
-    replica_copy_progress: str = ""  # The same for the replicas of a workflow with distorch's loaders.
+    copies: tuple[activities.Copy, ...] = ()  # These are the copies for the switch's jobs.
+    replica_copy_progress: str = ""  # A clause about the copies for the replicas of a workflow with distorch's loaders.
     find_label: Callable[[Queued], str] = lambda item: ""
 
 
@@ -38,7 +38,13 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
     if state.guess is not None and state.has_job(state.guess):
         items.append(state.guess)
     is_active = bool(state.jobs or state.list_spare())
+    by_gpu = activities.find_activities(state, texts.find_label)
     return {
+        "activities": {gpu: activity._asdict() for gpu, activity in by_gpu.items()},
+        "copies": [copy._asdict() for copy in texts.copies],
+        "idleness": _describe_idleness(state, texts),
+        "switches": {"uses_other_gpus": state.settings.uses_other_gpus, "prepares_next": state.settings.prepares_next},
+        "setback": state.setbacks.note,
         "prompts": [_describe_prompt(state, item, texts.find_label(item)) for item in items if is_active],
         "note": state.setbacks.note or _explain(state, texts),
         "route": route_view.describe(state),
@@ -66,6 +72,8 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "model": gpu.model,
         "is_local": gpu.is_local,
         "is_on": gpu.is_on,
+        "is_declined": gpu.absence == SWITCHED_OFF,  # Otherwise a GPU that is off has that state by default.
+        "is_full": gpu.is_full,
         "is_used": not absence,
         "reason": health.write_sentence(absence, state) if absence else "",
         "engine": "agent" if agent_reason else "comfyui",
@@ -76,8 +84,8 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
 
 def _explain(state: State, texts: Texts) -> str:
     """Returns why no GPU works on a queued prompt, or "" if there is no queue or a GPU does."""
-    if texts.copy_progress:
-        return f"{texts.copy_progress}."
+    if texts.copies:
+        return " ".join(f"{copy.describe()}." for copy in texts.copies)
     if loading := next((job for job in state.jobs.values() if job.is_loading), None):
         if state.now - loading.pace.last_report > SILENT_SECONDS and not state.pool.awaits_cluster(loading):
             return SILENT_CHILD
@@ -90,6 +98,29 @@ def _explain(state: State, texts: Texts) -> str:
     if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
         return ""  # A job is about to start.
     return f"Nothing is sampled ahead: {find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)}."
+
+
+def _describe_idleness(state: State, texts: Texts) -> dict[str, Any]:
+    """Returns why a usable GPU has no job. The reason is a sentence, or "" while no prompt waits."""
+    clause = _explain_idle_gpu(state, texts) if state.queue_length else ""
+    return {
+        "starts_early": state.settings.samples_ahead,
+        "has_returned": state.latest is not None and state.switch.has_returned(state.latest.plan),
+        "reason": health.write_sentence(clause.removesuffix("."), state) if clause else "",
+    }
+
+
+def _explain_idle_gpu(state: State, texts: Texts) -> str:
+    if state.latest is None or state.running is not None and state.running.item.plan.is_empty:
+        return reasons.NO_LOADER if state.running else ""
+    if state.window and all(map(state.has_job, state.window)):
+        return "other GPUs have taken all queued prompts"
+    if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
+        return "a prompt is about to start on an idle GPU"
+    if state.setbacks.note:
+        return state.setbacks.note
+    reason = find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)
+    return "the other GPUs are expected to finish sooner" if state.jobs and reason == reasons.SOONER_HERE else reason
 
 
 def _find_blocking_failure(state: State, plan: Plan) -> str:

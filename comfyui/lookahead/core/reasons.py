@@ -42,7 +42,7 @@ class Conditions:
 def explain(facts: Conditions, candidates: Candidates) -> str:
     """Returns the first reason that applies, as a clause."""
     reasons = (
-        (not facts.is_enabled, 'the setting "Sample queued prompts on idle GPUs" is off'),
+        (not facts.is_enabled, 'the setting "Start queued prompts early" is off'),
         (bool(facts.choice), facts.choice),
         (facts.has_returned, "the other GPUs made this workflow slower"),
         (bool(facts.failure), facts.failure),

@@ -20,6 +20,7 @@ from ...errors import ClusterError
 from ...models import state as models_state
 from ...node_classes import loaders
 from ...prompts import graph, moves, plan
+from ..core.activities import Copy
 
 log = logging.getLogger("distorch")
 
@@ -95,26 +96,20 @@ def _list_references(loader: graph.Node) -> Iterator[tuple[str, str]]:
                     yield cls.FOLDER, tower
 
 
-def read_progress(client: Client, node: str) -> str:
-    """Returns a sentence on the files that a PC is copying, or "" if there are none. It raises ClusterError."""
+def read_progress(client: Client, node: str) -> Copy | None:
+    """Returns the progress of the files that a PC is copying, or None if there are none. It raises ClusterError."""
     try:
         progress = client.get(_build_route(node), TIMEOUT_SECONDS)
     except ClusterError as e:
         if e.code == "not_found":  # the PC has left, or the coordinator is too old
-            return ""
+            return None
         raise
     if not progress["total_bytes"]:
-        return ""
-    if progress.get("error") and not progress["seconds_left"]:
-        return f"{faults.SUMMARIES['copy'].format(node=node)}: {progress['error']}"
-    percent = 100 * progress["copied_bytes"] // progress["total_bytes"]
-    return f"{node} is copying the models: {percent} %{_describe_time_left(progress['seconds_left'])}"
-
-
-def _describe_time_left(seconds: float) -> str:
-    if seconds >= 90:
-        return f", about {seconds / 60:.0f} min left"
-    return f", about {math.ceil(seconds)} s left" if seconds else ""
+        return None
+    copy = Copy(node, progress["copied_bytes"], progress["total_bytes"], progress["seconds_left"])
+    if progress.get("error") and not copy.seconds_left:
+        return copy._replace(failure=faults.SUMMARIES["copy"].format(node=node), error=progress["error"])
+    return copy
 
 
 def _build_route(node: str) -> str:

@@ -33,7 +33,7 @@ from ..core.queued import Queued
 from ..core.records import Record
 from ..core.scheduler import Scheduler
 from ..core.state import State
-from . import claims, gpus, input_files, settings
+from . import claims, gpus, input_files, list_file, settings
 from .catalog import Catalog
 from .checks import Checks
 from .effects import Effects
@@ -168,10 +168,12 @@ class Dispatcher:
     def describe(self) -> dict[str, Any]:
         """Returns the content of the tab."""
         self.start()  # The next answer has the GPUs that have joined or left.
-        texts = overview.Texts(self.poller.copy_progress, replicas.describe_copies(), _find_label)
+        texts = overview.Texts(self.poller.copies, replicas.describe_copies(), _find_label)
         content = self.query(lambda state: overview.describe(state, texts))
-        household, is_on = self.query(lambda state: (state.household, state.settings.uses_other_gpus))
-        return {**content, "checks": self.checks.describe(household, is_on)}
+        household, stored = self.query(lambda state: (state.household, state.settings))
+        content["checks"] = self.checks.describe(household, stored.uses_other_gpus)
+        content["unknown_entries"] = list_file.list_unknown_entries(stored.permissions.listed)
+        return content
 
     def read_history(self) -> tuple[float, list[Record], list[failures.Entry]]:
         """Returns the clock's time, the records of the recent prompts and the recent failures."""

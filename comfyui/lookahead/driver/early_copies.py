@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...prompts.plan import Plan
+from ..core.activities import Copy
 from ..core.gpus import find_node
 from . import copies
 
@@ -22,7 +23,7 @@ class EarlyCopies:
     """Only the planning thread calls follow, without the lock. Any thread may read progress."""
 
     def __init__(self) -> None:
-        self.progress = ""  # a clause, or "" if nothing is being copied
+        self.progress: tuple[Copy, ...] = ()
         self._starter = copies.CopyStarter()
         self._next_reading = -math.inf
 
@@ -32,13 +33,13 @@ class EarlyCopies:
             self._starter.start(plan.child_prompt, find_node(gpu))
         machines = sorted(set(map(find_node, (*loading, *(gpu for _, gpu in wanted)))))
         if not machines:
-            self.progress = ""
+            self.progress = ()
         elif now >= self._next_reading:
             self._next_reading = now + READ_SECONDS
             self.progress = self._read_progress(machines)
 
-    def _read_progress(self, machines: Sequence[str]) -> str:
+    def _read_progress(self, machines: Sequence[str]) -> tuple[Copy, ...]:
         with contextlib.suppress(ClusterError):  # the tab reports a cluster that does not answer
-            clauses = (copies.read_progress(endpoint_state.cluster.client(), machine) for machine in machines)
-            return ". ".join(filter(None, clauses))
-        return ""
+            readings = (copies.read_progress(endpoint_state.cluster.client(), machine) for machine in machines)
+            return tuple(filter(None, readings))
+        return ()

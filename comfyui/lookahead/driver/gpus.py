@@ -11,14 +11,13 @@ from typing import Any, NamedTuple
 
 from ... import boundary, nodes
 from ...endpoint import state as endpoint_state
-from ..core.gpus import GPU, Identity
+from ..core.gpus import GPU, SWITCHED_OFF, Identity
 from .comfyui_gpus import Traits, list_matches, normalise_uuid
 
 TIMEOUT_SECONDS = 3.0
 STABLE_FIELDS = ("uuid", "kind", "model", "class", "driver", "integrated")  # A lost device is listed without them.
 
 # These are the reasons for which a GPU is left out.
-SWITCHED_OFF = "it is switched off"
 INTEGRATED = "it is an integrated GPU"
 NO_GPU = "it has no GPU"
 MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from ...gain import baselines
 from ...prompts import graph
 from ..core import actions, events, planning
+from ..core.activities import Copy
 from ..core.failures import backoff_seconds
 from ..core.gpus import Household
 from ..core.state import WINDOW, State
@@ -37,7 +38,7 @@ class Poller:
         self._has_read_times = False
 
     @property
-    def copy_progress(self) -> str:
+    def copies(self) -> tuple[Copy, ...]:
         return self._early_copies.progress
 
     def start(self) -> None:

@@ -23,6 +23,7 @@ try {
   const tab = page.locator(".distorch-tab");
   const button = (name) => tab.getByRole("button", { name });
 
+  await press(page, tab.locator("[data-pc-check=excluded] .distorch-gpu-name"));
   await tab.locator("[data-pc-check=excluded]").getByText("NaN or infinite").waitFor();
   await page.screenshot({ path: join(out, "check-excluded.png") });
   await press(page, button("Use it anyway"));

@@ -35,6 +35,7 @@ import report
 import sidebar_tab
 import simulated_gpu
 import speed_nodes
+import tab_states
 import templates
 import timing
 import visitor
@@ -651,7 +652,8 @@ class EveryClass(Check):
 
 # The classes of checks in order, each with its approximate seconds on one core.
 ORDER = {
-    sidebar_tab.SidebarTab: 90,
+    sidebar_tab.SidebarTab: 60,
+    tab_states.TabStates: 90,
     moved_workflow.MovedWorkflow: 30,
     visitor.Visitor: 40,
     quality_dialog.QualityDialog: 40,
@@ -728,7 +730,7 @@ def run(a) -> int:
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
-        visitor.Visitor.world = world
+        tab_states.TabStates.world = visitor.Visitor.world = world
         moved_workflow.MovedWorkflow.world = templates.Templates.world = world
         sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world

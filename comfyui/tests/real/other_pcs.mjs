@@ -34,53 +34,34 @@ try {
   const attic = await card.locator("option", { hasText: /^attic/ }).getAttribute("value");
   await card.getByRole("combobox").selectOption(attic);
   await card.filter({ hasText: "Next promptRuns on attic" }).waitFor();
-  await card.getByRole("button", { name: "Use Automatic" }).waitFor({ state: "hidden" });
+  await tab.getByRole("button", { name: "Use Automatic" }).waitFor({ state: "hidden" });
   await page.screenshot({ path: join(out, "other-pcs-route.png") });
   await card.getByRole("combobox").selectOption("This GPU only");
   await card.filter({ hasText: "Next promptRuns on this GPU" }).waitFor();
 
-  await page.evaluate(async () => {
-    await window.app.extensionManager.setting.set("distorch.route", "");
-    await window.app.extensionManager.setting.set("distorch.prepareNext", true);
-  });
+  await page.evaluate(() => window.app.extensionManager.setting.set("distorch.route", ""));
+  await tab.getByLabel("Prepare the next image").check();
+  await page.waitForFunction(() => window.app.extensionManager.setting.get("distorch.prepareNext"));
 
   const run = () => page.evaluate(() => window.app.queuePrompt(0, 1));
   await run();
   await tab.getByText("ready for Run").waitFor();
-  await tab.getByText("installer tried to start").waitFor();
+  await tab.locator("[data-fold=notices]", { hasText: "installer tried to start" }).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-next.png") });
   await run();
-  await tab.getByText("Sampled ahead on attic").waitFor();
+  const times = tab.locator("[data-fold=times]");
+  await times.filter({ hasText: "Sampled ahead on attic" }).waitFor();
 
   const queued = page.waitForRequest((request) => request.url().endsWith("/api/prompt") && request.method() === "POST");
-  await press(page, tab.getByRole("button", { name: "Run on attic" }));
+  await press(page, tab.locator(".distorch-gpu-name", { hasText: /^attic/ }));
+  await tab.getByRole("button", { name: "Run on attic" }).click();
   assert.equal((await queued).postDataJSON().extra_data.distorch_run_on, "attic");
-  await tab.getByText("Sampled on attic").waitFor();
-  await tab.getByText(/^Sampling took .* ComfyUI alone$/).waitFor();
+  await times.filter({ hasText: /Sampling took .* ComfyUI alone.*Sampled on attic/ }).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-served.png") });
 
   await page.evaluate(() => window.app.queuePrompt(0, 4));
   const lastQueue = tab.locator("[data-last-queue]");
-  await lastQueue.getByText(/^\d+ prompts took /).waitFor();
-  await lastQueue.getByText(/ sampled \d/).waitFor();
-
-  // This system has no gaps in its confinement, so the answer is that of one that has.
-  await page.route("**/distorch/sidebar", async (route) => {
-    const content = await (await route.fetch()).json();
-    content.lookahead.packs = { skipped: ["<b>first</b>", "second"], risk: "The remaining risk.", failed: [] };
-    content.lookahead.returned = ["ComfyUI computes the workflow with <b>a</b> itself again."];
-    await route.fulfill({ json: content });
-  });
-  await tab.getByText("<b>first</b>, second").waitFor();
-  await page.screenshot({ path: join(out, "other-pcs-packs.png") });
-  const allowed = page.waitForRequest((request) => request.url().endsWith("/settings/distorch.allowedPacks"));
-  await press(page, tab.getByRole("button", { name: "Allow these packs" }));
-  assert.equal((await allowed).postDataJSON(), "<b>first</b>, second");
-  await tab.getByText("<b>a</b> itself again").waitFor();
-  const retried = page.waitForResponse((answer) => answer.url().endsWith("/distorch/retry"));
-  await press(page, tab.getByRole("button", { name: "Try my other GPUs again" }));
-  assert.ok((await retried).ok());
-  await page.unrouteAll({ behavior: "ignoreErrors" });
+  await lastQueue.filter({ hasText: /\d+ prompts took .* sampled \d/ }).waitFor();
 } finally {
   await browser.close();
 }

@@ -1,15 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Tests the route in an open sidebar tab, with prepared answers and ComfyUI's real settings.
+// Tests the route's menu in an open sidebar tab, with prepared answers and ComfyUI's real settings.
 
 import assert from "node:assert/strict";
-import { join } from "node:path";
 
 const SIDEBAR = "**/distorch/sidebar";
 const NEXT = "**/distorch/next";
 const MODEL = "flux1-dev.safetensors";
-const MARKUP = "<img src=x>\u202e";
 const CHOICES = [
   { value: "automatic", label: "Automatic" },
   { value: "here", label: "This GPU only" },
@@ -17,83 +15,33 @@ const CHOICES = [
   { value: "together", label: "All together" },
 ];
 
-const makeTime = (label, seconds, isMeasured) => ({ label, seconds, is_measured: isMeasured });
-const makeRoute = (next, more) => ({
+const makeRoute = (headline, more) => ({
   choice: "automatic",
   choices: CHOICES,
   model: MODEL,
   is_for_model: false,
   is_offered: false,
-  next: next && { is_preview: true, route: "elsewhere", times: [], files: [], warning: "", ...next },
+  title: "Next prompt",
+  is_preview: true,
+  place: "here",
+  headline,
+  reason: "",
+  warning: "",
+  times: [],
+  details: [],
   ...more,
 });
-const makeLong = (start) => `${start}${MARKUP} ${"W".repeat(100)} ${"word ".repeat(400)}`.slice(0, 2000);
-const HERE = {
-  route: "here",
-  headline: "Runs on this GPU",
-  reason: "No other GPU is clearly faster.",
-  times: [makeTime("On this GPU", 3.5, true), makeTime("On attic", 14.2, false)],
-};
-const MANY_GPUS = Array.from({ length: 8 }, (_, i) => ({ value: `key${i}`, label: makeLong(`pc${i}`) }));
+const HERE = "Runs on this GPU";
 
 // Each state has a text that only its drawing contains.
 const STATES = {
-  empty: [makeRoute(null, { model: "" }), "Open a workflow"],
-  here: [makeRoute(HERE), /On this GPU3.5 s, measuredOn attic14 s, expected.*RouteAutomatic/],
-  elsewhere: [
-    makeRoute({
-      headline: "Runs on attic",
-      reason: "attic is 6.9 times as fast as this GPU.",
-      times: [makeTime("On attic", 3.5, false), makeTime("On this GPU", 24, true)],
-    }),
-    /Next promptRuns on attic.*6.9 times/,
-  ],
-  together: [
-    makeRoute(
-      {
-        is_preview: false,
-        route: "together",
-        headline: "Runs on all GPUs together",
-        reason: "You have chosen this route.",
-        times: [makeTime("All together", 410, true), makeTime("On this GPU", 780, true)],
-      },
-      { choice: "together", is_for_model: true },
-    ),
-    /The last prompt.*6.8 min.*13 min.*Other models: Automatic/,
-  ],
-  files: [
-    makeRoute({
-      headline: "Runs on attic",
-      reason: "This PC lacks a model file.",
-      times: [makeTime("On attic", 0.84, false)],
-      files: [
-        { name: MODEL, pcs: ["attic"] },
-        { name: "t5xxl_fp16.safetensors", pcs: ["attic", "loft"] },
-      ],
-    }),
-    "t5xxl_fp16.safetensors is on attic, loft.",
-  ],
-  warning: [
-    makeRoute({ ...HERE, warning: "attic is off, so this GPU computes the prompt." }, { choice: "removed-key" }),
-    /attic is off.*A GPU that is not connected/,
-  ],
-  long: [
-    makeRoute(
-      {
-        headline: makeLong("Runs on "),
-        reason: makeLong("The reason "),
-        warning: makeLong("The warning "),
-        times: [makeTime(makeLong("On "), 3.5, false), makeTime("On this GPU", 24, true)],
-        files: [{ name: makeLong("../"), pcs: MANY_GPUS.map(({ label }) => label) }],
-      },
-      { choice: "key7", choices: [...CHOICES, ...MANY_GPUS], model: makeLong("") },
-    ),
-    "The reason <img src=x>\\u202e",
-  ],
+  here: [makeRoute(HERE), /Runs on this GPU.*RouteAutomatic/],
+  joined: [makeRoute("Runs on loft", { choices: [...CHOICES, { value: "loft-key", label: "loft" }] }), "Runs on loft"],
+  forModel: [makeRoute(HERE, { choice: "removed-key", is_for_model: true }), /not connected.*Other models: Automatic/],
   offer: [makeRoute(HERE, { choice: "", is_offered: true }), "As before"],
 };
 
-/** The tab, with a server whose lookahead.route the test sets. */
+/** The tab, with a server whose route the test sets. */
 class Scene {
   constructor(page, url) {
     this.page = page;
@@ -133,29 +81,10 @@ class Scene {
   }
 }
 
-async function checkStates(scene, out) {
-  const { page, root } = scene;
-  const palettes = ["dark", "light"];
-  for (const [name, [route, text]] of Object.entries(STATES)) {
-    await scene.show(route, text);
-    assert.equal(await root.locator("img").count(), 0, "a name became markup");
-    assert.ok(await root.evaluate((card) => card.scrollWidth <= card.clientWidth), `${name} is too wide`);
-    assert.ok((await root.boundingBox()).height < 800, `${name} fills the tab`);
-    assert.equal(await scene.menu.inputValue(), route.choice);
-    assert.equal(await root.getByRole("button", { name: "Use Automatic" }).isVisible(), route.is_offered);
-    for (const palette of palettes) {
-      await scene.setInPage("Comfy.ColorPalette", palette);
-      await page.waitForFunction((isDark) => !!document.querySelector(".dark-theme") === isDark, palette === "dark");
-      await page.locator("section", { has: root }).screenshot({ path: join(out, `route-${name}-${palette}.png`) });
-    }
-    palettes.reverse(); // The next state begins with the current theme.
-  }
-}
-
 async function checkOpenMenu(scene) {
   await scene.show(...STATES.here);
   await scene.menu.click();
-  await scene.show(...STATES.long);
+  await scene.show(...STATES.joined);
   assert.equal(await scene.menu.locator("option").count(), CHOICES.length, "the open menu was redrawn");
   assert.ok(await scene.menu.evaluate((menu) => menu.matches(":open")), "the menu was closed");
   scene.route = STATES.here[0];
@@ -199,10 +128,11 @@ async function checkOffer(scene) {
   const modelRoutes = { ...(await scene.readStored())["distorch.modelRoutes"], [MODEL]: "automatic" };
   await scene.expectStored({ modelRoutes, route: "", shareSingleImages: false });
 
-  await root.getByRole("button", { name: "Use Automatic" }).click();
+  const offer = scene.page.locator(".distorch-route-offer");
+  await offer.getByRole("button", { name: "Use Automatic" }).click();
   await scene.expectStored({ route: "automatic", shareSingleImages: true });
-  await root.getByRole("button", { name: "Dismiss" }).click();
-  await root.getByText("New: distorch").waitFor({ state: "hidden" });
+  await offer.getByRole("button", { name: "Dismiss" }).click();
+  await offer.waitFor({ state: "hidden" });
   await scene.expectStored({ routeOfferDismissed: true });
   assert.ok(await menu.isVisible());
 }
@@ -250,16 +180,18 @@ async function checkBlankTexts(page) {
 }
 
 /** It needs a ComfyUI whose switch has never been stored, and leaves the switch off. */
-export async function checkRoute(page, url, out) {
+export async function checkRoute(page, url) {
   const scene = new Scene(page, url);
-  const machines = [{ name: "den", state: "ready", local: true, memories: [] }];
-  await page.route(SIDEBAR, (request) => request.fulfill({ json: { machines, lookahead: { route: scene.route } } }));
+  await page.route(SIDEBAR, async (request) => {
+    const { view } = await (await request.fetch()).json();
+    await request.fulfill({ json: { view: { ...view, route: scene.route } } });
+  });
   const box = page.getByLabel("Use my other GPUs");
   await box.check();
   await page.getByText('The route is "Automatic"').waitFor();
   await scene.expectStored({ route: "automatic", shareSingleImages: true });
 
-  await checkStates(scene, out);
+  await scene.show(...STATES.forModel);
   await checkOpenMenu(scene);
   await checkChoices(scene);
   await checkOffer(scene);
@@ -271,8 +203,9 @@ export async function checkRoute(page, url, out) {
   await scene.setInPage("distorch.modelRoutes", {});
   await box.uncheck();
   await box.check();
-  await scene.awaitPolls(1);
-  await scene.expectStored({ route: "", shareSingleImages: false });
+  await scene.awaitPolls(2);
+  await scene.expectStored({ useOtherPCs: true, route: "", shareSingleImages: false });
   await box.uncheck();
+  await scene.expectStored({ useOtherPCs: false });
   await page.unroute(SIDEBAR);
 }

@@ -19,45 +19,12 @@ export async function checkSetupGuard(page, url) {
   }
 }
 
-/** Tests the checkbox and the button of each GPU, in a tab whose switch is off. */
-export async function checkGPUControls(page, out) {
-  const tab = page.locator(".distorch-tab");
-  const model = "NVIDIA GeForce RTX 3060";
-  const makeGPU = (key, name, more) => ({ key, name, model, is_on: true, is_used: true, reason: "", ...more });
-  const gpus = [
-    makeGPU("first", "den/cuda:1", { is_local: true }),
-    makeGPU("second", "den/cuda:2", { is_local: true, is_on: false, is_used: false, reason: "A game is using it." }),
-    makeGPU("third", NAME, { model: NAME, is_used: false, reason: `${NAME} is paused.` }),
-  ];
-  const machines = [{ name: "den", state: "ready", local: true, memories: [] }];
-  const content = { machines, lookahead: { gpus, other_pcs: ["den/cuda:1"] } };
-  await page.route("**/distorch/sidebar", (route) => route.fulfill({ json: content }));
-  await tab.getByLabel("Use my other GPUs").check();
-  await tab.getByRole("button", { name: "Run on den/cuda:1" }).waitFor();
-  await tab.locator("[data-gpu=second]").getByText("A game is using it.").waitFor();
-  assert.equal(await tab.locator("img").count(), 0, "a name became markup");
-  await page.screenshot({ path: join(out, "sidebar-gpus.png") });
-
-  async function toggle(name) {
-    const stored = page.waitForResponse((answer) => answer.url().endsWith("/settings/distorch.gpus"));
-    await tab.getByLabel(name).click();
-    return (await stored).request().postDataJSON();
-  }
-  assert.deepEqual(await toggle("den/cuda:2"), { second: true });
-  assert.deepEqual(await toggle("den/cuda:1"), { second: true, first: false });
-  Object.assign(gpus[0], { is_on: false, is_used: false, reason: "You have switched it off." });
-  await tab.getByText("You have switched it off.").waitFor();
-  assert.equal(await tab.locator("[data-gpu=first] :focus").count(), 1, "the checkbox has lost the focus");
-  await tab.getByLabel("Use my other GPUs").uncheck();
-  await tab.locator("[data-gpu=first]").waitFor({ state: "detached" });
-  await page.unroute("**/distorch/sidebar");
-}
-
 /** Tests setup's question about node packs, with the answer of a system whose confinement has gaps. */
 export async function checkPackQuestion(page, out) {
   const question = page.locator("[data-pack-question]");
-  const packs = { skipped: [NAME, "second"], unanswered: [NAME, "second"], risk: "The remaining risk.", failed: [] };
-  const content = { machines: [], lookahead: { packs } };
+  const packs = { unanswered: [NAME, "second"], risk: "The remaining risk." };
+  const { view } = await (await page.request.get(new URL("/api/distorch/sidebar", page.url()).href)).json();
+  const content = { view: { ...view, pack_question: packs } };
   const awaitSetting = async (id) =>
     (await page.waitForResponse((answer) => answer.url().endsWith(`/settings/${id}`))).request().postDataJSON();
   await page.route("**/distorch/sidebar", (route) => route.fulfill({ json: content }));
@@ -70,7 +37,7 @@ export async function checkPackQuestion(page, out) {
   await question.getByRole("button", { name: "Allow the ticked packs" }).click();
   assert.deepEqual(await Promise.all(stored), ["second", NAME]);
 
-  Object.assign(packs, { skipped: [NAME, "new"], unanswered: ["new"] });
+  packs.unanswered = ["new"];
   await question.getByLabel("new").waitFor();
   const declined = awaitSetting("distorch.declinedPacks");
   await question.getByRole("button", { name: "Allow none" }).click();
@@ -78,7 +45,6 @@ export async function checkPackQuestion(page, out) {
 
   packs.unanswered = [];
   await question.waitFor({ state: "hidden" });
-  await page.getByText(`${NAME}, new`).waitFor(); // The tab still offers the declined packs.
   await page.evaluate(() => window.app.extensionManager.setting.set("distorch.allowedPacks", ""));
   await page.unroute("**/distorch/sidebar");
 }

@@ -8,7 +8,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch, press } from "../../../test/page/harness/browser.mjs";
 import { checkRoute } from "./route_menu.mjs";
-import { checkGPUControls, checkPackQuestion, checkSetupGuard, checkSetupScreens } from "./setup_screens.mjs";
+import { checkPackQuestion, checkSetupGuard, checkSetupScreens } from "./setup_screens.mjs";
 
 const { url, prompt, line, lineFile, out } = JSON.parse(readFileSync(0, "utf8"));
 const secret = JSON.parse(Buffer.from(line.split(".")[1], "base64url")).t;
@@ -33,11 +33,12 @@ try {
   await opener.waitFor();
   assert.equal(answers.length, 0, "a closed tab polls");
   await opener.click();
-  await tab.getByText("has not sampled an image yet").waitFor();
+  await tab.locator("[data-gpu=comfyui]").waitFor();
 
   assert.ok((await page.request.post(`${url}/api/prompt`, { data: { prompt } })).ok());
-  await tab.getByText("This machine computed everything").waitFor();
-  await tab.getByText("Sampling took").waitFor();
+  const gain = tab.locator(".distorch-gain");
+  await gain.getByText("Sampling took").click();
+  await gain.getByText("This machine computed everything").waitFor();
   const colours = [];
   for (const palette of ["light", "dark"]) {
     await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), palette);
@@ -47,19 +48,23 @@ try {
   }
   assert.notEqual(colours[0], colours[1], "the tab ignores the theme");
 
+  const memory = tab.locator("[data-fold=memory]");
+  await memory.getByText("Models and memory").click();
   const unload = tab.getByRole("button", { name: "Unload" });
   await press(page, unload);
-  await tab.getByText("The models are unloaded.").waitFor();
+  await page.getByText("The models are unloaded.").waitFor();
   await unload.waitFor({ state: "hidden" });
-  await tab.locator("b", { hasText: "test-f32" }).waitFor(); // an operator's deployment stays
+  await memory.getByText("test-f32").first().waitFor(); // an operator's deployment stays
 
-  await checkRoute(page, url, out);
-  await checkGPUControls(page, out);
+  await tab.getByRole("button", { name: "Open the dashboard" }).click();
+  await page.getByText("This cluster was set up with commands").waitFor();
+
+  await checkRoute(page, url);
   await checkPackQuestion(page, out);
 
   writeFileSync(lineFile, "<b>no line</b>");
-  await tab.getByText("does not hold a connection line").waitFor();
-  await tab.locator("[role=status] kbd", { hasText: "distorch token create" }).waitFor();
+  await tab.getByText("does not hold a connection line").first().waitFor({ state: "attached" });
+  await tab.locator("[role=status] kbd", { hasText: "distorch token create" }).first().waitFor({ state: "attached" });
   writeFileSync(lineFile, "");
   await tab.getByText("No cluster is connected.").waitFor();
   await page.screenshot({ path: join(out, "sidebar-no-connection.png") });

@@ -44,10 +44,18 @@ try {
   await check(slowHere);
   await dialog.locator("img").evaluateAll((images) => Promise.all(images.map((image) => image.decode())));
   await shoot("result");
-  assert.deepEqual(await dialog.getByRole("rowheader").allTextContents(), ["ComfyUI alone", "attic", "Whole cluster"]);
+  assert.deepEqual(await dialog.getByRole("rowheader").allTextContents(), [
+    "ComfyUI alone",
+    "attic",
+    "All GPUs together",
+  ]);
   assert.equal(await dialog.locator("img").count(), 6);
   await click(dialog, "Close");
 
+  await tab
+    .locator(".distorch-check-verdict")
+    .getByText(/^Passed: .* on attic, and a queue can be up to/)
+    .waitFor();
   await click(tab, "Last result");
   const stored = page.waitForRequest((request) => request.url().endsWith("/settings/distorch.shareSingleImages"));
   await dialog.getByLabel("Also share single images").check();

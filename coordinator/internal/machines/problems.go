@@ -24,7 +24,11 @@ func (m *Machine) addProblems(in Input, r *pb.NodeRecord) {
 	all := Problems(in, r)
 	m.Condition = problems.Condition(r, all)
 	for _, f := range all {
-		m.Problems = append(m.Problems, Finding{Severity: problems.Severity(f), Check: f.GetCheck(), Text: f.GetText() + ".", Fix: fixSentence(f.GetMend())})
+		finding := Finding{Severity: problems.Severity(f), Check: f.GetCheck(), Text: f.GetText() + ".", Fix: fixSentence(f.GetMend())}
+		if f.GetCheck() == problems.CheckPause { // ComfyUI's tab tells the owner's pause from an automatic one by this code.
+			finding.Subject = r.GetPause().GetCause()
+		}
+		m.Problems = append(m.Problems, finding)
 	}
 }
 

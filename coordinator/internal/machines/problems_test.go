@@ -19,7 +19,7 @@ func TestMachinesThatCannotHelp(t *testing.T) {
 	if c := v.Cluster; !strings.HasPrefix(c.Headline, "1 of 3 machines is ready.") || len(c.Troubles) != 1 || c.Troubles[0].Fix != "On attic: `distorch firewall allow`." {
 		t.Errorf("%+v", c)
 	}
-	if shed := v.Machines[2]; shed.State != Ready || shed.Condition != "paused" || len(shed.Problems) != 1 {
+	if shed := v.Machines[2]; shed.State != Ready || shed.Condition != "paused" || len(shed.Problems) != 1 || shed.Problems[0].Subject != "owner" {
 		t.Errorf("%+v", shed)
 	}
 }

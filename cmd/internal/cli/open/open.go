@@ -35,6 +35,7 @@ type openCommand struct {
 	url            string
 	phone          bool
 	connectionFile string
+	isPipe         bool
 }
 
 // Commands returns the top-level commands of this package.
@@ -69,7 +70,8 @@ distorch open --phone`,
 	flags.StringVar(&c.url, "url", "", "print a link for the Ingress or proxy at this `address`, and exit; page.origins must list it")
 	flags.BoolVar(&c.phone, "phone", false, "print a watch-only link to page.listen as a QR code, and exit")
 	flags.StringVar(&c.connectionFile, "connection-file", "", "`file` with a connection line to use instead of the operator's identity; - reads standard input")
-	help.Advanced(flags, "scopes", "url")
+	flags.BoolVar(&c.isPipe, "pipe", false, "for the node pack: start no browser, and end when standard input closes")
+	help.Advanced(flags, "scopes", "url", "pipe")
 	if err := cmd.RegisterFlagCompletionFunc("scopes", cobra.FixedCompletions(linkScopes(), cobra.ShellCompDirectiveNoFileComp)); err != nil {
 		panic(err) // the flag exists and has no other completion
 	}
@@ -89,6 +91,9 @@ func (c *openCommand) run(cmd *cobra.Command) error {
 		return err
 	}
 	defer disconnect()
+	if c.isPipe {
+		return serveUntilInputEnds(cmd.Context(), c.Env, cluster, c.options)
+	}
 	if c.url == "" && !c.phone {
 		return Serve(cmd.Context(), c.Env, cluster, c.options)
 	}
@@ -121,6 +126,9 @@ func (c *openCommand) checkFlags() error {
 	}
 	if c.phone && c.url != "" || c.options.Port != 0 && (c.phone || c.url != "") {
 		return errors.New("--port, --url and --phone each name another place for the page; give one of them")
+	}
+	if c.isPipe && (c.phone || c.url != "" || c.connectionFile == "-") {
+		return errors.New("--pipe serves the page here and needs standard input; leave out --phone, --url and --connection-file -")
 	}
 	for _, scope := range c.options.Scopes {
 		if err := output.OneOf(scope, linkScopes()); err != nil {

@@ -174,3 +174,15 @@ func TestQRCodeHasQuietZoneAndFinderPattern(t *testing.T) {
 		t.Errorf("%v:\n%s", err, strings.Join(rows, "\n"))
 	}
 }
+
+func TestPipeEndsWithItsInput(t *testing.T) {
+	_, address, cfg := startCoordinator(t, "first", "")
+	cluster := &Cluster{upstream: client.NewUpstream([]string{address}, cfg), createCode: func(context.Context, []string) (*pb.CreateLinkResponse, error) {
+		return &pb.CreateLinkResponse{Code: "code"}, nil
+	}}
+	var stdout strings.Builder
+	env := &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: &stdout, Stderr: io.Discard}
+	if err := serveUntilInputEnds(t.Context(), env, cluster, Options{}); err != nil || !strings.HasSuffix(stdout.String(), "/#code\n") {
+		t.Errorf("it printed %q and returned %v", stdout.String(), err)
+	}
+}

@@ -1,0 +1,127 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes what each GPU is doing now, for its row in the tab."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ...prompts.plan import Plan
+from . import outlook
+from .estimates import TOGETHER
+from .forecast import HERE
+from .job import Job, Purpose
+from .pace import Pace
+from .queued import Queued, Running
+from .state import State
+
+
+class Kind(str, enum.Enum):
+    CURRENT = "current"  # It computes the running prompt.
+    TOGETHER = "together"  # It computes the running prompt with the other GPUs.
+    WAITING = "waiting"  # ComfyUI waits while another GPU computes the running prompt.
+    QUEUED = "queued"  # It computes a prompt before that prompt's turn.
+    NEXT = "next"  # It computes the prompt that Run would queue.
+    LOADING = "loading"
+    WARM_UP = "warm_up"  # It repeats an ended prompt, to be ready for the next queue.
+    TEST = "test"
+    FINISHED = "finished"  # It is idle, and its result waits for the prompt's turn.
+    PREPARED = "prepared"  # It is idle, and its result waits for Run.
+
+
+class Activity(NamedTuple):
+    kind: Kind
+    label: str = ""  # The start of the prompt's text.
+    step: int = 0
+    steps: int = 0
+    seconds_left: float | None = None  # None if it is not known.
+
+
+class Copy(NamedTuple):
+    """The progress of the model files that a PC is copying."""
+
+    node: str
+    copied_bytes: int
+    total_bytes: int
+    seconds_left: float = 0.0  # 0 if it is not known.
+    failure: str = ""  # A clause such as "attic could not copy the model", if the copy has stopped.
+    error: str = ""
+
+    def describe(self) -> str:
+        """Returns a clause."""
+        if self.failure:
+            return f"{self.failure}: {self.error}"
+        time_left = f", about {describe_time_left(self.seconds_left)}" if self.seconds_left else ""
+        return f"{self.node} is copying the models: {100 * self.copied_bytes // self.total_bytes} %{time_left}"
+
+
+def describe_time_left(seconds: float) -> str:
+    return f"{seconds / 60:.0f} min left" if seconds >= 90 else f"{max(1, math.ceil(seconds))} s left"
+
+
+def find_activities(state: State, find_label: Callable[[Queued], str]) -> dict[str, Activity]:
+    """Returns the activities by GPU name. HERE is ComfyUI's own GPU. A GPU without work or a result has no entry."""
+    activities = {job.gpu: Activity(Kind.TEST) for job in state.tests if job.gpu}
+    # A later entry replaces an earlier one, so a GPU's present work wins over its finished work.
+    for job in sorted(state.jobs.values(), key=lambda job: (not job.is_done, not job.is_delivering)):
+        if job.gpu and (kind := _classify(state, job)):
+            activities[job.gpu] = _describe_job(state, job, kind, find_label(job.item))
+    if state.running is not None:
+        activities |= _describe_running(state, state.running, find_label(state.running.item))
+    elif state.is_executing:
+        activities[HERE] = Activity(Kind.CURRENT)
+    return activities
+
+
+def _classify(state: State, job: Job) -> Kind | None:
+    is_current = state.running is not None and state.running.item.plan.key == job.plan.key
+    is_queued = any(item.plan.key == job.plan.key for item in state.window)
+    if job.is_done:
+        if not job.has_sampled or is_current:
+            return None
+        return Kind.PREPARED if state.is_guess(job) else Kind.FINISHED if is_queued else None
+    if job.is_loading:
+        return Kind.LOADING
+    if state.is_guess(job):
+        return Kind.NEXT
+    if job.purpose is Purpose.WARM_UP and not is_queued and not (state.running and state.running.job is job):
+        return Kind.WARM_UP
+    return Kind.CURRENT if is_current else Kind.QUEUED
+
+
+def _describe_job(state: State, job: Job, kind: Kind, label: str) -> Activity:
+    if job.is_done or job.is_loading:
+        return Activity(kind, label)
+    seconds_left = state.ready_in(job) if _has_forecast(state, job.plan, job.gpu, job.pace) else None
+    return Activity(kind, label, job.pace.done, job.pace.count_steps(job.plan), seconds_left)
+
+
+def _has_forecast(state: State, plan: Plan, gpu: str, pace: Pace) -> bool:
+    """Returns False before the GPU has been timed with this model, and while a step is overdue."""
+    is_timed = pace.is_timed or state.forecast.is_measured(plan, gpu)
+    return is_timed and not state.forecast.is_stalled(state.now, plan, gpu, pace)
+
+
+def _describe_running(state: State, running: Running, label: str) -> dict[str, Activity]:
+    """A GPU that computes the running prompt as a job is left to that job."""
+    plan = running.item.plan
+    if plan.is_empty:
+        return {HERE: Activity(Kind.CURRENT, label)}
+    job = running.job if running.is_placed else state.jobs.get(plan.key)
+    if job is not None and job.gpu and not job.is_done:
+        return {HERE: Activity(Kind.WAITING, label)}
+    place = running.gpu or running.chosen_gpu or running.route.place
+    seconds_left = outlook.forecast_first_turn(state) if _has_forecast(state, plan, place, running.pace) else None
+    activity = Activity(Kind.CURRENT, label, running.pace.done, running.pace.count_steps(plan), seconds_left)
+    if job is not None:  # ComfyUI only takes over the finished steps.
+        return {HERE: activity}
+    if place == TOGETHER:
+        return dict.fromkeys((HERE, *state.household.others), activity._replace(kind=Kind.TOGETHER))
+    if place != HERE:
+        return {HERE: Activity(Kind.WAITING, label), place: activity}
+    # distorch's loaders compute on the GPUs of their first replica.
+    return dict.fromkeys((HERE, *state.find_candidates(plan).home), activity)

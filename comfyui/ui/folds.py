@@ -1,0 +1,112 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Builds the folded sections of the tab. All functions are pure. Their input is the content of sidebar.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..lookahead.core.options import LIST_FILE
+from .gpu_rows import Content
+from .view import (
+    RETRY_WORKFLOW,
+    Action,
+    Bar,
+    Button,
+    Fold,
+    Item,
+    Tone,
+    compare_times,
+    keep_if_long,
+    make_details,
+    shorten,
+    shorten_name,
+)
+
+# The rows of the GPUs show the problems of these checks if a PC cannot help.
+CHECKS_IN_ROWS = ("pause", "node", "port", "card")
+MAX_FIX_CHARACTERS = 260  # A longer fix is folded.
+MAX_UNKNOWN_ENTRIES = 10
+UNKNOWN_ENTRY_FIX = "Write a node's class or a pack's folder name on each line, without quotes, commas or slashes."
+
+
+def build_folds(content: Content) -> tuple[Fold, ...]:
+    notices = sorted(_list_notices(content), key=lambda item: item.tone is Tone.IDLE)
+    tone = Tone.WARNING if notices and notices[0].tone is not Tone.IDLE else Tone.IDLE
+    folds = (
+        Fold("notices", "Notices", tuple(notices), str(len(notices)), tone),
+        Fold("records", "Where prompts ran", tuple(map(_describe_record, content["lookahead"].get("records", [])[::-1]))),
+        Fold("times", "Times", tuple(_list_times(content))),
+        Fold("memory", "Models and memory", (*_list_models(content), *map(_describe_machine, content["machines"]))),
+    )
+    return tuple(fold for fold in folds if fold.items)
+
+
+def make_notice(text: str, tone: Tone, fix: str = "", *buttons: Button) -> Item:
+    """Returns a notice with a short title. The whole of a long text is folded."""
+    lines = make_details(fix if len(fix) <= MAX_FIX_CHARACTERS else "")
+    details = make_details(keep_if_long(text), fix if fix not in lines else "")
+    return Item(shorten(text), tone=tone, lines=lines, buttons=buttons, details=details)
+
+
+def _list_notices(content: Content) -> Iterator[Item]:
+    lookahead = content["lookahead"]
+    for machine in content["machines"]:
+        for problem in machine.get("problems") or []:
+            if machine["local"] or not (machine.get("condition") and problem.get("check") in CHECKS_IN_ROWS):
+                tone = Tone.IDLE if problem["severity"] == "note" else Tone.WARNING
+                yield make_notice(problem["text"], tone, problem.get("fix", ""))
+    for text in content.get("turned_off", []):
+        yield make_notice(text, Tone.WARNING)
+    for text in lookahead.get("returned", []):
+        yield make_notice(text, Tone.WARNING, "", RETRY_WORKFLOW)
+    if setback := lookahead.get("setback"):
+        yield make_notice(setback, Tone.IDLE)
+    if entries := lookahead.get("unknown_entries"):
+        names = ", ".join(map(shorten_name, entries[:MAX_UNKNOWN_ENTRIES]))
+        more = f" and {len(entries) - MAX_UNKNOWN_ENTRIES} more" if len(entries) > MAX_UNKNOWN_ENTRIES else ""
+        yield make_notice(f"These lines of {LIST_FILE} match no node or pack: {names}{more}", Tone.WARNING, UNKNOWN_ENTRY_FIX)
+    packs = lookahead.get("packs", {})
+    if skipped := [name for name in packs.get("skipped", []) if name not in packs["unanswered"]]:
+        allow = Button("Allow these packs", Action.ALLOW_PACKS, tuple(skipped))
+        yield make_notice(f"These packs run only in ComfyUI: {', '.join(skipped)}.", Tone.IDLE, packs["risk"], allow)
+    for text in packs.get("failed", []):
+        yield make_notice(text, Tone.IDLE)
+
+
+def _describe_record(record: Content) -> Item:
+    value = f"{record['seconds']:.1f} s" if record["has_succeeded"] else "not finished"
+    return Item(shorten_name(record["machine"]) or "This GPU", value, lines=make_details(record["reason"]))
+
+
+def _list_times(content: Content) -> Iterator[Item]:
+    if image := content.get("image"):
+        yield Item(f"Last image: {image['headline']}", bars=compare_times(image["rows"]), lines=make_details(image["detail"]))
+    if comparison := content.get("comparison"):
+        options = (option[field] for option in comparison["options"] for field in ("text", "detail"))
+        yield Item(comparison["title"], bars=compare_times(comparison["rows"]), lines=make_details(comparison["text"], *options))
+
+
+def _list_models(content: Content) -> Iterator[Item]:
+    models = content["models"]
+    for model in models:
+        yield Item(shorten(model["title"]), shorten_name(model["state_text"]), lines=make_details(model["text"]))
+    if any(model.get("cached") for model in models):
+        yield Item("", lines=("Unloaded models load again on their next use.",), buttons=(Button("Unload", Action.UNLOAD),))
+
+
+def _format_size(size: float) -> str:
+    return f"{size / 2**30:.1f} GiB" if size >= 2**30 else f"{size / 2**20:.0f} MiB"
+
+
+def _describe_machine(machine: Content) -> Item:
+    memories = [memory for memory in machine.get("memories") or [] if memory.get("total_bytes")]
+    bars = tuple(
+        Bar(1 - each["free_bytes"] / each["total_bytes"], shorten_name(each["name"]), f"{_format_size(each['free_bytes'])} free")
+        for each in memories
+    )
+    owners = (owner for memory in memories for owner in memory["owners"] if owner.get("deployment"))
+    lines = tuple(f"{shorten(owner['label'])}: {_format_size(owner['bytes'])}" for owner in owners)
+    value = "this PC" if machine["local"] else "not connected" if machine.get("state") == "missing" else ""
+    return Item(shorten_name(machine["name"]), value, bars=bars, lines=lines)

@@ -1,0 +1,158 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Builds the view of the sidebar tab from the content of sidebar.py. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..checking.workflow_verdict import name_gpus
+from ..gain import wording
+from . import folds, gpu_rows
+from .gpu_rows import USE_OTHER_GPUS, Content
+from .view import (
+    SAVE_REPORT,
+    Action,
+    Bar,
+    Button,
+    Choice,
+    Gain,
+    Item,
+    PackQuestion,
+    Route,
+    Switch,
+    Tone,
+    View,
+    compare_times,
+    keep_if_long,
+    make_details,
+    shorten,
+    shorten_name,
+)
+
+PREPARE_NEXT = "distorch.prepareNext"
+PREPARE_NEXT_HINT = "An idle GPU computes it while you look at the last one, so Run is almost instant."
+NO_GAIN = Gain("Measured gain", "", "Queue several prompts to see how much faster they finish.")
+MINUTES_FROM_SECONDS = 600
+MAX_SHARES = 3  # The gain names so many GPUs. Its details name all.
+
+
+def build_view(content: Content) -> View:
+    if content["state"] != "ready":
+        return _build_problem_view(content)
+    lookahead = content["lookahead"]
+    settings = content["settings"]
+    packs = lookahead.get("packs", {})
+    rows = gpu_rows.build_rows(content)
+    is_used = settings["uses_other_gpus"] and len(rows) > 1 and not lookahead.get("obstacle")
+    prepare_next = Switch(PREPARE_NEXT, "Prepare the next image", settings["prepares_next"], PREPARE_NEXT_HINT)
+    return View(
+        pack_question=PackQuestion(tuple(packs.get("unanswered", ())), packs.get("risk", "")),
+        switch=Switch(USE_OTHER_GPUS, "Use my other GPUs", settings["uses_other_gpus"]),
+        alerts=tuple(_list_alerts(content)),
+        rows=rows,
+        route=_describe_route(lookahead["route"]) if settings["uses_other_gpus"] and lookahead.get("route") else None,
+        gain=_describe_gain(content) or (NO_GAIN if is_used else None),
+        prepare_next=prepare_next if is_used or settings["prepares_next"] else None,
+        check=_describe_check(content.get("workflow_check"), lookahead.get("other_pcs", [])),
+        links=(Button("Open the dashboard", Action.OPEN_DASHBOARD), SAVE_REPORT),
+        folds=folds.build_folds(content),
+    )
+
+
+def _build_problem_view(content: Content) -> View:
+    """Without a problem, the setup screen says what to do."""
+    alerts = [folds.make_notice(text, Tone.WARNING) for text in content.get("turned_off", [])]
+    if problem := content.get("problem"):
+        fix = f"{problem['fix']} `{problem['command']}`" if problem["command"] else problem["fix"]
+        alerts.insert(0, folds.make_notice(problem["what"], Tone.WARNING, fix))
+    return View(alerts=tuple(alerts), links=(SAVE_REPORT,))
+
+
+def _list_alerts(content: Content) -> Iterator[Item]:
+    """Yields the problems that belong to no single GPU."""
+    lookahead = content["lookahead"]
+    if waiting := content.get("waiting"):
+        yield folds.make_notice("The running prompt waits.", Tone.WARNING, waiting)
+    if not content["settings"]["uses_other_gpus"] and not lookahead.get("failures"):
+        return
+    if obstacle := lookahead.get("obstacle"):
+        yield folds.make_notice("This ComfyUI cannot use other GPUs.", Tone.FAULT, obstacle)
+    listed = {gpu["name"] for gpu in lookahead.get("gpus", [])}
+    for failure in lookahead.get("failures", []):
+        if listed.isdisjoint(failure["gpus"]):
+            status = gpu_rows.describe_failure(failure)
+            yield Item(status.text, tone=status.tone, buttons=status.buttons, details=status.details)
+
+
+def _describe_route(route: Content) -> Route:
+    menu = {name: route[name] for name in ("choice", "model", "is_for_model", "is_offered")}
+    choices = tuple(Choice(choice["value"], shorten(choice["label"])) for choice in route["choices"])
+    upcoming = route["next"]
+    if upcoming is None:
+        return Route(**menu, choices=choices, title="Next prompt", reason="Open a workflow to see where it will run.")
+    files = (f"{file['name']} is on {', '.join(file['pcs']) or 'another PC'}." for file in upcoming["files"])
+    return Route(
+        **menu,
+        choices=choices,
+        title="Next prompt" if upcoming["is_preview"] else "Last prompt, new seed",
+        is_preview=upcoming["is_preview"],
+        place=upcoming["route"],
+        headline=shorten_name(upcoming["headline"]),
+        reason=shorten(upcoming["reason"]),
+        warning=shorten(upcoming["warning"]),
+        times=_compare_route_times(upcoming["times"]),
+        details=make_details(keep_if_long(upcoming["reason"]), keep_if_long(upcoming["warning"]), *files),
+    )
+
+
+def _compare_route_times(times: list[Content]) -> tuple[Bar, ...]:
+    """All times have one unit, which keeps them comparable."""
+    is_in_minutes = any(time["seconds"] >= MINUTES_FROM_SECONDS for time in times)
+    rows = []
+    for time in times:
+        count = time["seconds"] / 60 if is_in_minutes else time["seconds"]
+        number = f"{count:.{2 if count < 1 else 1 if count < 10 else 0}f}"
+        text = f"{number} {'min' if is_in_minutes else 's'}, {'measured' if time['is_measured'] else 'expected'}"
+        rows.append({"label": time["label"], "time": time["seconds"], "text": text})
+    return compare_times(rows)
+
+
+def _describe_gain(content: Content) -> Gain | None:
+    """Returns the last queue, or else the last image."""
+    queue = content.get("last_queue")
+    measured = queue or content.get("image")
+    if not measured:
+        return None
+    times = [row["time"] for row in measured["rows"]]
+    ratio = wording.describe_ratio(*times) if times else ""
+    duration = measured["headline"].removesuffix(f", {ratio}")
+    counts = list(queue["shares"].items()) if queue else []
+    places = {name: "here" if name == measured["own_label"] else f"on {shorten_name(name)}" for name, _ in counts}
+    shares = ", ".join(f"{round(count, 1):g} {places[name]}" for name, count in counts[:MAX_SHARES])
+    shares += ", …" if len(counts) > MAX_SHARES else ""
+    if ratio:
+        text = f"{duration}: {shares}." if shares else f"{duration}."
+    else:
+        text = f"{shares}. No comparison with ComfyUI alone." if shares else "No comparison with ComfyUI alone."
+    return Gain(
+        title="Last queue" if queue else "Last image",
+        headline=ratio[:1].upper() + ratio[1:] or duration,
+        text=shorten(text),
+        is_queue=bool(queue),
+        times=compare_times(measured["rows"]),
+        details=make_details(measured["detail"]),
+    )
+
+
+def _describe_check(result: Content | None, names: list[str]) -> Item | None:
+    """result is the latest one of Check with my workflow, and names are the usable GPUs."""
+    start = Button("Check with my workflow", Action.START_CHECK)
+    if result is None:
+        question = f"Does your workflow give the same image on {name_gpus(list(map(shorten_name, names)))}, and how fast?"
+        return Item(question, buttons=(start,)) if names else None
+    if result["activity"]:
+        return Item(shorten(result["activity"]), tone=Tone.BUSY, bars=(Bar(None),))
+    tone = Tone.READY if result["has_passed"] else Tone.WARNING
+    return Item(shorten(result["verdict"], 200), tone=tone, buttons=(start, Button("Last result", Action.SHOW_CHECK)))
