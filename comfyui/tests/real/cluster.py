@@ -90,8 +90,9 @@ class Cluster:
         return {n["name"] for n in json.loads(self.command("nodes", "-o", "json"))}
 
     def plan_nodes(self, deployment: str) -> list:
-        """Names of the nodes of its stages, in order."""
-        return [s["node"] for s in self.status(deployment)["plan"]["stages"]]
+        """Returns the nodes of its stages, in order. An unloaded deployment has none."""
+        plan = self.status(deployment)["plan"]
+        return [s["node"] for s in plan["stages"]] if plan else []
 
     def wait_until(self, what: str, condition, seconds: float = 60):
         return wait_for(what, seconds, condition, 0.2)
