@@ -28,7 +28,8 @@ func TestRepairUsesTheNewestIntactBackup(t *testing.T) {
 	if err := RestoreIntact(t.Context(), dir, now, quiet); err != nil {
 		t.Fatal(err)
 	}
-	if !exists(filepath.Join(nameAsideFolder(dir, now), "etcd/marker")) || exists(filepath.Join(dir.Path(), "etcd/marker")) {
+	if !exists(filepath.Join(nameAsideFolder(dir, now), "etcd/marker")) ||
+		exists(filepath.Join(dir.Path(), "etcd/marker")) {
 		t.Error("the damaged state was not moved aside")
 	}
 

@@ -42,7 +42,10 @@ func TestTypedAddresses(t *testing.T) {
 			t.Errorf("%q: got %q, %v, want %q", text, got, err, want)
 		}
 	}
-	for text, want := range map[string]string{"http://[fd00::1]:8188/": "[fd00::1]:7801", "pc-01.local.": "pc-01.local:7801"} {
+	for text, want := range map[string]string{
+		"http://[fd00::1]:8188/": "[fd00::1]:7801",
+		"pc-01.local.":           "pc-01.local:7801",
+	} {
 		if got, err := ParseAddress(text); got != want {
 			t.Errorf("%q: got %q, %v, want %q", text, got, err, want)
 		}

@@ -35,7 +35,9 @@ func (s *localSystem) describeDamage() *flow.Damage {
 }
 
 func (s *localSystem) restoreDatabase(ctx context.Context) error {
-	return s.changeStoppedMachine(func(dir identity.Dir) error { return backup.RestoreIntact(ctx, dir, time.Now(), s.Log) })
+	return s.changeStoppedMachine(func(dir identity.Dir) error {
+		return backup.RestoreIntact(ctx, dir, time.Now(), s.Log)
+	})
 }
 
 func (s *localSystem) resetDatabase(context.Context) error {

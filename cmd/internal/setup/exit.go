@@ -69,5 +69,6 @@ func (s *localSystem) explainExit(code int, status, lastLine string) childExit {
 			return newExit(exitBlocked, what, "Delete the file "+path+".")
 		}
 	}
-	return newExit(exitCrashed, what, "If this continues, report it with the file "+filepath.Join(dataDir, "recent.log")+".")
+	log := filepath.Join(dataDir, "recent.log")
+	return newExit(exitCrashed, what, "If this continues, report it with the file "+log+".")
 }

@@ -53,10 +53,10 @@ func TestOnlyAStalledChildIsRestarted(t *testing.T) {
 		advance(4 * time.Minute)
 		requireEqual(t, "starts during a virus scan", pc.get().starts, 1)
 		advance(2 * time.Minute)
-		requireEqual(t, "starts of a child that never answers", pc.set(func(s *fakeState) { s.isFrozen = false }).starts, 2)
+		requireEqual(t, "starts without an answer", pc.set(func(s *fakeState) { s.isFrozen = false }).starts, 2)
 		advance(time.Hour)
 		u.see(screen.Starting, "measures")
-		requireEqual(t, "starts during a measurement", pc.set(func(s *fakeState) { s.isUnregistered = false }).starts, 2)
+		requireEqual(t, "starts while measuring", pc.set(func(s *fakeState) { s.isUnregistered = false }).starts, 2)
 		u.see(screen.Ready, "")
 		pc.set(func(s *fakeState) { s.isUnregistered = true })
 		advance(6 * time.Minute)
@@ -148,7 +148,8 @@ func TestDamagedDatabase(t *testing.T) {
 		u.see(screen.Ready, "")
 		u.requireRefusal(flow.ResetDatabase, "")
 	})
-	simulate(t, fakeState{crash: &childExit{reason: exitBlocked, damage: &flow.Damage{}}}, func(t *testing.T, pc *fakePC) {
+	crash = &childExit{reason: exitBlocked, damage: &flow.Damage{}}
+	simulate(t, fakeState{crash: crash}, func(t *testing.T, pc *fakePC) {
 		u := pc.openPaired(flow.First)
 		u.see(screen.Failed, "no intact backup")
 		u.requireRefusal(flow.RestoreBackup, "")
@@ -162,7 +163,8 @@ func TestExitCodesDecideTheRemedy(t *testing.T) {
 	flags := filepath.Join(s.Config.DataDir, SavedFlagsFile)
 	os.WriteFile(flags, nil, 0o600)
 	explain := func(cause error) childExit {
-		return s.explainExit(max(1, FindExitCode(fmt.Errorf("start: %w", cause))), "exit status", "distorch: "+cause.Error())
+		code := max(1, FindExitCode(fmt.Errorf("start: %w", cause)))
+		return s.explainExit(code, "exit status", "distorch: "+cause.Error())
 	}
 	requireEqual(t, "damage", explain(&store.DamagedError{}).damage != nil, true)
 	requireEqual(t, "damage by its text", explain(errors.New((&store.DamagedError{}).Error())).damage, nil)
@@ -204,7 +206,8 @@ func TestOldEntryOfAReinstalledPC(t *testing.T) {
 			cluster.Others = append(cluster.Others, flow.Node{Name: name, IsAbsent: isAbsent})
 		}
 		var labels []string
-		for _, a := range flow.Describe(flow.Facts{Role: flow.First, HasPeers: true, Child: flow.Child{Cluster: cluster}}).Actions {
+		facts := flow.Facts{Role: flow.First, HasPeers: true, Child: flow.Child{Cluster: cluster}}
+		for _, a := range flow.Describe(facts).Actions {
 			if a.Style == screen.Primary {
 				labels = append(labels, a.Label)
 			}

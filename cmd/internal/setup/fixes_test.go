@@ -90,7 +90,8 @@ func TestScreensShowErrorsWithoutCommands(t *testing.T) {
 			{Child: flow.Child{Crashes: flow.MaxCrashes, Problem: screen.Problem{Fix: text}}},
 		} {
 			s := flow.Describe(facts)
-			if shown := fmt.Sprint(s.Text, s.Items, s.Problems); flow.NamesCommand(shown) || !strings.Contains(shown, advice) {
+			shown := fmt.Sprint(s.Text, s.Items, s.Problems)
+			if flow.NamesCommand(shown) || !strings.Contains(shown, advice) {
 				t.Errorf("want %q and no command, got %s", advice, shown)
 			}
 		}
@@ -100,7 +101,8 @@ func TestScreensShowErrorsWithoutCommands(t *testing.T) {
 // TestOwnTextsNameNoCommand keeps flow.Describe from silently removing a part of the manager's own texts.
 func TestOwnTextsNameNoCommand(t *testing.T) {
 	// These functions recognise commands, or write for the users of a terminal or a service.
-	exempt := regexp.MustCompile(`^(ListCreated|removeThroughManager|ServePipe|ignoreEOF|findExternal|nameFirewallButton)$`)
+	exempt := regexp.MustCompile(
+		`^(ListCreated|removeThroughManager|ServePipe|ignoreEOF|findExternal|nameFirewallButton)$`)
 	for _, folder := range []string{".", "flow", "pytorch", "autostart"} {
 		paths, _ := filepath.Glob(folder + "/*.go")
 		for _, path := range paths {

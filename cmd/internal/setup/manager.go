@@ -201,18 +201,8 @@ func (m *manager) act(request Request) error {
 		return m.save()
 	case flow.Autostart:
 		return m.system.setStartAtLogin(!m.system.startsAtLogin())
-	case flow.AllowFirewall:
-		m.askOrAllowFirewall()
-	case flow.HomeNetwork:
-		m.startElevation(argument)
-	case flow.OtherNetwork:
-		m.declinePublicNetwork()
-	case flow.RestoreBackup:
-		m.begin(flow.Preparing, id, m.stopSupervisor, m.repairWith(m.system.restoreDatabase), m.runRole)
-	case flow.ResetDatabase:
-		m.begin(flow.Preparing, id, m.stopSupervisor, m.repairWith(m.system.resetDatabase), m.runRole)
-	case flow.SetUpAgain:
-		m.askToSetUpAgain()
+	case flow.AllowFirewall, flow.HomeNetwork, flow.OtherNetwork, flow.RestoreBackup, flow.ResetDatabase, flow.SetUpAgain:
+		m.startRemedy(id, argument)
 	case flow.InstallTorch:
 		m.begin(flow.Installing, id, m.installTorch, m.runRole)
 	case flow.RemovePC:
@@ -228,6 +218,24 @@ func (m *manager) act(request Request) error {
 		return m.actForOwner(id, request.Value)
 	}
 	return nil
+}
+
+// startRemedy performs an action of act that repairs a fault. It requires m.mu.
+func (m *manager) startRemedy(id, argument string) {
+	switch id {
+	case flow.AllowFirewall:
+		m.askOrAllowFirewall()
+	case flow.HomeNetwork:
+		m.startElevation(argument)
+	case flow.OtherNetwork:
+		m.declinePublicNetwork()
+	case flow.RestoreBackup:
+		m.begin(flow.Preparing, id, m.stopSupervisor, m.repairWith(m.system.restoreDatabase), m.runRole)
+	case flow.ResetDatabase:
+		m.begin(flow.Preparing, id, m.stopSupervisor, m.repairWith(m.system.resetDatabase), m.runRole)
+	case flow.SetUpAgain:
+		m.askToSetUpAgain()
+	}
 }
 
 // chooseRole starts pairing. It asks first if the PC would leave a cluster that has other PCs. It requires m.mu.

@@ -24,7 +24,7 @@ import (
 const portProbeTimeout = 500 * time.Millisecond
 
 // listPortGroups returns the keys of a role's listen addresses. The ports of one group are replaced together. A paired
-// PC searches for its coordinator only while etcd does not answer, so it would miss a new port of the coordinator alone.
+// PC searches for its coordinator only while etcd does not answer, so it would miss the other port's change.
 func listPortGroups(role flow.Role) [][]string {
 	groups := [][]string{{advertise.AgentListen}}
 	if role == flow.First {
@@ -87,7 +87,7 @@ func describeTakenPort(port uint16, fix string) childExit {
 }
 
 // chooseFreePorts sets the ports of the keys to their defaults plus one common offset, and reports whether it found
-// one. The defaults themselves come last, because the program that once took them may only be closed for now.
+// one. The defaults themselves come last, because the program that once took them may start again.
 func chooseFreePorts(ctx context.Context, keys []string, ports advertise.Ports) bool {
 	cfg := config.Default()
 	defaults := advertise.ListenAddresses(&cfg)

@@ -53,6 +53,9 @@ func upgradeCopy(source, target string, own build) error {
 	if err := copyProgram(source, target); err != nil {
 		return err
 	}
+	if source == target && own.Version == installed.Version && own.CommitUnix == installed.CommitUnix {
+		return nil // This is the copy itself, whose start needs no checksum.
+	}
 	if own.SHA256 = hashFile(source); own == installed {
 		return nil
 	}

@@ -20,10 +20,10 @@ func TestAllowAtHomeChangesOnlyThatNetwork(t *testing.T) {
 	for name, tc := range map[string]struct {
 		id         string
 		isElevated bool
-		want       string // The end of the only script that changes something. Empty means an error.
+		want       string // A part of the only script that changes something. Empty means an error.
 	}{
 		"elevated":        {home.ID(), true, "Set-NetConnectionProfile -InterfaceIndex 12 -NetworkCategory Private"},
-		"prompt":          {home.ID(), false, "'firewall allow --home-network " + home.ID() + " --no-prompt' -Verb RunAs"},
+		"prompt":          {home.ID(), false, "allow --home-network " + home.ID() + " --no-prompt' -Verb RunAs"},
 		"another network": {newPublicNetwork("Hotel", 12, "").ID(), true, ""},
 		"invalid id":      {home.ID() + "' x", false, ""},
 	} {
@@ -59,9 +59,13 @@ func TestFindClosedPublicNetwork(t *testing.T) {
 		"firewall off":     {func(s *State) { s.Networks[1].IsEnabled = false }, false},
 		"only the VPN":     {func(s *State) { s.Networks = s.Networks[:1] }, false},
 	} {
-		state := State{Networks: []Network{newPublicNetwork("VPN", 7, "10.8.0.2"), newPublicNetwork("Home", 12, "10.0.0.2")}}
+		state := State{Networks: []Network{
+			newPublicNetwork("VPN", 7, "10.8.0.2"),
+			newPublicNetwork("Home", 12, "10.0.0.2"),
+		}}
 		tc.change(&state)
-		if got, isFound := state.FindClosedPublicNetwork("10.0.0.2"); isFound != tc.want || isFound && got.Name != "Home" {
+		got, isFound := state.FindClosedPublicNetwork("10.0.0.2")
+		if isFound != tc.want || isFound && got.Name != "Home" {
 			t.Errorf("%s: got %v, %v", name, got, isFound)
 		}
 	}

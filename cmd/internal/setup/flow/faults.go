@@ -57,7 +57,8 @@ func describeWrongClock(f Facts) screen.Screen {
 		s.Actions = append(s.Actions, button(SetUpAgain, "Set up again"))
 	} else {
 		first := cmp.Or(f.Inviter, "your other PC")
-		what = fmt.Sprintf("This PC's date is %s, but %s has already had the date %s.", clock.Today, first, clock.SetupDay)
+		what = fmt.Sprintf("This PC's date is %s, but distorch was set up on %s by the clock of %s.",
+			clock.Today, clock.SetupDay, first)
 		fix += "If the date is right here, correct it on " + first + `, and click "Pair again".`
 	}
 	s.Problems = []screen.Problem{{Severity: screen.Error, What: what, Fix: fix}}
@@ -78,7 +79,10 @@ func describeDamage(damage Damage) screen.Screen {
 	if damage.BackupTime != "" {
 		problem.What = "The newest backup is from " + damage.BackupTime + "."
 		problem.Fix = `Click "Restore the backup". Only a PC that you added after that time must be paired again.`
-		s.Actions = []screen.Action{primaryButton(RestoreBackup, "Restore the backup"), button(ResetDatabase, resetLabel)}
+		s.Actions = []screen.Action{
+			primaryButton(RestoreBackup, "Restore the backup"),
+			button(ResetDatabase, resetLabel),
+		}
 	}
 	s.Problems = []screen.Problem{problem}
 	return s
