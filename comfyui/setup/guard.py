@@ -22,7 +22,7 @@ HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]+)?")
 PROXY_HEADER = re.compile(r"via|(x-)?(original-)?forwarded(-.*)?|.*-(real|client|connecting)-ip|tailscale-.*")
 TOKEN_HEADER = "X-Distorch-Owner"  # A cookie would also be sent to every other port of the PC.
 FIX = "Open ComfyUI in a browser on its own PC, at 127.0.0.1."
-CODE_FIX = "You can also enter a code from ComfyUI's terminal, at the top of the distorch tab."
+CODE_FIX = "You can also enter a code from ComfyUI's terminal in the distorch tab."
 THROUGH_PROXY = f"This is not possible through a proxy or a tunnel, because ComfyUI has no login. {FIX}"
 
 
