@@ -358,6 +358,7 @@ func (a *Agent) Run(ctx context.Context) (err error) {
 	g.Go(func() error { return a.serve.Run(ctx) })
 	g.Go(func() error { return a.memory.Run(ctx) })
 	g.Go(func() error { return a.groups.Run(ctx) })
+	g.Go(func() error { a.files.TrimCache(ctx); return nil })
 	g.Go(func() error {
 		if err := a.register(ctx, g); err != nil {
 			return err
@@ -372,6 +373,8 @@ func (a *Agent) Run(ctx context.Context) (err error) {
 		g.Go(func() error { return a.kernels.Run(ctx) })
 		g.Go(func() error { return a.files.WatchFolders(ctx) })
 		g.Go(func() error { return a.files.HashFiles(ctx) })
+		g.Go(func() error { a.files.RemoveReplacedCopies(ctx); return nil })
+		g.Go(func() error { a.recordWork(ctx); return nil })
 		g.Go(func() error { return a.watchWorkers(ctx) })
 		g.Go(func() error { a.releaseUnusedGPUs(ctx); return nil })
 		g.Go(func() error { a.followAvailableRAM(ctx); return nil })

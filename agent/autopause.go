@@ -79,7 +79,7 @@ func (p *pauser) watchOwner(ctx context.Context) error {
 	for _, port := range a.cfg.Sharing.ComfyPorts {
 		wg.Go(func() { p.watchComfyUI(ctx, port) })
 	}
-	watch, samples := a.cfg.Sharing.WatchGPUs, map[string]chan sharing.Sample{}
+	samples := map[string]chan sharing.Sample{}
 	for _, u := range a.devices {
 		if a.isSampled(u) {
 			own := make(chan sharing.Sample)
@@ -90,15 +90,21 @@ func (p *pauser) watchOwner(ctx context.Context) error {
 	if len(samples) == 0 {
 		return nil
 	}
-	if watch == nil {
-		watch = sharing.WatchGPUs
-	}
-	err := watch(ctx, func(uuid string, percent int, used tensor.Bytes) {
+	report := func(uuid string, s sharing.Sample) {
+		s.At = time.Now()
 		select {
-		case samples[uuid] <- sharing.Sample{At: time.Now(), Percent: percent, Used: used}:
+		case samples[uuid] <- s:
 		default: // A queued sample would be compared with the agent's work of a later time.
 		}
-	})
+	}
+	var err error
+	if watch := a.cfg.Sharing.WatchGPUs; watch != nil {
+		err = watch(ctx, func(uuid string, percent int, used tensor.Bytes) {
+			report(uuid, sharing.Sample{Percent: percent, Used: used})
+		})
+	} else {
+		err = sharing.WatchGPUs(ctx, report)
+	}
 	if err != nil {
 		a.log.Warn("cannot recognise games; put nvidia-smi on PATH, or run `distorch pause` before you play", "error", err)
 	}

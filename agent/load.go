@@ -210,6 +210,7 @@ func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *planmodel.M
 	wg.Go(func() {
 		tick := time.NewTicker(loadProgressInterval)
 		defer tick.Stop()
+		defer a.files.Copies.Report(p.Deployment, "", nil)
 		var last *pb.Observed
 		for {
 			select {
@@ -220,6 +221,7 @@ func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *planmodel.M
 			mu.Lock()
 			o := &pb.Observed{State: pb.Observed_LOADING, LoadedBytes: uint64(loaded), TotalBytes: uint64(all), Copy: from.Progress()}
 			mu.Unlock()
+			a.files.Copies.Report(p.Deployment, p.ModelName, o.Copy)
 			if (o.TotalBytes > 0 || o.Copy.GetTotalBytes() > 0) && !proto.Equal(o, last) {
 				last = proto.CloneOf(o)
 				a.reportState(ctx, p, o)

@@ -36,6 +36,8 @@ type Sharing struct {
 	UnloadComfyUI bool
 	// BesideClient is true if a client of the cluster is known to run on this PC, even before it reports that.
 	BesideClient bool
+	// RecordWork keeps a file in DataDir that says what the devices do, for the setup manager's screen.
+	RecordWork bool
 	// WatchGPUs replaces nvidia-smi, for tests. It may be nil.
 	WatchGPUs func(ctx context.Context, report func(uuid string, percent int, used tensor.Bytes)) error
 }
@@ -87,6 +89,7 @@ func (p *pauser) run(ctx context.Context, g *errgroup.Group) {
 		_, runsChanged := a.serve.Idle()
 		open, ended := a.serve.CountRuns()
 		in := sharing.Input{Now: time.Now(), IsRequested: p.dir.IsRequested(), IsExempt: !p.mayPause.Load(), Use: use.Status, OpenRuns: open, EndedRuns: ended}
+		in.IgnoresGames = p.dir.IgnoresGames()
 		pause, gpuPauses := policy.Step(sharing.PCInput{
 			Input: in, UsedGPUs: use.gpus, LoadedGPUs: a.listLoadedGPUs(), IsUnwatched: !p.isWatching.Load(),
 		})

@@ -122,6 +122,11 @@ func Models() Prefix[*distorchv1.ModelRecord] {
 	return newPrefix[*distorchv1.ModelRecord]("", kindModels)
 }
 
+// AllHolders are the holders of every checkpoint.
+func AllHolders() Prefix[*distorchv1.HolderRecord] {
+	return newPrefix[*distorchv1.HolderRecord]("", kindHolders)
+}
+
 // Holders are the nodes that have a checkpoint.
 func Holders(model string) Prefix[*distorchv1.HolderRecord] {
 	return newPrefix[*distorchv1.HolderRecord]("", kindHolders, model)

@@ -21,7 +21,7 @@ const maxEagerBytes = 64 << 10
 func (h *Host) TryWrite(ctx context.Context, addr string, peer NodeID, dst RemoteKey, src []byte, imm Immediate, done func(error)) bool {
 	t := newTransfer(dst, 0, imm)
 	t.src, t.total = [][]byte{src}, uint64(len(src))
-	l, err := h.linkTo(target{addr, peer}, false)
+	l, err := h.linkTo(target{addr, peer}, forWrites)
 	if err != nil || t.total > dst.Bytes || ctx.Err() != nil {
 		return false
 	}

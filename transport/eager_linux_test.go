@@ -26,7 +26,7 @@ func newEagerPair(t *testing.T, opts ...RegionOption) *eagerPair {
 	p.region, p.memory = register(t, p.b, ChunkBytes, opts...)
 	p.write(pattern(10, 0), 0)
 	next(t, p.b.Completions())
-	p.link, _ = p.a.linkTo(target{p.addr, "b"}, false)
+	p.link, _ = p.a.linkTo(target{p.addr, "b"}, forWrites)
 	return p
 }
 

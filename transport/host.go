@@ -85,6 +85,7 @@ type Host struct {
 	linkClock    uint64
 	links        map[target]*link
 	readers      map[target]*link
+	slowReaders  map[target]*link // for WithSlowLink
 	conns        map[target]*grpc.ClientConn
 	queues       []*Queue
 	traffic      map[NodeID]*traffic
@@ -131,6 +132,7 @@ func New(cfg Config) (*Host, error) {
 		inbound:      map[linkKey]*inboundLink{},
 		links:        map[target]*link{},
 		readers:      map[target]*link{},
+		slowReaders:  map[target]*link{},
 		conns:        map[target]*grpc.ClientConn{},
 		traffic:      map[NodeID]*traffic{},
 		readSessions: map[linkKey]*readSession{},

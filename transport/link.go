@@ -32,7 +32,9 @@ var (
 type link struct {
 	host       *Host
 	target     target
-	reads      bool // true for READs, false for WRITEs
+	reads      bool          // true for READs, false for WRITEs
+	silentFor  time.Duration // see Config.SilentFor
+	redialFor  time.Duration // see Config.RedialFor
 	traffic    *traffic
 	id         [16]byte
 	slots      chan struct{} // one per transfer in pending
@@ -64,21 +66,40 @@ type link struct {
 	silenceTimer *time.Timer             // closes the session of an unresponsive peer; nil if not armed
 }
 
+// linkKind distinguishes the links to one target.
+type linkKind int
+
+const (
+	forWrites linkKind = iota
+	forReads
+	forSlowReads // see WithSlowLink
+)
+
 // linkTo returns the link to a target, and creates it if necessary.
-func (h *Host) linkTo(t target, reads bool) (*link, error) {
+func (h *Host) linkTo(t target, kind linkKind) (*link, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.closed {
 		return nil, ErrClosed
 	}
 	links := h.links
-	if reads {
+	silentFor := h.cfg.SilentFor
+	redialFor := h.cfg.RedialFor
+	switch kind {
+	case forReads:
 		links = h.readers
+	case forSlowReads:
+		links = h.slowReaders
+		silentFor = max(silentFor, slowLinkTimeout)
+		redialFor = max(redialFor, slowLinkTimeout)
 	}
 	if l := links[t]; l != nil {
 		return l, nil
 	}
-	l := &link{host: h, target: t, reads: reads, traffic: h.trafficOf(t.node), created: time.Now(), slots: make(chan struct{}, maxOutstanding)}
+	l := &link{
+		host: h, target: t, reads: kind != forWrites, silentFor: silentFor, redialFor: redialFor,
+		traffic: h.trafficOf(t.node), created: time.Now(), slots: make(chan struct{}, maxOutstanding),
+	}
 	l.work.L = &l.mu
 	if _, err := rand.Read(l.id[:]); err != nil {
 		return nil, err
@@ -93,7 +114,14 @@ func (h *Host) runTransfer(ctx context.Context, to target, t *transfer) error {
 	if err := ctx.Err(); err != nil {
 		return context.Cause(ctx)
 	}
-	l, err := h.linkTo(to, t.dst != nil)
+	kind := forWrites
+	if t.dst != nil {
+		kind = forReads
+		if ctx.Value(slowLinkKey{}) != nil {
+			kind = forSlowReads
+		}
+	}
+	l, err := h.linkTo(to, kind)
 	if err != nil {
 		return err
 	}
@@ -277,7 +305,7 @@ func (l *link) session() error {
 	ctx, cancel := context.WithCancelCause(l.host.ctx)
 	defer cancel(nil)
 	l.mu.Lock()
-	left := l.outage.remaining(l.host.cfg.RedialFor)
+	left := l.outage.remaining(l.redialFor)
 	l.mu.Unlock()
 	opening := time.AfterFunc(left, func() { cancel(errOpening) })
 	l.generation++
@@ -590,8 +618,8 @@ func (l *link) endSession(cause error) time.Duration {
 		return 0
 	}
 	// The session may have begun to dial for transfers that were cancelled since.
-	isTimedOut := errors.Is(cause, errOpening) && time.Since(l.waitingSince) >= l.host.cfg.RedialFor
-	pause, spent := l.outage.recordFailure(l.host.cfg.RedialFor, isTimedOut)
+	isTimedOut := errors.Is(cause, errOpening) && time.Since(l.waitingSince) >= l.redialFor
+	pause, spent := l.outage.recordFailure(l.redialFor, isTimedOut)
 	if spent {
 		l.failAll(ErrPeerUnreachable{Node: l.target.node, Addr: l.target.addr, Err: cause})
 		l.outage = outage{}

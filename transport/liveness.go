@@ -84,7 +84,7 @@ func (l *link) dial(ctx context.Context, addr string) (net.Conn, error) {
 func (l *link) silenceTimeout() time.Duration {
 	switch {
 	case l.reads:
-		return l.host.cfg.SilentFor
+		return l.silentFor
 	case l.usesRails:
 		return keepaliveTime + keepaliveTimeout
 	}

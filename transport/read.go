@@ -6,7 +6,21 @@ package transport
 import (
 	"context"
 	"fmt"
+	"time"
 )
+
+// slowLinkTimeout replaces SilentFor and RedialFor for the reads of WithSlowLink. On a slow or lossy link, TCP's
+// retransmission backoff and the router's queue each cause gaps of several seconds.
+const slowLinkTimeout = 30 * time.Second
+
+type slowLinkKey struct{}
+
+// WithSlowLink returns a context whose reads tolerate 30 s without data, and again as long without a connection. They
+// use their own connections, so other reads still detect a failure quickly. The caller should watch the peer's
+// liveness by other means, and end the context.
+func WithSlowLink(ctx context.Context) context.Context {
+	return context.WithValue(ctx, slowLinkKey{}, true)
+}
 
 // Read fills dst from src, starting at offset off. It returns nil when all bytes have arrived and passed the
 // carrier's checks. The error is a RefusedError, an ErrPeerUnreachable or the context's error. A peer is also

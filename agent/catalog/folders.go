@@ -171,9 +171,10 @@ func (c *Catalog) updateIndex(names []string) (absent []Folder, err error) {
 		switch {
 		case err == nil:
 		case c.folders.ComfyUIFound && (d.From == comfyKey || filepath.IsAbs(d.From)):
+		case d.From == copiesKey: // A removed drive gives various errors, and a node works without its copies.
 		case !d.Optional || !errors.Is(err, fs.ErrNotExist):
 			errs = append(errs, explain(d, err))
-		case d.From != comfyKey && d.From != copiesKey && d.From != fetchedKey && d.From != builtInKey:
+		case d.From != comfyKey && d.From != fetchedKey && d.From != builtInKey:
 			absent = append(absent, d)
 		}
 	}

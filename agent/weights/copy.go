@@ -87,12 +87,13 @@ type Copy struct {
 	sums      *content.Sums
 	scheduler scheduler
 	buffers   map[int]*pieceBuffer
-	cached    *cacheEntry // nil without a file cache
-	used      []int       // buffers that were read, oldest first
-	spare     [][]byte    // memory for pieces
-	open      int         // files, and Open itself
-	err       error       // why nothing is read any more
-	cacheErr  error       // why not all pieces are cached on disk
+	cached    *cacheEntry    // nil without a file cache
+	used      []int          // buffers that were read, oldest first
+	spare     [][]byte       // memory for pieces
+	partials  []partialPiece // the latest few
+	open      int            // files, and Open itself
+	err       error          // why nothing is read any more
+	cacheErr  error          // why not all pieces are cached on disk
 
 	lost        chan struct{} // holds a token when a node was left out
 	nodes       map[transport.NodeID]*peerState

@@ -45,7 +45,7 @@ type Shelf struct {
 	Limit int64 // of all copies together
 	// Free returns the free disk space. Nil or an error means unknown.
 	Free func(dir string) (int64, error)
-	// MinFree returns the bytes that copies must leave free on the disk. Nil means no minimum.
+	// MinFree returns the bytes that copies must leave free on the disk. Nil means no minimum. It needs Free.
 	MinFree func(dir string) int64
 	// MustExist forbids creating Dir. It may be on a removed drive, whose mount point belongs to another disk.
 	MustExist bool

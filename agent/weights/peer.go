@@ -50,8 +50,9 @@ type peerState struct {
 	keys     []transport.RemoteKey
 	met      time.Time
 	received int64 // bytes
-	pacer    pacer // of a background copy
-	isPaused bool  // see pb.ShareResponse.Pause
+	hasRead  bool  // It has sent at least a part of a piece.
+	pacer    pacer
+	isPaused bool // see pb.ShareResponse.Pause
 }
 
 // failureCount counts how often a node answered and then sent nothing.
@@ -102,6 +103,7 @@ func (c *Copy) addPeers(peers []Peer, err error) {
 			continue
 		}
 		n := &peerState{Peer: p, number: c.met, met: time.Now()}
+		n.pacer.isUrgent = c.cfg.Background == nil
 		c.met++
 		c.nodes[p.ID] = n
 		c.wg.Go(func() { c.runPeer(n) })
@@ -122,7 +124,7 @@ func (c *Copy) runPeer(n *peerState) {
 	if c.ctx.Err() != nil {
 		return
 	}
-	if n.received > 0 {
+	if n.hasRead {
 		delete(c.failures, n.ID)
 	} else if n.serving {
 		c.failures[n.ID] = failureCount{c.failures[n.ID].times + 1, time.Now()}
@@ -293,7 +295,7 @@ func (c *Copy) downloadPieces(ctx context.Context, n *peerState) error {
 			return nil
 		}
 		p := &c.sums.Pieces[i]
-		err := c.readPiece(ctx, n, p, data)
+		err := c.readPiece(ctx, n, i, data)
 		if err == nil && blake3.Sum256(data) != p.Digest {
 			err = errCorrupt
 		}
@@ -304,22 +306,51 @@ func (c *Copy) downloadPieces(ctx context.Context, n *peerState) error {
 	}
 }
 
-// readPiece reads a piece from a node. A background copy reads it in paced parts.
-func (c *Copy) readPiece(ctx context.Context, n *peerState, p *content.Piece, data []byte) error {
-	for at := 0; at < len(data); {
-		part, began := data[at:], time.Now()
-		if c.cfg.Background != nil {
-			part = part[:min(len(part), n.pacer.readBytes())]
+// partialPiece is the beginning of a piece whose download from a node was interrupted.
+type partialPiece struct {
+	from  transport.NodeID // Only this node may complete it, so that a wrong checksum has one cause.
+	index int
+	data  []byte
+}
+
+// readPiece reads a piece from a node in paced parts. A piece takes half a minute on a slow link, so an interrupted
+// one is resumed. The Share call watches the node's liveness, and ends ctx.
+func (c *Copy) readPiece(ctx context.Context, n *peerState, i int, data []byte) error {
+	ctx = transport.WithSlowLink(ctx)
+	p := &c.sums.Pieces[i]
+	resumedAt := copy(data, c.takePartial(n.ID, i))
+	at := resumedAt
+	var err error
+	for at < len(data) {
+		part := data[at:min(len(data), at+n.pacer.readBytes())]
+		began := time.Now()
+		err = c.cfg.Transport.Read(ctx, n.Address, n.ID, n.keys[p.Part], uint64(p.Offset)+uint64(at), part, transport.Immediate{})
+		if err != nil {
+			break
 		}
-		if err := c.cfg.Transport.Read(ctx, n.Address, n.ID, n.keys[p.Part], uint64(p.Offset)+uint64(at), part, transport.Immediate{}); err != nil {
-			return err
-		}
-		if c.cfg.Background != nil {
-			n.pacer.observe(len(part), time.Since(began), c.cfg.Background.IsBusy())
-		}
+		n.pacer.observe(len(part), time.Since(began), c.cfg.Background != nil && c.cfg.Background.IsBusy())
 		at += len(part)
 	}
-	return nil
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n.hasRead = n.hasRead || at > resumedAt
+	if err != nil && at > 0 {
+		c.partials = append(c.partials[max(0, len(c.partials)-aheadPieces):], partialPiece{n.ID, i, data[:at]})
+	}
+	return err
+}
+
+// takePartial removes and returns the bytes of a piece that a node has already sent, or nil.
+func (c *Copy) takePartial(from transport.NodeID, i int) []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	k := slices.IndexFunc(c.partials, func(p partialPiece) bool { return p.from == from && p.index == i })
+	if k < 0 {
+		return nil
+	}
+	data := c.partials[k].data
+	c.partials = slices.Delete(c.partials, k, k+1)
+	return data
 }
 
 // next waits for a piece to download from a node and returns a buffer for it. The buffer is nil

@@ -5,17 +5,23 @@ package weights
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"time"
 
 	"github.com/distorch/distorch/agent/disk"
+	"github.com/distorch/distorch/internal/base/backoff"
 )
 
 // marginBytes covers a copy's file list and manifest, and the piece that is being written.
 const marginBytes = 8 << 20
+
+// trimInterval is how often KeepTrimmed reads the free disk space.
+const trimInterval = 10 * time.Second
 
 // The causes of a copy that does not fit. errors.Is finds them in the errors of MakeSpace and Copy.Fetch.
 var (
@@ -72,12 +78,28 @@ func (s *Shelf) prepareDir() error {
 	return nil
 }
 
-// Trim evicts the least recently used copies until the rest is within Limit and leaves MinFree. It skips open copies
-// and the models that isKept reports. It does nothing without MinFree.
-func (s *Shelf) Trim(isKept func(model string) bool) (evicted int, err error) {
-	if s.MinFree == nil {
-		return 0, nil
+// KeepTrimmed calls trim every 10 s until ctx ends, and onEvicted after each eviction. It returns at once for a nil
+// Shelf, and without MinFree.
+func (s *Shelf) KeepTrimmed(ctx context.Context, isKept func(model string) bool, log *slog.Logger, onEvicted func()) {
+	if s == nil || s.MinFree == nil {
+		return
 	}
+	for hasFailed := false; backoff.Sleep(ctx, trimInterval); {
+		evicted, err := s.trim(isKept)
+		if err != nil && !hasFailed {
+			log.Warn("cannot delete idle copies to free disk space; close the programs that use them", "error", err)
+		}
+		hasFailed = err != nil
+		if evicted > 0 {
+			log.Info("idle copies deleted to free disk space", "copies", evicted)
+			onEvicted()
+		}
+	}
+}
+
+// trim evicts the least recently used copies until the rest is within Limit and leaves MinFree. It skips open copies
+// and the models that isKept reports.
+func (s *Shelf) trim(isKept func(model string) bool) (evicted int, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	all, used := s.copies()

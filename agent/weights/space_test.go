@@ -6,6 +6,7 @@ package weights
 import (
 	"bytes"
 	"context"
+	"errors"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -27,6 +28,27 @@ func TestMakeSpaceEvictsOnlyIfTheCopyThenFits(t *testing.T) {
 	}
 	if evicted, err := s.MakeSpace("new", 2<<20, isKept); !evicted || err != nil || len(s.List()) != 1 || s.List()[0].Model != "a" {
 		t.Errorf("a copy that fits without b: %v, and %v remain", err, s.List())
+	}
+}
+
+func TestTrimEvictsOnlyIdleCopiesAndNoMoreThanNeeded(t *testing.T) {
+	const minFree = 100 << 20
+	free := int64(1 << 30)
+	s := &Shelf{Dir: t.TempDir(), Limit: 1 << 30, MinFree: func(string) int64 { return minFree }}
+	s.Free = func(string) (int64, error) { return free, nil }
+	for _, name := range []string{"a", "b", "kept"} {
+		end(t, shelve(t, s, name, bytes.Repeat([]byte(name[:1]), 2<<20), 0, 1))
+	}
+	defer end(t, shelve(t, s, "open", bytes.Repeat([]byte("o"), 2<<20), 0))
+	for _, step := range []struct {
+		free, limit int64
+		remaining   int
+	}{{minFree, 1 << 30, 4}, {minFree - 1, 1 << 30, 3}, {1 << 30, 1, 2}, {0, 1, 2}} {
+		free = step.free
+		s.Limit = step.limit
+		if _, err := s.trim(func(model string) bool { return model == "kept" }); err != nil || len(s.List()) != step.remaining {
+			t.Errorf("%+v: %v, and %v remain", step, err, s.List())
+		}
 	}
 }
 
@@ -89,22 +111,32 @@ func TestCopyOfSparseFileIsSparse(t *testing.T) {
 	}
 }
 
-func TestUsersFolderIsNeverDeleted(t *testing.T) {
-	s := &Shelf{Dir: t.TempDir(), Limit: marginBytes}
-	own := filepath.Join(s.Dir, "flux", "own.safetensors")
-	if err := os.Mkdir(filepath.Dir(own), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(own, bytes.Repeat([]byte("a"), 1<<20), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if evicted, err := s.MakeSpace("new", 0, func(string) bool { return false }); evicted || err != nil || len(s.List()) > 0 {
-		t.Errorf("evicted %v, error %v, listed %v", evicted, err, s.List())
-	}
-	if err := s.Delete("flux"); err != nil {
-		t.Error(err)
-	}
-	if _, err := os.Stat(own); err != nil {
-		t.Error(err)
+func TestUsersFilesAreNeverDeleted(t *testing.T) {
+	isKept := func(string) bool { return false }
+	for name, deleteCopy := range map[string]func(s *Shelf, path string) error{
+		"MakeSpace": func(s *Shelf, _ string) error { _, err := s.MakeSpace("new", 1<<20, isKept); return err },
+		"trim":      func(s *Shelf, _ string) error { s.Limit = 0; _, err := s.trim(isKept); return err },
+		"Delete":    func(s *Shelf, _ string) error { return errors.Join(s.Delete("flux"), s.Delete("m")) },
+		"DeleteAll": func(s *Shelf, _ string) error { return s.DeleteAll() },
+		"Remove":    func(s *Shelf, path string) error { return s.Remove(path) },
+	} {
+		s := &Shelf{Dir: t.TempDir(), Limit: marginBytes + 1<<20, MinFree: func(string) int64 { return 0 }}
+		s.Free = func(string) (int64, error) { return 1 << 30, nil }
+		x := shelve(t, s, "m", bytes.Repeat([]byte("m"), 1<<20), 0)
+		end(t, x)
+		folders := []string{filepath.Join(s.Dir, "flux"), filepath.Join(s.Dir, strings.Repeat("0", dirNameDigits)), x.dir}
+		for _, dir := range folders {
+			if err := errors.Join(os.MkdirAll(dir, 0o700), os.WriteFile(filepath.Join(dir, "a.safetensors"), []byte("own"), 0o600)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := deleteCopy(s, x.finalPath(0)); err != nil || len(s.List()) > 0 {
+			t.Errorf("%s: error %v, listed %v", name, err, s.List())
+		}
+		for _, dir := range folders {
+			if files, err := os.ReadDir(dir); err != nil || len(files) != 1 || files[0].Name() != "a.safetensors" {
+				t.Errorf("%s: %s has %v, %v", name, dir, files, err)
+			}
+		}
 	}
 }

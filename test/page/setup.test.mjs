@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// The page of `distorch setup`, with scripted screens. Go tests cover its server.
+// The page of `distorch setup`, with the manager's real screens. Go tests cover its server.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -9,45 +9,33 @@ import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { extname, join } from "node:path";
 import { json } from "node:stream/consumers";
-import { audit, launch, openPage } from "./harness/browser.mjs";
+import { audit, launch, openPage, setVariant, variants } from "./harness/browser.mjs";
 import { root } from "./harness/cluster.mjs";
 import { slowTest } from "./harness/selection.mjs";
 
 const types = { ".html": "text/html", ".js": "text/javascript", ".css": "text/css" };
-const cancel = { id: "cancel", label: "Cancel" };
-const address = { id: "connect", label: "Connect", field: { label: "Address" } };
-const screens = {
-  searching: { title: "Looking for your other PC", text: "Click Add a PC there.", actions: [address, cancel] },
-  confirming: {
-    title: "Does <i>den</i> show these digits?",
-    text: "Confirm them on both PCs.",
-    digits: "042 917",
-    actions: [{ id: "match", label: "The digits match", style: "primary" }, cancel],
-  },
-  installing: {
-    title: "Installing PyTorch",
-    items: ["PyTorch 2.9.1 from pytorch.org", "Everything is stored in C:\\Users\\me\\distorch-python"],
-    progress: { done: 1, total: 4, text: "Downloading PyTorch: 0.8 GB of 3.2 GB" },
-    actions: [cancel],
-  },
-  ready: {
-    title: "This GPU is shared with den",
-    problems: [{ severity: "warning", what: "This PC sleeps after 15 minutes.", fix: "Change its power settings." }],
-    actions: [
-      { id: "pause", label: "Pause" },
-      { id: "login", label: "Start at login", checked: false },
-    ],
-  },
-};
+const screens = JSON.parse(readFileSync(join(root, "cmd/internal/setup/flow/testdata/screens.json"), "utf8"));
+const audited = ["first-digits", "first-with-copies", "second-choosing", "second-copying", "second-wrong-limit"];
+
+/** Returns every text that a screen must show. */
+function listTexts({ title, text, items = [], problems = [], devices = [], progress, copies, actions }) {
+  return [
+    ...[title, text, ...items, progress?.text ?? "", copies?.title ?? "", ...(copies?.lines ?? [])],
+    ...problems.flatMap(({ what, fix }) => [what, fix]),
+    ...devices.flatMap(({ name, activity }) => [name, activity]),
+    ...actions.map(({ label }) => label),
+  ];
+}
 
 slowTest("the setup page renders screens and posts their actions", async (t) => {
-  let screen = { state: "searching", ...screens.searching };
+  let screen = screens["second-searching"];
   const posted = [];
   const server = createServer(async (request, response) => {
     const name = request.url.slice(1) || "index.html";
     if (request.method === "GET") {
       const folder = name === "page.css" ? "internal/page/bundle" : "cmd/internal/setup/localpage/static";
-      return response.setHeader("Content-Type", types[extname(name)]).end(readFileSync(join(root, folder, name)));
+      const text = readFileSync(join(root, folder, name), "utf8").replace(/pollMilliseconds = \d+/, "pollMilliseconds = 50");
+      return response.setHeader("Content-Type", types[extname(name)]).end(text);
     }
     const expected = name === "session" ? "Bearer code" : "Bearer token";
     if (request.headers.authorization !== expected) return response.writeHead(401).end("A link works once.");
@@ -62,35 +50,61 @@ slowTest("the setup page renders screens and posts their actions", async (t) => 
   t.after(() => browser.close());
   const url = `http://127.0.0.1:${server.address().port}/`;
   const page = await openPage(browser, `${url}#code`, { bundle: "" });
-  const show = async (state) => {
-    screen = { state, ...screens[state] };
-    await page.locator(`[data-setup-state=${state}]`).waitFor();
-    assert.deepEqual(await audit(page, `setup-${state}`, { all: false }), []);
+  /** Shows a screen. The state is replaced by its name, so that the test can wait for it. */
+  const show = async (name) => {
+    screen = { ...screens[name], state: name };
+    await page.waitForFunction((state) => document.getElementById("screen").dataset.setupState === state, name);
   };
 
   // A PC that is discovered while the user types changes neither the text nor the focus.
   await page.getByLabel("Address").fill("de");
-  screen.actions = [{ id: "den", label: "Share this GPU with den" }, address, cancel];
+  screen = { ...screen, actions: screens["second-choosing"].actions };
   await page.getByText("Share this GPU with den").waitFor();
   await page.keyboard.type("n\n");
-  await page.getByText("Cannot connect.").waitFor();
-  await show("searching");
+  await page.getByText("Cannot join-address.").waitFor();
 
-  await show("confirming");
-  assert.equal(await page.locator("h1").textContent(), screens.confirming.title);
+  await show("second-digits");
   assert.equal(await page.locator("[data-setup-digits]").textContent(), "042917");
   assert.equal(await page.locator(".alert").count(), 0);
-  await page.getByText("The digits match").dblclick();
-  await show("installing");
-  assert.equal(await page.locator("progress").getAttribute("value"), "0.25");
+  await page.getByRole("button", { name: "The digits match" }).dblclick();
+  await show("second-installing");
+  assert.equal(await page.locator("#bar").getAttribute("value"), "0.25");
+  await show("second-change-copies");
+  assert.equal(await page.getByLabel("Limit, such as").inputValue(), "64 GB");
+  await page.getByLabel("Limit, such as").fill("100");
+  await page.getByRole("button", { name: "Set limit" }).click();
+
+  const deleteButton = page.getByRole("button", { name: "Delete copies" });
+  await show("first-with-copies");
+  assert.equal(await deleteButton.isVisible(), false);
+  await page.getByText("Copies of models").click();
+  await deleteButton.click();
+  await page.getByText("Cannot delete-copies.").waitFor();
 
   assert.equal(page.url(), url);
   await page.reload();
-  await show("ready");
+  await show("second-page");
+  assert.equal(await deleteButton.isVisible(), true);
   await page.getByLabel("Start at login").click();
-  await page.getByText("Cannot login.").waitFor();
+  await page.getByText("Cannot autostart.").waitFor();
   assert.equal(await page.getByLabel("Start at login").isChecked(), false);
-  assert.deepEqual(posted, ["connect=den", "match=", "login="]);
+  assert.deepEqual(posted, ["join-address=den", "match:1=", "set-copies-limit=100", "delete-copies=", "autostart="]);
+
+  for (const [name, real] of Object.entries(screens)) {
+    await show(name);
+    await page.locator("#screen").evaluate((card, state) => card.setAttribute("data-setup-state", state), real.state);
+    screen = real;
+    const shown = await page.locator("#screen").textContent();
+    for (const text of listTexts(real)) assert.ok(shown.includes(text), `${name} lacks "${text}"`);
+    assert.equal(await page.locator("#screen img").count(), 0, `${name}: a name became markup`);
+    if (audited.includes(name)) assert.deepEqual(await audit(page, `setup-${name}`, { all: false }), []);
+    for (const variant of [variants[3], variants[0]]) {
+      await setVariant(page, variant);
+      assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
+      const out = process.env.PAGE_SCREENSHOTS;
+      if (out) await page.locator("#screen").screenshot({ path: join(out, `setup-${name}-${variant.scheme}.png`) });
+    }
+  }
 
   await page.evaluate(() => sessionStorage.clear());
   await page.getByText("A link works once.").waitFor();

@@ -157,6 +157,9 @@ func (h *Host) find(device string) *session {
 	return h.children[device]
 }
 
+// HasChild reports whether a child runs on a device.
+func (h *Host) HasChild(device string) bool { return h.find(device) != nil }
+
 func (h *Host) describePause(device string) *Error {
 	return &Error{Paused, fmt.Sprintf("%s of %s is paused; try again when it has resumed", device, h.cfg.NodeName)}
 }

@@ -31,6 +31,7 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 	want := Ref{ID: req.GetModel(), Name: e.Value.Name, Content: req.GetContent()}
 	report := func(c *pb.WeightsCopy) error {
 		p.Copy = c
+		m.Copies.Report(want.ID, want.Name, c)
 		return stream.Send(p)
 	}
 	if req.GetBackground() {
@@ -38,12 +39,14 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 	} else {
 		p.Path, err = m.fetch(ctx, want, nil, report)
 	}
+	m.Copies.Report(want.ID, want.Name, nil)
 	if errors.Is(err, errCopyDeleted) {
 		return status.Error(codes.Aborted, err.Error())
 	}
 	if ctx.Err() != nil {
 		return status.FromContextError(context.Cause(ctx)).Err()
 	}
+	m.Copies.recordResult(want.Name, e.Value.GetFileBytes(), err)
 	if err != nil {
 		p.Error = strings.ToValidUTF8(strings.ReplaceAll(err.Error(), "\n", "; "), "\ufffd")
 		m.log.Warn("cannot copy a model from other nodes", "model", want.Name, "error", p.Error)

@@ -86,7 +86,8 @@ type Uploads interface {
 
 // Manager owns a node's model files.
 type Manager struct {
-	InUse InUse
+	InUse  InUse
+	Copies CopyStatus
 
 	cfg        Config
 	log        *slog.Logger

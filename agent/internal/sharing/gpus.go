@@ -42,7 +42,7 @@ func (p *PCPolicy) Step(in PCInput) (node Pause, gpus map[string]Pause) {
 	gpus = map[string]Pause{}
 	hasFreeGPU := false
 	for i, gpu := range p.gpus {
-		own := Input{Now: in.Now, IsExempt: in.IsUnwatched, EndedRuns: in.EndedRuns}
+		own := Input{Now: in.Now, IsExempt: in.IsUnwatched, EndedRuns: in.EndedRuns, IgnoresGames: in.IgnoresGames}
 		if slices.Contains(in.UsedGPUs, gpu.Name) {
 			own.Use = in.Use
 		}

@@ -39,6 +39,8 @@ type Input struct {
 	Use         pausefile.Status // the owner's use of the GPU, if it was seen just now
 	OpenRuns    int
 	EndedRuns   int // since the agent started
+	// IgnoresGames is true after the owner's "Share anyway". A busy GPU then causes no pause.
+	IgnoresGames bool
 }
 
 // Policy is the state machine of a node's pause. The zero value is ready.
@@ -51,10 +53,13 @@ type Policy struct {
 
 // Step returns the pause for the next input.
 func (p *Policy) Step(in Input) Pause {
-	if in.IsExempt || in.Now.Sub(p.usedAt) >= quietTime {
+	isIgnored := func(use pausefile.Status) bool {
+		return in.IsExempt || in.IgnoresGames && use.Cause == pausefile.CauseGPUBusy
+	}
+	if isIgnored(p.use) || in.Now.Sub(p.usedAt) >= quietTime {
 		p.use = pausefile.Status{}
 	}
-	if in.Use.Cause != "" && !in.IsExempt {
+	if in.Use.Cause != "" && !isIgnored(in.Use) {
 		// ComfyUI also keeps the GPU busy. The more specific cause stays, so that the record does not alternate.
 		if p.usedAt = in.Now; p.use.Cause == "" || in.Use.Cause == pausefile.CauseComfyUI {
 			p.use = in.Use

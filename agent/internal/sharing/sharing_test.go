@@ -41,6 +41,40 @@ func TestGPUDetector(t *testing.T) {
 	}
 }
 
+func TestOnlyAGamePausesAnIdleGPU(t *testing.T) {
+	// The GPU is busy from second 300 on. Other programs take 3 GiB at loadedAt.
+	for name, c := range map[string]struct {
+		busy     Sample
+		loadedAt int64
+		isGame   bool
+	}{
+		"a moving mouse":                   {Sample{Percent: 55, Power: 0.1, Clock: 0.1}, 999, false},
+		"an animated page":                 {Sample{Percent: 100, Power: 0.15, Clock: 0.3}, 999, false},
+		"a video at a high clock":          {Sample{Percent: 60, Power: 0.25, Clock: 0.9}, 999, false},
+		"a browser beside an idle ComfyUI": {Sample{Percent: 55, Power: 0.1}, 10, false},
+		"a laptop's browser":               {Sample{Percent: 55, Clock: 0.2}, 999, false},
+		"a game":                           {Sample{Percent: 95, Power: 0.8}, 999, true},
+		"a laptop's game":                  {Sample{Percent: 95, Clock: 0.85}, 999, true},
+		"a light game after its loading":   {Sample{Percent: 60, Power: 0.3}, 270, true},
+	} {
+		var d GPUDetector
+		for second := range int64(600) {
+			var s Sample
+			if second >= 300 {
+				s = c.busy
+			}
+			s.At = time.Unix(second, 0)
+			if second >= c.loadedAt {
+				s.Used = 3 * tensor.GiB
+			}
+			if got := d.Observe(s, func() tensor.Bytes { return s.Used }); got != (c.isGame && second >= 302) {
+				t.Errorf("%s: detected is %v in second %d", name, got, second)
+				break
+			}
+		}
+	}
+}
+
 func TestPolicy(t *testing.T) {
 	var p Policy
 	game := pausefile.Status{Cause: pausefile.CauseGPUBusy}
@@ -61,6 +95,10 @@ func TestPolicy(t *testing.T) {
 		{262, Input{}, "gpu_busy", false},
 		{263, Input{IsExempt: true}, "", false},
 		{264, Input{IsRequested: true, IsExempt: true, OpenRuns: 1}, "owner", false},
+		{265, Input{Use: game}, "gpu_busy", false},
+		{266, Input{Use: game, IgnoresGames: true}, "", false},
+		{267, Input{Use: pausefile.Status{Cause: pausefile.CauseComfyUI}, IgnoresGames: true}, "comfyui", false},
+		{268, Input{Use: game, IgnoresGames: true}, "comfyui", false},
 	} {
 		step.in.Now = time.Unix(step.second, 0)
 		if got := p.Step(step.in); got.Cause != step.cause || got.IsFinishing != step.isFinishing {

@@ -6,16 +6,16 @@ package sharing
 import (
 	"fmt"
 	"testing"
-
-	"github.com/distorch/distorch/model/tensor"
 )
 
 func TestReadLoadsSkipsInvalidLines(t *testing.T) {
 	got := ""
-	readLoads(t.Context(), "printf", []string{`GPU-a, [N/A], 1\nUnable to determine the device\nGPU-b, 97, 2\r\n`}, func(uuid string, percent int, used tensor.Bytes) {
-		got += fmt.Sprintln(uuid, percent, int64(used))
+	const output = `GPU-a, [N/A], 1\nUnable to determine the device\nGPU-b, 97, 2, 42.50, 170.00, 210, 2100\r\n` +
+		`GPU-c, 5, 1, 20.00, [N/A], 1050, 2100\n`
+	readLoads(t.Context(), "printf", []string{output}, func(uuid string, s Sample) {
+		got += fmt.Sprintln(uuid, s.Percent, int64(s.Used), s.Power, s.Clock)
 	})
-	if got != "GPU-b 97 2097152\n" {
+	if got != "GPU-b 97 2097152 0.25 0.1\nGPU-c 5 1048576 0 0.5\n" {
 		t.Errorf("reported %q", got)
 	}
 }

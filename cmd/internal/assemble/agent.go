@@ -29,7 +29,6 @@ import (
 	"github.com/distorch/distorch/agent/fetch"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/patches"
-	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/farm"
@@ -88,6 +87,8 @@ type Agent struct {
 	alwaysMeasures bool
 	// watchGPUs replaces nvidia-smi; for tests. It may be nil.
 	watchGPUs func(context.Context, func(string, int, tensor.Bytes)) error
+	// readDisk replaces diskspace.Read for the copies' folder; for tests. It may be nil.
+	readDisk func(dir string) (free, size int64, err error)
 	// readRAM replaces the system's count of RAM; for tests. It may be nil.
 	readRAM func() (device.Memory, error)
 }
@@ -125,7 +126,9 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 	if a.Started != nil {
 		a.Started(waitingForState)
 	}
+	stopTrimming := a.trimCopiesMeanwhile(ctx)
 	st, err := a.awaitStore(ctx, creds)
+	stopTrimming()
 	if err != nil && ctx.Err() != nil {
 		return nil // stopped while it waited
 	}
@@ -270,7 +273,7 @@ func (a Agent) clientLoRAs(creds *identity.Credentials) (*patches.Cache, error) 
 
 // Folders returns the checkpoint folders of the configuration.
 func Folders(cfg *config.Config) catalog.Folders {
-	f := catalog.Folders{Dirs: cfg.Models.Dirs, ComfyUI: cfg.Models.ComfyUI, Copies: filepath.Join(cfg.DataDir, "weights")}
+	f := catalog.Folders{Dirs: cfg.Models.Dirs, ComfyUI: cfg.Models.ComfyUI, Copies: cfg.CopiesDir()}
 	f.PathFiles, f.ComfyUIFound = cfg.Models.PathFiles, cfg.Origin("models.comfyui").Source == config.SourceFound
 	f.BuiltIn = filepath.Join(cfg.DataDir, "built-in")
 	if cfg.Models.List != "" {
@@ -313,7 +316,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	}
 	cfg.Shown = new(transport.Memory)
 	cfg.BackgroundCopies = a.Config.Models.BackgroundCopies
-	cfg.Copied = &weights.Shelf{Dir: cfg.Folders.Copies, Limit: int64(a.Config.Models.Cache), Free: examine.Free}
+	cfg.Copied = a.newFileCache()
 	isTracked := cfg.Advertise != c.Advertise
 	if cfg.Machine = a.Reach; isTracked && !a.Config.Kubernetes.Join { // every pod has a new address
 		cfg.LastMove = a.Reach.LastMove
@@ -368,6 +371,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 func (a Agent) configureSharing() agent.Sharing {
 	c := a.Config.Agent
 	s := agent.Sharing{DataDir: a.Dir.Path(), AutoPause: c.AutoPause && c.ComfyWorker == "", KeepAwake: a.Config.KeepAwake, WatchGPUs: a.watchGPUs}
+	s.RecordWork = c.RecordWork
 	s.BesideClient = c.BesideClient
 	s.UnloadComfyUI = c.UnloadComfyUI && c.ComfyWorker == ""
 	if c.AutoPauseComfyPort != 0 {

@@ -77,26 +77,34 @@ type copyRig struct {
 }
 
 func newCopyRig(t *testing.T, change func(attic *config.Models)) *copyRig {
+	return newCopyRigWith(t, func(a *Agent, _ *slowDownlink) {
+		if change != nil {
+			change(&a.Config.Models)
+		}
+	})
+}
+
+func newCopyRigWith(t *testing.T, change func(attic *Agent, link *slowDownlink)) *copyRig {
 	r := &copyRig{T: t, conn: operator(t, startCoordinator(t, testConfig(t.TempDir()))), atticDir: t.TempDir()}
 	den, attic := testConfig(t.TempDir()), testConfig(r.atticDir)
 	den.Models.Dirs[0], r.path, r.raw = ownCopy(t)
 	startAgentWith(t, "den", token(t, r.conn), den, func(a *Agent) { a.LookEvery = time.Second })
 	attic.Agent.Name, attic.Models.Dirs = "attic", nil
-	if change != nil {
-		change(&attic.Models)
-	}
 	a := Agent{Config: attic, Dir: openDir(t, r.atticDir), Version: "test", Log: slog.New(slog.DiscardHandler)}
 	a.Measure = func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error) {
 		all, err := rates(ctx, s, d)
 		all[0].Linear /= 4
 		return all, err
 	}
+	link := &slowDownlink{perByte: perByteAt20Mbit}
+	change(&a, link)
 	if err := JoinCluster(testContext(t), a.Dir, token(t, r.conn), "attic"); err != nil {
 		t.Fatal(err)
 	}
 	start(t, "agent attic", func(ctx context.Context, ready func(string)) error {
 		a.Ready = ready
-		return a.Run(network.With(ctx, &slowDownlink{Network: network.From(ctx), perByte: perByteAt20Mbit}))
+		link.Network = network.From(ctx)
+		return a.Run(network.With(ctx, link))
 	})
 	r.client, r.cache = newWebClient(t, r.conn, "comfy"), pb.NewFileCacheClient(r.conn)
 	return r

@@ -232,6 +232,8 @@ type Agent struct {
 	// its GPUs only to measure or compute. Without this key, the node learns that when the client
 	// connects. `distorch setup` sets it on the first PC.
 	BesideClient bool `mapstructure:"beside_client"`
+	// Keep `work-status.json` in `data_dir`, from which the setup manager shows what the GPUs do.
+	RecordWork bool `mapstructure:"record_work"`
 	// Pause this node while a game or its own ComfyUI uses a GPU. A PC whose ComfyUI is a client or
 	// a worker of the cluster never pauses by itself.
 	AutoPause bool `mapstructure:"auto_pause"`

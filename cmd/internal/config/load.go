@@ -197,6 +197,17 @@ func (c *Config) paths() []*string {
 	}
 }
 
+// CopiesDir returns the folder for weights that were copied from other nodes.
+func (c *Config) CopiesDir() string {
+	if c.Models.CacheDir != "" {
+		return c.Models.CacheDir
+	}
+	return c.DefaultCopiesDir()
+}
+
+// DefaultCopiesDir returns the result of CopiesDir without models.cache_dir.
+func (c *Config) DefaultCopiesDir() string { return filepath.Join(c.DataDir, "weights") }
+
 // Absolute makes every path absolute.
 func (c *Config) Absolute() error {
 	all := c.paths()

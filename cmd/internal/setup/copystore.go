@@ -32,8 +32,6 @@ import (
 const (
 	// copyChoiceFile holds the copyChoice. It is not part of stateFile, because copies outlast a pairing.
 	copyChoiceFile = "copies.json"
-	// defaultCopiesName is the folder for copies in the data directory.
-	defaultCopiesName = "weights"
 	// customCopiesName is the folder for copies in a folder that the owner has chosen. It is absent from the mount
 	// point of a removed drive, and it keeps the owner's models there from being offered to other PCs.
 	customCopiesName = "distorch-copies"
@@ -81,21 +79,23 @@ func (c copyStore) saveChoice(choice copyChoice) error {
 	return nil
 }
 
-// listSettings returns the node's settings for copies, by key. An empty value leaves the default.
+// listSettings returns the node's settings for this screen, by key. An empty value leaves the default.
 func (c copyStore) listSettings() map[string]string {
 	choice := c.readChoice()
-	settings := map[string]string{folderKey: choice.Folder, keepFreeKey: strconv.FormatInt(keepFreeBytes, 10)}
+	settings := map[string]string{
+		folderKey: choice.Folder, keepFreeKey: strconv.FormatInt(keepFreeBytes, 10), "agent.record_work": "true",
+	}
 	if choice.LimitBytes > 0 {
 		settings[limitKey] = strconv.FormatInt(choice.LimitBytes, 10)
 	}
 	return settings
 }
 
-func (c copyStore) defaultFolder() string { return filepath.Join(c.Config.DataDir, defaultCopiesName) }
+func (c copyStore) defaultFolder() string { return c.Config.DefaultCopiesDir() }
 
 // findFolder returns the folder that the node uses for copies.
 func (c copyStore) findFolder() string {
-	return cmp.Or(c.readChoice().Folder, c.Config.Models.CacheDir, c.defaultFolder())
+	return cmp.Or(c.readChoice().Folder, c.Config.CopiesDir())
 }
 
 // findLimit returns the node's limit for copies, in bytes.

@@ -120,7 +120,7 @@ func (h *household) sleep(ctx context.Context, random *rand.Rand) error {
 
 // playGame runs a game on attic until distorch has left its GPU.
 func (h *household) playGame(ctx context.Context, _ *rand.Rand) error {
-	if err := h.attic.setGPU(ctx, "busy_percent=99", "held_mib=7000"); err != nil {
+	if err := h.attic.setGPU(ctx, "busy_percent=99", "power_percent=90", "held_mib=7000"); err != nil {
 		return err
 	}
 	begin := time.Now()
@@ -129,7 +129,7 @@ func (h *household) playGame(ctx context.Context, _ *rand.Rand) error {
 	}
 	h.figures.add("GPU free after a game starts", time.Since(begin))
 	h.figures.add("GPU free after its last step beside a game (target 5 s)", min(time.Since(begin), time.Since(h.attic.readLastWork())))
-	return errors.Join(h.checkAtticIdles(ctx), h.attic.setGPU(ctx, "busy_percent=0", "held_mib=0"))
+	return errors.Join(h.checkAtticIdles(ctx), h.attic.setGPU(ctx, "busy_percent=0", "power_percent=10", "held_mib=0"))
 }
 
 // pause pauses attic, and sometimes den too, which leaves the queue waiting.

@@ -72,6 +72,7 @@ class Settings:
     paging_slowdown: int = 10  # of a program on an overfull GPU, on Windows and WSL
     cuda_sees_others: int = 1  # 0: only nvidia-smi counts held_mib, as is reported of Windows
     busy_percent: int = 0  # the utilisation by another program, such as a game
+    power_percent: int = 10  # of the power limit. A browser leaves it low, and a game does not.
     own_percent: int = 0  # the utilisation for one second after a worker has run a program
     compute: int = 1  # 0: programs compute nothing and only sleep, so that real sizes are cheap
     sparse: int = 0  # 1: nothing is computed, and weights take almost no RAM (pc_sparse.py); read when a worker starts
@@ -194,6 +195,8 @@ def gpu_row(pc: PC, gpu: int) -> dict[str, object]:
         "memory.used": total - free,
         "memory.free": free,
         "utilization.gpu": max(settings.busy_percent, settings.own_percent * pc.has_just_worked(gpu)),
+        "power.draw": 2 * settings.power_percent,
+        "enforced.power.limit": 200,
         "pcie.link.gen.current": 4,
         "pcie.link.gen.max": 4,
         "pcie.link.width.current": 16,

@@ -6,10 +6,12 @@
 /**
  * @typedef {{severity: string, what: string, fix: string}} Problem
  * @typedef {{done: number, total: number, text: string}} Progress
- * @typedef {{id: string, label: string, style?: string, checked?: boolean,
- *   field?: {label: string}}} Action
+ * @typedef {{id: string, label: string, style?: string, group?: string, checked?: boolean,
+ *   field?: {label: string, value?: string}}} Action
+ * @typedef {{name: string, activity: string, busy?: boolean}} Device
+ * @typedef {{title: string, used_bytes: number, limit_bytes: number, lines: string[], folded?: boolean}} Copies
  * @typedef {{state: string, title: string, text: string, digits?: string, progress?: Progress, items?: string[],
- *   problems?: Problem[], actions: Action[]}} SetupScreen
+ *   problems?: Problem[], devices?: Device[], copies?: Copies, actions: Action[]}} SetupScreen
  */
 
 const pollMilliseconds = 500;
@@ -86,13 +88,24 @@ function createControl({ id, label, style, field, checked }, perform) {
     button.onclick = (event) => event.detail <= 1 && perform(id);
     return button;
   }
-  Object.assign(input, { required: true, maxLength: 300, spellcheck: false });
+  Object.assign(input, { required: true, maxLength: 300, spellcheck: false, value: field.value ?? "" });
   const form = create("form", "", create("label", "field", field.label, input), button);
   form.onsubmit = (event) => {
     event.preventDefault();
     perform(id, input.value.trim());
   };
   return form;
+}
+
+/** @param {Device} device */
+function createDevice({ name, activity, busy }) {
+  return create("p", busy ? "setup-device busy" : "setup-device", create("b", "", name), create("span", "", activity));
+}
+
+/** @param {Copies} copies */
+function createCopies({ title, used_bytes, limit_bytes, lines }) {
+  const bar = Object.assign(create("progress", ""), { ariaLabel: title, max: limit_bytes || 1, value: used_bytes });
+  return create("div", "", bar, ...lines.map((line) => create("p", "soft", line)));
 }
 
 /** @param {Progress | undefined} progress */
@@ -143,6 +156,8 @@ class SetupPage {
   state = "";
   /** The last action's error. It is shown until the next action or state. */
   actionError = "";
+  /** Only a change opens or folds the section about copies, so that the user's own choice lasts. */
+  hasOpenedCopies = false;
   /** Requests run in order, so that an old screen never replaces a newer one. */
   queue = signIn();
 
@@ -162,20 +177,37 @@ class SetupPage {
    * @param {SetupScreen} screen
    * @param {string} error
    */
-  render({ state, title, text, digits, items, progress, problems = [], actions }, error) {
+  render({ state, title, text, digits, items, progress, problems = [], devices = [], copies, actions }, error) {
     document.title = `${title} · distorch`;
     find("screen").dataset.setupState = state;
     updateChildren(find("summary"), [{ title, text, digits, items }], createSummary);
+    updateChildren(find("devices"), devices, createDevice);
     renderProgress(progress);
+    this.renderCopies(copies, actions);
     const failure = error ? [{ severity: "error", what: error, fix: "" }] : [];
     updateChildren(find("problems"), [...failure, ...problems], createProblem);
 
     // A checkbox's value is set afterwards, so that toggling it keeps its element.
     const toggles = actions.filter((action) => action.checked !== undefined);
-    const buttons = actions.filter((action) => action.checked === undefined);
+    const buttons = actions.filter((action) => action.checked === undefined && !action.group);
     const controls = [...toggles.map((toggle) => ({ ...toggle, checked: false })), ...buttons];
     updateChildren(find("actions"), controls, (action) => createControl(action, this.perform));
     for (const { id, checked } of toggles) Object.assign(find(`toggle-${id}`), { checked });
+  }
+
+  /**
+   * @param {Copies | undefined} copies
+   * @param {Action[]} actions
+   */
+  renderCopies(copies, actions) {
+    const shouldOpen = copies !== undefined && !copies.folded;
+    if (shouldOpen !== this.hasOpenedCopies) find("copies").toggleAttribute("open", shouldOpen);
+    this.hasOpenedCopies = shouldOpen;
+    find("copies").hidden = !copies;
+    find("copies-title").textContent = copies?.title ?? "";
+    updateChildren(find("copies-use"), copies ? [copies] : [], createCopies);
+    const buttons = actions.filter((action) => action.group);
+    updateChildren(find("copies-actions"), buttons, (action) => createControl(action, this.perform));
   }
 
   async poll() {
