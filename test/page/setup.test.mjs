@@ -34,7 +34,10 @@ slowTest("the setup page renders screens and posts their actions", async (t) => 
     const name = request.url.slice(1) || "index.html";
     if (request.method === "GET") {
       const folder = name === "page.css" ? "internal/page/bundle" : "cmd/internal/setup/localpage/static";
-      const text = readFileSync(join(root, folder, name), "utf8").replace(/pollMilliseconds = \d+/, "pollMilliseconds = 50");
+      const text = readFileSync(join(root, folder, name), "utf8").replace(
+        /pollMilliseconds = \d+/,
+        "pollMilliseconds = 50",
+      );
       return response.setHeader("Content-Type", types[extname(name)]).end(text);
     }
     const expected = name === "session" ? "Bearer code" : "Bearer token";
@@ -50,10 +53,13 @@ slowTest("the setup page renders screens and posts their actions", async (t) => 
   t.after(() => browser.close());
   const url = `http://127.0.0.1:${server.address().port}/`;
   const page = await openPage(browser, `${url}#code`, { bundle: "" });
-  /** Shows a screen. The state is replaced by its name, so that the test can wait for it. */
+  /** Shows a screen. The page polls again when it has drawn one, except after the removal. */
   const show = async (name) => {
-    screen = { ...screens[name], state: name };
-    await page.waitForFunction((state) => document.getElementById("screen").dataset.setupState === state, name);
+    const hasStopped = screen.state === "removed";
+    screen = screens[name];
+    if (hasStopped) await page.reload();
+    if (screen.state !== "removed") for (const _ of ["read", "drawn"]) await once(server, "request");
+    await page.locator(`[data-setup-state=${screen.state}]`).waitFor();
   };
 
   // A PC that is discovered while the user types changes neither the text nor the focus.
@@ -92,8 +98,6 @@ slowTest("the setup page renders screens and posts their actions", async (t) => 
 
   for (const [name, real] of Object.entries(screens)) {
     await show(name);
-    await page.locator("#screen").evaluate((card, state) => card.setAttribute("data-setup-state", state), real.state);
-    screen = real;
     const shown = await page.locator("#screen").textContent();
     for (const text of listTexts(real)) assert.ok(shown.includes(text), `${name} lacks "${text}"`);
     assert.equal(await page.locator("#screen img").count(), 0, `${name}: a name became markup`);
