@@ -44,7 +44,8 @@
 // For one or two runs of identical blocks with equal boundary sizes on a star network, the plan is optimal for
 // the cost model. The tests compare it with brute force. In other cases the plan is the best one found, and the
 // certificate has a lower bound. These cases are measured node pairs and racks (links.go, localsearch.go), more
-// than 64 heterogeneous hosts (bucket.go), and three or more runs (fold.go).
+// than 64 heterogeneous hosts (bucket.go), and three or more runs (fold.go). A [Budget] bounds the work of the
+// heuristics for these cases.
 //
 // # Symbols
 //

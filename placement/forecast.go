@@ -32,19 +32,22 @@ func (l Link) spread() float64 { return l.Source.spread() }
 
 // link is the time of a hop from one node to another for a size, as the cost model counts it, and its uncertainty.
 func (f *searchSpace) link(p, q int, size Bytes) (seconds, spread float64) {
-	if l := f.pairs[[2]NodeID{f.nodes[p].ID, f.nodes[q].ID}]; l != nil {
-		return float64(size)/l.BytesPerSecond + l.Latency, spreadMeasured
+	f.problem.Budget.spend(linkWork)
+	if len(f.pairs) > 0 {
+		if l := f.pairs[[2]NodeID{f.nodes[p].ID, f.nodes[q].ID}]; l != nil {
+			return float64(size)/l.BytesPerSecond + l.Latency, spreadMeasured
+		}
 	}
 	t := max(hopCost(size, f.nodes[p].Link), hopCost(size, f.nodes[q].Link))
-	a, inA := f.racks[p]
-	b, inB := f.racks[q]
+	a, inA := f.rackOf(p)
+	b, inB := f.rackOf(q)
 	if (inA || inB) && !(inA && inB && a == b) {
 		for _, g := range []struct {
 			at int
 			in bool
 		}{{a, inA}, {b, inB}} {
 			if g.in {
-				rack := f.problem.Groups[g.at]
+				rack := &f.problem.Groups[g.at]
 				t = max(t, float64(size)/rack.BytesPerSecond+rack.Latency)
 			}
 		}

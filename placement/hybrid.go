@@ -243,13 +243,14 @@ func (f *searchSpace) searchHybrid(c groupCandidates, b *incumbent, l *lowerBoun
 	if !c.exhaustive || !whole {
 		bound = l.multiHost(b.mode, l.blocks)
 	}
-	left := searches(len(f.usableNodes()), shapeOf(f.model))
+	nodes := len(f.usableNodes())
+	left := searches(nodes, shapeOf(f.model))
 	for _, s := range f.rankSelections(c, all, left, func(s selection) bool { return l.multiHost(b.mode, s.blocks) < b.value }) {
 		lower := l.multiHost(b.mode, s.blocks)
 		if lower >= b.value {
 			continue // than what was found meanwhile
 		}
-		if left == 0 {
+		if left == 0 || b.list != nil && !f.problem.Budget.MayImprove(nodes) {
 			bound = min(bound, lower)
 			continue
 		}
@@ -314,6 +315,7 @@ func (f *searchSpace) cachedGroup(nodes []int) *seqGroup {
 	if !ok {
 		t = f.fastestGroup(nodes)
 		f.seqGroupCache[key] = t
+		f.problem.Budget.spend(groupWork)
 	}
 	return t
 }

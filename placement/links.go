@@ -107,18 +107,25 @@ func (f *searchSpace) localPipeline(m mode) ([]stagePart, float64, error) {
 // bestSingleNode returns the best pipeline on one node, which no link can slow down, or nil if no node holds
 // the model.
 func (f *searchSpace) bestSingleNode(m mode) []stagePart {
-	var out []stagePart
+	node := -1
+	var chosen option
 	best := math.Inf(1)
 	s := shapeOf(f.model)
 	for _, i := range f.usableNodes() {
 		for _, o := range f.table(i, f.model.maxBoundary()).parts.at(first|last, s.cells()-1) {
 			if v := m.of(o.s+endpointHops(f.model, f.endpointLinks[i], first|last), o.x); v < best {
-				best, out = v, nil
-				for _, st := range f.nodeConfigs(i, f.model.maxBoundary())[o.config].stages(first|last, s.n1, s.n2, o.x) {
-					out = append(out, stagePart{st.engine, st.x, st.y})
-				}
+				best = v
+				node = i
+				chosen = o
 			}
 		}
+	}
+	if node < 0 {
+		return nil
+	}
+	var out []stagePart
+	for _, st := range f.nodeConfigs(node, f.model.maxBoundary())[chosen.config].stages(first|last, s.n1, s.n2, chosen.x) {
+		out = append(out, stagePart{st.engine, st.x, st.y})
 	}
 	return out
 }
@@ -136,10 +143,14 @@ func (f *searchSpace) exactSearch(v linkModel, m mode) (solution, bool, error) {
 }
 
 func (f *searchSpace) searchedWith(v linkModel, m mode, most int) (solution, bool, error) {
+	if err := f.problem.Budget.Err(); err != nil {
+		return solution{}, false, err
+	}
 	q, err := newSearch(shapeOf(f.model), f.auto, f.units(v), most)
 	if err != nil {
 		return solution{}, false, err
 	}
+	q.budget = f.problem.Budget
 	least := q.fractionalBound()
 	if m.busiest {
 		fd, ok := q.minimiseBottleneck(least)
@@ -178,6 +189,16 @@ func (f *searchSpace) isStar() bool {
 	return len(f.racks) == 0
 }
 
+// linkBothWays returns the seconds of a hop from node i to node j, and back. Only measured links can differ.
+func (f *searchSpace) linkBothWays(i, j int, size Bytes) (there, back float64) {
+	there, _ = f.link(i, j, size)
+	if len(f.pairs) == 0 {
+		return there, there
+	}
+	back, _ = f.link(j, i, size)
+	return there, back
+}
+
 // minHop returns the cheapest of a node's hops to and from the others.
 func (f *searchSpace) minHop(i int, size Bytes) float64 {
 	best := math.Inf(1)
@@ -185,8 +206,7 @@ func (f *searchSpace) minHop(i int, size Bytes) float64 {
 		if i == j {
 			continue
 		}
-		a, _ := f.link(i, j, size)
-		b, _ := f.link(j, i, size)
+		a, b := f.linkBothWays(i, j, size)
 		best = min(best, a, b)
 	}
 	if math.IsInf(best, 1) {
@@ -205,8 +225,7 @@ func (f *searchSpace) medianHop(i int, size Bytes, used []int) float64 {
 		if i == j {
 			continue
 		}
-		a, _ := f.link(i, j, size)
-		b, _ := f.link(j, i, size)
+		a, b := f.linkBothWays(i, j, size)
 		all = append(all, (a+b)/2)
 	}
 	if len(all) == 0 {

@@ -21,12 +21,11 @@ type orderSearch struct {
 	blocks  int
 	shape   shape
 	limit   float64              // on stages and links
-	priced  map[int][][]option   // per host: by role and the blocks from and to
-	chains  map[chained][]option // of configs with several engines
 	tables  []*table             // per host
 	configs map[int][]nodeConfig // per host, with its own devices
 	rounds  int                  // cuts that may still be made
 	swift   []float64            // see [searchSpace.minBlockSeconds]
+	sizes   []Bytes              // of the boundary after each block
 }
 
 // laneRounds bounds the work of one improvement.
@@ -36,10 +35,14 @@ const laneRounds = 400
 const longOrder = 30
 
 func (f *searchSpace) newOrderSearch(m mode) *orderSearch {
-	return &orderSearch{
+	l := &orderSearch{
 		f: f, mode: m, blocks: f.model.Blocks(), shape: shapeOf(f.model), rounds: laneRounds,
-		priced: map[int][][]option{}, chains: map[chained][]option{}, tables: make([]*table, len(f.nodes)+len(f.problem.Groups)), configs: map[int][]nodeConfig{},
+		tables: make([]*table, len(f.nodes)+len(f.problem.Groups)), configs: map[int][]nodeConfig{},
 	}
+	for block := range l.blocks - 1 {
+		l.sizes = append(l.sizes, f.model.boundaryAfter(block))
+	}
+	return l
 }
 
 // members are a host's nodes.
@@ -98,52 +101,50 @@ func (l *orderSearch) edge(host int, size Bytes) float64 {
 	return t
 }
 
-// options is what a host may do with blocks from up to to, sorted by s.
-func (l *orderSearch) options(host, from, to int, r role) []option {
-	f := l.f
-	if f.model.fold == nil {
-		return l.table(host).parts.at(r, l.shape.cell(from, to))
+// options returns the options of a host's table for the blocks in [from, to), sorted by s.
+func (l *orderSearch) options(t *table, from, to int, r role) []option {
+	if l.f.model.fold == nil {
+		return t.parts.at(r, l.shape.cell(from, to))
 	}
 	side := l.blocks + 1
-	priced := l.priced[host]
-	if priced == nil {
-		priced = make([][]option, roles*side*side)
-		l.priced[host] = priced
+	if t.realParts == nil {
+		t.realParts = make([][]option, roles*side*side)
+		t.chains = map[chained][]option{}
 	}
 	at := (int(r)*side+from)*side + to
-	if priced[at] != nil {
-		return priced[at]
+	if t.realParts[at] != nil {
+		return t.realParts[at]
 	}
 	out := []option{}
-	for i, w := range l.table(host).configs {
-		for _, o := range l.chain(chained{host, i, len(w.engines), from, to, r}) {
+	for i, w := range t.configs {
+		for _, o := range l.chain(t, chained{i, len(w.engines), from, to, r}) {
 			o.config = int32(i)
 			out = insert(out, 0, o)
 		}
 	}
-	priced[at] = out
+	t.realParts[at] = out
 	return out
 }
 
 // chained are the first engines of a config of a host with blocks from up to to.
 type chained struct {
-	host, config, engines int
-	from, to              int
-	role                  role
+	config, engines int
+	from, to        int
+	role            role
 }
 
 // before are all of them but the last, which begins with block at.
 func (c chained) before(at int) chained {
-	return chained{c.host, c.config, c.engines - 1, c.from, at, c.role & first}
+	return chained{c.config, c.engines - 1, c.from, at, c.role & first}
 }
 
 // chain is what they may do; the option's config is where the last of them begins.
-func (l *orderSearch) chain(c chained) []option {
-	if out, ok := l.chains[c]; ok {
+func (l *orderSearch) chain(t *table, c chained) []option {
+	if out, ok := t.chains[c]; ok {
 		return out
 	}
 	var out []option
-	w := &l.table(c.host).configs[c.config]
+	w := &t.configs[c.config]
 	k := c.engines - 1
 	r := role(0)
 	if c.engines == len(w.engines) {
@@ -153,20 +154,22 @@ func (l *orderSearch) chain(c chained) []option {
 		if cost, ok := w.engines[0].priceMix(l.f.model.fold.within(c.from, c.to-c.from), r|c.role&first); ok {
 			out = append(out, option{s: cost.total(), x: cost.total(), config: int32(c.from)})
 		}
-		l.chains[c] = out
+		l.f.problem.Budget.spend(stageWork)
+		t.chains[c] = out
 		return out
 	}
+	l.f.problem.Budget.spend(2 * stageWork * (c.to - c.from))
 	for at := c.from + k; at < c.to; at++ {
 		cost, ok := w.engines[k].priceMix(l.f.model.fold.within(at, c.to-at), r)
 		if !ok {
 			continue
 		}
-		hop, _ := l.f.hop(w.engines[k-1], w.engines[k], l.f.model.boundaryAfter(at-1))
-		for _, o := range l.chain(c.before(at)) {
+		hop, _ := l.f.hop(w.engines[k-1], w.engines[k], l.sizes[at-1])
+		for _, o := range l.chain(t, c.before(at)) {
 			out = insert(out, 0, option{s: o.s + hop + cost.total(), x: max(o.x, hop, cost.total()), config: int32(at)})
 		}
 	}
-	l.chains[c] = out
+	t.chains[c] = out
 	return out
 }
 
@@ -189,7 +192,9 @@ func (l *orderSearch) cut(order []int) []stagePart {
 		for to := range best[k] {
 			best[k][to] = math.Inf(1)
 		}
+		t := l.table(i)
 		l.extend(order, best, k, func(p stop, before float64) {
+			f.problem.Budget.spend(n - p.block)
 			r := role(0)
 			if p.block == 0 {
 				r |= first
@@ -198,7 +203,7 @@ func (l *orderSearch) cut(order []int) []stagePart {
 				if to == n {
 					r |= last
 				}
-				all := l.options(i, p.block, to, r)
+				all := l.options(t, p.block, to, r)
 				at := slices.IndexFunc(all, func(o option) bool { return o.x <= l.limit })
 				if at < 0 {
 					continue
@@ -219,16 +224,26 @@ func (l *orderSearch) cut(order []int) []stagePart {
 	return l.trace(order, from, config, end)
 }
 
-// extend offers node k every point from which it may go on.
+// extend offers node k the points from which it may go on. It leaves out a point if it has offered the same block at
+// no greater cost, because such a point cannot improve any part.
 func (l *orderSearch) extend(order []int, best [][]float64, k int, offer func(p stop, before float64)) {
 	offer(stop{-1, 0}, l.edge(order[k], l.f.model.Input))
+	offered := slices.Repeat([]float64{math.Inf(1)}, l.blocks) // The least cost so far, by block.
+	l.f.problem.Budget.spend(k * l.blocks / 4)
 	for j := range k {
+		hopSize := Bytes(-1)
+		hop := 0.0
 		for at := 1; at < l.blocks; at++ {
-			if math.IsInf(best[j][at], 1) {
+			if best[j][at] >= offered[at] {
 				continue
 			}
-			if hop := l.link(order[j], order[k], l.f.model.boundaryAfter(at-1)); hop <= l.limit {
-				offer(stop{j, at}, best[j][at]+hop)
+			if l.sizes[at-1] != hopSize {
+				hopSize = l.sizes[at-1]
+				hop = l.link(order[j], order[k], hopSize)
+			}
+			if before := best[j][at] + hop; hop <= l.limit && before < offered[at] {
+				offered[at] = before
+				offer(stop{j, at}, before)
 			}
 		}
 	}
@@ -266,8 +281,8 @@ func (l *orderSearch) laid(host, from, to int, o option) []stagePart {
 		}
 		return out
 	}
-	for c := (chained{host, int(o.config), len(w.engines), from, to, r}); c.engines > 0; {
-		at := int(bestWithin(l.chain(c), o.x).config)
+	for c := (chained{int(o.config), len(w.engines), from, to, r}); c.engines > 0; {
+		at := int(bestWithin(l.chain(l.table(host), c), o.x).config)
 		x, y := s.region(f.model.split(at, c.to-at))
 		out = append(out, stagePart{w.engines[c.engines-1], x, y})
 		c = c.before(at)
@@ -346,6 +361,10 @@ func (f *searchSpace) localSearch(list []stagePart, m mode, bound float64) []sta
 		}
 	}
 	try := func(order []int) bool {
+		if list != nil && !f.problem.Budget.MayImprove(len(usable)) {
+			l.rounds = 0
+			return false
+		}
 		got, v := l.best(order)
 		if got == nil || v >= value*(1-1e-12) || (limit > 0 && len(nodesOf(got)) > limit) {
 			return false

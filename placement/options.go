@@ -177,6 +177,10 @@ func (c *chain) balanced(r role, x, y int) (option, bool) {
 type table struct {
 	configs []nodeConfig
 	parts   *frontier
+
+	// A local search fills these caches for a folded model, whose parts it prices with their real blocks.
+	realParts [][]option           // by role and the blocks from and to
+	chains    map[chained][]option // of configs with several engines
 }
 
 // newTable prices every configuration. Sequences of equal engines share their halves.
@@ -356,7 +360,11 @@ func (w *nodeConfig) stages(r role, x, y int, busiest float64) []chosen {
 			if math.IsInf(best[i][a], 1) {
 				continue
 			}
-			for b := a + 1; b <= n; b++ {
+			minEnd := a + 1
+			if i == k-1 { // The last engine must end the part.
+				minEnd = n
+			}
+			for b := minEnd; b <= n-(k-1-i); b++ {
 				if c, ok := stage(i, a, b); ok {
 					if t := best[i][a] + link + c.cost.total(); t < best[i+1][b] {
 						best[i+1][b], from[i+1][b] = t, a

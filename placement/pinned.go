@@ -4,6 +4,7 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -22,6 +23,32 @@ func (s *solver) pinned() (*Plan, error) {
 		}
 	}
 	return s.forced(func(f *searchSpace, m mode) ([]stagePart, *Stage) { return f.cutParts(cuts, m) })
+}
+
+// Pinner prices many sets of pins for one problem. Unlike [Place], it builds the tables of the nodes only once.
+type Pinner struct{ solver *solver }
+
+// NewPinner prepares a problem, and ignores its pins and its allocation. Its errors are those of [Place].
+func NewPinner(p Problem) (*Pinner, error) {
+	p.Constraints.Pins = nil
+	p.Constraints.Allocation = nil
+	if err := cmp.Or(p.Budget.Err(), p.validate()); err != nil {
+		return nil, err
+	}
+	return &Pinner{newWhole(p)}, nil
+}
+
+// Place returns the stages and times that [Place] gives for these pins. It leaves out the comparison with one node,
+// the unused nodes, the losses and the digest.
+func (p *Pinner) Place(pins []Pin) (*Plan, error) {
+	s := p.solver
+	s.problem.Constraints.Pins = pins
+	plan, err := s.pinned()
+	if err != nil {
+		return nil, err
+	}
+	s.problem.applyMinStep(plan)
+	return plan, nil
 }
 
 // forced is the best of a given pipeline over the objective's modes.

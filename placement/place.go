@@ -19,14 +19,14 @@ type Options struct {
 // Place finds the plan with the least step for the problem's objective.
 //
 // Errors: *[ModelError], *[NodeError], *[ConstraintError], *[PinError], *[UnknownNodeError], [ErrNoNodes],
-// *[TooLargeError], and *[InfeasibleError] when no cut fits.
+// *[TooLargeError], *[InfeasibleError] when no cut fits, and [Budget.Err].
 func Place(p Problem, opt Options) (*Plan, error) {
-	if err := p.validate(); err != nil {
+	if err := cmp.Or(p.Budget.Err(), p.validate()); err != nil {
 		return nil, err
 	}
 	s := newSolver(p)
 	plan, err := s.solve()
-	if err != nil {
+	if err = cmp.Or(p.Budget.Err(), err); err != nil {
 		return nil, err
 	}
 	s.complete(plan)
@@ -534,7 +534,7 @@ func (f *searchSpace) equivalenceKey(i int) string {
 		return string(f.nodes[i].ID)
 	}
 	n := &f.nodes[i]
-	rack, racked := f.racks[i]
+	rack, racked := f.rackOf(i)
 	island, fabric := f.islands[i]
 	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.Cards, n.Wide, n.NoLoans, rack, racked, island, fabric)
 }

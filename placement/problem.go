@@ -22,6 +22,8 @@ type Problem struct {
 	Groups      []Group
 	Objective   Objective
 	Constraints Constraints
+	// Budget is shared by the copies of a problem, and is not part of its digest. Nil means no limit.
+	Budget *Budget `json:"-"`
 }
 
 // Batch is the block table of a forward over several requests at once.

@@ -29,6 +29,7 @@ func (q *search) relax(price float64) *relaxation {
 		c.mix(q.shape, price)
 	}
 	tables := len(q.steps) + 1
+	q.budget.spend((len(q.classes)*q.shape.cells() + tables*n*n/2) / 4) // Both loops are tight.
 	r.ahead = unreached(tables, n+1)
 	r.ahead[tables-1][0] = 0
 	for i := range slices.Backward(q.steps) {

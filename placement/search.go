@@ -17,6 +17,7 @@ type search struct {
 	units   []unit
 	classes []*class
 	most    int // nodes, or 0 for no limit
+	budget  *Budget
 
 	busiest float64 // the limit that the classes' costs were made for
 	whole   bool    // for all roles
@@ -124,6 +125,7 @@ func (q *search) limit(busiest float64, whole bool) {
 				break
 			}
 			c.limit(q.shape, busiest, r)
+			q.budget.spend(q.shape.cells())
 		}
 	}
 	q.busiest, q.whole = busiest, whole
@@ -185,6 +187,7 @@ func (q *search) pass(bound float64) (float64, []choice) {
 		q.open(i + 1)
 		q.skipHost(i+1, st.stay())
 		q.addHost(i, st)
+		q.budget.spend(roles*q.shape.cells()/2 + stageWork*len(q.live[st.from]))
 	}
 	best, layer := math.Inf(1), 0
 	for _, s := range q.live[len(q.steps)] {

@@ -28,7 +28,7 @@ type searchSpace struct {
 	noRemoteMemory  bool                     // no other nodes' memory
 	smallExcluded   bool                     // nodes without room for a block are barred
 	islands         map[int]int              // node to index of its island in problem.Groups
-	racks           map[int]int              // node to index of its rack in problem.Groups
+	racks           []int                    // per node: its rack in problem.Groups, or -1; nil if no node has one
 	pairs           map[[2]NodeID]*PeerLink  // measured links
 	lowerBoundSpace *lazySpace
 	seqGroups       []*seqGroup          // that stand in the place of their nodes
@@ -46,7 +46,7 @@ type remoteOffer struct {
 func newSearchSpace(p Problem, nodes []Node, m Model) *searchSpace {
 	f := &searchSpace{
 		problem: p, model: m, nodes: nodes, auto: newAutomaton(len(m.Runs) == 2), tables: map[string]*table{}, keys: make([]string, len(nodes)),
-		lostNodes: map[int]bool{}, islands: map[int]int{}, racks: map[int]int{}, pairs: map[[2]NodeID]*PeerLink{}, lowerBoundSpace: &lazySpace{}, seqGroupCache: map[string]*seqGroup{},
+		lostNodes: map[int]bool{}, islands: map[int]int{}, pairs: map[[2]NodeID]*PeerLink{}, lowerBoundSpace: &lazySpace{}, seqGroupCache: map[string]*seqGroup{},
 	}
 	f.barred, f.endpointLinks = p.eligible(nodes, m), EndpointLinks(nodes)
 	for g, group := range p.Groups {
@@ -57,6 +57,9 @@ func newSearchSpace(p Problem, nodes []Node, m Model) *searchSpace {
 			case group.Kind == GroupIsland:
 				f.islands[i] = g
 			default:
+				if f.racks == nil {
+					f.racks = slices.Repeat([]int{-1}, len(nodes))
+				}
 				f.racks[i] = g
 			}
 		}
@@ -85,6 +88,14 @@ func (f *searchSpace) priceNodes() {
 		f.barred = slices.Clone(f.barred)
 		f.excludeSmallNodes()
 	}
+}
+
+// rackOf returns the index of a node's rack in the problem's groups, and whether it has one.
+func (f *searchSpace) rackOf(node int) (int, bool) {
+	if f.racks == nil || f.racks[node] < 0 {
+		return 0, false
+	}
+	return f.racks[node], true
 }
 
 func indexOf(nodes []Node, id NodeID) int {
@@ -169,6 +180,7 @@ func (f *searchSpace) table(i int, boundary Bytes) *table {
 	if t == nil {
 		t = newTable(shapeOf(f.model), f.nodeConfigs(i, boundary))
 		f.tables[key] = t
+		f.problem.Budget.spend(stageWork * roles * shapeOf(f.model).cells() * len(t.configs))
 	}
 	return t
 }

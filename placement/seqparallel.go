@@ -563,8 +563,8 @@ func (f *searchSpace) port(i int, others []int) port {
 				continue
 			}
 			out.latency = max(out.latency, f.nodes[i].Link.Latency, f.nodes[j].Link.Latency)
-			a, inA := f.racks[i]
-			b, inB := f.racks[j]
+			a, inA := f.rackOf(i)
+			b, inB := f.rackOf(j)
 			for _, r := range []struct {
 				at int
 				in bool

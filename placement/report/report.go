@@ -5,7 +5,7 @@
 // baselines, the most useful upgrades, and the reason why each unused node is unused.
 // docs/schema/plan.schema.json describes its JSON form.
 //
-// It calls [placement.Place] repeatedly. The number of calls is bounded by the number of nodes, not by time.
+// It calls [placement.Place] repeatedly. The number of nodes and the problem's [placement.Budget] bound the calls.
 //
 // The command line and the coordinator import it. It is pure: it must not import os, net, context, sync, a
 // logger or a clock.
@@ -262,6 +262,14 @@ type searcher struct {
 
 // place returns the plan of a variation, or nil if it does not fit.
 func (s *searcher) place(p placement.Problem) *placement.Plan {
+	if !s.problem.Budget.MayImprove(len(s.problem.Nodes)) {
+		return nil
+	}
+	return s.placeRequired(p)
+}
+
+// placeRequired is like place, but also searches after the problem's budget is spent.
+func (s *searcher) placeRequired(p placement.Problem) *placement.Plan {
 	if s.err != nil {
 		return nil
 	}
@@ -283,7 +291,7 @@ func (s *searcher) queue() *Queue {
 	}
 	p := s.problem
 	p.Objective = placement.Objective{Kind: placement.ObjectiveThroughput}
-	best := s.place(p)
+	best := s.placeRequired(p)
 	mine := s.plan.Pair.Bottleneck
 	if len(s.plan.Pipelines) == 1 {
 		mine = s.plan.Pipelines[0].Bottleneck
