@@ -17,8 +17,8 @@ import (
 // askPlanner applies a request's options to a proposal, and returns the proposal to report. Only the first model of a
 // pair gets a verdict and a chart.
 //
-// Explanations and changes can take minutes of CPU time on many nodes, so they run for one caller at a time, and not
-// for a caller that has left.
+// Explanations and changes take many searches, so they run for one caller at a time. All searches end when their
+// caller leaves.
 func (pr *proposer) askPlanner(ctx context.Context, req *pb.PlanRequest, p *reconcile.Proposal, first bool) (*reconcile.Proposal, error) {
 	o := req.GetOptions()
 	if req.GetExplain() || len(o.GetChanges()) > 0 {
@@ -40,7 +40,11 @@ func (pr *proposer) askPlanner(ctx context.Context, req *pb.PlanRequest, p *reco
 		Changes: o.GetChanges(), Steps: int(o.GetSteps()),
 		DefaultWorkload: o.GetDefaultWorkload(), ExactWorkload: deployed, DefaultObjective: req.GetSpec().GetObjective() == "", ReportUsual: o.GetReportUsual(),
 		Verdict: first && !o.GetChart(), Explain: req.GetExplain(), Chart: first && o.GetChart(),
+		Canceled: ctx.Err,
 	}, placement.DType(o.GetStored()))
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
+	}
 	if err != nil {
 		return nil, &InvalidError{err}
 	}

@@ -27,7 +27,7 @@ func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, 
 	if p.in == nil {
 		return nil, p.Err
 	}
-	source := &liveSource{first: p, proposals: map[liveRequest]*Proposal{}}
+	source := &liveSource{first: p, proposals: map[liveRequest]*Proposal{}, budget: planner.NewBudget(opt)}
 	source.params, _ = families.Params(p.in.model.Arch, p.in.model.Params) // nil for a family of a newer build
 	var loras []string
 	for _, l := range p.spec.LoRAs {
@@ -41,7 +41,7 @@ func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, 
 	if future := p.state.futureHolders(&p.spec); len(future) > 0 || p.spec.PrefersReplicas {
 		later := *p
 		later.snapshot.Holders, later.spec.PrefersReplicas = slices.Concat(p.snapshot.Holders, future), false
-		q.VerdictSource = &liveSource{first: &later, params: source.params, proposals: map[liveRequest]*Proposal{}}
+		q.VerdictSource = &liveSource{first: &later, params: source.params, proposals: map[liveRequest]*Proposal{}, budget: source.budget}
 	}
 	answer, err := planner.Answer(q)
 	if answer == nil {
@@ -61,6 +61,8 @@ type liveSource struct {
 	first     *Proposal
 	params    arch.Params
 	proposals map[liveRequest]*Proposal // a cache
+	// budget limits only the comparisons. A proposal is searched in full, so that it equals a deployment's plan.
+	budget *placement.Budget
 }
 
 type liveRequest struct {
@@ -73,11 +75,15 @@ type liveRequest struct {
 
 // Place implements [planner.Source]. A proposal always has all details.
 func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planner.Limits, _ planner.Detail) (*planner.Placed, error) {
+	if err := s.budget.Err(); err != nil {
+		return nil, err
+	}
 	p, err := s.propose(t, o, limits)
 	if err != nil {
 		return nil, err
 	}
 	out := p.describe()
+	out.Problem.Budget = s.budget
 	out.Machines = p.state.listMachines(p.spec.ComfyUI)
 	for _, machine := range out.Machines {
 		if s.first.state.holderOf(p.spec.Model, string(machine.ID)) != nil {
@@ -88,9 +94,20 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 	out.Baseline = p.state.comfyUIBaseline(p.in)
 	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.isManual() {
 		out.Forms, out.TensorGroups = p.forms()
-		out.CodedForms = p.codedForms
+		s.shareBudget(out.Forms)
+		out.CodedForms = func(bits int) ([]placement.Problem, error) {
+			forms, err := p.codedForms(bits)
+			s.shareBudget(forms)
+			return forms, err
+		}
 	}
 	return out, nil
+}
+
+func (s *liveSource) shareBudget(problems []placement.Problem) {
+	for i := range problems {
+		problems[i].Budget = s.budget
+	}
 }
 
 // codedForms implements [planner.Placed.CodedForms].

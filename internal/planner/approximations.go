@@ -45,9 +45,6 @@ func (q *Question) approximations(placed *Placed, r Request, exact *workflow.Com
 		func() *Placed { return placed.withCodedState(devices, q.Limits, maxStep) },
 		func() *Placed { return placed.withParallelSteps(devices, r) },
 	} {
-		if q.Canceled != nil && q.Canceled() != nil {
-			return nil
-		}
 		p := place()
 		if p == nil || p.Plan.StepSeconds > maxStep {
 			continue

@@ -40,7 +40,7 @@ func (q *Question) compareChanges(placed *Placed, r Request) (out []*workflow.Co
 	opt := editOptions(base.Problem, placed.Setup)
 	opt.Place = func(s whatif.Scenario, changes []string) (*placement.Plan, error) {
 		var c *workflow.Comparison
-		if len(changes) > 0 && (q.Canceled == nil || q.Canceled() == nil) {
+		if len(changes) > 0 && placed.Problem.Budget.Err() == nil {
 			s.Tables.Workload = q.completeWorkload(s.Tables.Workload)
 			c = q.compareAfter(placed, s.Tables, changes, r)
 		}

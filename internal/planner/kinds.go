@@ -42,17 +42,8 @@ type comparison struct {
 	objective placement.ObjectiveKind // of a step
 	forwards  float64                 // of a step
 	machines  []machine
-	canceled  func() error // may be nil
 	// isPair is set if the base plan is that of a pair of models, which is split only by layers.
 	isPair bool
-}
-
-// place is placeForms, unless the question was canceled.
-func (c *comparison) place(forms []placement.Problem, edit func(*placement.Problem)) (*placement.Plan, error) {
-	if c.canceled != nil && c.canceled() != nil {
-		return nil, c.canceled()
-	}
-	return placeForms(forms, edit)
 }
 
 // restrict returns an edit that sets the objective and the split, and removes pins and manual placements.
@@ -133,7 +124,7 @@ func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 	if c.isPair && kind != KindLayers {
 		return KindPlan{Kind: kind, Reason: "a pair of models is split only by layers"}
 	}
-	plan, err := c.place(c.base.Forms, c.restrict(c.objective, split, 1))
+	plan, err := placeForms(c.base.Forms, c.restrict(c.objective, split, 1))
 	if err == nil && kind == KindLayers && len(plan.Stages) == 1 {
 		plan, err = c.forceLayers(plan.Stages[0])
 	}
@@ -144,7 +135,7 @@ func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 		return KindPlan{Kind: kind, Reason: reasonFor(kind, err)}
 	}
 	queue := plan.StepSeconds
-	if other, err := c.place(c.base.Forms, c.restrict(placement.ObjectiveThroughput, split, 1)); err == nil {
+	if other, err := placeForms(c.base.Forms, c.restrict(placement.ObjectiveThroughput, split, 1)); err == nil {
 		queue = min(queue, c.forwards*other.StepSeconds)
 	}
 	return KindPlan{Kind: kind, Fits: true, Times: Times{StepSeconds: plan.StepSeconds, QueueStepSeconds: queue}, Nodes: Nodes(plan)}
@@ -161,19 +152,14 @@ func (c *comparison) forceLayers(whole placement.Stage) (*placement.Plan, error)
 	var best *placement.Plan
 	partners := slices.DeleteFunc(slices.Clone(c.machines), func(m machine) bool { return m.node == whole.Node })
 	for _, m := range partners[:min(len(partners), maxPartners)] {
+		pinners, err := c.preparePair(whole.Node, m.node)
+		if err != nil {
+			continue
+		}
 		for blocks := 1; blocks < whole.Blocks; blocks++ {
 			moved, kept := placement.Pin{Node: string(m.node), Count: blocks}, placement.Pin{Node: string(whole.Node), Count: whole.Blocks - blocks}
 			for _, pins := range [][]placement.Pin{{kept, moved}, {moved, kept}} {
-				plan, err := c.place(c.base.Forms, func(p *placement.Problem) {
-					c.restrict(c.objective, placement.SplitLayers, 1)(p)
-					p.Constraints.Pins = pins
-					// Every search also plans each node alone, so leave out the nodes that cannot take part.
-					p.Nodes = slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool { return n.ID != m.node && n.ID != whole.Node && n.Lend == 0 })
-					p.Constraints.Exclude = slices.DeleteFunc(slices.Clone(p.Constraints.Exclude), func(ref string) bool {
-						node, _ := devicename.Split(ref)
-						return !slices.ContainsFunc(p.Nodes, func(n placement.Node) bool { return node == string(n.ID) || node == n.Label() })
-					})
-				})
+				plan, _, err := Fastest(len(pinners), func(i int) (*placement.Plan, error) { return pinners[i].Place(pins) })
 				if err == nil && (best == nil || plan.StepSeconds < best.StepSeconds) {
 					best = plan
 				}
@@ -184,6 +170,24 @@ func (c *comparison) forceLayers(whole placement.Stage) (*placement.Plan, error)
 		return nil, errNoLayerSplit
 	}
 	return best, nil
+}
+
+// preparePair returns a pinner for each weight form. Its problem has only two nodes and those that lend memory.
+func (c *comparison) preparePair(a, b placement.NodeID) (pinners []*placement.Pinner, err error) {
+	for _, p := range c.base.Forms {
+		c.restrict(c.objective, placement.SplitLayers, 1)(&p)
+		p.Nodes = slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool { return n.ID != a && n.ID != b && n.Lend == 0 })
+		p.Constraints.Exclude = slices.DeleteFunc(slices.Clone(p.Constraints.Exclude), func(ref string) bool {
+			node, _ := devicename.Split(ref)
+			return !slices.ContainsFunc(p.Nodes, func(n placement.Node) bool { return node == string(n.ID) || node == n.Label() })
+		})
+		pinner, err := placement.NewPinner(p)
+		if err != nil {
+			return nil, err
+		}
+		pinners = append(pinners, pinner)
+	}
+	return pinners, nil
 }
 
 // reasonFor explains in a few words why a kind has no plan.

@@ -88,7 +88,7 @@ func (c *comparison) placeMachines() []machine {
 // placeMachine plans forms that have a single node.
 func (c *comparison) placeMachine(forms []placement.Problem) machine {
 	place := func(kind placement.ObjectiveKind) *placement.Plan {
-		plan, _ := c.place(forms, c.restrict(kind, placement.SplitAuto, 0)) // nil says enough: it does not fit
+		plan, _ := placeForms(forms, c.restrict(kind, placement.SplitAuto, 0)) // nil says enough: it does not fit
 		return plan
 	}
 	step := place(c.objective)

@@ -44,6 +44,7 @@ type Offline struct {
 	// KnowsInvariance is set if the devices are those of a live cluster, which reports the failed tests of batch
 	// invariance. Other devices are assumed to pass.
 	KnowsInvariance bool
+	Budget          *placement.Budget // See [NewBudget]. Nil means no limit.
 }
 
 // Place implements [Source].
@@ -141,6 +142,7 @@ func (s *Offline) asDeployed() *Offline {
 
 func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmetic.Setup) (p placement.Problem, err error) {
 	p = placement.Problem{Nodes: setup.Nodes(s.Cluster.Nodes), Links: s.Cluster.Links, Groups: s.Cluster.Groups, Objective: o, Constraints: s.Constraints}
+	p.Budget = s.Budget
 	if p.Model, p.Constraints.InFlight, err = s.Model.Table(t, 1); err != nil {
 		return p, err
 	}

@@ -23,7 +23,8 @@ const (
 
 // Source places one model on one cluster.
 type Source interface {
-	// Place plans a request. A model that does not fit is no error: see [Placed.Err].
+	// Place plans a request. A model that does not fit is no error: see [Placed.Err]. All problems of a source share
+	// one budget, so a source serves one question.
 	Place(t whatif.Tables, o placement.Objective, limits Limits, detail Detail) (*Placed, error)
 }
 
@@ -89,7 +90,7 @@ type Options struct {
 	Verdict bool // compare with one machine, with a queue and with each kind of plan
 	Explain bool // search for runner-up plans, other programs' plans and the most helpful upgrades
 	Chart   bool
-	// Canceled, if set, is called between the verdict's searches. After it has returned an error, discard the report.
+	// Canceled may be nil. Its first error ends all searches that have the budget from [NewBudget].
 	Canceled func() error
 }
 
@@ -174,7 +175,25 @@ func Answer(q Question) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	out := &Report{}
+	budget := placed.Problem.Budget
+	planCuts := budget.Cuts()
+	out, err := q.describe(placed)
+	if canceled := budget.Err(); canceled != nil {
+		return nil, canceled
+	}
+	if out != nil && planCuts > 0 {
+		out.CutShort = append(out.CutShort, CutPlan)
+	}
+	if out != nil && budget.Cuts() > planCuts {
+		out.CutShort = append(out.CutShort, CutComparisons)
+	}
+	return out, err
+}
+
+// describe returns the report for the plan of the reported request, with the errors of [Answer].
+func (q *Question) describe(placed *Placed) (out *Report, err error) {
+	tables, objective := q.Reported()
+	out = &Report{}
 	if out.WhatIf, err = q.compare(placed, tables, objective, q.ReportUsual); err != nil {
 		return nil, err
 	}

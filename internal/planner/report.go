@@ -20,30 +20,33 @@ type Report struct {
 	Plan    *report.Report // nil if the model does not fit
 	Verdict *Verdict       // nil unless the question asks for it and the model fits
 	WhatIf  []whatif.Row   // the cluster as it is, then each change
-	Chart   []byte         // SVG, if the question asks for it; not part of the JSON form
+	// CutShort lists the parts that the question's budget has cut short: [CutPlan] and [CutComparisons].
+	CutShort []string
+	Chart    []byte // SVG, if the question asks for it; not part of the JSON form
 }
 
 // envelope has the fields that the JSON form has beside those of the plan, or instead of them.
 type envelope struct {
-	Schema  string       `json:"schema,omitempty"`
-	WhatIf  []whatif.Row `json:"what_if,omitempty"`
-	Verdict *Verdict     `json:"verdict,omitempty"`
+	Schema   string       `json:"schema,omitempty"`
+	WhatIf   []whatif.Row `json:"what_if,omitempty"`
+	Verdict  *Verdict     `json:"verdict,omitempty"`
+	CutShort []string     `json:"cut_short,omitempty"`
 }
 
-// MarshalJSON writes the plan's object with the verdict as one more field.
+// MarshalJSON writes the plan's object with the verdict and the cuts as further fields.
 func (r *Report) MarshalJSON() ([]byte, error) {
 	if r.Plan == nil {
-		return marshal(envelope{Schema: whatIfSchema, WhatIf: r.WhatIf})
+		return marshal(envelope{Schema: whatIfSchema, WhatIf: r.WhatIf, CutShort: r.CutShort})
 	}
 	plan, err := marshal(r.Plan)
-	if err != nil || r.Verdict == nil {
+	if err != nil || r.Verdict == nil && len(r.CutShort) == 0 {
 		return plan, err
 	}
-	verdict, err := marshal(envelope{Verdict: r.Verdict})
+	more, err := marshal(envelope{Verdict: r.Verdict, CutShort: r.CutShort})
 	if err != nil {
 		return nil, err
 	}
-	return append(append(plan[:len(plan)-1], ','), verdict[1:]...), nil // joins the two objects
+	return append(append(plan[:len(plan)-1], ','), more[1:]...), nil // joins the two objects
 }
 
 // marshal encodes a value without escaping HTML and without a final newline.
@@ -61,7 +64,7 @@ func ParseReport(data []byte) (*Report, error) {
 	if err := json.Unmarshal(data, &e); err != nil {
 		return nil, fmt.Errorf("read plan: %w", err)
 	}
-	r := &Report{Verdict: e.Verdict, WhatIf: e.WhatIf}
+	r := &Report{Verdict: e.Verdict, WhatIf: e.WhatIf, CutShort: e.CutShort}
 	if e.Schema == whatIfSchema {
 		return r, nil
 	}

@@ -121,13 +121,13 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 		v.Outcome, v.Text = OutcomeDoesNotFit, "The model's usual request does not fit: "+placed.Err.Error()
 		return v
 	}
-	c := &comparison{base: placed, limits: q.Limits, objective: cmp.Or(q.stepObjective().Kind, placement.ObjectiveLatency), forwards: float64(v.Request.forwards()), canceled: q.Canceled}
+	c := &comparison{base: placed, limits: q.Limits, objective: cmp.Or(q.stepObjective().Kind, placement.ObjectiveLatency), forwards: float64(v.Request.forwards())}
 	c.isPair = q.Usual.IsPair && placed.Problem.Constraints.Split == placement.SplitLayers
 	c.machines = c.placeMachines()
 	plan := placed.Plan
 	v.Kind, v.Band, v.Nodes, v.Kinds = KindOf(plan), plan.Band, Nodes(plan), c.kinds()
 	v.StepSeconds, v.QueueStepSeconds = plan.StepSeconds, plan.StepSeconds
-	if queue, err := c.place(placed.Forms, func(p *placement.Problem) { p.Objective = throughput() }); err == nil {
+	if queue, err := placeForms(placed.Forms, func(p *placement.Problem) { p.Objective = throughput() }); err == nil {
 		v.QueueStepSeconds = min(v.StepSeconds, c.forwards*queue.StepSeconds)
 	}
 	var baseline Times

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 
 	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/families"
@@ -18,6 +19,9 @@ const (
 	maxExtent = 1 << 20
 	maxRefs   = 9 // each model has its own, lower limit
 )
+
+// familyWords caches [families.Words], which builds the graph of every published model.
+var familyWords = sync.OnceValue(families.Words)
 
 // ParseWorkload reads WxH[,frames=N][,tokens=N][,batch=N][,ref=WxH]…[,mask=1][,in_flight=N]
 // into the words of a model's dimensions; inFlight is 0 where it is not given.
@@ -67,7 +71,7 @@ func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err er
 		case "in_flight":
 			inFlight = uint32(n)
 		default: // of a family, such as sound_steps
-			if !slices.Contains(families.Words(), key) {
+			if !slices.Contains(familyWords(), key) {
 				return nil, 0, bad(p)
 			}
 			words[key] = n

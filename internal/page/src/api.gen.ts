@@ -1188,6 +1188,8 @@ export type PlanReport = {
   by_hand?: boolean;
   certificate: PlanCertificate;
   comfyui_alone?: PlanComfyuiAlone;
+  /** the parts whose searches reached the question's work limit; absent if there are none */
+  cut_short?: Array<"plan" | "comparisons">;
   /** of the computation */
   dtype?: string;
   /** by pins or an allocation */

@@ -37,7 +37,7 @@ type Advisor struct {
 	// Live is the cluster of a question with Live set, and ClusterModel the model of one with a ClusterModel.
 	Live         *cluster.Cluster
 	ClusterModel *header.Model
-	// Canceled is called between searches. Its first error ends the answer.
+	// Canceled is called during the searches. Its first error ends the answer.
 	Canceled func() error
 }
 
@@ -51,10 +51,7 @@ func (a Advisor) Answer(q Question) (*Answer, error) {
 	if compute == nil {
 		return nil, fmt.Errorf("stage %.40q: want plan, splits, networks or upgrades", q.Stage)
 	}
-	in := &inputs{canceled: a.Canceled}
-	if in.canceled == nil {
-		in.canceled = func() error { return nil }
-	}
+	in := &inputs{budget: planner.NewBudget(planner.Options{Canceled: a.Canceled})}
 	needed, err := a.findModel(&q, in)
 	if err != nil {
 		return nil, err
@@ -80,8 +77,15 @@ func (a Advisor) Answer(q Question) (*Answer, error) {
 	out.Question, out.Noun, out.ClusterFile, out.Command = s.q, s.noun(), s.hardware.file, s.command()
 	out.Title = fmt.Sprintf("%s on %s", in.title, count(len(s.hardware.Nodes), "machine"))
 	err = compute(s, out)
-	if err = cmp.Or(in.canceled(), err); err != nil {
+	if err = cmp.Or(in.budget.Err(), err); err != nil {
 		return nil, err
+	}
+	if in.budget.Cuts() > 0 && !q.Stream { // A stream's plan has a note.
+		parts := []string{planner.CutComparisons}
+		if out.Plan != nil {
+			parts = append(parts, out.Plan.CutShort...)
+		}
+		out.Headline += " " + planner.DescribeCuts(parts)
 	}
 	return out, nil
 }
@@ -93,7 +97,7 @@ type inputs struct {
 	title     string
 	modelFlag string    // the value of --model
 	base      *hardware // nil unless the question starts from a cluster
-	canceled  func() error
+	budget    *placement.Budget
 }
 
 // findModel sets the model of the inputs, or returns the ranges that the checkpoint still needs.
@@ -245,19 +249,19 @@ func (s *scenario) question() planner.Question {
 	c := placement.Constraints{Fit: placement.FitFallback, Numerics: placement.NumericsStable}
 	c.Cut(placement.SplitAuto)
 	source := &planner.Offline{
-		Model: s.model, Cluster: s.hardware.Cluster, Constraints: c, NoteNumerics: true,
+		Model: s.model, Cluster: s.hardware.Cluster, Constraints: c, NoteNumerics: true, Budget: s.budget,
 		Arithmetic: arithmetic.Settings{Precision: kernels.Precision(s.q.Precision)},
 	}
 	if source.Arithmetic.Precision == kernels.Exact {
 		source.Arithmetic.Precision = "" // as a deployment's spec has it
 	}
-	options := planner.Options{Steps: s.q.Steps, Canceled: s.canceled, LoaderPrecision: kernels.Precision(s.q.Precision)}
+	options := planner.Options{Steps: s.q.Steps, LoaderPrecision: kernels.Precision(s.q.Precision)}
 	return planner.Question{Source: source, Tables: s.tables, Objective: s.objective, Usual: s.model.Usual(), Options: options}
 }
 
 // place returns the best plan, or nil if the model does not fit.
 func (s *scenario) place() (*placement.Plan, error) {
-	if err := s.canceled(); err != nil {
+	if err := s.budget.Err(); err != nil {
 		return nil, err
 	}
 	placed, err := s.question().Source.Place(s.tables, s.objective, planner.Limits{}, planner.Brief)

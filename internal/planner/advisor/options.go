@@ -27,11 +27,11 @@ const maxUpgrades = 6
 func (s *scenario) try(o *Option, base *placement.Plan) (*placement.Plan, error) {
 	changed, err := s.resolve(o.Question)
 	if err != nil {
-		return nil, s.canceled()
+		return nil, s.budget.Err()
 	}
 	plan, err := changed.place()
 	if plan == nil || err != nil {
-		return nil, s.canceled()
+		return nil, s.budget.Err()
 	}
 	o.Question, o.Fits, o.StepSeconds, o.ImageSeconds = changed.q, true, plan.StepSeconds, float64(s.q.Steps)*plan.StepSeconds
 	if base != nil {

@@ -29,7 +29,8 @@ func (a Advisor) prepareStream(q *Question, in *inputs) error {
 
 // answerStream forecasts a stream. The answer is the same for every stage.
 func answerStream(s *scenario, out *Answer) (err error) {
-	out.Stream, err = streamplan.Offline{Model: s.model, Decoder: s.decoder, Tables: s.tables, Cluster: s.hardware.Cluster}.Compare(s.q.Steps, false)
+	source := streamplan.Offline{Model: s.model, Decoder: s.decoder, Tables: s.tables, Cluster: s.hardware.Cluster, Budget: s.budget}
+	out.Stream, err = source.Compare(s.q.Steps, false)
 	switch {
 	case placement.Infeasible(err):
 		out.Headline = "The stream does not fit on these machines."

@@ -4,6 +4,7 @@
 package streamplan
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 
@@ -33,6 +34,7 @@ type Offline struct {
 	Tables         whatif.Tables // of the model, with its defaults
 	Cluster        cluster.Cluster
 	Excludes       []string
+	Budget         *placement.Budget // See [planner.NewBudget]. Nil means no limit.
 }
 
 // Compare is the function [Compare] for these machines.
@@ -41,12 +43,19 @@ func (s Offline) Compare(steps int, hasStandby bool) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	return Compare(s.placer(words), words, Options{Steps: steps, Standby: hasStandby})
+	r, err := Compare(s.placer(words), words, Options{Steps: steps, Standby: hasStandby})
+	if err = cmp.Or(s.Budget.Err(), err); err != nil {
+		return nil, err
+	}
+	if s.Budget.Cuts() > 0 {
+		r.Ordinary.Notes = append(r.Ordinary.Notes, planner.DescribeCuts([]string{planner.CutPlan}))
+	}
+	return r, nil
 }
 
 func (s Offline) placer(workload map[string]int64) Placer {
 	return func(r Request) (*Placed, error) {
-		source := planner.Offline{Model: s.Model, Cluster: s.Cluster}
+		source := planner.Offline{Model: s.Model, Cluster: s.Cluster, Budget: s.Budget}
 		source.Constraints = placement.Constraints{Exclude: slices.Concat(s.Excludes, r.Excludes), Numerics: placement.NumericsStable}
 		tables, words := s.Tables, maps.Clone(workload)
 		if r.IsDecoder {

@@ -134,6 +134,7 @@ func (c Cluster) part(role Role, m placement.Model) Part {
 	constraints := placement.Constraints{Exclude: given.Exclude, Reserve: given.Reserve, MaxPipelines: 1, MaxDegree: 1}
 	return Part{Role: role, Calls: 1, Place: func(devices []Device) (Option, bool) {
 		p := placement.Problem{Model: m, Nodes: restrict(nodes, devices), Links: c.Problem.Links, Constraints: constraints}
+		p.Budget = c.Problem.Budget
 		return c.option(placement.Place(p, placement.Options{SkipLosses: true}))
 	}}
 }

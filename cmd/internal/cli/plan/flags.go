@@ -97,6 +97,7 @@ func (f *planFlags) options(cmd *cobra.Command, spec *pb.DeploymentSpec) planner
 		// JSON and YAML keep the request that their fields have always described.
 		ReportUsual: f.isTable() || f.format == svgFormat,
 		Verdict:     f.format != svgFormat, Explain: f.explain, Chart: f.format == svgFormat,
+		Canceled: cmd.Context().Err,
 	}
 }
 

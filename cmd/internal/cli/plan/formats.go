@@ -31,6 +31,8 @@ type formatView struct {
 	Step    float64  `json:"step_seconds,omitempty"` // with guidance where the model is used with it
 	Nodes   []string `json:"nodes,omitempty"`        // in the order of the pipeline
 	Message string   `json:"message,omitempty"`      // why it does not fit
+
+	CutShort []string `json:"cut_short,omitempty"` // as in a plan's report
 }
 
 // commonFormats are those in which most models are published, the largest first.
@@ -129,7 +131,9 @@ func (f *planFlags) planFormatOf(cmd *cobra.Command, spec *pb.DeploymentSpec, m 
 	if q.DefaultObjective && q.Usual.Guidance {
 		objective.Kind = placement.ObjectivePair
 	}
-	placed, err := q.Source.Place(q.Tables, objective, q.Limits, planner.Brief)
+	placed, err := untilInterrupted(cmd.Context(), func() (*planner.Placed, error) {
+		return q.Source.Place(q.Tables, objective, q.Limits, planner.Brief)
+	})
 	if err != nil {
 		return v, planError(err)
 	}
@@ -142,6 +146,9 @@ func (f *planFlags) planFormatOf(cmd *cobra.Command, spec *pb.DeploymentSpec, m 
 		return v, nil
 	}
 	v.Fits, v.Step, v.Nodes = true, placed.Plan.StepSeconds, planner.Nodes(placed.Plan)
+	if placed.Problem.Budget.Cuts() > 0 {
+		v.CutShort = []string{planner.CutPlan}
+	}
 	return v, nil
 }
 
@@ -167,6 +174,11 @@ func writeFormats(env *cmdutil.Env, views []formatView) error {
 		rows = append(rows, row)
 	}
 	p.Table([]string{"MODEL", "PUBLISHED AS", "WEIGHTS", "PER STEP", "ON"}, rows)
+	for _, v := range views {
+		if len(v.CutShort) > 0 {
+			p.Line("note on %s: %s", v.Model, planner.DescribeCuts(v.CutShort))
+		}
+	}
 	if fits != "" {
 		p.Line("step times include CFG for models that use it; `distorch plan --model %s` shows one in full", fits)
 	}

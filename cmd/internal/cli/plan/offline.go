@@ -47,7 +47,7 @@ func offlinePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.De
 		if i > 0 {
 			q.Verdict, q.Chart = false, false
 		}
-		r, failure := planner.Answer(q)
+		r, failure := untilInterrupted(cmd.Context(), func() (*planner.Report, error) { return planner.Answer(q) })
 		if r == nil {
 			return planError(failure)
 		}
@@ -140,7 +140,7 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 	}
 	source := &planner.Offline{
 		Model: m, Cluster: nodes, Constraints: c, Arithmetic: settings, KeepStored: spec.GetStorage() != "",
-		NoteNumerics: spec.GetName() == "", KnowsInvariance: f.cluster == "",
+		NoteNumerics: spec.GetName() == "", KnowsInvariance: f.cluster == "", Budget: planner.NewBudget(q.Options),
 		Manual: planner.Manual{Allocation: spec.GetAllocation(), Compat: spec.GetCompat(), VirtualVRAM: placement.Bytes(spec.GetVirtualVramBytes())},
 	}
 	q.Source = source

@@ -53,6 +53,10 @@ func writeReport(env *cmdutil.Env, f *planFlags, r *planner.Report, reasons bool
 		}
 		p.Table(whatif.Header(), cells)
 	}
+	if len(r.CutShort) > 0 {
+		p.Line("")
+		p.Line("%s", planner.DescribeCuts(r.CutShort))
+	}
 	return p.Err
 }
 

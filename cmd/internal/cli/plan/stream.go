@@ -172,6 +172,7 @@ func forecastStreamLocally(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, s
 		return nil, cmdutil.UsageError(err)
 	}
 	s.Tables.Workload = withTrainedSettings(cmd, s.Tables.Workload, model.Path)
-	r, err := s.Compare(f.steps, f.standby)
+	s.Budget = planner.NewBudget(f.options(cmd, spec))
+	r, err := untilInterrupted(cmd.Context(), func() (*streamplan.Report, error) { return s.Compare(f.steps, f.standby) })
 	return r, planError(err)
 }
