@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // The hardware guide's module gives the same JSON as the command that it shows. PAGE_TESTS=all compares
-// every published model on every example cluster.
+// every published model on every example cluster, except that the cluster of 64 nodes gets only some models.
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -19,7 +19,7 @@ const { ask, recorded } = await loadPlanner();
 const folder = mkdtempSync(join(tmpdir(), "distorch-module-"));
 after(() => rmSync(folder, { recursive: true }));
 
-/** Runs an answer's command on its cluster file, and compares the output with the answer's plan. */
+/** Returns the answer to a question, after comparing its plan with the output of its command. */
 function compareWithCommand(question) {
   const answer = ask({ ...question, stage: "splits" });
   assert.equal(answer.error, undefined);
@@ -28,18 +28,28 @@ function compareWithCommand(question) {
   const { status, stdout, stderr } = spawnSync(binary, args, { cwd: folder, encoding: "utf8", maxBuffer: 1 << 26 });
   assert.equal(status, answer.fits ? 0 : 4, stderr);
   if (answer.fits) assert.deepEqual(answer.plan, JSON.parse(stdout));
+  return answer;
 }
 
-const everyPair = readdirSync(join(root, "examples/clusters")).flatMap((cluster) =>
-  recorded.catalogue.models.map((model) => [cluster, model.id]),
+// A question about this cluster takes the module about ten seconds, so it gets one model for each kind of search: one
+// run of blocks, two runs, and more. The budget cuts the last two short, which both programs must do at the same point.
+const largeCluster = "lab-64-nodes.yaml";
+const largeClusterModels = ["wan2.1-14b", "chroma", "sd3.5-medium"];
+const everyModel = recorded.catalogue.models.map((model) => model.id);
+const fullPairs = readdirSync(join(root, "examples/clusters")).flatMap((cluster) =>
+  (cluster === largeCluster ? largeClusterModels : everyModel).map((model) => [cluster, model]),
 );
 const somePairs = [
   ["home-two-pcs-10gbe.yaml", "wan2.1-14b"],
   ["mixed-three-pcs-wifi.yaml", "z-image-turbo"],
 ];
-for (const [cluster, model] of isFullRun ? everyPair : somePairs) {
-  test(`${model} on ${cluster} equals the command`, () =>
-    compareWithCommand({ cluster_file: exampleCluster(cluster), model }));
+for (const [cluster, model] of isFullRun ? fullPairs : somePairs) {
+  test(`${model} on ${cluster} equals the command`, () => {
+    const answer = compareWithCommand({ cluster_file: exampleCluster(cluster), model });
+    const isCutShort = cluster === largeCluster && model !== "wan2.1-14b";
+    assert.equal(answer.plan?.cut_short !== undefined, isCutShort);
+    assert.equal(answer.headline.includes("reached its work limit"), isCutShort);
+  });
 }
 
 test("a GPU that the catalogue lacks equals the command", () => {
