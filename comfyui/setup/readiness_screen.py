@@ -15,7 +15,7 @@ REMOVE_PC = "remove-pc:"  # the manager offers this action on the first PC, for 
 TITLES = {"waiting": "Testing your PCs", "failed": "Your PCs are not ready", "off": "Your PCs are paired"}
 SINGLE_PC_TITLES = {"waiting": "Testing your GPUs", "failed": "Your GPUs are not ready", "off": "Your GPUs are set up"}
 NO_GPU_TITLE = "No other GPU can help right now"
-SEE_BELOW = "The cause is below."  # The tab shows each failure once, with its fix.
+SEE_ROWS = "The list of your GPUs shows the cause."  # The tab shows each failure once, with its fix.
 
 
 def apply_readiness(screen: Screen, read_readiness: Callable[[], dict[str, Any]]) -> Screen:
@@ -30,4 +30,4 @@ def apply_readiness(screen: Screen, read_readiness: Callable[[], dict[str, Any]]
     title = (TITLES if has_other_pcs else SINGLE_PC_TITLES)[state]
     if state == "waiting" and not readiness["pcs"]:
         title = NO_GPU_TITLE
-    return {**screen, "state": "waiting", "title": title, "text": SEE_BELOW if state == "failed" else readiness["text"]}
+    return {**screen, "state": "waiting", "title": title, "text": SEE_ROWS if state == "failed" else readiness["text"]}

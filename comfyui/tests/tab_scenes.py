@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import pathlib
 import sys
 import tempfile
 from unittest import mock
@@ -34,23 +35,26 @@ from comfyui.lookahead import installation
 from comfyui.lookahead import state as lookahead_state
 from comfyui.lookahead.core import events, failures, overview
 from comfyui.lookahead.core.activities import Copy
-from comfyui.lookahead.core.gpus import SWITCHED_OFF, Household, find_node
+from comfyui.lookahead.core.gpus import SWITCHED_OFF, Candidates, Household, find_node
 from comfyui.lookahead.core.job import Phase
-from comfyui.lookahead.core.options import Imports
+from comfyui.lookahead.core.options import Imports, Settings
 from comfyui.lookahead.core.pace import Pace
 from comfyui.lookahead.driver import settings
+from comfyui.setup.readiness_screen import apply_readiness
 from comfyui.ui import sidebar
 
 MARKUP = "<img src=x onerror=alert(1)>\u202e"
 LONG_NAME = f"{MARKUP}{'W' * 80}"
 LONG_ERROR = f"{MARKUP} {'W' * 200} {'deployment comfyui-setup-m4-a6006f could not copy it: ' * 40}"[:2000]
 MODELS = {"den": "NVIDIA GeForce RTX 3090", "attic": "NVIDIA GeForce RTX 4070", "loft": "NVIDIA GeForce RTX 3060"}
+# The setup manager's tests write its real screens to this file.
+SCREENS = json.loads((pathlib.Path(__file__).parents[2] / "cmd/internal/setup/flow/testdata/screens.json").read_bytes())
 STATES = {}
 
 
-def state(play):
-    STATES[play.__name__.replace("_", "-")] = play
-    return play
+def state(script):
+    STATES[script.__name__.replace("_", "-")] = script
+    return script
 
 
 def make_machine(name):
@@ -138,13 +142,16 @@ class Scene(Script):
         content = self.query(lambda state: overview.describe(state, texts))
         return {**content, "checks": self.checks, "unknown_entries": self.unknown_entries}
 
-    def read_view(self):
-        """Returns the view as the browser gets it."""
+    def read_tab_parts(self):
+        """Returns the view and the setup's screen as the browser gets them."""
         cluster = mock.Mock(last_image=None)
         cluster.client().get.return_value = {"machines": list(self.machines.values()), "models": []}
         installed = installation.Installation()
         installed.hooks = mock.Mock(**{"dispatcher.describe": self.describe_lookahead, "queues.last": self.last_queue})
-        stored = {"distorch.useOtherPCs": self.settings.uses_other_gpus, "distorch.prepareNext": self.settings.prepares_next}
+        stored = {
+            "distorch.useOtherPCs": self.settings.uses_other_gpus,
+            "distorch.prepareNext": self.settings.prepares_next,
+        }
         with contextlib.ExitStack() as stack:
             for patch in (
                 mock.patch.object(connection, "given", lambda: True),
@@ -157,7 +164,10 @@ class Scene(Script):
                 *(make(cluster) for make in self.patches),
             ):
                 stack.enter_context(patch)
-            return json.loads(json.dumps(sidebar.describe(cluster)["view"]))
+            view = sidebar.describe(cluster)["view"]
+            screen = SCREENS["first-ready" if len(view["rows"]) > 1 else "first-alone"]
+            screen = apply_readiness(screen, lambda: installed.describe()["readiness"])
+        return json.loads(json.dumps({"view": view, "screen": screen}))
 
 
 @state
@@ -264,6 +274,14 @@ def switch_off(scene):
 
 
 @state
+def distorch_loaders(scene):
+    scene.SETTINGS = scene.settings = Settings()
+    scene.candidates = Candidates(("attic",), 1.0)
+    scene.begin(scene.prompt(1), "1")
+    scene.step_all((1, 2))
+
+
+@state
 def gpu_off(scene):
     scene.settle()
     scene.change_gpu("loft", is_on=False, absence=SWITCHED_OFF)
@@ -350,7 +368,9 @@ def helper_crashed(scene):
 @state
 def check_failed(scene):
     scene.settle()
-    outcome = store.Outcome(scene.household.gpus[0].identity, "flux1-dev.safetensors", "", "automatic", False, None, 0.0)
+    outcome = store.Outcome(
+        scene.household.gpus[0].identity, "flux1-dev.safetensors", "", "automatic", False, None, 0.0
+    )
     scene.checks = [status.describe_gpu("attic", [outcome], (), {}, True)]
     scene.household = dataclasses.replace(scene.household, excluded=("attic",))
     scene.tick()
@@ -435,11 +455,11 @@ def long_texts(scene):
     scene.publish_check(problem=LONG_ERROR)
 
 
-def build_view(name):
+def play(name):
     scene = Scene()
     STATES[name](scene)
-    return scene.read_view()
+    return scene.read_tab_parts()
 
 
 if __name__ == "__main__":
-    json.dump({name: build_view(name) for name in STATES}, sys.stdout)
+    json.dump({name: play(name) for name in STATES}, sys.stdout)

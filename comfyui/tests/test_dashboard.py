@@ -34,7 +34,9 @@ class Dashboard(unittest.TestCase):
         self.enterContext(mock.patch.object(connection, "is_managed", lambda: self.is_managed))
         self.enterContext(mock.patch.object(dashboard, "_build_command", self.build_command))
         self.enterContext(mock.patch.object(dashboard, "IDLE_SECONDS", 0.01))
-        self.enterContext(mock.patch.object(setup_state.proxy_detector, "is_proxied", mock.AsyncMock(return_value=False)))
+        self.enterContext(
+            mock.patch.object(setup_state.proxy_detector, "is_proxied", mock.AsyncMock(return_value=False))
+        )
         self.addCleanup(self.remove_distorch)
         self.routes = web.RouteTableDef()
         dashboard.serve(types.SimpleNamespace(routes=self.routes))

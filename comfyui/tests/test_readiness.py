@@ -29,9 +29,9 @@ class Readiness(Script):
         return len(self.list_sent(Purpose.READINESS))
 
     def test_ready_only_after_the_job_has_passed(self):
-        self.assertIn("waiting: Waiting for the process that samples ahead", self.read_readiness())
+        self.assertIn("waiting: Waiting for distorch's helper process", self.read_readiness())
         self.make_ready()
-        self.assertEqual(self.read_readiness(), "waiting: Running a small test job on attic.")
+        self.assertEqual(self.read_readiness(), "waiting: Running a short test on attic.")
         self.assertEqual(self.list_actions(actions.ReleaseDemoModel), [])
         self.end_job()
         self.assertRegex(self.read_readiness(), "^ready")
@@ -72,7 +72,7 @@ class Readiness(Script):
         self.tick()
         self.assertEqual(len(self.list_sent()), 1)
         self.end_job(Failure("node", "node 6 (KSampler) failed", "ValueError"))
-        self.assertEqual(self.read_readiness(), "waiting: Running a small test job on attic.")
+        self.assertEqual(self.read_readiness(), "waiting: Running a short test on attic.")
 
     def test_job_evicts_no_model(self):
         self.refusals = [{"error": "", "is_gpu_full": True}]
@@ -141,7 +141,7 @@ class Readiness(Script):
     def test_death_of_an_idle_child_keeps_the_proof(self):
         self.pass_test()
         self.report(events.ChildExited(self.child, -9))
-        self.assertEqual(self.read_readiness(), "ready: attic has passed a test job.")
+        self.assertEqual(self.read_readiness(), "ready: attic has passed a test.")
 
     def test_switch_that_is_off_tests_nothing(self):
         self.configure(uses_other_gpus=False)

@@ -315,7 +315,8 @@ class Connections(Archive):
     def test_second_pc_has_no_error_and_no_dialog(self):
         self.begin(self.ready())
         self.poll(reply("ready", role="second"))
-        self.assertEqual(sidebar.describe(self.cluster), {"state": "no_connection"})
+        content = sidebar.describe(self.cluster)
+        self.assertEqual((content.pop("view")["alerts"], content), ((), {"state": "no_connection"}))
         with mock.patch.object(page.discovery, "search", side_effect=AssertionError):
             self.assertEqual(page.clusters()["clusters"], [])
         self.assertRaisesRegex(ClusterError, "distorch tab", connection.find)

@@ -17,8 +17,6 @@ from comfyui.checking.workflow_results import Row
 from comfyui.lookahead.driver import catalog, list_file
 from comfyui.ui import view
 
-read_view = functools.cache(tab_scenes.build_view)
-
 FIX = "Try again, How to fix it"
 # Each state has the code of every row, followed by the row's unfolded buttons. ComfyUI's own GPU is the first.
 ROWS = {
@@ -36,6 +34,7 @@ ROWS = {
     "on-chosen-gpu": ["waiting", "current", "ready: Run on loft"],
     "together": ["together", "together", "together"],
     "switch-off": ["idle", "switch_off: Turn on", "switch_off: Turn on"],
+    "distorch-loaders": ["waiting", "current", "switch_off: Turn on"],
     "gpu-off": ["idle", "ready: Run on attic", "off: Turn on"],
     "gpu-left-out": ["idle", "left_out", "off: Turn on"],
     "setting-off": ["idle", "setting_off: Turn on", "setting_off: Turn on"],
@@ -61,6 +60,11 @@ ROWS = {
     "long-texts": ["idle", f"failed: {FIX}", "ready"],
 }
 JARGON = re.compile(r"cluster|sampl\w+ ahead|\bjobs?\b|deployment|infeasible|recorded graph|agent|coordinator|rounds")
+
+
+@functools.cache
+def read_view(name):
+    return tab_scenes.play(name)["view"]
 
 
 def summarise(row):
@@ -157,8 +161,14 @@ class Verdicts(unittest.TestCase):
         same = "Passed: you get the same image on attic"
         for rows, text in (
             ([make_row(12)], f"{same}, and a queue can be up to 1.8 times as fast."),
-            ([make_row(10), make_row(6, name=workflow_verdict.SHARED)], f"{same}, and a queue can be up to 2.0 times as fast."),
-            ([make_row(200, "slightly_visible")], "Passed: you get nearly the same image on attic, but a queue gains little."),
+            (
+                [make_row(10), make_row(6, name=workflow_verdict.SHARED)],
+                f"{same}, and a queue can be up to 2.0 times as fast.",
+            ),
+            (
+                [make_row(200, "slightly_visible")],
+                "Passed: you get nearly the same image on attic, but a queue gains little.",
+            ),
             ([make_row(10, "clearly_visible")], "The image of attic differs clearly, so compare it yourself."),
             ([make_row(10), Row("loft", problem="no kernel")], "loft could not run this workflow."),
             ([], "The check did not finish."),

@@ -44,7 +44,9 @@ class _Proxy:
         )
         self._answers: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._has_first_link = True  # The program prints one link without a request.
-        threading.Thread(target=self._read, args=(self._process.stdout,), name="distorch-dashboard", daemon=True).start()
+        threading.Thread(
+            target=self._read, args=(self._process.stdout,), name="distorch-dashboard", daemon=True
+        ).start()
         threading.Thread(target=self._end_after_removal, name="distorch-dashboard-watch", daemon=True).start()
 
     @property
@@ -106,7 +108,8 @@ class Dashboard:
             except (ClusterError, OSError, program.SetupError) as error:
                 if self._proxy is not None:
                     self._proxy.close()
-                raise ClusterError(f"The dashboard cannot be opened: {error}. Try again when your PCs are ready.") from None
+                cause = str(error).removesuffix(".")
+                raise ClusterError(f"The dashboard cannot be opened: {cause}. Try again in a minute.") from None
 
 
 def _build_command() -> list[str]:

@@ -36,7 +36,9 @@ def build_folds(content: Content) -> tuple[Fold, ...]:
     tone = Tone.WARNING if notices and notices[0].tone is not Tone.IDLE else Tone.IDLE
     folds = (
         Fold("notices", "Notices", tuple(notices), str(len(notices)), tone),
-        Fold("records", "Where prompts ran", tuple(map(_describe_record, content["lookahead"].get("records", [])[::-1]))),
+        Fold(
+            "records", "Where prompts ran", tuple(map(_describe_record, content["lookahead"].get("records", [])[::-1]))
+        ),
         Fold("times", "Times", tuple(_list_times(content))),
         Fold("memory", "Models and memory", (*_list_models(content), *map(_describe_machine, content["machines"]))),
     )
@@ -66,7 +68,9 @@ def _list_notices(content: Content) -> Iterator[Item]:
     if entries := lookahead.get("unknown_entries"):
         names = ", ".join(map(shorten_name, entries[:MAX_UNKNOWN_ENTRIES]))
         more = f" and {len(entries) - MAX_UNKNOWN_ENTRIES} more" if len(entries) > MAX_UNKNOWN_ENTRIES else ""
-        yield make_notice(f"These lines of {LIST_FILE} match no node or pack: {names}{more}", Tone.WARNING, UNKNOWN_ENTRY_FIX)
+        yield make_notice(
+            f"These lines of {LIST_FILE} match no node or pack: {names}{more}", Tone.WARNING, UNKNOWN_ENTRY_FIX
+        )
     packs = lookahead.get("packs", {})
     if skipped := [name for name in packs.get("skipped", []) if name not in packs["unanswered"]]:
         allow = Button("Allow these packs", Action.ALLOW_PACKS, tuple(skipped))
@@ -82,10 +86,16 @@ def _describe_record(record: Content) -> Item:
 
 def _list_times(content: Content) -> Iterator[Item]:
     if image := content.get("image"):
-        yield Item(f"Last image: {image['headline']}", bars=compare_times(image["rows"]), lines=make_details(image["detail"]))
+        yield Item(
+            f"Last image: {image['headline']}", bars=compare_times(image["rows"]), lines=make_details(image["detail"])
+        )
     if comparison := content.get("comparison"):
         options = (option[field] for option in comparison["options"] for field in ("text", "detail"))
-        yield Item(comparison["title"], bars=compare_times(comparison["rows"]), lines=make_details(comparison["text"], *options))
+        yield Item(
+            comparison["title"],
+            bars=compare_times(comparison["rows"]),
+            lines=make_details(comparison["text"], *options),
+        )
 
 
 def _list_models(content: Content) -> Iterator[Item]:
@@ -93,7 +103,9 @@ def _list_models(content: Content) -> Iterator[Item]:
     for model in models:
         yield Item(shorten(model["title"]), shorten_name(model["state_text"]), lines=make_details(model["text"]))
     if any(model.get("cached") for model in models):
-        yield Item("", lines=("Unloaded models load again on their next use.",), buttons=(Button("Unload", Action.UNLOAD),))
+        yield Item(
+            "", lines=("Unloaded models load again on their next use.",), buttons=(Button("Unload", Action.UNLOAD),)
+        )
 
 
 def _format_size(size: float) -> str:
@@ -103,7 +115,11 @@ def _format_size(size: float) -> str:
 def _describe_machine(machine: Content) -> Item:
     memories = [memory for memory in machine.get("memories") or [] if memory.get("total_bytes")]
     bars = tuple(
-        Bar(1 - each["free_bytes"] / each["total_bytes"], shorten_name(each["name"]), f"{_format_size(each['free_bytes'])} free")
+        Bar(
+            1 - each["free_bytes"] / each["total_bytes"],
+            shorten_name(each["name"]),
+            f"{_format_size(each['free_bytes'])} free",
+        )
         for each in memories
     )
     owners = (owner for memory in memories for owner in memory["owners"] if owner.get("deployment"))

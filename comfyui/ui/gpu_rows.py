@@ -74,7 +74,7 @@ def build_rows(content: Content) -> tuple[Row, ...]:
 
 
 def describe_failure(failure: Content) -> Status:
-    title = FAILURE_TITLES.get(failure["stage"], failure["what"])
+    title: str = FAILURE_TITLES.get(failure["stage"]) or failure["what"]
     for name in failure["gpus"]:  # A long name would push the cause out of the sentence.
         title = title.replace(find_node(name), shorten_name(find_node(name)))
     cause = failure["what"] if failure["what"] != shorten(title) else ""
@@ -94,17 +94,22 @@ def _build_own_row(content: Content) -> Row:
     lookahead = content["lookahead"]
     activities = lookahead.get("activities", {})
     activity = activities.get(HERE)
+    local = [machine for machine in content["machines"] if machine["local"]]
+    helpers = [name for name, each in activities.items() if name != HERE and each["kind"] == Kind.CURRENT]
+    # With distorch's loaders, the name of this PC stands for ComfyUI's own GPU.
+    is_delegated = bool(helpers) and all(machine["name"] not in helpers for machine in local)
     if activity is None:
-        status = Status("idle", Tone.READY, "Idle until you press Run" if "activities" in lookahead else "Used by ComfyUI")
-    elif activity["kind"] == Kind.WAITING:
-        helper = next((name for name, each in activities.items() if each["kind"] == Kind.CURRENT), "another GPU")
-        status = Status("waiting", Tone.IDLE, f"Waiting for the result of {shorten_name(helper)}")
+        status = Status(
+            "idle", Tone.READY, "Idle until you press Run" if "activities" in lookahead else "Used by ComfyUI"
+        )
+    elif activity["kind"] == Kind.WAITING or is_delegated:
+        helper = shorten_name(helpers[0]) if len(helpers) == 1 else "the other GPUs"
+        status = Status("waiting", Tone.IDLE, f"Waiting for the result of {helper}")
     else:
         status = _describe_work(activity)
     # The coordinator adds the device's name to a model that a PC has twice.
     others = [gpu for gpu in lookahead.get("gpus", []) if gpu["is_local"]]
     taken = {name for gpu in others for name in (gpu["model"], f"{gpu['model']} ({gpu['name'].partition('/')[2]})")}
-    local = (machine for machine in content["machines"] if machine["local"])
     models = [model for machine in local for model in _list_models(machine) if model not in taken]
     model = _shorten_model(models[0].partition(" (")[0]) if len(models) == 1 else ""
     details = make_details("ComfyUI itself computes on this GPU.", lookahead.get("readiness", {}).get("versions", ""))
@@ -153,7 +158,9 @@ def _build_gpu_row(content: Content, gpu: Content, machine: Content) -> Row:
 
 
 def _list_check_buttons(check: Content) -> list[Button]:
-    return [Button(each["label"], Action.CHANGE_CHECK, (check["name"], each["id"])) for each in check.get("actions", [])]
+    return [
+        Button(each["label"], Action.CHANGE_CHECK, (check["name"], each["id"])) for each in check.get("actions", [])
+    ]
 
 
 def _find_status(content: Content, gpu: Content, machine: Content, check: Content) -> Status:
@@ -220,8 +227,8 @@ def _explain_pc(machine: Content) -> Status | None:
     condition = machine.get("condition")
     if machine.get("state") == "missing":
         hint = f"It connects by itself while {name} is on and runs ComfyUI or distorch."
-        details = (f"If it is on, or if you have just paired it, finish the steps on the screen of {name}.",)
-        return Status("missing", Tone.WARNING, "Not connected", hint, details=details)
+        advice = f"If it is on, or if you have just paired it, finish the steps on the screen of {name}."
+        return Status("missing", Tone.WARNING, "Not connected", hint, details=(advice,))
     if machine.get("state") == "measuring":
         return Status("measuring", Tone.BUSY, "Starting, and measuring its speed", bar=Bar(None))
     if condition == "paused":
@@ -248,7 +255,8 @@ def _explain_pause(name: str, problems: list[Content]) -> Status:
 def _explain_settings(content: Content) -> Status | None:
     if not content["settings"]["uses_other_gpus"]:
         button = Button("Turn on", Action.TURN_ON, (USE_OTHER_GPUS,))
-        return Status("switch_off", Tone.IDLE, "Not used: the switch above is off", buttons=(button,))
+        text = "Used only by distorch's own loaders" if content["models"] else "Not used: the switch above is off"
+        return Status("switch_off", Tone.IDLE, text, buttons=(button,))
     if content["lookahead"].get("obstacle"):
         return Status("blocked", Tone.IDLE, "Idle because of the problem above")
     return None
@@ -286,7 +294,9 @@ def _explain_idle(lookahead: Content, gpu: Content) -> Status:
     idleness = lookahead["idleness"]
     if not idleness["starts_early"]:
         button = Button("Turn on", Action.TURN_ON, (START_EARLY,))
-        return Status("setting_off", Tone.IDLE, 'Idle: the setting "Start queued prompts early" is off', buttons=(button,))
+        return Status(
+            "setting_off", Tone.IDLE, 'Idle: the setting "Start queued prompts early" is off', buttons=(button,)
+        )
     route = lookahead["route"]
     if route and route["choice"] == options.THIS_GPU:
         button = Button("Choose Automatic", Action.CHOOSE_AUTOMATIC, (route["model"] if route["is_for_model"] else "",))

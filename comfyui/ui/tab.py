@@ -55,7 +55,7 @@ def build_view(content: Content) -> View:
         route=_describe_route(lookahead["route"]) if settings["uses_other_gpus"] and lookahead.get("route") else None,
         gain=_describe_gain(content) or (NO_GAIN if is_used else None),
         prepare_next=prepare_next if is_used or settings["prepares_next"] else None,
-        check=_describe_check(content.get("workflow_check"), lookahead.get("other_pcs", [])),
+        check=_describe_check(content.get("workflow_check"), lookahead.get("other_pcs", []) if is_used else []),
         links=(Button("Open the dashboard", Action.OPEN_DASHBOARD), SAVE_REPORT),
         folds=folds.build_folds(content),
     )
@@ -150,9 +150,10 @@ def _describe_check(result: Content | None, names: list[str]) -> Item | None:
     """result is the latest one of Check with my workflow, and names are the usable GPUs."""
     start = Button("Check with my workflow", Action.START_CHECK)
     if result is None:
-        question = f"Does your workflow give the same image on {name_gpus(list(map(shorten_name, names)))}, and how fast?"
+        gpus = name_gpus(list(map(shorten_name, names)))
+        question = f"Does your workflow give the same image on {gpus}, and how fast?"
         return Item(question, buttons=(start,)) if names else None
     if result["activity"]:
-        return Item(shorten(result["activity"]), tone=Tone.BUSY, bars=(Bar(None),))
+        return Item("Checking your workflow", tone=Tone.BUSY, bars=(Bar(None),), lines=(shorten(result["activity"]),))
     tone = Tone.READY if result["has_passed"] else Tone.WARNING
     return Item(shorten(result["verdict"], 200), tone=tone, buttons=(start, Button("Last result", Action.SHOW_CHECK)))

@@ -108,7 +108,7 @@ def describe_readiness(state: State) -> dict[str, Any]:
 
 def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
     if state.proofs.is_proven(idle_jobs.identify(state, gpu)):
-        return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test job."}
+        return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test."}
     series = state.failures.find(failures.CHILD) or state.failures.find(failures.identify_work(proofs.PLAN, gpu.name))
     if series is not None:
         return {"name": gpu.name, "state": FAILED, "text": write_sentence(series.latest.summary, state)}
@@ -121,17 +121,17 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
 def _explain_wait(state: State, gpu: GPU) -> str:
     attempts = state.proofs.find_attempts(idle_jobs.identify(state, gpu))
     if any(job.gpu == gpu.name and job.purpose is Purpose.READINESS and job.is_sent for job in state.tests):
-        return f"Running a small test job on {gpu.name}."
+        return f"Running a short test on {gpu.name}."
     if state.shortage and not state.pool.ready_count:
         return f"Waiting for memory: {state.shortage}."
     if len(state.pool) > 0 and not state.pool.ready_count:
-        return "Waiting for the process that samples ahead. It starts about as fast as ComfyUI."
+        return "Waiting for distorch's helper process. It starts about as fast as ComfyUI."
     if gpu.name not in state.list_idle_others():
         return f"Waiting for {gpu.name} to finish its first job."
     if not state.is_comfyui_idle:
-        return f"Waiting for the end of the queue, to run a small test job on {gpu.name}."
+        return f"Waiting for the end of the queue, to run a short test on {gpu.name}."
     if attempts.is_gpu_full:
-        return f"The GPU of {gpu.name} is too full for a test job. Your next queue tests it instead."
+        return f"The GPU of {gpu.name} is too full for a test. Your next queue tests it instead."
     if attempts.error:
-        return f"The test job on {gpu.name} is repeated soon, because it did not finish: {attempts.error}"
-    return f"Preparing a small test job for {gpu.name}."
+        return f"The test on {gpu.name} is repeated soon, because it did not finish: {attempts.error}"
+    return f"Preparing a short test for {gpu.name}."

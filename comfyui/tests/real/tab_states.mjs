@@ -1,14 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Draws every state of both PCs' tabs in both themes, and saves a screenshot of each. tab_states.py sends the views.
+// Draws every state of both PCs' tabs in both themes, and saves a screenshot of each. tab_states.py sends the scenes.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch } from "../../../test/page/harness/browser.mjs";
 
-const { url, views, out, only = "" } = JSON.parse(readFileSync(0, "utf8"));
+const { url, scenes, out, only = "" } = JSON.parse(readFileSync(0, "utf8"));
 
 // The setup manager's tests write its real screens to this file.
 const SCREENS = new URL("../../../cmd/internal/setup/flow/testdata/screens.json", import.meta.url);
@@ -18,31 +18,19 @@ const MAX_ROWS = 4; // These are ComfyUI's own GPU and three others.
 // These states add a question or several hundred characters to the first pixels.
 const TALL_STATES = ["pack-question", "long-texts"];
 const FIRST_PARTS = ".distorch-overview, .distorch-route, .distorch-gain";
-const SETTLED = {
-  connected: true,
-  screen: {
-    state: "ready",
-    title: "Your PCs are ready",
-    text: "Press Run as usual.",
-    actions: [
-      { id: "add-pc", label: "Add a PC" },
-      { id: "remove", label: "Remove from this PC" },
-    ],
-  },
-};
 
 /** Returns each state's name, and the answers of the two routes that the tab reads. */
 function listStates() {
-  const first = Object.entries(views).map(([name, view]) => {
-    const isReady = view.rows.slice(1).some(({ status }) => status.tone !== "warning");
-    const waiting = { ...SETTLED.screen, state: "waiting", title: "No other PC can help right now", text: "" };
-    const alone = { ...SETTLED.screen, title: "No other PC yet" };
-    const screen = view.rows.length < 2 ? alone : isReady ? SETTLED.screen : waiting;
-    return { name, view, setup: { ...SETTLED, screen } };
-  });
+  const first = Object.entries(scenes).map(([name, { view, screen }]) => ({
+    name,
+    view,
+    setup: { screen, connected: true },
+  }));
   const screens = Object.entries(JSON.parse(readFileSync(SCREENS, "utf8"))).map(([name, screen]) => {
     const connected = name.startsWith("first-");
-    const view = connected ? views[screen.state === "ready" ? "ready" : "not-connected"] : views["no-connection"];
+    const hasOtherPC = screen.actions.some(({ id }) => id.startsWith("remove-pc:"));
+    const withOtherPC = screen.state === "ready" ? "ready" : "not-connected";
+    const { view } = scenes[connected && hasOtherPC ? withOtherPC : "no-connection"];
     return { name: `setup-${name}`, view, setup: { screen, connected }, isSetup: true };
   });
   return [...first, ...screens];

@@ -35,7 +35,7 @@ try {
     await dialog.getByRole("table").waitFor();
   }
 
-  await tab.getByText("the same image on attic").waitFor();
+  await tab.getByRole("button", { name: "Run on attic", includeHidden: true }).waitFor({ state: "attached" });
   await page.evaluate(() => window.app.graph.clear());
   await click(tab, "Check with my workflow");
   await dialog.getByText("the workflow is empty").waitFor();
