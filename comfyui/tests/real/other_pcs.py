@@ -122,7 +122,7 @@ class Household(Base):
         latents = [self.latent(run) for run in runs]
         self.assertNotIn("Traceback", self.log())
         for run, latent, alone in zip(runs, latents, self.run_alone(recipes or [run.graph.recipe for run in runs])):
-            if run.texts and ATTIC in run.texts[-1] and "own model" not in run.texts[-1]:
+            if ATTIC in run.last_text and "own model" not in run.last_text:
                 self.assertLess(distance(latent, self.latent(alone)), ROUNDING)
             else:
                 self.assertTrue(torch.equal(latent, self.latent(alone)))
@@ -164,7 +164,7 @@ class OtherPCs(Household):
         self.assertEqual(nodes, {ATTIC})
         self.assertNotIn("not sampled ahead whole", self.log())
         self.assertGreaterEqual(self.log().count("computed ahead"), len(ahead), "each decoding is a hit")
-        self.assertIn(f'press "Run on {ATTIC}"', ahead[0].texts[-1])
+        self.assertIn(f'press "Run on {ATTIC}"', ahead[0].last_text)
         (repeated,) = self.queue([self.prompt(**ahead[0].graph.recipe)], extra_data={"distorch_run_on": ATTIC})
         self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
         self.assertTrue(torch.equal(self.latent(repeated), self.latent(ahead[0])))
@@ -180,12 +180,12 @@ class OtherPCs(Household):
         paced = STEPS * MILLISECONDS / 1000
         self.assertTrue((len(runs) - served) * paced <= queue["seconds"] <= time.monotonic() - start, queue)
         self.assertGreaterEqual(queue["rows"][1]["time"], len(runs) * paced)
-        self.assertRegex(ahead[0].texts[-1], rf"{ATTIC} 100 %; [\d.]+ m?s; {SERVED}")
+        self.assertRegex(ahead[0].last_text, rf"{ATTIC} 100 %; [\d.]+ m?s; {SERVED}")
         self.assertTrue((self.comfy.base / "user" / "distorch-times.json").exists())
 
         def run_there(**changes):
             g = self.prompt(1, habit=lambda _, inputs: inputs.update(changes))
-            return self.comfy.finish(*self.queue([g], extra_data={"distorch_run_on": ATTIC})).texts[-1]
+            return self.comfy.finish(*self.queue([g], extra_data={"distorch_run_on": ATTIC})).last_text
 
         self.assertRegex(run_there(), rf"{ATTIC} 100 %; [\d.]+ m?s, .* ComfyUI alone; sampled on")
         self.assertNotIn("ComfyUI alone", run_there(steps=STEPS + 1))
@@ -272,7 +272,8 @@ class OtherPCs(Household):
     def test_f_native_write(self):
         folder = self.make_folder()
         runs = self.queue_behind_held(self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitNativeWrite", seed=inputs["seed"], folder=folder))))
-        self.wait_for_note("(HabitNativeWrite) failed")
+        self.wait_for_note("(HabitNativeWrite) fails in the process that samples ahead")
+        self.assertIn("(HabitNativeWrite) failed", self.log())
         self.release()
         self.image(runs[-1])
         written = [torch.load(self.output / folder / f"{i}.pt") for i in range(len(os.listdir(self.output / folder)))]
@@ -293,7 +294,8 @@ class OtherPCs(Household):
         self.addCleanup(service.shutdown)
         url = f"http://127.0.0.1:{service.server_port}"
         runs = self.queue_behind_held(self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitWebService", seed=inputs["seed"], url=url))))
-        self.wait_for_note("(HabitWebService) tried to")
+        self.wait_for_note("(HabitWebService) fails in the process that samples ahead")
+        self.assertIn("(HabitWebService) tried to", self.log())
         self.release()
         self.image(runs[-1])
         self.assertEqual(calls, [run.graph.recipe["seed"] for run in runs])
@@ -453,11 +455,11 @@ class OtherPCs(Household):
         shared = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (10, 11, 12)]
         self.assertIn("share this workflow's images", self.log())
         self.assertLessEqual({run.graph.tag for run in shared}, set(self.journal("end", "comfyui")))
-        self.assertIn("ComfyUI alone", shared[-1].texts[-1])
+        self.assertIn("ComfyUI alone", shared[-1].last_text)
 
         (self.input / "hold-link").touch()
         slow = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (20, 21, 22, 23)]
-        self.assertIn("times as long as ComfyUI alone", slow[0].texts[-1])
+        self.assertIn("times as long as ComfyUI alone", slow[0].last_text)
         self.assertIn(slow[-1].graph.tag, self.journal("local", "comfyui"))
         self.assertIn(f"{MODEL} itself again", self.status()["returned"][0])
         self.release()

@@ -280,7 +280,7 @@ class QueueAhead(Base):
             self.assertNotIn(sampler, run.first("execution_cached")[2]["nodes"])
             self.assertEqual([(e[2]["node"], e[2]["value"]) for e in run.all("progress")][-1], (sampler, STEPS))
             self.assertEqual(run.previews[-1][1][:2], b"\xff\xd8")
-            self.assertIn(done[0]["machine"], run.texts[-1])
+            self.assertIn(done[0]["machine"], run.last_text)
             saved, usual = (json.loads(self.image(r)[1]["prompt"]) for r in (run, runs[0]))
             self.assertEqual({n: v["inputs"] for n, v in saved.items()}, {n: v["inputs"] for n, v in g.items()})
             self.assertEqual(*({n: v.get("is_changed") for n, v in found.items()} for found in (saved, usual)))
@@ -431,7 +431,7 @@ class QueueAhead(Base):
         self.wait_for_child("start")
         home = self.status()["prompts"][0]["machine"]
         (self.input / f"hold-{runs[0].graph.tag}").unlink()
-        lines = (self.comfy.finish(run).texts[-1] for run in runs[1:])
+        lines = (self.comfy.finish(run).last_text for run in runs[1:])
         self.assertIn(f"{home} 100 %", next(line for line in lines if "sampled ahead" not in line))
         self.assert_right_images(runs)
 

@@ -32,6 +32,7 @@ class Run:
     events: list = field(default_factory=list)  # (time.monotonic, type, data)
     previews: list = field(default_factory=list)  # (time.monotonic, JPEG)
     texts: list = field(default_factory=list)  # shown under nodes, in order
+    text_by_node: dict = field(default_factory=dict)  # The texts that are still shown. The latest one is last.
     outputs: dict = field(default_factory=dict)
     status: str = ""
 
@@ -40,6 +41,19 @@ class Run:
 
     def all(self, kind: str) -> list:
         return [e for e in self.events if e[1] == kind]
+
+    def add_text(self, frame: bytes):
+        end = 8 + struct.unpack(">I", frame[4:8])[0]
+        node, text = frame[8:end], frame[end:].decode()
+        self.texts.append(text)
+        self.text_by_node.pop(node, None)
+        if text.strip():
+            self.text_by_node[node] = text
+
+    @property
+    def last_text(self) -> str:
+        """The latest text that is still shown. A decoder that waits for its job shows a text, and clears it."""
+        return next(reversed(self.text_by_node.values()), "")
 
     @property
     def error(self) -> dict:
@@ -165,7 +179,7 @@ class ComfyUI:
                     if running is not None and struct.unpack(">II", message[:8]) == (1, 1):
                         running.previews.append((now, message[8:]))
                     elif running is not None and struct.unpack(">I", message[:4]) == (3,):
-                        running.texts.append(message[8 + struct.unpack(">I", message[4:8])[0]:].decode())
+                        running.add_text(message)
                     continue
                 event = json.loads(message)
                 run = self.runs.get(event["data"].get("prompt_id"))

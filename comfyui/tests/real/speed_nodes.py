@@ -71,9 +71,9 @@ class SpeedNodes(unittest.TestCase):
             with self.subTest(name, node=node):
                 run, saved = self.sample(node, seed=1, **inputs)
                 self.assertTrue(run.latent(comfy, saved).equal(expected))
-                self.assertRegex(run.texts[-1], rf"^the cluster uses its own kernels \(.+\) instead of {name}\n")
+                self.assertRegex(run.last_text, rf"^the cluster uses its own kernels \(.+\) instead of {name}\n")
                 row(f"{inputs.get('change', node)}: passes with one line", "bit-identical")
-        self.assertNotIn("own kernels", self.sample()[0].texts[-1])
+        self.assertNotIn("own kernels", self.sample()[0].last_text)
 
     def test_a_refused_node_leaves_the_loader_usable(self) -> None:
         for change, reason in (
@@ -89,7 +89,7 @@ class SpeedNodes(unittest.TestCase):
                 row(f"{change}: refused, and the next prompt without it runs", "yes")
 
     def test_the_last_line(self) -> None:
-        line = self.sample()[0].texts[-1]
+        line = self.sample()[0].last_text
         print(f"  {line}")
         self.assertRegex(line, r"^[ab] 50 %, [ab] 50 %; [\d.]+ m?s(, .* ComfyUI alone)?; this machine computed everything$")
         g = Graph()
