@@ -22,7 +22,7 @@ from ..forwards import outcome
 from ..gain import queues, wording
 from ..host import bundle, user_settings
 from ..lookahead import state as lookahead_state
-from ..setup import advice
+from ..setup import advice, terminal_advice
 from . import comparison, gpu_rows, tab
 
 TIMEOUT_SECONDS = 10
@@ -34,7 +34,8 @@ def describe(cluster: Cluster) -> dict[str, Any]:
     content = _describe_cluster(cluster)
     if boundary.notices:
         content["turned_off"] = boundary.list_sentences()
-    return {**content, "view": tab.build_view(content).to_json()}
+    content["view"] = tab.build_view(content).to_json()
+    return terminal_advice.remove_commands(content) if connection.is_managed() else content
 
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
