@@ -14,6 +14,7 @@ from typing import Any
 COMMAND = re.compile(r"`distorch [a-z]")
 # The separators are kept in the result of a split. A parenthesis belongs to no clause, so that it stays paired.
 SEPARATOR = re.compile(r"(; |\. |[()])")
+ALTERNATIVE = re.compile(r", or (pass )?`(distorch |--)[^`]*`")
 FALLBACK = "ComfyUI's log has the details."
 
 
@@ -28,6 +29,11 @@ def remove_commands(content: Any) -> Any:
     if isinstance(content, str) and COMMAND.search(content):
         return _remove_clauses(content) or FALLBACK
     return content
+
+
+def remove_alternatives(text: str) -> str:
+    """Returns the planner's instruction without the command or flag that follows its step in ComfyUI."""
+    return ALTERNATIVE.sub("", text)
 
 
 def _remove_clauses(text: str) -> str:

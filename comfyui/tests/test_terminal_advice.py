@@ -29,6 +29,10 @@ class TerminalAdvice(unittest.TestCase):
         }.items():
             self.assertEqual(terminal_advice.remove_commands({"a": [text, 1, None]}), {"a": [expected, 1, None]})
 
+    def test_an_instruction_keeps_its_step_in_comfyui(self):
+        text = "Add the node, or pass `--parallel-steps 2`. Use the menu, or `distorch run --compare`."
+        self.assertEqual(terminal_advice.remove_alternatives(text), "Add the node. Use the menu.")
+
     def test_only_a_managed_tab_loses_the_commands(self):
         content = {"state": "error", "problem": {"what": "A copy failed.", "fix": COPY_ERROR, "command": ""}}
         for is_managed in (True, False):

@@ -185,10 +185,12 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
         _make_row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
         _make_row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
     ]
-    options = [
-        {"text": method["text"], "detail": f"{method['enable']} {method['compare']}".replace("`", "")}
-        for method in found.get("approximations") or []
-    ]
+    options = []
+    for method in found.get("approximations") or []:
+        detail = f"{method['enable']} {method['compare']}"
+        if connection.is_managed():
+            detail = terminal_advice.remove_alternatives(detail)
+        options.append({"text": method["text"], "detail": detail.replace("`", "")})
     steps = f", at {found['steps']} step{'s' * (found['steps'] != 1)}" if found["steps"] else ""
     return {"title": f"Expected for this model{steps}", "text": found["text"], "rows": rows, "options": options}
 
