@@ -47,6 +47,8 @@ def import_planner(checkout):
     asyncio.run(nodes.init_extra_nodes(init_custom_nodes=False, init_api_nodes=False))
     sys.modules["pack"] = types.ModuleType("pack")
     sys.modules["pack"].__path__ = [str(HERE.parents[1])]
+    remote_files = importlib.import_module("pack.endpoint.remote_files")
+    importlib.import_module("pack.endpoint.state").remote_files = remote_files.RemoteFiles()
     names = ("lookahead.driver.catalog", "lookahead.driver.files", "prompts.graph", "prompts.planner")
     return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
