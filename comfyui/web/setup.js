@@ -10,11 +10,14 @@ import { drawFix, drawLimit } from "./sidebar.js";
 import { element, isolated } from "./sidebar_elements.js";
 
 /**
- * @typedef {{ label: string }} Field
- * @typedef {{ id: string, label: string, style?: string, field?: Field, checked?: boolean }} Action
+ * @typedef {{ label: string, value?: string }} Field
+ * @typedef {{ id: string, label: string, style?: string, group?: string, field?: Field, checked?: boolean }} Action
  * @typedef {{ done: number, total: number, text: string }} Progress
  * @typedef {{ digits?: string, progress?: Progress, items?: string[], problems?: import("./sidebar.js").Limit[] }} Details
- * @typedef {Details & { state: string, title: string, text: string, actions: Action[] }} Screen
+ * @typedef {{ name: string, activity: string, busy?: boolean }} Device
+ * @typedef {{ title: string, lines: string[], folded?: boolean }} Copies
+ * @typedef {{ devices?: Device[], copies?: Copies }} Costs
+ * @typedef {Details & Costs & { state: string, title: string, text: string, actions: Action[] }} Screen
  * @typedef {{ screen: Screen, error?: string, connected?: boolean, notice?: { pairing: number, text: string } }} Content
  * @typedef {(id: string, value: string) => Promise<void>} Click
  */
@@ -64,7 +67,7 @@ function drawAction({ id, label, style, field, checked }, click) {
   const button = element("button", style ? `distorch-${style}` : "", isolated(label));
   const form = element("form", field ? "distorch-field" : "", button);
   if (field) {
-    Object.assign(input, { maxLength: 255, required: true, spellcheck: false });
+    Object.assign(input, { maxLength: 255, required: true, spellcheck: false, value: field.value ?? "" });
     form.prepend(element("label", "distorch-soft", isolated(field.label), input));
   }
   button.onclick = (event) => event.detail <= 1; // a double-click would hit a confirmation on the next screen
@@ -82,6 +85,19 @@ function drawProgress({ done, total, text }) {
   const bar = Object.assign(document.createElement("progress"), total > 0 ? { max: total, value: done } : {});
   bar.ariaLabel = text || "Progress";
   return element("div", "distorch-soft", bar, isolated(text));
+}
+
+/** @param {Device} device */
+function drawDevice({ name, activity, busy }) {
+  const made = element("p", "distorch-device", element("b", "", isolated(name)), isolated(activity));
+  made.dataset.tone = busy ? "busy" : "idle";
+  return made;
+}
+
+/** @param {Copies} copies */
+function drawCopies({ title, lines }) {
+  const details = lines.map((line) => element("p", "distorch-soft", isolated(line)));
+  return element("div", "", element("b", "", isolated(title)), ...details);
 }
 
 /** @param {string} digits */
@@ -153,6 +169,7 @@ function drawStatus(content) {
     element("p", "distorch-headline", isolated(screen.title)),
     ...(isDescriptionFolded(content) ? [] : drawDescription(screen)),
     ...(screen.digits ? [drawDigits(screen.digits)] : []),
+    ...(screen.devices ?? []).map(drawDevice),
     ...(screen.progress ? [drawProgress(screen.progress)] : []),
     ...(notice && isCompact(content) ? [element("p", "distorch-limit distorch-notice", notice.text)] : []),
     ...(screen.problems ?? []).map(drawLimit),
@@ -173,9 +190,12 @@ function makeView(root, click) {
   status.role = "status";
   error.role = "alert";
   paste.onclick = askForLine;
+  const [copiesText, copiesActions] = [element("div", ""), element("div", "distorch-actions")];
+  const copies = element("div", "distorch-copies", copiesText, copiesActions);
   root.append(status, error, actions, more, paste);
   const draw = (/** @type {Action} */ action) => drawAction(action, click);
   const [showActions, showRareActions] = [makeList(actions, draw), makeList(rareActions, draw)];
+  const [showCopies, showCopiesActions] = [makeList(copiesText, drawCopies), makeList(copiesActions, draw)];
   const showStatus = makeList(status, drawStatus);
   const showError = makeList(error, (/** @type {string} */ text) =>
     element("p", "distorch-limit distorch-fault", isolated(text)),
@@ -192,7 +212,12 @@ function makeView(root, click) {
     paste.hidden = content.connected === true || !["new", "external", "failed"].includes(screen.state);
     showStatus([content]);
     showError(content.error ? [content.error] : []);
-    showActions(screen.actions.filter((action) => !rare.includes(action)));
+    showActions(screen.actions.filter((action) => !rare.includes(action) && !action.group));
+    const copiesParent = screen.copies?.folded && !more.hidden ? more : root;
+    if (copies.parentNode !== copiesParent) (copiesParent === more ? rareActions : actions).after(copies);
+    copies.hidden = !screen.copies;
+    showCopies(screen.copies ? [screen.copies] : []);
+    showCopiesActions(screen.actions.filter((action) => action.group));
     showRareActions(rare);
     showDescription(isDescriptionFolded(content) ? [screen] : []);
   };

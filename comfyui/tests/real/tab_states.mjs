@@ -126,8 +126,10 @@ class Tab {
 
   async checkScreen({ name, setup }) {
     const text = await this.root.innerText();
-    const { title, actions } = setup.screen;
-    for (const part of [title, ...actions.map(({ label }) => label)].filter((each) => !/\p{C}|\s\s/u.test(each))) {
+    const { title, actions, devices = [], copies, progress } = setup.screen;
+    const costs = [...devices.map(({ activity }) => activity), copies?.title ?? "", ...(copies?.lines ?? [])];
+    const parts = [title, progress?.text ?? "", ...costs, ...actions.map(({ label }) => label)];
+    for (const part of parts.filter((each) => !/\p{C}|\s\s/u.test(each))) {
       if (!text.includes(part)) failures.push(`${name} does not show "${part}"`);
     }
   }

@@ -64,8 +64,8 @@ func addCopies(s screen.Screen, f Facts) screen.Screen {
 		return s
 	}
 	s.Copies = &screen.Copies{
-		Title:     "Copies of models: " + formatBytes(c.UsedBytes) + " of " + formatBytes(c.LimitBytes),
-		UsedBytes: c.UsedBytes, LimitBytes: c.LimitBytes, Lines: []string{"In " + c.Folder}, IsFolded: f.Role == First,
+		Title: "Copies of models: " + formatBytes(c.UsedBytes) + " of " + formatBytes(c.LimitBytes),
+		Lines: []string{c.Folder}, IsFolded: f.Role == First,
 	}
 	if c.MinFreeBytes > 0 {
 		s.Copies.Lines = append(s.Copies.Lines, "The disk has "+formatBytes(c.FreeBytes)+" free. Below "+

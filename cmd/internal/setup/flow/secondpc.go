@@ -37,8 +37,12 @@ func describeSecond(f Facts) screen.Screen {
 		return newScreen(screen.Failed, "This PC cannot help yet", "It is paired with "+first+".",
 			primaryButton(Retry, "Restart distorch"), pause)
 	case c.Self.AutoPause != "":
+		cause := c.Self.AutoPause
+		if c.Self.IsPausedForGame {
+			cause = "a game runs or another program keeps its GPU busy"
+		}
 		return offerSharingAnyway(newScreen(screen.Paused, "Paused automatically",
-			"This PC takes no work while "+c.Self.AutoPause+". It resumes by itself two minutes later.", pause), f)
+			"This PC takes no work while "+cause+". It resumes by itself two minutes later.", pause), f)
 	}
 	text := "Press Run on " + first + ". Keep ComfyUI running on this PC."
 	if f.IsPage {

@@ -62,10 +62,8 @@ type Device struct {
 
 // Copies describes the disk space that copies of other PCs' models take. Its buttons are the actions of GroupCopies.
 type Copies struct {
-	Title      string   `json:"title"`
-	UsedBytes  int64    `json:"used_bytes"`
-	LimitBytes int64    `json:"limit_bytes"`
-	Lines      []string `json:"lines"`
+	Title string   `json:"title"`
+	Lines []string `json:"lines"`
 	// IsFolded hides the section until the user opens it.
 	IsFolded bool `json:"folded,omitempty"`
 }

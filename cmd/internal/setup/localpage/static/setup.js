@@ -9,7 +9,7 @@
  * @typedef {{id: string, label: string, style?: string, group?: string, checked?: boolean,
  *   field?: {label: string, value?: string}}} Action
  * @typedef {{name: string, activity: string, busy?: boolean}} Device
- * @typedef {{title: string, used_bytes: number, limit_bytes: number, lines: string[], folded?: boolean}} Copies
+ * @typedef {{title: string, lines: string[], folded?: boolean}} Copies
  * @typedef {{state: string, title: string, text: string, digits?: string, progress?: Progress, items?: string[],
  *   problems?: Problem[], devices?: Device[], copies?: Copies, actions: Action[]}} SetupScreen
  */
@@ -100,12 +100,6 @@ function createControl({ id, label, style, field, checked }, perform) {
 /** @param {Device} device */
 function createDevice({ name, activity, busy }) {
   return create("p", busy ? "setup-device busy" : "setup-device", create("b", "", name), create("span", "", activity));
-}
-
-/** @param {Copies} copies */
-function createCopies({ title, used_bytes, limit_bytes, lines }) {
-  const bar = Object.assign(create("progress", ""), { ariaLabel: title, max: limit_bytes || 1, value: used_bytes });
-  return create("div", "", bar, ...lines.map((line) => create("p", "soft", line)));
 }
 
 /** @param {Progress | undefined} progress */
@@ -205,7 +199,7 @@ class SetupPage {
     this.hasOpenedCopies = shouldOpen;
     find("copies").hidden = !copies;
     find("copies-title").textContent = copies?.title ?? "";
-    updateChildren(find("copies-use"), copies ? [copies] : [], createCopies);
+    updateChildren(find("copies-lines"), copies?.lines ?? [], (line) => create("p", "soft", line));
     const buttons = actions.filter((action) => action.group);
     updateChildren(find("copies-actions"), buttons, (action) => createControl(action, this.perform));
   }
