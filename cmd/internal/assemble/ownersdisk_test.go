@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/workfile"
 )
 
@@ -50,7 +51,7 @@ func (d *ownersDisk) awaitWork(what string, isReached func(workfile.Status) bool
 		if isReached(workfile.Read(d.atticDir, os.Getpid())) {
 			return
 		}
-		time.Sleep(time.Second / 2)
+		backoff.Sleep(d.Context(), time.Second/2)
 	}
 	d.Fatalf("no status with %s; the last is %+v", what, workfile.Read(d.atticDir, os.Getpid()))
 }
