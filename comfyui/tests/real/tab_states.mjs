@@ -6,6 +6,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 import { launch } from "../../../test/page/harness/browser.mjs";
 
 const { url, scenes, out, only = "" } = JSON.parse(readFileSync(0, "utf8"));
@@ -14,6 +15,7 @@ const { url, scenes, out, only = "" } = JSON.parse(readFileSync(0, "utf8"));
 const SCREENS = new URL("../../../cmd/internal/setup/flow/testdata/screens.json", import.meta.url);
 const failures = [];
 const FIRST_PIXELS = 600;
+const USUAL_WIDTH = 300;
 const MAX_ROWS = 4; // These are ComfyUI's own GPU and three others.
 // These states add a question or several hundred characters to the first pixels.
 const TALL_STATES = ["pack-question", "long-texts"];
@@ -94,7 +96,11 @@ class Tab {
 
   async setTheme(theme) {
     await this.page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), theme);
-    await this.page.waitForFunction((isDark) => !!document.querySelector(".dark-theme") === isDark, theme === "dark");
+    const hasTheme = (isDark) => {
+      const [red] = getComputedStyle(document.querySelector(".distorch-tab")).color.match(/\d+/);
+      return Number(red) > 127 === isDark; // A dark theme has light text.
+    };
+    await this.page.waitForFunction(hasTheme, theme === "dark");
   }
 
   /** Polls until each route has had two requests. The page sends the second one only after it has drawn the first. */
@@ -154,13 +160,16 @@ class Tab {
 /** Presses each kind of button. The requests are answered here, so ComfyUI's settings stay as they are. */
 async function checkButtons(tab) {
   const { page, root } = tab;
-  const isPost = (path) => (request) => request.method() === "POST" && request.url().endsWith(path);
+  // The body is a part of the condition, because a new setup's switch also stores its route.
+  const isPost = (path, body) => (request) =>
+    request.method() === "POST" && request.url().endsWith(path) && isDeepStrictEqual(request.postDataJSON(), body);
   await page.route(/\/api\/(settings|distorch\/(retry|check-status))/, (route) => route.fulfill({ json: {} }));
   const show = (name) => tab.show(listStates().find((state) => state.name === name));
   async function expectPost(state, control, path, body) {
     await show(state);
-    const [request] = await Promise.all([page.waitForRequest(isPost(path)), control.first().click()]);
-    assert.deepEqual(request.postDataJSON(), body, state);
+    await Promise.all([page.waitForRequest(isPost(path, body)), control.first().click()]).catch((cause) => {
+      throw new Error(`in ${state}, the click has not posted ${JSON.stringify(body)} to ${path}`, { cause });
+    });
   }
   const button = (name) => root.getByRole("button", { name, exact: true });
   const automatic = { "distorch.route": "automatic", "distorch.shareSingleImages": true };
@@ -197,11 +206,14 @@ try {
   await tab.open();
   for (const theme of ["light", "dark"]) {
     await tab.setTheme(theme);
+    // In older frontends, the sidebar has only a share of the window. The limit of the height needs the usual width.
+    const isNarrow = (await tab.root.boundingBox()).width < USUAL_WIDTH;
+    if (theme === "dark" && isNarrow) await page.setViewportSize({ width: 1920, height: 1200 });
     for (const state of listStates().filter(({ name }) => new RegExp(only).test(name))) {
       await tab.show(state);
       await tab.save(`${state.name}-${theme}`);
-      if (theme === "light") continue; // Both themes have the same layout.
       await tab.checkLayout(state.name);
+      if (theme === "light") continue; // Both themes have the same content.
       await tab.checkView(state);
       await tab.root.evaluate(unfold, true);
       await tab.checkLayout(`${state.name}, unfolded,`);
