@@ -31,27 +31,6 @@ class Times:
         return self.sampling + self.decoding
 
 
-class Step(NamedTuple):
-    """One progress report of a node."""
-
-    seconds: float  # since the node began
-    done: float
-    total: float
-
-
-def find_loading_seconds(steps: Sequence[Step]) -> float | None:
-    """Returns how much longer a sampler's first step took than its later ones, or None without two steps.
-
-    Reports with another total are those of uploads. A node that samples a list of latents counts its steps several times.
-    """
-    own = [step for step in steps if step.done and step.total == steps[-1].total]
-    last = next((step for step in own if step.done == step.total), None)
-    if last is None or last is own[0]:
-        return None
-    first = own[0]
-    return max(0.0, first.seconds - first.done * (last.seconds - first.seconds) / (last.done - first.done))
-
-
 def describe_speed(local: Times, other: Times) -> str:
     speedup = local.computing / other.computing
     if speedup >= MIN_SPEEDUP:

@@ -13,6 +13,7 @@ import torch
 
 from ..errors import ClusterError
 from ..forwards.forward_cache import Send
+from ..gain.steps import StepTimer
 from ..lookahead.core.queued import Inputs, Outputs
 from ..lookahead.driver.dispatcher import Dispatcher
 from ..lookahead.executor import local
@@ -22,7 +23,7 @@ from ..lookahead.executor.replay import Replay
 from ..node_classes import quality_timer
 from ..prompts import graph
 from ..remote import Request
-from .workflow_measures import Step, Times, find_loading_seconds
+from .workflow_measures import Times
 from .workflow_plan import Repetition
 
 TIMER_KEY = "check"
@@ -49,19 +50,19 @@ class Rendering:
         self.outputs: dict[str, Outputs] = {}  # of the nodes that have run
         self.repetition, self.forwards = repetition, forwards
         self._seconds: dict[str, tuple[float, float | None]] = {}  # by node: its duration, and its loading if the steps show it
-        self._steps: list[Step] = []
+        self._steps = StepTimer()  # of the running node
         self._start = 0.0
 
     def record_step(self, done: float, total: float) -> None:
-        self._steps.append(Step(time.perf_counter() - self._start, done, total))
+        self._steps.record(time.perf_counter(), done, total)
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs, **options: Any) -> Any:
         """Returns the result of ComfyUI's get_output_data."""
         if self.forwards is not None:
             self.forwards.node = node
-        self._start, self._steps = time.perf_counter(), []
+        self._start, self._steps = time.perf_counter(), StepTimer()
         result = await call(instance, inputs, **options)
-        loading = find_loading_seconds(self._steps) if node in self.repetition.samplers else None
+        loading = self._steps.measure_loading(self._start) if node in self.repetition.samplers else None
         self._seconds[node] = time.perf_counter() - self._start, loading
         if not any(result[2:]):  # otherwise the executor has yet to finish the node
             self.outputs.setdefault(node, list(result[0]))

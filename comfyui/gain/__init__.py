@@ -4,6 +4,7 @@
 """Measures prompts and queues, and compares them with ComfyUI alone. docs/concepts/measured-gain.md has the rules.
 
 A baseline is the shortest time that a node has taken with ComfyUI's own models. keys identifies equal work, baselines
-stores the times, timing measures one prompt, queues adds prompts up, and wording formats the results. The dispatcher of
-lookahead owns all instances, and only ComfyUI's execution thread changes them.
+stores the times, steps times the steps of one node, timing measures one prompt, queues adds prompts up, and wording
+formats the results. The dispatcher of lookahead owns all prompts and queues, and only ComfyUI's execution thread
+changes them.
 """

@@ -16,11 +16,11 @@ from typing import Any
 from ..prompts import graph
 from . import keys
 from .baselines import Baselines
+from .steps import StepTimer
 
 log = logging.getLogger("distorch")
 
 MODEL_INPUTS = re.compile("model|guider|.*pipe")
-STALL_FACTOR = 2.5  # a step that takes this multiple of the second longest one has waited for something
 
 _RUNNING: contextvars.ContextVar[tuple[NodeTime, Baselines] | None] = contextvars.ContextVar("distorch_node", default=None)
 
@@ -33,33 +33,20 @@ class NodeTime:
     is_delegated: bool  # the cluster or an earlier turn may have done its work
     start: float
     seconds: float = 0.0
-    samplings: list[int] = dataclasses.field(default_factory=list)  # the steps of each; a detailer samples each face
-    reports: list[tuple[float, float]] = dataclasses.field(default_factory=list)  # of the latest sampling: time, steps done
+    steps: StepTimer = dataclasses.field(default_factory=StepTimer)
     shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
 
     @property
     def key(self) -> str:
-        return graph.digest([self.work.key, self.sizes, self.samplings])
+        return graph.digest([self.work.key, self.sizes, self.steps.samplings])
 
     @property
     def is_sampler(self) -> bool:
-        return bool(self.samplings or self.shares)
+        return bool(self.steps.samplings or self.shares)
 
     @property
     def only_loads(self) -> bool:
         return (self.work.is_loader or self.work.names_file) and not self.is_sampler
-
-    def measure_steps(self) -> float | None:
-        """Returns the time of its only sampling without loading and without a stall, or None if too few steps were timed."""
-        pairs = zip(self.reports, self.reports[1:])
-        gaps = sorted(((end - start) / (done - before), done - before) for (start, before), (end, done) in pairs)
-        if len(self.samplings) != 1 or len(gaps) < 2:
-            return None
-        if gaps[-1][0] > STALL_FACTOR * gaps[-2][0]:
-            gaps[-1] = gaps[-2][0], gaps[-1][1]
-        (start, first), (end, last) = self.reports[0], self.reports[-1]
-        later = sum(seconds * steps for seconds, steps in gaps)
-        return later + min(self.seconds - (end - start), first * later / (last - first))  # the first step includes loading
 
 
 def record_sampling(shares: Mapping[str, float]) -> float | None:
@@ -69,7 +56,7 @@ def record_sampling(shares: Mapping[str, float]) -> float | None:
     node, baselines = running
     node.shares.append(shares)
     node.is_delegated = True
-    return baselines.find(node.key) if len(node.samplings) == len(node.shares) == 1 else None
+    return baselines.find(node.key) if len(node.steps.samplings) == len(node.shares) == 1 else None
 
 
 class PromptTime:
@@ -106,12 +93,8 @@ class PromptTime:
 
     def record_step(self, name: str, done: float, total: float) -> None:
         node = self.nodes.get(name)
-        if node is None or not node.takes_model or done <= 0:
-            return
-        if not node.reports or done <= node.reports[-1][1]:
-            node.samplings.append(int(total))
-            node.reports = []
-        node.reports.append((self._clock(), done))
+        if node is not None and node.takes_model and done > 0:
+            node.steps.record(self._clock(), done, total)
 
     def add_baselines(self) -> None:
         """Stores the times of the nodes that ComfyUI computed alone. Call it only for a prompt that has succeeded."""
@@ -119,7 +102,7 @@ class PromptTime:
         for node in self.nodes.values():
             if self.is_substituted or node.work.uses_cluster or node.is_delegated or node.only_loads:
                 continue
-            if (seconds := node.measure_steps()) is not None:
+            if (seconds := node.steps.measure_sampling(node.seconds)) is not None:
                 self._baselines.add(node.key, seconds)
             elif (not node.is_sampler or self._baselines.note_run(node.key)) and not is_cold:
                 self._baselines.add(node.key, node.seconds)

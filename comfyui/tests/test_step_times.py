@@ -1,12 +1,13 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The forecast of a prompt from the steps of earlier ones, with one sampler and with two."""
+"""The step timer, and the forecast of a prompt from the steps of earlier ones, with one sampler and with two."""
 
 import unittest
 
 from prompts import node, plan, sampler
 
+from comfyui.gain.steps import RECENT_GAPS, StepTimer
 from comfyui.lookahead.core import forecast
 from comfyui.lookahead.core.forecast import HERE, Forecast
 from comfyui.lookahead.core.pace import Change, Pace
@@ -15,6 +16,30 @@ from comfyui.lookahead.core.pace import Change, Pace
 def plan_two_samplers(**changes):
     second = sampler(latent_image=["sampler", 0], **changes)
     return plan(second=second, decode=node("VAEDecode", samples=["second", 0]))
+
+
+def time_steps(*reports):
+    timer = StepTimer()
+    for report in reports:
+        timer.record(*report)
+    return timer
+
+
+class Timer(unittest.TestCase):
+    def test_loading_ignores_uploads_and_later_samplings(self):
+        timer = time_steps((101, 50, 100), (112, 1, 3), (116, 3, 3), (130, 1, 3), (134, 3, 3))
+        loading = [each.measure_loading(100) for each in (timer, time_steps((105, 1, 1)), time_steps())]
+        self.assertEqual(loading, [10, None, None])
+
+    def test_pause_between_samplings_is_no_step(self):
+        timer = time_steps((10, 1, 2), (12, 2, 2), (50, 1, 3), (56, 3, 3))
+        self.assertEqual((timer.samplings, timer.list_recent_seconds()), ([2, 3], [2, 3]))
+        self.assertEqual(timer.list_recent_seconds(skipped_gaps=1), [3])
+        self.assertIsNone(timer.measure_sampling(56))
+
+    def test_only_the_latest_gaps_are_recent(self):
+        timer = time_steps((0, 1, 99), (7, 2, 99), *((8 + step, 3 + step, 99) for step in range(RECENT_GAPS)))
+        self.assertEqual([timer.list_recent_seconds(skipped) for skipped in (0, 1)], [[1] * RECENT_GAPS] * 2)
 
 
 class Case(unittest.TestCase):

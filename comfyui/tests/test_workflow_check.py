@@ -15,7 +15,7 @@ from prompts import CATALOG, CLASSES, make_node_classes, node, prompt, sampler, 
 
 from comfyui.checking import workflow_measures as measures
 from comfyui.checking import workflow_rendering
-from comfyui.checking.workflow_measures import Step, Times
+from comfyui.checking.workflow_measures import Times
 from comfyui.checking.workflow_plan import choose_repetition
 from comfyui.errors import ClusterError
 from comfyui.prompts.plan import NodeClass
@@ -66,10 +66,6 @@ class Nodes(unittest.TestCase):
 
 
 class Measures(unittest.TestCase):
-    def test_loading_ignores_uploads_and_later_samplings(self):
-        steps = [Step(1, 50, 100), Step(12, 1, 3), Step(16, 3, 3), Step(30, 1, 3), Step(34, 3, 3)]
-        self.assertEqual([measures.find_loading_seconds(s) for s in (steps, [Step(5, 1, 1)], [])], [10, None, None])
-
     def test_loading_does_not_count_for_the_speed(self):
         texts = [measures.describe_speed(Times(0, 3, 1), Times(99, seconds, 1)) for seconds in (1, 2.9, 7)]
         self.assertEqual(texts, ["2.0 times as fast", "about as fast", "2.0 times as slow"])

@@ -5,14 +5,13 @@
 
 from __future__ import annotations
 
-import collections
 import enum
 import statistics
 from typing import NamedTuple
 
+from ...gain.steps import StepTimer
 from ...prompts.plan import Plan
 
-TIMED_STEPS = 9  # The median of so many of a sampler's latest steps counts.
 MIN_TIMED_STEPS = 2  # From so many on, one slow step cannot decide the median.
 
 
@@ -45,11 +44,6 @@ class SamplerTime(NamedTuple):
     steps: int
 
 
-class _Progress(NamedTuple):
-    done: float
-    total: float
-
-
 class Pace:
     def __init__(self, now: float, change: Change = Change.NONE, is_job: bool = False) -> None:
         """The first gap between a job's steps is not timed, because its child may capture the model's modules then."""
@@ -60,22 +54,22 @@ class Pace:
         self.last_step = now
         self.longest_pause = 0.0  # Between the last step of one sampler and the first of the next.
         self._is_job = is_job
-        self._progress: dict[str, _Progress] = {}  # By sampler, as are the next two.
-        self._gaps: dict[str, collections.deque[float]] = {}
-        self._has_had_gap: set[str] = set()
+        self._skipped_gaps = 1 if is_job else 0
+        self._timers: dict[str, StepTimer] = {}  # By sampler.
+        self._recent_seconds: dict[str, list[float]] = {}  # By sampler, in the order in which they were first timed.
 
     @property
     def is_between_samplers(self) -> bool:
-        return all(progress.done >= progress.total for progress in self._progress.values())
+        return all(timer.latest.done >= timer.latest.total for timer in self._timers.values())
 
     @property
     def done(self) -> int:
-        return int(sum(progress.done for progress in self._progress.values()))
+        return int(sum(timer.latest.done for timer in self._timers.values()))
 
     @property
     def is_timed(self) -> bool:
-        """Whether its own steps tell its speed."""
-        return sum(map(len, self._gaps.values())) >= (MIN_TIMED_STEPS if self._is_job else 1)
+        """Whether enough of its steps have been timed to measure its speed."""
+        return sum(map(len, self._recent_seconds.values())) >= (MIN_TIMED_STEPS if self._is_job else 1)
 
     @property
     def step_seconds(self) -> float | None:
@@ -90,37 +84,33 @@ class Pace:
         return self.last_step - self.start
 
     def time_samplers(self) -> dict[str, SamplerTime]:
-        medians = ((name, statistics.median_low(gaps)) for name, gaps in self._gaps.items())
-        return {name: SamplerTime(seconds, int(self._progress[name].total)) for name, seconds in medians}
+        medians = ((name, statistics.median_low(seconds)) for name, seconds in self._recent_seconds.items())
+        return {name: SamplerTime(seconds, int(self._timers[name].latest.total)) for name, seconds in medians}
 
     def count_done(self, sampler: str) -> int:
         return self.read_progress(sampler)[0]
 
     def read_progress(self, sampler: str) -> tuple[int, int]:
         """Returns the finished steps of a sampler, and all its steps."""
-        progress = self._progress.get(sampler, _Progress(0, 0))
+        progress = self._timers.get(sampler, StepTimer()).latest
         return int(progress.done), int(progress.total)
 
     def count_steps(self, plan: Plan, expected: int | None = None) -> int:
         """Returns the steps of all samplers. It is exact once each of them has reported."""
-        reported = int(sum(progress.total for progress in self._progress.values()))
-        return reported if len(self._progress) >= max(1, len(plan.loaders)) else max(reported, expected or plan.steps)
+        reported = int(sum(timer.latest.total for timer in self._timers.values()))
+        return reported if len(self._timers) >= max(1, len(plan.loaders)) else max(reported, expected or plan.steps)
 
     def record_step(self, now: float, sampler: str, value: float, total: float, steps_at_once: int = 1) -> None:
-        previous = self._progress.get(sampler)
+        previous = self._timers[sampler].latest if sampler in self._timers else None
         if previous is not None and previous.done < value < min(previous.done + steps_at_once, total):
             return  # Parallel steps finish together, so they are timed together.
-        if not self._progress:
+        if not self._timers:
             self.first_step = now
         elif previous is None or value < previous.done:  # A detailer samples once for each face.
             self.longest_pause = max(self.longest_pause, now - self.last_step)
-        if previous is not None and value > previous.done:
-            self._record_gap(sampler, (now - self.last_step) / (value - previous.done))
-        self._progress[sampler] = _Progress(value, total)
+        timer = self._timers.setdefault(sampler, StepTimer())
+        timer.record(now, value, total, since=self.last_step)
+        if seconds := timer.list_recent_seconds(self._skipped_gaps):
+            self._recent_seconds[sampler] = seconds
         self.last_report = now
         self.last_step = now
-
-    def _record_gap(self, sampler: str, seconds: float) -> None:
-        if sampler in self._has_had_gap or not self._is_job:
-            self._gaps.setdefault(sampler, collections.deque(maxlen=TIMED_STEPS)).append(seconds)
-        self._has_had_gap.add(sampler)
