@@ -199,10 +199,17 @@ class LoadDiffusionModel:
     def IS_CHANGED(cls, model="", **inputs):
         """What the choice means on the cluster at this moment."""
         try:
-            weights = revision(find_reference(model, inputs.get("instead_of", "")))
+            weights = cls.read_revision({"model": model, **inputs})
         except ClusterError:
             return float("nan")  # load runs, and reports the reason
         return f"{weights} {node_classes_state.loader_generations.current(model)}"
+
+    @staticmethod
+    def read_revision(inputs: dict) -> str:
+        """Returns a text that changes when the chosen model comes to mean other weights."""
+        model = inputs.get("model", "")
+        expected_id = namesakes.identify_replaced_model(model, inputs.get("instead_of", ""))
+        return revision(namesakes.check_name(endpoint_state.cluster, model, expected_id))
 
     @shown
     @waits_for_cluster
@@ -245,7 +252,8 @@ class LoadDiffusionModel:
 
     def _load_rounded(self, model, options, instead_of, inputs):
         """Loads a file of ComfyUI's folder diffusion_models whose weights ComfyUI would store in another dtype."""
-        file = loading.path(endpoint_state.cluster, "diffusion_models", model, find_reference(model, instead_of))
+        reference = namesakes.check_name(endpoint_state.cluster, model, namesakes.identify_replaced_model(model, instead_of))
+        file = loading.path(endpoint_state.cluster, "diffusion_models", model, reference)
         stored = storage.read(inputs, [file])
         if not stored.changes_model(file):
             return self._load(model, options, None, instead_of)
@@ -253,7 +261,7 @@ class LoadDiffusionModel:
         return (diffusion.load_unknown(endpoint_state.cluster, file, options, stored),)
 
     def _load(self, model, options, workload, instead_of):
-        reference = find_reference(model, instead_of)
+        reference = namesakes.check_name(endpoint_state.cluster, model, namesakes.identify_replaced_model(model, instead_of))
         name, entry, file = find(reference)
         if instead_of:
             same.check(instead_of, file.header if file else entry or model_of(endpoint_state.cluster.deployment(name)))
@@ -270,12 +278,6 @@ class LoadDiffusionModel:
                 raise NeedsLocalModel(f"{model} is half of a pair, and your PCs have different files of that name; rename one of them")
             entry = {**entry, "file": model}  # the coordinator compares the copies of this name
         return (diffusion.load_known(endpoint_state.cluster, entry, options, workload),)
-
-
-def find_reference(choice: str, instead_of: str) -> str:
-    """Returns the name or id by which to ask the cluster for a loader's model."""
-    is_same_name = bool(instead_of) and instead_of.partition("/")[2].replace("\\", "/") == choice
-    return namesakes.find_reference(endpoint_state.cluster, choice, instead_of) if is_same_name else choice
 
 
 def find(choice: str) -> tuple:

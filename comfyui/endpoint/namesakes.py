@@ -1,7 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Finds this ComfyUI's file on a cluster where another PC or ComfyUI has a different file of the same name."""
+"""Selects this ComfyUI's file on a cluster whose PCs have different files of the same name.
+
+A loader that replaces one of ComfyUI's must use the file that ComfyUI would have loaded. The id of that local file is
+the expected id. same.py computes it from the file's content.
+"""
 
 from __future__ import annotations
 
@@ -11,30 +15,36 @@ from .. import same
 from ..cluster import Cluster
 from ..errors import ClusterError, NeedsLocalModel
 
-AMBIGUOUS = {"id": "several files"}
+AMBIGUOUS = {"id": "several files"}  # The result for a name that the PCs use for different files.
 
 
-def find_reference(cluster: Cluster, name: str, local_file: str, folder: str = "") -> str:
-    """Returns the name, or the id of local_file (FOLDER/NAME) if the cluster has that file and the name means another.
+def check_name(cluster: Cluster, name: str, expected_id: str, folder: str = "") -> str:
+    """Checks that a name means the file with expected_id, and returns the name or id by which to ask the cluster.
 
-    The name is preferred, because checking an id makes every PC scan all its folders. Once a name has meant
-    the local file, this function sends no request. An empty folder means a diffusion model.
+    It returns the id only if the name means another file and the cluster has the expected file too. The name is
+    preferred, because checking an id makes every PC scan all its folders. It sends no request if expected_id is
+    empty, or if the latest check of the name has found that id. An empty folder means a diffusion model.
     """
-    local_id = same.identify_local(local_file)
-    if not local_id or cluster.get_checked_id(name, folder) == local_id:
+    if not expected_id or cluster.get_checked_id(name, folder) == expected_id:
         return name
-    named = _check(cluster, name, folder)
-    if named is None or named["id"] == local_id:
+    by_name = _look_up(cluster, name, folder)
+    if by_name is None or by_name["id"] == expected_id:
         return name
-    own = _check(cluster, local_id, folder)
-    if own is None or own["id"] != local_id:
+    by_id = _look_up(cluster, expected_id, folder)
+    if by_id is None or by_id["id"] != expected_id:
         return name
-    if own["warning"]:  # its copies differ in bytes that the id does not cover
-        raise NeedsLocalModel(own["warning"].replace(local_id, name))
-    return local_id
+    if by_id["warning"]:  # Its copies differ in bytes that the id does not cover.
+        raise NeedsLocalModel(by_id["warning"].replace(expected_id, name))
+    return expected_id
 
 
-def _check(cluster: Cluster, reference: str, folder: str) -> dict[str, Any] | None:
+def identify_replaced_model(name: str, instead_of: str) -> str:
+    """Returns the id of the local file instead_of (FOLDER/NAME) if that file has the given name, or else an empty text."""
+    is_same_name = bool(instead_of) and instead_of.partition("/")[2].replace("\\", "/") == name
+    return same.identify_local(instead_of) if is_same_name else ""
+
+
+def _look_up(cluster: Cluster, reference: str, folder: str) -> dict[str, Any] | None:
     """Returns the result of Cluster.check, or AMBIGUOUS. None means no usable file, or an old coordinator."""
     try:
         return cluster.check(reference, folder)

@@ -79,14 +79,18 @@ class Loader:
 
     @classmethod
     def read_revision(cls, inputs: dict[str, Any]) -> str:
-        return " ".join(cls.revision(cls.find_reference(name, inputs)) for name in cls.file_names(inputs))
+        references = (
+            namesakes.check_name(endpoint_state.cluster, name, cls.identify_replaced(name, inputs), cls.FOLDER)
+            for name in cls.file_names(inputs)
+        )
+        return " ".join(map(cls.revision, references))
 
     @classmethod
-    def find_reference(cls, name: str, inputs: dict[str, Any]) -> str:
-        """Returns the name or id by which to ask the cluster for a file."""
+    def identify_replaced(cls, name: str, inputs: dict[str, Any]) -> str:
+        """Returns the id that the cluster's file must have. It is empty if the name alone selects the file."""
         if not inputs.get("compare_files") or cls.needs_name(name):
-            return name
-        return namesakes.find_reference(endpoint_state.cluster, name, f"{cls.FOLDER}/{name}", cls.FOLDER)
+            return ""
+        return same.identify_local(f"{cls.FOLDER}/{name}")
 
     @classmethod
     def needs_name(cls, name: str) -> bool:
@@ -135,7 +139,8 @@ class Loader:
                     "refresh the menus, and choose it",
                     "bad_request",
                 )
-            files.append(loading.path(endpoint_state.cluster, self.FOLDER, name, self.find_reference(name, inputs)))
+            reference = namesakes.check_name(endpoint_state.cluster, name, self.identify_replaced(name, inputs), self.FOLDER)
+            files.append(loading.path(endpoint_state.cluster, self.FOLDER, name, reference))
             if inputs.get("compare_files"):
                 same.check(f"{self.FOLDER}/{name}", files[-1].header)
         return files

@@ -121,9 +121,9 @@ class Namesakes(unittest.TestCase):
 
     def test_files_that_need_their_names(self):
         for loader, name in ((loaders.LoadCLIP, "encoder.gguf"), (loaders.LoadUpscaleModel, "upscaler.safetensors")):
-            with mock.patch.object(loaders.namesakes, "find_reference", return_value="an id"):
-                found = [each.find_reference(name, self.inputs) for each in (loader, loaders.LoadVAE)]
-            self.assertEqual(found, [name, "an id"])
+            with mock.patch.object(same, "identify_local", return_value="an id"):
+                found = [each.identify_replaced(name, self.inputs) for each in (loader, loaders.LoadVAE)]
+            self.assertEqual(found, ["", "an id"])
 
     def test_half_of_a_pair_is_refused(self):
         self.write("b", make_model(3))

@@ -12,9 +12,8 @@ import time
 import urllib.parse
 from collections.abc import Callable, Iterator
 
-from ... import nodes
 from ...client import Client
-from ...endpoint import faults
+from ...endpoint import faults, namesakes
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...models import state as models_state
@@ -82,14 +81,16 @@ def _list_references(loader: graph.Node) -> Iterator[tuple[str, str]]:
     """Yields the folder and the name or id of each file, as the loader itself would ask for it."""
     inputs = {name: value for name, value in loader["inputs"].items() if not graph.is_link(value)}
     if loader["class_type"] == moves.MODEL_LOADER:
-        yield "", nodes.find_reference(inputs.get("model", ""), inputs.get("instead_of", ""))
+        model = inputs.get("model", "")
+        expected_id = namesakes.identify_replaced_model(model, inputs.get("instead_of", ""))
+        yield "", namesakes.check_name(endpoint_state.cluster, model, expected_id)
         return
     classes = [loaders.NODES[loader["class_type"]][0]]
     if classes[0] is loaders.LoadLTXTextEncoder:  # its projection is in a checkpoint
         classes.append(loaders.LoadCheckpoint)
     for cls in classes:
         for name in filter(None, cls.file_names(inputs)):
-            reference = cls.find_reference(name, inputs)
+            reference = namesakes.check_name(endpoint_state.cluster, name, cls.identify_replaced(name, inputs), cls.FOLDER)
             yield cls.FOLDER, reference
             if cls is loaders.LoadCLIP and cls.needs_name(name):
                 if tower := models_state.towers.find_name(endpoint_state.cluster, name, cls.revision(reference)):

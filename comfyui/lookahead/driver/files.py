@@ -103,7 +103,7 @@ def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
     def read(node: graph.Node) -> str:
         inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}
         if node["class_type"] == moves.MODEL_LOADER:
-            return str(nodes.revision(nodes.find_reference(inputs.get("model", ""), inputs.get("instead_of", ""))))
+            return str(nodes.LoadDiffusionModel.read_revision(inputs))
         return loaders.NODES[node["class_type"]][0].read_revision(inputs)
 
     return {node: read(value) for node, value in plan.find_cluster_loaders(prompt).items()}
