@@ -19,6 +19,7 @@ import torch
 from .. import refuse
 from ..endpoint.causal_loading import STATE
 from ..errors import ClusterError
+from ..host import conversion
 from ..remote import Forward, RemoteModel, Row, Run, gather
 
 SAMPLER = "sample_ar_video"
@@ -46,7 +47,7 @@ def prepare(guider: Any, given: Options) -> Video | None:
         raise ClusterError(
             "distorch: Sampler AR Video needs a causal WAN, and this model's file is not marked as one; if it was "
             "trained as one, turn on the input causal of Load Diffusion Model (distorch), or else choose another sampler; "
-            "convert a .pt file first, with `distorch models convert FILE --causal`",
+            f"convert a .pt file first, {conversion.describe_command('FILE --causal')}",
             "bad_request",
         )
     _check_settings(guider.cfg, given["sigmas"].tolist())

@@ -19,6 +19,7 @@ from ..cluster import NOTHING, Target, deployment_name, memory_size
 from ..endpoint import coded_state, exclusion, namesakes, precision
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, NeedsLocalModel, shown
+from ..host import conversion
 from ..models import diffusion, mmproj, parts
 from ..models import state as models_state
 from ..recording import encoder_dtypes, headers, loading, storage
@@ -309,7 +310,10 @@ class LoadControlNet(UploadingLoader):
         copies = 1 if endpoint_state.cluster.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
         needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
-            raise NeedsLocalModel(f'uploading {name} needs {memory_size(needed)} of free RAM; use its safetensors version, or convert it with "distorch models convert"')
+            raise NeedsLocalModel(
+                f"uploading {name} needs {memory_size(needed)} of free RAM; "
+                f"use its safetensors version, or convert it {conversion.describe_command()}"
+            )
         return [headers.bring(name, comfy.utils.load_torch_file(local, safe_load=True))]
 
 

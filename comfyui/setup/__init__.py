@@ -7,6 +7,6 @@ The setup manager, `distorch setup --pipe`, makes the decisions and describes it
 it, pipe talks to one of its processes, and supervisor owns the state. screens has the screens for the time without a
 manager, and marker records that the manager starts with ComfyUI. routes serves the page, behind guard.
 guard recognises the owner with local_proxy, or by a code that owner_codes prints with terminal. line_question asks the
-owner about another cluster. installed finds the program for a pack without one, and demo_weights reads the demo model.
+owner about another cluster. demo_weights reads the demo model.
 gpu_count decides whether the PC can help itself, and visibility keeps ComfyUI's choice of a GPU from the manager.
 """

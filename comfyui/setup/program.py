@@ -17,9 +17,9 @@ import shutil
 import subprocess
 import sys
 
-from ..host import bundle
+from ..host import bundle, installed
 from ..host.job_object import CREATION_FLAGS
-from . import installed, visibility
+from . import visibility
 
 MANIFEST = "program.json"
 INSTALL_SECONDS = 120.0  # a virus scanner may first read the whole program

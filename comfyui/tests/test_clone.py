@@ -14,8 +14,7 @@ from test_setup import HERE, Archive, reply
 from comfyui import connection, page, wire
 from comfyui.cluster import DEMO
 from comfyui.errors import ClusterError
-from comfyui.host import bundle
-from comfyui.setup import installed
+from comfyui.host import bundle, installed
 from comfyui.ui import sidebar
 
 

@@ -177,7 +177,7 @@ class MoveLoaders(unittest.TestCase):
             (THERE, node(1, "VAELoader", "local.sft", title="Mine"), "Mine (#1) stays: the cluster has no file local.sft."),
             (THERE, node(1, "UNETLoader", "krea/dev.sft"), "the cluster has no file krea/dev.sft"),
             (THERE, node(1, "VAELoader", "old.pth"), 'only ComfyUI reads. Add the node "Run on the cluster (distorch)"'),
-            (THERE, node(1, "UNETLoader", "self_forcing.pt"), "distorch models convert"),
+            (THERE, node(1, "UNETLoader", "self_forcing.pt"), "or convert it as the manual describes"),
             (THERE, node(1, "VAELoader", "taesdxl"), "taesdxl needs ComfyUI's own loader"),
             (THERE, node(1, "StyleModelLoader", "redux.sft"), "distorch has no such loader"),
             (THERE, node(1, "GGUFLoaderKJ", "dev.sft", "vace.gguf"), "it merges vace.gguf into the model"),

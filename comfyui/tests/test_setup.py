@@ -23,8 +23,8 @@ import folder_paths
 from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
-from comfyui.host import bundle, private_file, user_settings
-from comfyui.setup import data_dirs, gpu_count, guard, installed, marker, pipe, program, routes, screens, supervisor
+from comfyui.host import bundle, installed, private_file, user_settings
+from comfyui.setup import data_dirs, gpu_count, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
 

@@ -1,13 +1,17 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The tab of a PC that was set up by clicks names no command."""
+"""A PC that was set up by clicks is asked for no command that it lacks."""
 
 import json
+import pathlib
+import sys
+import tempfile
 import unittest
 from unittest import mock
 
 from comfyui import connection
+from comfyui.host import bundle, conversion, installed
 from comfyui.setup import terminal_advice
 from comfyui.ui import sidebar
 
@@ -41,3 +45,29 @@ class TerminalAdvice(unittest.TestCase):
                 shown = json.dumps(sidebar.describe(mock.Mock()))
             self.assertIn("the disk is full", shown)
             self.assertEqual("models fetch" in shown, not is_managed)
+
+
+class Conversion(unittest.TestCase):
+    def setUp(self):
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "my pack")
+        self.enterContext(mock.patch.object(bundle, "FOLDER", self.folder))
+        self.programs = self.enterContext(mock.patch.object(installed, "list_programs", return_value=[]))
+
+    def test_program_of_the_archive_is_named_by_its_quoted_path(self):
+        self.programs.return_value = [pathlib.Path("/usr/bin/distorch")]
+        self.folder.mkdir()
+        path = self.folder / installed.NAME
+        path.touch()
+        for system, quoted in (("linux", f"'{path}'"), ("win32", f'"{path}"')):
+            with mock.patch.object(sys, "platform", system):
+                self.assertEqual(conversion.describe_command(), f"with `{quoted} models convert FILE`")
+
+    def test_installed_program_is_named_by_its_path(self):
+        self.programs.return_value = [pathlib.PurePosixPath("/opt/go/bin/distorch")]
+        expected = "with `/opt/go/bin/distorch models convert FILE --causal`"
+        self.assertEqual(conversion.describe_command("FILE --causal"), expected)
+
+    def test_pc_without_a_program_is_sent_to_a_heading_that_exists(self):
+        heading = conversion.describe_command().split('"')[1]
+        guide = pathlib.Path(__file__).parents[2] / "docs/guides/models.md"
+        self.assertIn(f"## {heading}\n", guide.read_text(encoding="utf-8"))

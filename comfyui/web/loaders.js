@@ -74,7 +74,7 @@ function explainMissing(file, type) {
 		return `the cluster has no file ${file}`;
 	}
 	const fix = type in PARTS ? 'Add the node "Run on the cluster (distorch)" after this loader, or convert' : "Use its safetensors version, or convert";
-	return `${file} is a pickle file, which only ComfyUI reads. ${fix} it with "distorch models convert"`;
+	return `${file} is a pickle file, which only ComfyUI reads. ${fix} it as the manual describes under "Convert a PyTorch file"`;
 }
 
 // Returns the classes that can replace a node, best first, each with the renaming of its inputs.

@@ -13,8 +13,8 @@ import subprocess
 import sys
 
 from ..boundary.entry import parse_version
-from ..host import bundle
-from ..host.job_object import CREATION_FLAGS
+from . import bundle
+from .job_object import CREATION_FLAGS
 
 NAME = "distorch.exe" if sys.platform == "win32" else "distorch"
 VERSION_SECONDS = 30.0  # A virus scanner may first read the whole program.
