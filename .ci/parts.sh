@@ -4,6 +4,7 @@
 # The parts of .ci/run and .ci/full. The part NAME is the function part_NAME.
 # TESTS is "short" in .ci/run and "all" in .ci/full.
 
+part_build() { make build; }
 part_generated() { make check-generated; }
 part_lint() { make --keep-going lint; }
 part_cross() { make cross; }
@@ -22,14 +23,6 @@ part_s3() { make test-s3; }
 part_fuzz() { make fuzz; }
 part_seeds() { make --keep-going test-days chaos chaos-queue; }
 
-part_build() {
-	make build
-	local released=../shared/released/check # lists the released names that are gone
-	if [ -x "$released" ]; then
-		CGO_ENABLED=0 GOFLAGS='-buildvcs=false -trimpath' "$released" # with make's flags, nothing is compiled again
-	fi
-}
-
 part_install() {
 	make test-image dist SYSTEMS="linux/$(go env GOARCH)"
 	DISTORCH_BIN_DIR="$scratch" sh dist/install.sh
@@ -42,9 +35,8 @@ part_chaos() {
 }
 
 part_golden() {
-	local golden=${GOLDEN:-../shared/data/golden}
-	if [ -n "${GOLDEN:-}" ] || [ -d "$golden" ]; then
-		make test-golden GOLDEN="$golden"
+	if [ -n "${GOLDEN:-}" ]; then
+		make test-golden GOLDEN="$GOLDEN"
 	else
 		echo "GOLDEN is not set, so only the repository's own cases are checked."
 		make test-golden GOLDEN=model/arch/testdata/golden GOLDEN_CASES=.

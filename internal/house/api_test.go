@@ -4,9 +4,6 @@
 package house
 
 import (
-	"bytes"
-	"compress/gzip"
-	"flag"
 	"fmt"
 	"go/importer"
 	"go/token"
@@ -15,7 +12,6 @@ import (
 	"maps"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -25,8 +21,6 @@ import (
 // apiRecords holds gzipped text files that together list every released name, one a line:
 // "model/safetensors: func Parse func(T) (*T, error)". `make lint` also reads these files.
 const apiRecords = "testdata/api"
-
-var recordAPI = flag.String("record-api", "", "at a release: write the exported Go API to testdata/api/`NAME`.txt.gz")
 
 // notImportable matches the packages that other modules cannot or should not import.
 var notImportable = regexp.MustCompile(`(^|/)(internal|bench|test|tools|[a-z]+test)(/|$)`)
@@ -41,9 +35,9 @@ var newPublicPackages = map[string]string{
 func TestExportedAPI(t *testing.T) {
 	current, interfaces := exportedAPI(t)
 	if *recordAPI != "" {
-		writeAPI(t, *recordAPI, current)
+		writeRecord(t, apiRecords, *recordAPI, current)
 	}
-	released := releasedAPI(t)
+	released := readRecords(t, apiRecords)
 	packages := map[string]bool{}
 	for _, line := range slices.Sorted(maps.Keys(released)) {
 		pkg, _, _ := strings.Cut(line, ": ")
@@ -63,50 +57,6 @@ func TestExportedAPI(t *testing.T) {
 		if owner := pkg + ": type " + receiver; isMethod && interfaces[owner] && released[owner] && !released[line] {
 			t.Errorf("added to a released interface: %s; this breaks its implementations, so define a second interface", line)
 		}
-	}
-}
-
-func releasedAPI(t *testing.T) map[string]bool {
-	t.Helper()
-	files, _ := filepath.Glob(filepath.Join(apiRecords, "*.txt.gz"))
-	if len(files) == 0 {
-		t.Fatalf("%s has no records", apiRecords)
-	}
-	lines := map[string]bool{}
-	for _, file := range files {
-		r, err := gzip.NewReader(strings.NewReader(contents(t, "internal/house/"+file)))
-		if err != nil {
-			t.Fatalf("%s: %v", file, err)
-		}
-		text, err := io.ReadAll(r)
-		if err != nil {
-			t.Fatalf("%s: %v", file, err)
-		}
-		for line := range strings.Lines(string(text)) {
-			lines[strings.TrimSpace(line)] = true
-		}
-	}
-	return lines
-}
-
-// writeAPI records the lines that no earlier release has.
-func writeAPI(t *testing.T, name string, current map[string]bool) {
-	t.Helper()
-	released := releasedAPI(t)
-	var b bytes.Buffer
-	w := gzip.NewWriter(&b)
-	for _, line := range slices.Sorted(maps.Keys(current)) {
-		if !released[line] {
-			fmt.Fprintln(w, line)
-		}
-	}
-	w.Close()
-	path := filepath.Join(apiRecords, name+".txt.gz")
-	if _, err := os.Stat(path); err == nil {
-		t.Fatalf("%s exists; the record of a release never changes", path)
-	}
-	if err := os.WriteFile(path, b.Bytes(), 0o644); err != nil {
-		t.Fatal(err)
 	}
 }
 
