@@ -365,9 +365,12 @@ lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruf
 	@$(GO) -C tools build -o $(CACHE)/bin/deadcode golang.org/x/tools/cmd/deadcode
 	sh tools/lint/deadcode.sh $(CACHE)/bin/deadcode
 
-# Python files that are older than these checks are exempt. That list may only shrink.
-CHECKED_PYTHON = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py'))
-TYPED_PYTHON = $(filter-out comfyui/tests/%,$(CHECKED_PYTHON)) comfyui/tests/type_mistakes.py
+# Files that are older than these checks are exempt. internal/house lets the lists in tools/lint only shrink.
+list-python = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py' $1))
+CHECKED_PYTHON = $(call list-python)
+# Tests and their helpers need no types. type_mistakes.py tests mypy's own configuration.
+TEST_FOLDERS := bench/comfyclients test */tests */testdata */torchtest
+TYPED_PYTHON = $(call list-python,$(TEST_FOLDERS:%=':!%/*')) comfyui/tests/type_mistakes.py
 PYLINT := $(CACHE)/python-lint
 
 # mypy's cache is valid in every checkout, because PyTorch has its path in STORE and all other paths are relative.
@@ -379,7 +382,7 @@ lint-python: provide-python-lint provide-venv ## ruff on Python files and their 
 
 PAGE_TOOLS := $(CACHE)/page/node_modules/.bin
 
-lint-page: provide-page ## strict TypeScript and Biome on the web page and its tests (needs Node.js)
+lint-page: provide-page ## Biome on JavaScript, TypeScript, CSS and their tests, tsc on the source alone (needs Node.js)
 	$(PAGE_TOOLS)/tsc -p internal/page
 	$(PAGE_TOOLS)/tsc -p comfyui/tests/types
 	$(PAGE_TOOLS)/biome check --error-on-warnings

@@ -14,7 +14,10 @@ import { assert, check, host, json, png, url } from "./shared.mjs";
 const { Client } = createRequire(import.meta.url)("@stable-canvas/comfyui-client");
 
 const graph = () => ({
-  1: { class_type: "EmptyImage", inputs: { width: 16, height: 8, batch_size: 1, color: Math.floor(Math.random() * 0xffffff) } },
+  1: {
+    class_type: "EmptyImage",
+    inputs: { width: 16, height: 8, batch_size: 1, color: Math.floor(Math.random() * 0xffffff) },
+  },
   9: { class_type: "SaveImage", inputs: { images: ["1", 0], filename_prefix: "distorch-test/client" } },
 });
 
@@ -53,7 +56,10 @@ const clients = {
       const count = (type, prompt) => frames.filter((f) => f.type === type && f.data.prompt_id === prompt).length;
       const { prompt_id: second } = await this.queue();
       await retry(async () => count("execution_success", second));
-      assert(count("executed", id) === 1 && count("execution_success", id) === 1, "the result came once on the new socket");
+      assert(
+        count("executed", id) === 1 && count("execution_success", id) === 1,
+        "the result came once on the new socket",
+      );
       return count("executed", second);
     },
   },

@@ -8,7 +8,21 @@ import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { drawSides, element, openDialog } from "./dialog.js";
 
+/**
+ * @typedef {{ state_bits?: number, parallel_steps?: boolean }} Method
+ *
+ * @typedef {object} Comparison The result of quality_report.py.
+ * @property {string} headline
+ * @property {string} visibility
+ * @property {string} thresholds
+ * @property {number} worst The frame with the largest difference.
+ * @property {{ caption: string, frames: import("./dialog.js").Frames }[]} sides
+ *
+ * @typedef {{ output?: { distorch_comparison?: Comparison[] } }} Executed
+ */
+
 const TITLE = "Compare with the exact image";
+/** @type {[label: string, method: Method, explanation: string][]} */
 const METHODS = [
   [
     "4 state bits",
@@ -24,6 +38,7 @@ const METHODS = [
   ],
 ];
 
+/** @param {Method} method */
 async function queueComparison(method) {
   const { output, workflow } = await app.graphToPrompt();
   const body = JSON.stringify({ prompt: output, ...method });
@@ -37,16 +52,18 @@ async function queueComparison(method) {
 
 function chooseMethod() {
   const problem = element("p", { role: "alert" });
+  /** @param {Method} method */
   const choose = async (method) => {
     try {
       await queueComparison(method);
     } catch (error) {
-      problem.textContent = error.response ? String(error) : error.message; // ComfyUI's errors list their nodes
+      // ComfyUI's errors have a response, and their full text lists the nodes at fault.
+      problem.textContent = error instanceof Error && !("response" in error) ? error.message : String(error);
       return;
     }
     dialog.close();
     const detail = "The result opens when both renderings are done.";
-    app.extensionManager.toast.add({ severity: "info", summary: "Comparison queued", detail, life: 8000 });
+    app.extensionManager?.toast.add({ severity: "info", summary: "Comparison queued", detail, life: 8000 });
   };
   const text = "Renders this workflow twice: with a method that can be faster on a slow network, and exactly.";
   const choices = METHODS.map(([label, method, explanation]) =>
@@ -60,6 +77,7 @@ function chooseMethod() {
   const dialog = openDialog(TITLE, [element("p", {}, text), ...choices, problem], []);
 }
 
+/** @param {Comparison} comparison */
 function showResult({ headline, visibility, thresholds, worst, sides }) {
   const { images, controls } = drawSides(sides, worst);
   const note = `Click an image for its full size. The times are those of sampling, without loading. ${thresholds}`;
@@ -74,6 +92,11 @@ function showResult({ headline, visibility, thresholds, worst, sides }) {
   );
 }
 
+/** @param {CustomEvent<Executed>} event */
+function showResults({ detail }) {
+  detail.output?.distorch_comparison?.forEach(showResult);
+}
+
 const COMMAND = { id: "distorch.compareWithExact", label: TITLE, function: chooseMethod };
 
 app.registerExtension({
@@ -83,6 +106,6 @@ app.registerExtension({
   getCanvasMenuItems: () => [{ content: TITLE, callback: chooseMethod }],
   setup() {
     document.head.append(element("link", { rel: "stylesheet", href: new URL("quality.css", import.meta.url).href }));
-    api.addEventListener("executed", ({ detail }) => detail.output?.distorch_comparison?.forEach(showResult));
+    api.addEventListener("executed", showResults);
   },
 });

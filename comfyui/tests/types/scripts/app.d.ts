@@ -60,9 +60,12 @@ interface HiddenSetting {
 interface Extension {
   name: string;
   settings?: (Setting | HiddenSetting)[];
+  commands?: { id: string; label: string; function(): void }[];
+  menuCommands?: { path: string[]; commands: string[] }[];
   setup?(): void;
   afterConfigureGraph?(): void;
   nodeCreated?(node: GraphNode): void;
+  getCanvasMenuItems?(): { content: string; callback(): void }[];
   getNodeMenuItems?(node: GraphNode): { content: string; callback(): void }[];
 }
 
