@@ -5,5 +5,5 @@
 
 package device
 
-// accessible: systems without device files have none that could be denied.
+// accessible always returns true, because these systems have no device files.
 func accessible(string) bool { return true }

@@ -7,6 +7,6 @@ package device
 
 import "golang.org/x/sys/unix"
 
-// accessible says whether this process may read and write a file, without
-// opening it, which would wake a card.
+// accessible reports whether this process may read and write a file. It does not open the file,
+// because that would wake the GPU.
 func accessible(file string) bool { return unix.Access(file, unix.R_OK|unix.W_OK) == nil }

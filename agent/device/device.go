@@ -18,8 +18,8 @@ import (
 
 // Memory is a machine's RAM as this process may use it.
 type Memory struct {
-	Total     tensor.Bytes // of the machine, or the control group's limit where that is lower
-	Available tensor.Bytes // without making the system swap, at this moment
+	Total     tensor.Bytes // of the machine, or the control group's limit if that is lower
+	Available tensor.Bytes // can be allocated now without making the system swap
 	// Uncommittable is free RAM beyond Available, which Windows cannot allocate because its page file is too small.
 	Uncommittable tensor.Bytes
 }
@@ -27,15 +27,12 @@ type Memory struct {
 // RAM reads the machine's memory and the control group's limit.
 func RAM() (Memory, error) { return ram() }
 
-// PeakResident is the most memory that this process has had resident; 0 where
-// the system does not tell.
+// PeakResident returns the peak resident set size of this process, or 0 if the system does not report it.
 func PeakResident() tensor.Bytes { return peakResident() }
 
-// CPUModel is what the vendor calls the processor; "" where the system does
-// not tell.
+// CPUModel returns the vendor's name for the processor, or "" if the system does not report it.
 func CPUModel() string { return cpuModel() }
 
-// CPUStepping tells processors of one name apart: the stepping and the
-// microcode that runs, which changes speed too; "" where the system does not
-// tell.
+// CPUStepping returns the processor's stepping and microcode version, or "" if the system does not
+// report them. They distinguish processors of the same name, and the microcode affects speed too.
 func CPUStepping() string { return cpuStepping() }

@@ -18,12 +18,12 @@ func ram() (Memory, error) {
 		return Memory{}, fmt.Errorf("read this machine's memory: %w", err)
 	}
 	m := Memory{Total: tensor.Bytes(n), Available: tensor.Bytes(n)}
-	ctx, cancel := context.WithTimeout(context.Background(), driverTime)
+	ctx, cancel := context.WithTimeout(context.Background(), driverTimeout)
 	defer cancel()
-	// The kernel tells it to programs that link its libraries, which takes cgo.
+	// Querying the kernel directly needs its libraries, and therefore cgo.
 	out, err := run(ctx, "/usr/bin/vm_stat")
 	if err != nil {
-		return m, nil //nolint:nilerr // what there is in all is known
+		return m, nil //nolint:nilerr // the total is still known
 	}
 	if used, err := parseVMStat(string(out)); err == nil {
 		m.Available = max(m.Total-used, 0)

@@ -58,9 +58,9 @@ func parseMeminfo(b []byte) (Memory, error) {
 	return m, s.Err()
 }
 
-// cgroup finds the lowest memory limit from this process's group up to the
-// root, in version 2 or 1, and the least that is free in any of them: what is
-// cached of files is. A limit of 0 means none.
+// cgroup returns the lowest memory limit and the lowest free memory of this process's control group
+// and its ancestors. It supports cgroup v1 and v2. The page cache counts as free. A limit of 0
+// means that there is none.
 func cgroup(read func(string) ([]byte, error)) (limit, free tensor.Bytes) {
 	own, err := read("/proc/self/cgroup")
 	if err != nil {
@@ -95,8 +95,8 @@ func cgroup(read func(string) ([]byte, error)) (limit, free tensor.Bytes) {
 	return limit, free
 }
 
-// cached is what a group's usage has of files, which the kernel gives back when
-// memory is short: the pages on its lists of files, without those of tmpfs.
+// cached returns the size of a control group's page cache, which the kernel reclaims when memory is
+// short. That is the active and inactive file pages, which exclude tmpfs.
 func cached(read func(string) ([]byte, error), file, of string) (n tensor.Bytes) {
 	b, err := read(file)
 	if err != nil {
@@ -111,7 +111,7 @@ func number(read func(string) ([]byte, error), file string) (tensor.Bytes, bool)
 	if err != nil {
 		return 0, false
 	}
-	n, err := strconv.ParseInt(strings.TrimSpace(string(b)), 10, 64) // "max" is no number
+	n, err := strconv.ParseInt(strings.TrimSpace(string(b)), 10, 64) // "max" (no limit) fails to parse
 	return tensor.Bytes(n), err == nil && n > 0
 }
 
@@ -136,7 +136,7 @@ func cpuModel() string { return cpuinfo(os.ReadFile)["model name"] }
 func cpuStepping() string {
 	info := cpuinfo(os.ReadFile)
 	var parts []string
-	// On ARM, where there is no name, the part's number stands for it.
+	// ARM processors have no model name, so the part number identifies them.
 	for _, k := range []string{"CPU implementer", "CPU part", "cpu family", "model", "stepping", "CPU revision", "microcode"} {
 		if v := info[k]; v != "" {
 			parts = append(parts, k+" "+v)
@@ -145,7 +145,7 @@ func cpuStepping() string {
 	return strings.Join(parts, ", ")
 }
 
-// cpuinfo is the first processor's part of /proc/cpuinfo.
+// cpuinfo returns the fields of the first processor in /proc/cpuinfo.
 func cpuinfo(read func(string) ([]byte, error)) map[string]string {
 	out := map[string]string{}
 	b, err := read("/proc/cpuinfo")

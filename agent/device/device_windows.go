@@ -33,5 +33,5 @@ func peakResident() tensor.Bytes { return 0 }
 
 func cpuModel() string { return os.Getenv("PROCESSOR_IDENTIFIER") }
 
-// cpuStepping: the model names the stepping already.
+// cpuStepping returns the processor's revision. On Windows, cpuModel already includes the stepping.
 func cpuStepping() string { return os.Getenv("PROCESSOR_REVISION") }

@@ -17,55 +17,54 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Options of Discover. The zero value looks at this machine.
+// Options configures Discover. The zero value inspects this machine.
 type Options struct {
-	// Root is where /sys, /proc and /dev are looked for; "" is "/". Programs are
-	// run and NVML asked only for "", unless Run and NVML say how.
+	// Root is the folder that contains /sys, /proc and /dev. "" means "/". With any other root,
+	// programs and NVML are used only if Run and NVML are set.
 	Root string
-	// Run gives a program's output (both streams, at most maxOutput bytes) and
-	// its error; fs.ErrNotExist is in the chain where it is not installed.
+	// Run runs a program and returns its combined output, at most maxOutput bytes. The error wraps
+	// fs.ErrNotExist if the program is not installed.
 	Run func(ctx context.Context, name string, args ...string) ([]byte, error)
-	// NVML asks the driver's library.
+	// NVML queries NVIDIA's management library.
 	NVML func(ctx context.Context) NVMLReport
-	// Processes says whether to ask for what takes the cards' memory.
+	// Processes enables the query for the processes that use GPU memory.
 	Processes bool
 	// Brief omits the CUDA version, instances and processes that each need another start of nvidia-smi.
 	Brief bool
 }
 
 const (
-	// maxOutput bounds what a program may say: 64 cards with hundreds of
-	// processes are a tenth of it.
+	// maxOutput limits a program's output, in bytes. 64 GPUs with hundreds of processes need a tenth of it.
 	maxOutput = 1 << 20
-	// maxFile bounds a file of sysfs or procfs.
+	// maxFile limits the bytes that are read from a sysfs or procfs file.
 	maxFile = 64 << 10
-	// maxCards bounds the cards of one machine.
-	maxCards = 256
-	// driverTime bounds a driver's answer: waking a card that nothing holds open
-	// takes seconds, each.
-	driverTime = 20 * time.Second
+	// maxGPUs limits the number of GPUs in one machine.
+	maxGPUs = 256
+	// driverTimeout limits the wait for the driver. Waking a GPU that no process has open takes
+	// seconds for each GPU.
+	driverTimeout = 20 * time.Second
 )
 
-// NVMLReport is what NVIDIA's library tells.
+// NVMLReport is the result of querying NVIDIA's management library (NVML).
 type NVMLReport struct {
 	Built  bool // NVML is in this build
 	GPUs   []GPU
 	Driver Driver
 }
 
-// NVMLBuilt says whether this build can ask NVML.
+// NVMLBuilt reports whether this build includes NVML.
 func NVMLBuilt() bool { return nvmlBuilt }
 
-// discovery collects what the sources tell.
+// discovery accumulates the inventory from all sources.
 type discovery struct {
 	Options
 	inv      Inventory
-	graphics bool // of Intel in the processor; PyTorch may compute on them
+	graphics bool // Intel integrated graphics were found, which PyTorch may be able to use
 }
 
-// Discover finds the cards of this machine: the PCI bus, the kernel's drivers
-// and NVIDIA's own tools are asked, and their answers joined by PCI address.
-// What does not answer is named in the inventory's sources.
+// Discover returns the GPUs of this machine. It queries the PCI bus, the kernel's drivers and
+// NVIDIA's tools, and joins the results by PCI address. Inventory.Sources has the error of each
+// source that failed.
 func Discover(ctx context.Context, o Options) Inventory {
 	if o.Root == "" || o.Root == "/" {
 		o.Root = ""
@@ -73,7 +72,7 @@ func Discover(ctx context.Context, o Options) Inventory {
 			o.Run = run
 		}
 		if o.NVML == nil {
-			o.NVML = askNVML
+			o.NVML = queryNVML
 		}
 	}
 	d := &discovery{Options: o}
@@ -89,8 +88,8 @@ func Discover(ctx context.Context, o Options) Inventory {
 	return d.inv
 }
 
-// nvidia asks NVML, and nvidia-smi where NVML is not in the build or does not
-// answer. A machine without any trace of NVIDIA is not asked for programs.
+// nvidia queries NVML, and falls back to nvidia-smi if NVML is not in the build or fails. A missing
+// nvidia-smi is recorded only if the machine has an NVIDIA GPU or kernel module.
 func (d *discovery) nvidia(ctx context.Context) {
 	report := NVMLReport{}
 	if d.NVML != nil {
@@ -102,24 +101,24 @@ func (d *discovery) nvidia(ctx context.Context) {
 	case report.Driver.Fault != FaultNone:
 		d.inv.Sources = append(d.inv.Sources, Source{Name: SourceNVML, Error: strings.TrimSpace(string(report.Driver.Fault) + " " + report.Driver.Detail)})
 	default:
-		d.take(SourceNVML, report)
+		d.mergeReport(SourceNVML, report)
 		return
 	}
 	smi, found := d.smi(ctx)
 	if found {
-		d.take(SourceSMI, smi)
+		d.mergeReport(SourceSMI, smi)
 	}
 	if found && smi.Driver.Fault == FaultNone {
 		return
 	}
-	// Neither answers: NVML's words are more exact where it was asked.
+	// Both failed. Prefer NVML's error, which is more precise, if the library was loaded.
 	if fault := report.Driver; report.Built && fault.Fault != FaultNone && fault.Fault != FaultNoLibrary {
 		d.inv.NVIDIA.Fault, d.inv.NVIDIA.Detail = fault.Fault, fault.Detail
 	}
 }
 
-// take joins a report of the driver with what the bus has shown.
-func (d *discovery) take(source string, r NVMLReport) {
+// mergeReport merges the driver's report with the GPUs that were found on the PCI bus.
+func (d *discovery) mergeReport(source string, r NVMLReport) {
 	s := Source{Name: source, Cards: len(r.GPUs)}
 	if r.Driver.Fault != FaultNone {
 		s.Error = strings.TrimSpace(string(r.Driver.Fault) + " " + r.Driver.Detail)
@@ -142,7 +141,8 @@ func (d *discovery) take(source string, r NVMLReport) {
 	}
 }
 
-// join takes what the driver tells of a card, which knows more than the bus.
+// join merges the driver's description o into g. The driver takes precedence, because it has more
+// detail than the PCI bus.
 func (g *GPU) join(source string, o GPU) {
 	g.Sources = append(g.Sources, source)
 	g.Listed = true
@@ -159,13 +159,13 @@ func (g *GPU) join(source string, o GPU) {
 	g.MIG, g.ComputeMode, g.Processes, g.NVLinks, g.Peers = o.MIG, o.ComputeMode, o.Processes, o.NVLinks, o.Peers
 }
 
-// path is a file below the root.
+// path returns the path of a file below Root.
 func (d *discovery) path(parts ...string) string {
 	return filepath.Join(append([]string{d.Root + "/"}, parts...)...)
 }
 
-// text reads a small file of the kernel's, without the white space around it;
-// "" if it cannot.
+// text returns the contents of a small sysfs or procfs file without surrounding white space, or ""
+// if the file cannot be read.
 func (d *discovery) text(parts ...string) string {
 	f, err := os.Open(d.path(parts...))
 	if err != nil {
@@ -179,7 +179,7 @@ func (d *discovery) text(parts ...string) string {
 	return strings.TrimSpace(string(b))
 }
 
-// amount reads a file that holds one number of bytes.
+// amount returns the byte count that a file contains, or 0.
 func (d *discovery) amount(parts ...string) tensor.Bytes {
 	n, ok := decimal(d.text(parts...))
 	if !ok {
@@ -188,7 +188,7 @@ func (d *discovery) amount(parts ...string) tensor.Bytes {
 	return tensor.Bytes(n)
 }
 
-// decimal reads a number of at most 15 digits, so that no sum overflows.
+// decimal parses a number of at most 15 digits, so that sums cannot overflow.
 func decimal(s string) (int64, bool) {
 	if s == "" || len(s) > 15 {
 		return 0, false
@@ -203,8 +203,8 @@ func decimal(s string) (int64, bool) {
 	return n, true
 }
 
-// address writes a PCI address as sysfs does: 0000:65:00.0. NVML has a domain
-// of eight digits and capitals. "" for anything else.
+// address normalises a PCI address to the sysfs format, 0000:65:00.0. NVML uses upper case and a
+// domain of eight digits. It returns "" if s is not a PCI address.
 func address(s string) string {
 	var domain, bus, slot, function uint32
 	if len(s) > 16 {

@@ -21,9 +21,9 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "write what was found into testdata/machines")
 
-// machine makes the tree of a file of testdata/machines: what begins with "->"
-// is a link. Files below smi are answers of nvidia-smi, the last is what is
-// found.
+// machine builds a file tree from an archive in testdata/machines. Contents that begin with "->"
+// become a symbolic link. Files below smi are outputs of nvidia-smi. The last file is the expected
+// inventory.
 func machine(t *testing.T, file string) (o Options, want string, archive *txtar.Archive) {
 	t.Helper()
 	archive, err := txtar.ParseFile(file)
@@ -79,7 +79,7 @@ func machine(t *testing.T, file string) (o Options, want string, archive *txtar.
 	return o, want, archive
 }
 
-// TestMachines finds the cards of machines whose files are in testdata.
+// TestMachines discovers the GPUs of each machine in testdata.
 func TestMachines(t *testing.T) {
 	files, err := filepath.Glob("testdata/machines/*.txtar")
 	if err != nil || len(files) < 6 {
@@ -113,9 +113,9 @@ func TestMachines(t *testing.T) {
 	}
 }
 
-// TestThisMachinesCards: whatever this machine has, looking is no error, ends,
-// and every card can be told from the others.
-func TestThisMachinesCards(t *testing.T) {
+// TestThisMachinesGPUs checks that discovery finishes on the real machine, whatever its hardware,
+// and that every GPU has a unique identity.
+func TestThisMachinesGPUs(t *testing.T) {
 	inv := Discover(t.Context(), Options{Processes: true})
 	if inv.GPUs == nil || len(inv.Sources) < 2 {
 		t.Errorf("%+v", inv)
@@ -130,8 +130,8 @@ func TestThisMachinesCards(t *testing.T) {
 	}
 }
 
-// TestNVMLIsJoined: what NVML tells goes before the bus, and cards that it does
-// not list stay.
+// TestNVMLIsJoined checks that NVML's values override those of the PCI bus, and that GPUs which
+// NVML does not list are kept.
 func TestNVMLIsJoined(t *testing.T) {
 	o, _, _ := machine(t, "testdata/machines/two-cards.txtar")
 	o.NVML = func(context.Context) NVMLReport {
@@ -156,7 +156,7 @@ func TestNVMLIsJoined(t *testing.T) {
 	}
 }
 
-// TestFaultsOfTheDriver: NVML's reason stands where nvidia-smi has none either.
+// TestFaultsOfTheDriver checks that NVML's fault is reported if nvidia-smi gives no result either.
 func TestFaultsOfTheDriver(t *testing.T) {
 	o, _, _ := machine(t, "testdata/machines/two-cards.txtar")
 	o.NVML = func(context.Context) NVMLReport { return NVMLReport{Built: true, Driver: Driver{Fault: FaultMismatch}} }

@@ -7,14 +7,14 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Vendors of cards.
+// GPU vendors.
 const (
 	NVIDIA = "nvidia"
 	AMD    = "amd"
 	Intel  = "intel"
 )
 
-// The sources of what is known of a card.
+// Sources of information about a GPU.
 const (
 	SourceSysfs = "sysfs"
 	SourceProc  = "proc" // /proc/driver/nvidia
@@ -22,7 +22,7 @@ const (
 	SourceSMI   = "nvidia-smi"
 )
 
-// Compute modes of a card of NVIDIA (nvmlComputeMode_t).
+// Compute modes of an NVIDIA GPU (nvmlComputeMode_t).
 const (
 	ModeDefault          = "default"
 	ModeExclusiveProcess = "exclusive_process"
@@ -30,15 +30,14 @@ const (
 	ModeProhibited       = "prohibited"
 )
 
-// GPU is a card of this machine. What no source tells is zero; NUMA and Minor
-// are -1 then.
+// GPU describes one GPU of this machine. Unknown values are zero, except that NUMA and Minor are -1.
 type GPU struct {
 	Vendor       string       `json:"vendor"`
 	Model        string       `json:"model"`
 	PCI          string       `json:"pci,omitempty"`    // 0000:65:00.0
 	PCIID        string       `json:"pci_id,omitempty"` // 10de:2204
 	UUID         string       `json:"uuid,omitempty"`   // as the vendor's tools print it
-	Driver       string       `json:"driver,omitempty"` // the kernel's, that holds the card
+	Driver       string       `json:"driver,omitempty"` // the kernel driver that is bound to the GPU
 	Sources      []string     `json:"sources"`
 	Architecture string       `json:"architecture,omitempty"` // sm_86, gfx1100
 	MemoryTotal  tensor.Bytes `json:"memory_total_bytes,omitempty"`
@@ -46,10 +45,10 @@ type GPU struct {
 	MemoryFree   tensor.Bytes `json:"memory_free_bytes,omitempty"`
 	PCIe         PCIe         `json:"pcie,omitzero"`
 	NUMA         int          `json:"numa"`
-	Minor        int          `json:"minor"`            // of /dev/nvidiaN
+	Minor        int          `json:"minor"`            // the N in /dev/nvidiaN
 	Render       string       `json:"render,omitempty"` // /dev/dri/renderD128
 	Integrated   bool         `json:"integrated,omitempty"`
-	Excluded     bool         `json:"excluded,omitempty"` // the driver was told to leave it alone
+	Excluded     bool         `json:"excluded,omitempty"` // excluded in the driver's options
 	MIG          MIG          `json:"mig,omitzero"`
 	ComputeMode  string       `json:"compute_mode,omitempty"`
 	Processes    []Process    `json:"processes,omitempty"`
@@ -58,8 +57,8 @@ type GPU struct {
 	Listed       bool         `json:"listed"` // NVML or nvidia-smi lists it
 }
 
-// PCIe is a card's link now and at most. A card that idles lowers its
-// generation, never its width.
+// PCIe is the current and the maximum state of a GPU's link. An idle GPU lowers its generation, but
+// never its width.
 type PCIe struct {
 	Generation    int `json:"generation,omitempty"`
 	Width         int `json:"width,omitempty"`
@@ -67,48 +66,48 @@ type PCIe struct {
 	MaxWidth      int `json:"max_width,omitempty"`
 }
 
-// MIG says how a card is cut into instances.
+// MIG describes how a GPU is partitioned into instances (NVIDIA Multi-Instance GPU).
 type MIG struct {
 	Enabled   bool          `json:"enabled,omitempty"`
 	Instances []MIGInstance `json:"instances,omitempty"`
 }
 
-// MIGInstance is a part of a card that CUDA sees as a device.
+// MIGInstance is a partition of a GPU that CUDA sees as a device.
 type MIGInstance struct {
 	UUID        string       `json:"uuid"`
 	Model       string       `json:"model,omitempty"`
 	MemoryTotal tensor.Bytes `json:"memory_total_bytes,omitempty"`
 }
 
-// Process is one that holds memory of a card.
+// Process is a process that holds GPU memory.
 type Process struct {
-	PID    int          `json:"pid"` // of the host, not of a container
+	PID    int          `json:"pid"` // in the host's PID namespace, not a container's
 	Name   string       `json:"name,omitempty"`
-	Memory tensor.Bytes `json:"memory_bytes,omitempty"` // 0: the driver does not tell
-	Own    bool         `json:"own,omitempty"`          // an agent of distorch, or what it started
+	Memory tensor.Bytes `json:"memory_bytes,omitempty"` // 0 if the driver does not report it
+	Own    bool         `json:"own,omitempty"`          // a distorch agent or one of its descendants
 }
 
-// NVLink is one active link of a card.
+// NVLink is one active link of a GPU.
 type NVLink struct {
 	Link    int    `json:"link"`
 	Version int    `json:"version,omitempty"`
 	Remote  string `json:"remote,omitempty"` // PCI address of the other end
 }
 
-// Peer is how one card reaches another.
+// Peer describes the connection from one GPU to another.
 type Peer struct {
 	PCI string `json:"pci"`
-	// Path is what is between the two: internal, single switch, multiple
-	// switches, host bridge, node, system (nvmlGpuTopologyLevel_t).
+	// Path is the topology level that connects the two GPUs: internal, single switch, multiple
+	// switches, host bridge, node or system (nvmlGpuTopologyLevel_t).
 	Path string `json:"path"`
-	// Copy says that each can read the other's memory.
+	// Copy is true if the GPUs can read each other's memory (peer-to-peer access).
 	Copy bool `json:"copy"`
 }
 
-// Fault says why NVIDIA's driver does not answer.
+// Fault is the reason why NVIDIA's driver cannot be queried.
 type Fault string
 
-// The faults.
+// Values of Fault.
 const (
 	FaultNone       Fault = ""
 	FaultNoLibrary  Fault = "no library"        // libnvidia-ml.so.1 is not found
@@ -119,18 +118,18 @@ const (
 	FaultOther      Fault = "other"
 )
 
-// Driver is what is known of NVIDIA's driver.
+// Driver describes the installed NVIDIA driver.
 type Driver struct {
 	Kernel  string `json:"kernel,omitempty"`  // version of the loaded kernel module
-	Version string `json:"version,omitempty"` // as NVML or nvidia-smi has it
-	CUDA    string `json:"cuda,omitempty"`    // the newest CUDA that it runs: 12.8
-	Library string `json:"library,omitempty"` // where libcuda.so.1 is, in the usual folders
+	Version string `json:"version,omitempty"` // as reported by NVML or nvidia-smi
+	CUDA    string `json:"cuda,omitempty"`    // the newest supported CUDA version, such as 12.8
+	Library string `json:"library,omitempty"` // path of libcuda.so.1, if it is in a usual folder
 	SMI     string `json:"nvidia_smi,omitempty"`
 	Fault   Fault  `json:"fault,omitempty"`
-	Detail  string `json:"detail,omitempty"` // of the fault, in the driver's words
+	Detail  string `json:"detail,omitempty"` // the driver's message for Fault
 }
 
-// Node is a file in /dev that a program needs to reach a card.
+// Node is a device file in /dev that a program needs to use a GPU.
 type Node struct {
 	Path  string `json:"path"`
 	State string `json:"state"`
@@ -143,25 +142,25 @@ const (
 	NodeDenied  = "denied" // this user may not read and write it
 )
 
-// Source is one place that was asked.
+// Source is the result of querying one source of information about GPUs.
 type Source struct {
 	Name  string `json:"name"`
 	Cards int    `json:"cards"`
-	Error string `json:"error,omitempty"` // why it told nothing
+	Error string `json:"error,omitempty"` // why the query failed
 }
 
-// Inventory is what was found. A machine without cards has none, which is no
-// error: it computes on its CPU.
+// Inventory is the result of Discover. Finding no GPU is not an error, because the machine can
+// compute on its CPU.
 type Inventory struct {
-	GPUs    []GPU    `json:"gpus"` // by PCI address
+	GPUs    []GPU    `json:"gpus"` // sorted by PCI address
 	NVIDIA  Driver   `json:"nvidia,omitzero"`
 	Nodes   []Node   `json:"nodes,omitempty"`
 	Sources []Source `json:"sources,omitempty"`
-	// Unlisted is why there may be a card that only PyTorch sees; "" without reason.
+	// Unlisted is the reason why there may be a GPU that only PyTorch sees, or "".
 	Unlisted string `json:"unlisted,omitempty"`
 }
 
-// Node is the state of a device file, "" where it was not looked for.
+// Node returns the state of a device file, or "" if the file was not checked.
 func (inv Inventory) Node(path string) string {
 	for _, n := range inv.Nodes {
 		if n.Path == path {
@@ -171,7 +170,7 @@ func (inv Inventory) Node(path string) string {
 	return ""
 }
 
-// Of are the cards of one vendor.
+// Of returns the GPUs of one vendor.
 func (inv Inventory) Of(vendor string) []GPU {
 	var out []GPU
 	for _, g := range inv.GPUs {

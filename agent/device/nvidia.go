@@ -12,8 +12,8 @@ import (
 	"strings"
 )
 
-// proc adds what NVIDIA's kernel module shows below /proc/driver/nvidia. It
-// shows a card inside a container too that was not given its device files.
+// proc adds the information in /proc/driver/nvidia. The kernel module lists a GPU there even inside
+// a container that lacks the GPU's device files.
 func (d *discovery) proc() {
 	d.inv.NVIDIA.Kernel = kernelVersion(d.text("proc/driver/nvidia/version"))
 	d.inv.NVIDIA.Library = d.library()
@@ -22,7 +22,7 @@ func (d *discovery) proc() {
 		return
 	}
 	s := Source{Name: SourceProc}
-	for _, e := range entries[:min(len(entries), maxCards)] {
+	for _, e := range entries[:min(len(entries), maxGPUs)] {
 		at := address(e.Name())
 		if at == "" {
 			continue
@@ -40,8 +40,7 @@ func (d *discovery) proc() {
 	d.inv.Sources = append(d.inv.Sources, s)
 }
 
-// parseInformation reads lines of a name and a value (NVIDIA's README, appendix
-// on /proc).
+// parseInformation parses "name: value" lines into g (NVIDIA's README, appendix on /proc).
 func parseInformation(text string, g *GPU) {
 	for line := range strings.Lines(text) {
 		name, value, _ := strings.Cut(line, ":")
@@ -55,11 +54,11 @@ func parseInformation(text string, g *GPU) {
 				g.Model = value
 			}
 		case "GPU UUID":
-			if !strings.Contains(value, "?") { // as long as nobody has woken the card
+			if !strings.Contains(value, "?") { // the UUID has question marks until the GPU is first opened
 				g.UUID = value
 			}
 		case "Device Minor":
-			if n, ok := decimal(value); ok && n < maxCards {
+			if n, ok := decimal(value); ok && n < maxGPUs {
 				g.Minor = int(n)
 			}
 		case "GPU Excluded":
@@ -84,7 +83,7 @@ func kernelVersion(text string) string {
 	return ""
 }
 
-// library is where libcuda.so.1, which a CUDA program loads, is; the usual
+// library returns the path of libcuda.so.1, which CUDA programs load, or "". It searches the usual
 // folders of distributions, containers and WSL.
 func (d *discovery) library() string {
 	for _, dir := range []string{
@@ -99,7 +98,7 @@ func (d *discovery) library() string {
 	return ""
 }
 
-// nodes looks at the device files that the found cards need.
+// nodes records the state of the device files that the discovered GPUs need.
 func (d *discovery) nodes() {
 	var want []string
 	for _, g := range d.inv.GPUs {

@@ -17,13 +17,13 @@ import (
 
 const nvmlBuilt = true
 
-// maxLinks bounds the links asked of one card (NVML_NVLINK_MAX_LINKS).
+// maxLinks limits the NVLinks that are queried for one GPU (NVML_NVLINK_MAX_LINKS).
 const maxLinks = nvml.NVLINK_MAX_LINKS
 
-// askNVML asks the library in a goroutine of its own: a driver that hangs in
-// the kernel keeps its caller for ever, and must not keep an agent.
-func askNVML(ctx context.Context) NVMLReport {
-	ctx, cancel := context.WithTimeout(ctx, driverTime)
+// queryNVML queries the library in a separate goroutine, with a timeout. A driver that hangs in the
+// kernel blocks its caller for ever, and must not block the agent.
+func queryNVML(ctx context.Context) NVMLReport {
+	ctx, cancel := context.WithTimeout(ctx, driverTimeout)
 	defer cancel()
 	answer := make(chan NVMLReport, 1)
 	go func() { answer <- readNVML(nvml.New()) }()
@@ -31,12 +31,12 @@ func askNVML(ctx context.Context) NVMLReport {
 	case r := <-answer:
 		return r
 	case <-ctx.Done():
-		return NVMLReport{Built: true, Driver: Driver{Fault: FaultSilent, Detail: fmt.Sprintf("NVML did not respond within %s", driverTime)}}
+		return NVMLReport{Built: true, Driver: Driver{Fault: FaultSilent, Detail: fmt.Sprintf("NVML did not respond within %s", driverTimeout)}}
 	}
 }
 
-// library is NVML with the guard that it needs: after an Init that failed any
-// call ends the process, as does one that the installed driver does not have.
+// library adds a symbol check to NVML. Calling a function that the installed driver lacks
+// terminates the process, and so does any call after a failed Init.
 type library struct {
 	nvml.Interface
 }
@@ -49,7 +49,7 @@ func readNVML(lib nvml.Interface) NVMLReport {
 		r.Driver.Fault, r.Driver.Detail = nvmlFault(ret)
 		return r
 	}
-	defer func() { _ = lib.Shutdown() }() // the answers are there whatever it says
+	defer func() { _ = lib.Shutdown() }() // an error does not invalidate the results
 	l := library{lib}
 	if v, ret := lib.SystemGetDriverVersion(); ret == nvml.SUCCESS {
 		r.Driver.Version = v
@@ -65,13 +65,13 @@ func readNVML(lib nvml.Interface) NVMLReport {
 		return r
 	}
 	var devices []nvml.Device
-	for i := range min(n, maxCards) {
+	for i := range min(n, maxGPUs) {
 		d, ret := lib.DeviceGetHandleByIndex(i)
 		if ret != nvml.SUCCESS {
-			continue // a card that fell off the bus; sysfs still lists it
+			continue // the GPU fell off the bus, but sysfs still lists it
 		}
 		devices = append(devices, d)
-		r.GPUs = append(r.GPUs, l.card(d))
+		r.GPUs = append(r.GPUs, l.readGPU(d))
 	}
 	for i, d := range devices {
 		r.GPUs[i].Peers = l.peers(d, devices, r.GPUs)
@@ -79,8 +79,8 @@ func readNVML(lib nvml.Interface) NVMLReport {
 	return r
 }
 
-// nvmlFault reads the code of a failed Init. NVML's own text for it is not
-// asked: the library may not be there.
+// nvmlFault converts the return code of a failed call such as Init. It does not use NVML's error
+// text, because the library may be missing.
 func nvmlFault(ret nvml.Return) (Fault, string) {
 	switch ret {
 	case nvml.ERROR_LIBRARY_NOT_FOUND:
@@ -95,8 +95,8 @@ func nvmlFault(ret nvml.Return) (Fault, string) {
 	return FaultOther, fmt.Sprintf("NVML's error %d", int(ret))
 }
 
-// card asks what is known of one card. Each answer may be missing.
-func (l library) card(d nvml.Device) GPU {
+// readGPU queries one GPU. A field whose query fails stays unknown.
+func (l library) readGPU(d nvml.Device) GPU {
 	g := GPU{Vendor: NVIDIA, NUMA: -1, Minor: -1}
 	if s, ret := d.GetUUID(); ret == nvml.SUCCESS {
 		g.UUID = s
@@ -130,7 +130,7 @@ func (l library) card(d nvml.Device) GPU {
 	return g
 }
 
-// amount is a number of bytes; 0 for NVML_VALUE_NOT_AVAILABLE.
+// amount converts a byte count. It returns 0 for NVML_VALUE_NOT_AVAILABLE.
 func amount(n uint64) tensor.Bytes {
 	if n > 1<<50 {
 		return 0
@@ -138,7 +138,7 @@ func amount(n uint64) tensor.Bytes {
 	return tensor.Bytes(n)
 }
 
-// pciAddress is "" where the library has not filled the address in.
+// pciAddress returns the address in sysfs format, or "" if the library has not filled it in.
 func pciAddress(p nvml.PciInfo) string {
 	var b strings.Builder
 	for _, c := range p.BusId {
@@ -200,10 +200,10 @@ func (l library) instances(d nvml.Device, g *GPU) {
 	if ret != nvml.SUCCESS {
 		return
 	}
-	for i := range min(n, maxCards) {
+	for i := range min(n, maxGPUs) {
 		part, ret := d.GetMigDeviceHandleByIndex(i)
 		if ret != nvml.SUCCESS {
-			continue // this place is free
+			continue // this slot has no instance
 		}
 		var m MIGInstance
 		if s, ret := part.GetUUID(); ret == nvml.SUCCESS {
@@ -219,7 +219,7 @@ func (l library) instances(d nvml.Device, g *GPU) {
 	}
 }
 
-// processes lists what holds the card's memory, computing and drawing alike.
+// processes adds the compute and graphics processes that hold memory on the GPU.
 func (l library) processes(d nvml.Device, g *GPU) {
 	seen := map[uint32]bool{}
 	for _, q := range []struct {
@@ -279,18 +279,18 @@ func (l library) nvlinks(d nvml.Device, g *GPU) {
 	}
 }
 
-// peers says how a card reaches each other one.
-func (l library) peers(d nvml.Device, devices []nvml.Device, cards []GPU) []Peer {
+// peers returns the connection from d to each other GPU.
+func (l library) peers(d nvml.Device, devices []nvml.Device, gpus []GPU) []Peer {
 	topology, copies := l.has("nvmlDeviceGetTopologyCommonAncestor"), l.has("nvmlDeviceGetP2PStatus")
 	var out []Peer
 	for i, o := range devices {
 		if o == d || !topology && !copies {
 			continue
 		}
-		p := Peer{PCI: cards[i].PCI}
+		p := Peer{PCI: gpus[i].PCI}
 		if topology {
 			if level, ret := d.GetTopologyCommonAncestor(o); ret == nvml.SUCCESS {
-				p.Path = between(level)
+				p.Path = topologyName(level)
 			}
 		}
 		if copies {
@@ -302,7 +302,7 @@ func (l library) peers(d nvml.Device, devices []nvml.Device, cards []GPU) []Peer
 	return out
 }
 
-func between(level nvml.GpuTopologyLevel) string {
+func topologyName(level nvml.GpuTopologyLevel) string {
 	switch level {
 	case nvml.TOPOLOGY_INTERNAL:
 		return "internal"

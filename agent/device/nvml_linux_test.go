@@ -30,12 +30,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// mocked are the symbols that go-nvml's machines answer; another call panics,
-// as it would end the process with a driver that does not have it.
+// mocked lists the symbols that go-nvml's mock servers implement. Any other call panics, just as a
+// symbol that a real driver lacks terminates the process.
 var mocked = []string{"nvmlSystemGetCudaDriverVersion", "nvmlDeviceGetCudaComputeCapability", "nvmlDeviceGetMigMode"}
 
-// only lets a machine have these symbols.
-func only(s *server.Server, symbols ...string) *server.Server {
+// withSymbols restricts a mock server to the given symbols.
+func withSymbols(s *server.Server, symbols ...string) *server.Server {
 	s.LookupSymbolFunc = func(name string) error {
 		if slices.Contains(symbols, name) {
 			return nil
@@ -45,8 +45,8 @@ func only(s *server.Server, symbols ...string) *server.Server {
 	return s
 }
 
-// placed gives a machine's cards the PCI addresses that its mock leaves out.
-func placed(s *server.Server) *server.Server {
+// withPCIAddresses gives a mock server's GPUs the PCI addresses that go-nvml leaves out.
+func withPCIAddresses(s *server.Server) *server.Server {
 	for i := range s.Devices {
 		d := mockDevice(s, i)
 		d.GetPciInfoFunc = func() (nvml.PciInfo, nvml.Return) {
@@ -72,8 +72,7 @@ func pciInfo(at string) nvml.PciInfo {
 	return p
 }
 
-// TestNVMLMachines reads NVIDIA's own machines, with only the calls that an old
-// driver has.
+// TestNVMLMachines reads NVIDIA's mock servers, using only the calls that an old driver has.
 func TestNVMLMachines(t *testing.T) {
 	for name, tc := range map[string]struct {
 		server *server.Server
@@ -86,7 +85,7 @@ func TestNVMLMachines(t *testing.T) {
 		"dgxb200": {dgxb200.New(), "sm_100", 192 * tensor.GiB},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := readNVML(placed(only(tc.server, mocked...)))
+			r := readNVML(withPCIAddresses(withSymbols(tc.server, mocked...)))
 			if !r.Built || len(r.GPUs) != 8 || r.Driver.Fault != FaultNone || r.Driver.CUDA == "" || r.Driver.Version == "" {
 				t.Fatalf("%+v", r)
 			}
@@ -103,12 +102,12 @@ func TestNVMLMachines(t *testing.T) {
 	}
 }
 
-// TestNVMLMixedMachine reads everything that a newer driver tells.
+// TestNVMLMixedMachine reads every field that a newer driver reports.
 func TestNVMLMixedMachine(t *testing.T) {
-	s := placed(dgxa100.NewWithGPUs(gpus.A100_SXM4_80GB, gpus.A100_SXM4_80GB, gpus.H100_SXM5_80GB))
+	s := withPCIAddresses(dgxa100.NewWithGPUs(gpus.A100_SXM4_80GB, gpus.A100_SXM4_80GB, gpus.H100_SXM5_80GB))
 	s.SystemGetProcessNameFunc = func(pid int) (string, nvml.Return) { return fmt.Sprintf("/usr/bin/python%d", pid), nvml.SUCCESS }
 	for i := range s.Devices {
-		whole(mockDevice(s, i), i)
+		completeMock(mockDevice(s, i), i)
 	}
 	r := readNVML(s)
 	if len(r.GPUs) != 3 {
@@ -124,7 +123,7 @@ func TestNVMLMixedMachine(t *testing.T) {
 	if !a.MIG.Enabled || len(a.MIG.Instances) != 1 || a.MIG.Instances[0].UUID != "MIG-1" || a.MIG.Instances[0].MemoryTotal != 20*tensor.GiB || b.MIG.Enabled {
 		t.Errorf("MIG %+v, %+v", a.MIG, b.MIG)
 	}
-	// One process computes and draws; another's memory is not told.
+	// One process does both compute and graphics. The driver does not report the other's memory.
 	if want := []Process{{PID: 10, Name: "python10", Memory: 3 * tensor.GiB}, {PID: 11, Name: "python11"}}; !slices.Equal(a.Processes, want) {
 		t.Errorf("processes %+v, want %+v", a.Processes, want)
 	}
@@ -136,8 +135,8 @@ func TestNVMLMixedMachine(t *testing.T) {
 	}
 }
 
-// whole fills in what go-nvml's machines do not answer.
-func whole(d *server.Device, i int) {
+// completeMock adds the calls that go-nvml's mock devices do not implement.
+func completeMock(d *server.Device, i int) {
 	n := func(v int) func() (int, nvml.Return) { return func() (int, nvml.Return) { return v, nvml.SUCCESS } }
 	d.GetCurrPcieLinkGenerationFunc, d.GetMaxPcieLinkGenerationFunc = n(4), n(4)
 	d.GetCurrPcieLinkWidthFunc, d.GetMaxPcieLinkWidthFunc = n(8), n(16)
@@ -189,8 +188,8 @@ func whole(d *server.Device, i int) {
 	}
 }
 
-// TestNVMLFailedInit: nothing is called after an Init that failed, as that would
-// end the process.
+// TestNVMLFailedInit checks that nothing is called after a failed Init, because that would
+// terminate the process.
 func TestNVMLFailedInit(t *testing.T) {
 	for ret, want := range map[nvml.Return]Fault{
 		nvml.ERROR_LIBRARY_NOT_FOUND:       FaultNoLibrary,
@@ -207,9 +206,9 @@ func TestNVMLFailedInit(t *testing.T) {
 	}
 }
 
-// TestNVMLLostCard: a card that fell off the bus is left out, the others stay.
-func TestNVMLLostCard(t *testing.T) {
-	s := placed(only(dgxa100.New(), mocked...))
+// TestNVMLLostGPU checks that a GPU that fell off the bus is omitted, and the others are kept.
+func TestNVMLLostGPU(t *testing.T) {
+	s := withPCIAddresses(withSymbols(dgxa100.New(), mocked...))
 	s.DeviceGetHandleByIndexFunc = func(i int) (nvml.Device, nvml.Return) {
 		if i == 2 {
 			return nil, nvml.ERROR_GPU_IS_LOST
@@ -221,8 +220,8 @@ func TestNVMLLostCard(t *testing.T) {
 	}
 }
 
-// TestNVMLOldLibrary opens a real library, which lacks most calls, and whose Init
-// fails: the process lives.
+// TestNVMLOldLibrary checks that the process survives a real shared library that lacks most
+// functions, and one whose Init fails.
 func TestNVMLOldLibrary(t *testing.T) {
 	lib := filepath.Join(t.TempDir(), "libnvidia-ml.so.1")
 	out, err := exec.CommandContext(t.Context(), stdcmp.Or(os.Getenv("CC"), "gcc"), "-shared", "-fPIC", "-o", lib, "testdata/nvml/old.c").CombinedOutput()
@@ -243,7 +242,7 @@ func TestNVMLOldLibrary(t *testing.T) {
 		Vendor: NVIDIA, Model: "Tesla K80", UUID: "GPU-old", PCI: "0000:84:00.0", NUMA: -1, ComputeMode: ModeExclusiveProcess,
 		MemoryTotal: 12 * tensor.GiB, MemoryFree: 11 * tensor.GiB, MemoryUsed: tensor.GiB,
 	}
-	for range 2 { // it is opened anew
+	for range 2 { // each read opens the library again
 		r := read()
 		if r.Driver.Version != "331.20" || r.Driver.CUDA != "" || len(r.GPUs) != 1 {
 			t.Fatalf("%+v", r)
@@ -257,16 +256,16 @@ func TestNVMLOldLibrary(t *testing.T) {
 	}
 }
 
-// TestNVMLHere asks the library of this machine, which may not be there: it
-// answers or says why not, and the process lives.
+// TestNVMLHere queries this machine's library, which may be missing. The result is a report or a
+// fault, and the process survives.
 func TestNVMLHere(t *testing.T) {
-	r := askNVML(t.Context())
+	r := queryNVML(t.Context())
 	if !r.Built || r.Driver.Fault == FaultOther && r.Driver.Detail == "" {
 		t.Errorf("%+v", r)
 	}
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	if r := askNVML(ended); !r.Built || r.Driver.Fault == FaultSilent && !strings.Contains(r.Driver.Detail, "NVML") {
+	if r := queryNVML(ended); !r.Built || r.Driver.Fault == FaultSilent && !strings.Contains(r.Driver.Detail, "NVML") {
 		t.Errorf("%+v", r)
 	}
 }

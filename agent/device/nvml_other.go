@@ -9,5 +9,5 @@ import "context"
 
 const nvmlBuilt = false
 
-// askNVML: go-nvml needs cgo, and knows Linux alone.
-func askNVML(context.Context) NVMLReport { return NVMLReport{} }
+// queryNVML returns an empty report, because go-nvml needs cgo and supports only Linux.
+func queryNVML(context.Context) NVMLReport { return NVMLReport{} }

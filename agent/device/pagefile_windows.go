@@ -32,8 +32,9 @@ func freeOnDrive(drive string) tensor.Bytes {
 	return tensor.Bytes(free)
 }
 
-// memory bounds the free RAM by what Windows can still commit, including the growth of its page files.
-// A page file is "PATH INITIAL MAXIMUM", in MiB. Without a maximum, it grows to three times the RAM.
+// memory limits the free RAM to the amount that Windows can still commit, including the growth of
+// its page files. A page file is "PATH INITIAL MAXIMUM", in MiB. Without a maximum, it grows to
+// three times the RAM.
 func (m memoryStatusEx) memory(pageFiles []string, free func(drive string) tensor.Bytes) Memory {
 	total, available := tensor.Bytes(m.totalPhys), tensor.Bytes(m.availPhys)
 	var maxSize, diskSpace tensor.Bytes

@@ -12,10 +12,10 @@ import (
 	"strings"
 )
 
-// pciBus is where the kernel shows the devices on PCI.
+// pciBus is the sysfs folder that lists the PCI devices.
 const pciBus = "sys/bus/pci/devices"
 
-// vendorOf reads a vendor's number on PCI (pci.ids); "" for others.
+// vendorOf returns the GPU vendor for a PCI vendor ID (pci.ids), or "" for any other vendor.
 func vendorOf(id string) string {
 	switch id {
 	case "0x10de":
@@ -42,10 +42,10 @@ func (d *discovery) pci() {
 	}
 	names := map[string]string{}
 	for _, e := range entries {
-		if address(e.Name()) == "" || len(d.inv.GPUs) == maxCards {
+		if address(e.Name()) == "" || len(d.inv.GPUs) == maxGPUs {
 			continue
 		}
-		if g, ok := d.card(e.Name()); ok {
+		if g, ok := d.readGPU(e.Name()); ok {
 			d.inv.GPUs = append(d.inv.GPUs, g)
 			names[g.PCIID] = ""
 		}
@@ -65,8 +65,8 @@ func (d *discovery) pci() {
 	}
 }
 
-// card reads one device of the bus; false if it is no card that could compute.
-func (d *discovery) card(at string) (GPU, bool) {
+// readGPU reads the PCI device at an address. It returns false unless the device is a GPU that could compute.
+func (d *discovery) readGPU(at string) (GPU, bool) {
 	file := func(name string) string { return d.text(pciBus, at, name) }
 	g := GPU{Vendor: vendorOf(file("vendor")), PCI: address(at), NUMA: -1, Minor: -1, Sources: []string{SourceSysfs}}
 	class := strings.TrimPrefix(file("class"), "0x")
@@ -75,17 +75,17 @@ func (d *discovery) card(at string) (GPU, bool) {
 		return g, false
 	}
 	if _, err := os.Lstat(d.path(pciBus, at, "physfn")); err == nil {
-		return g, false // a virtual function of a card that is listed itself
+		return g, false // a virtual function of a GPU that is listed itself
 	}
 	if g.Vendor == Intel && strings.HasPrefix(at, "0000:00:") {
 		d.graphics = true
-		return g, false // in the processor, without memory of their own
+		return g, false // integrated graphics, which have no memory of their own
 	}
 	g.PCIID = strings.TrimPrefix(file("vendor"), "0x") + ":" + strings.TrimPrefix(file("device"), "0x")
 	if link, err := os.Readlink(d.path(pciBus, at, "driver")); err == nil {
 		g.Driver = filepath.Base(link)
 	}
-	if n, ok := decimal(file("numa_node")); ok { // -1 where there is one node alone
+	if n, ok := decimal(file("numa_node")); ok { // -1 on a machine with a single NUMA node
 		g.NUMA = int(n)
 	}
 	g.PCIe = d.link(d.path(pciBus, at))
@@ -124,16 +124,15 @@ func (d *discovery) link(dir string) PCIe {
 	}
 }
 
-// generation reads a link's speed: "16.0 GT/s PCIe" is 4.
+// generation returns the PCIe generation for a link speed, such as 4 for "16.0 GT/s PCIe".
 func generation(speed string) int {
 	rate, _, _ := strings.Cut(speed, " ")
 	return map[string]int{"2.5": 1, "5": 2, "5.0": 2, "8": 3, "8.0": 3, "16": 4, "16.0": 4, "32": 5, "32.0": 5, "64": 6, "64.0": 6}[rate]
 }
 
-// slotPort is the folder of the port whose link is the slot's, for cards that
-// carry a PCIe switch of their own: behind it every link is as wide as can be
-// (AMD since Vega) or says nothing (Intel Arc). "" where the card's own link
-// is the slot's.
+// slotPort returns the sysfs folder of the port that is linked to the slot, for a GPU with an
+// on-board PCIe switch. Links behind that switch always report the full width (AMD since Vega) or
+// nothing useful (Intel Arc). It returns "" if the GPU is linked to the slot directly.
 func (d *discovery) slotPort(at, vendor string) string {
 	id := map[string]string{AMD: "0x1002", Intel: "0x8086"}[vendor]
 	dir, err := filepath.EvalSymlinks(d.path(pciBus, at))
@@ -144,8 +143,8 @@ func (d *discovery) slotPort(at, vendor string) string {
 	for range 2 { // the switch's downstream and upstream port
 		dir = filepath.Dir(dir)
 		b, err := os.ReadFile(filepath.Join(dir, "vendor"))
-		// The bridge of an Intel host has Intel's id too; above the switch there
-		// is always one more port.
+		// The host bridge of an Intel machine has Intel's vendor ID too. A switch differs in that
+		// it always has one more port above it.
 		if _, up := os.Stat(filepath.Join(filepath.Dir(dir), "vendor")); err != nil || strings.TrimSpace(string(b)) != id || up != nil {
 			return ""
 		}
@@ -154,8 +153,7 @@ func (d *discovery) slotPort(at, vendor string) string {
 	return port
 }
 
-// names fills in the names of ids such as 10de:2204, from where systems keep
-// the names of PCI devices.
+// names fills in the device names for IDs such as 10de:2204, from the system's pci.ids file.
 func (d *discovery) names(ids map[string]string) {
 	for _, name := range []string{"usr/share/hwdata/pci.ids", "usr/share/misc/pci.ids", "var/lib/pciutils/pci.ids"} {
 		f, err := os.Open(d.path(name))
@@ -168,8 +166,8 @@ func (d *discovery) names(ids map[string]string) {
 	}
 }
 
-// parseNames reads pci.ids: a vendor begins a line, its devices follow after a
-// tab, theirs after two.
+// parseNames parses pci.ids. Vendor lines are not indented, device lines have one tab, and
+// subsystem lines have two.
 func parseNames(lines *bufio.Scanner, ids map[string]string) {
 	vendor := ""
 	for n := 0; lines.Scan() && n < 200_000; n++ {
@@ -187,8 +185,8 @@ func parseNames(lines *bufio.Scanner, ids map[string]string) {
 	}
 }
 
-// brand precedes the names of pci.ids, which are the chip's: "GA102 [GeForce
-// RTX 3090]".
+// brand returns the vendor prefix for a name from pci.ids, which names only the chip: "GA102
+// [GeForce RTX 3090]".
 func brand(vendor string) string {
 	return map[string]string{"10de": "NVIDIA ", "1002": "AMD ", "8086": "Intel "}[vendor]
 }

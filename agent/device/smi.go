@@ -20,8 +20,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// What nvidia-smi is asked of each card, in the order of its answer; and
-// without what drivers before 510 do not know.
+// Arguments and output limits for nvidia-smi. smiFields lists the fields of each GPU in column
+// order. smiNewer has the field that drivers before version 510 do not support.
 const (
 	smiFields  = "name,uuid,pci.bus_id,memory.total,memory.used,memory.free,pcie.link.gen.current,pcie.link.gen.max,pcie.link.width.current,pcie.link.width.max,compute_mode,mig.mode.current,driver_version"
 	smiNewer   = ",compute_cap"
@@ -31,13 +31,13 @@ const (
 	maxColumns = 32
 )
 
-// smi asks nvidia-smi, which comes with every driver; false if there is none.
+// smi queries nvidia-smi, which ships with every driver. It returns false if nvidia-smi is not installed.
 func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 	var r NVMLReport
 	if d.Run == nil {
 		return r, false
 	}
-	ctx, cancel := context.WithTimeout(ctx, driverTime)
+	ctx, cancel := context.WithTimeout(ctx, driverTimeout)
 	defer cancel()
 	name, out, err := d.smiRun(ctx, "--query-gpu="+smiFields+smiNewer, smiFormat)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -51,21 +51,21 @@ func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 		_, out, err = d.smiRun(ctx, "--query-gpu="+smiFields, smiFormat)
 	}
 	if ctx.Err() != nil {
-		r.Driver.Fault, r.Driver.Detail = FaultSilent, fmt.Sprintf("nvidia-smi did not respond within %s", driverTime)
+		r.Driver.Fault, r.Driver.Detail = FaultSilent, fmt.Sprintf("nvidia-smi did not respond within %s", driverTimeout)
 		return r, true
 	}
 	if err != nil {
 		r.Driver.Fault, r.Driver.Detail = smiFault(string(out), err)
 		return r, true
 	}
-	if r.GPUs, r.Driver.Version, err = parseCards(out); err != nil {
+	if r.GPUs, r.Driver.Version, err = parseGPUs(out); err != nil {
 		r.Driver.Fault, r.Driver.Detail = FaultOther, err.Error()
 		return r, true
 	}
 	if d.Brief {
 		return r, true
 	}
-	// The head of every -q report has the newest CUDA that the driver runs.
+	// The header of every -q report has the newest CUDA version that the driver supports.
 	if _, out, err := d.smiRun(ctx, "-q", "-d", "COMPUTE"); err == nil {
 		r.Driver.CUDA = cudaVersion(out)
 	}
@@ -107,9 +107,9 @@ func (d *discovery) smiRun(ctx context.Context, args ...string) (name string, ou
 	return "", nil, err
 }
 
-// smiInstances lists the instances of cards whose MIG mode is on.
-func (d *discovery) smiInstances(ctx context.Context, cards []GPU) {
-	if !slices.ContainsFunc(cards, func(g GPU) bool { return g.MIG.Enabled }) {
+// smiInstances adds the instances of GPUs whose MIG mode is on.
+func (d *discovery) smiInstances(ctx context.Context, gpus []GPU) {
+	if !slices.ContainsFunc(gpus, func(g GPU) bool { return g.MIG.Enabled }) {
 		return
 	}
 	_, out, err := d.smiRun(ctx, "-L")
@@ -117,14 +117,14 @@ func (d *discovery) smiInstances(ctx context.Context, cards []GPU) {
 		return
 	}
 	instances := parseList(out)
-	for i := range cards {
-		if cards[i].MIG.Enabled {
-			cards[i].MIG.Instances = instances[cards[i].UUID]
+	for i := range gpus {
+		if gpus[i].MIG.Enabled {
+			gpus[i].MIG.Instances = instances[gpus[i].UUID]
 		}
 	}
 }
 
-// smiFault finds out why nvidia-smi ended with an error.
+// smiFault classifies a failure of nvidia-smi by its output.
 func smiFault(out string, err error) (Fault, string) {
 	detail, _, _ := strings.Cut(strings.TrimSpace(out), "\n")
 	if detail == "" {
@@ -141,13 +141,13 @@ func smiFault(out string, err error) (Fault, string) {
 	case strings.Contains(low, "insufficient permission"):
 		return FaultPermission, detail
 	case strings.Contains(low, "no devices were found"):
-		return FaultNone, "" // it answers, and there are none
+		return FaultNone, "" // the driver works, but has no GPUs
 	}
 	return FaultOther, detail
 }
 
-// rows reads nvidia-smi's CSV, of which only the separator and the number of
-// columns are sure.
+// rows parses nvidia-smi's CSV output. It is lenient, because only the separator and the number of
+// columns are reliable.
 func rows(b []byte, columns int) ([][]string, error) {
 	r := csv.NewReader(io.LimitReader(bytes.NewReader(b), maxOutput))
 	r.TrimLeadingSpace, r.LazyQuotes, r.FieldsPerRecord = true, true, -1
@@ -171,7 +171,7 @@ func rows(b []byte, columns int) ([][]string, error) {
 	}
 }
 
-// value is a cell; "" for what nvidia-smi does not know.
+// value returns a trimmed CSV cell, or "" if nvidia-smi reports the value as unavailable.
 func value(s string) string {
 	s = strings.TrimSpace(s)
 	if strings.HasPrefix(s, "[") || s == "N/A" || len(s) > 256 {
@@ -180,11 +180,11 @@ func value(s string) string {
 	return s
 }
 
-// parseCards reads the answer to smiFields, with or without compute_cap.
-func parseCards(b []byte) (cards []GPU, driver string, err error) {
+// parseGPUs parses the output for smiFields, with or without compute_cap.
+func parseGPUs(b []byte) (gpus []GPU, driver string, err error) {
 	all, err := rows(b, strings.Count(smiFields, ",")+1)
 	for _, row := range all {
-		if len(cards) == maxCards {
+		if len(gpus) == maxGPUs {
 			break
 		}
 		number := func(i int) int {
@@ -209,14 +209,14 @@ func parseCards(b []byte) (cards []GPU, driver string, err error) {
 			g.Architecture = capability(row[13])
 		}
 		if g.UUID == "" && g.PCI == "" {
-			continue // nothing to know it by
+			continue // the GPU cannot be identified
 		}
-		cards = append(cards, g)
+		gpus = append(gpus, g)
 	}
-	return cards, driver, err
+	return gpus, driver, err
 }
 
-// capability writes a compute capability as compilers do: 8.6 is sm_86.
+// capability formats a compute capability as compilers do: 8.6 becomes sm_86.
 func capability(s string) string {
 	if !regexp.MustCompile(`^\d{1,2}\.\d$`).MatchString(s) {
 		return ""
@@ -232,7 +232,7 @@ func mebibytes(s string) tensor.Bytes {
 	return tensor.Bytes(n) * tensor.MiB
 }
 
-// parseApps reads the answer to appFields, by the card's UUID.
+// parseApps parses the output for appFields, and returns the processes by GPU UUID.
 func parseApps(b []byte) (map[string][]Process, error) {
 	all, err := rows(b, strings.Count(appFields, ",")+1)
 	out := map[string][]Process{}
@@ -241,14 +241,14 @@ func parseApps(b []byte) (map[string][]Process, error) {
 		if !ok || pid > 1<<31 {
 			continue
 		}
-		// A name may hold the separator; the amount is last.
+		// A name may contain the separator. The memory is always the last column.
 		name := strings.Join(row[2:len(row)-1], ", ")
 		out[row[0]] = append(out[row[0]], Process{PID: int(pid), Name: program(name), Memory: mebibytes(row[len(row)-1])})
 	}
 	return out, err
 }
 
-// program is a program's name without its folder, of Unix or Windows.
+// program returns the base name of a Unix or Windows program path.
 func program(name string) string {
 	if i := strings.LastIndexAny(name, `/\`); i >= 0 {
 		name = name[i+1:]
@@ -256,14 +256,14 @@ func program(name string) string {
 	return name[:min(len(name), 128)]
 }
 
-// parseList reads `nvidia-smi -L`: cards, and below each its instances.
+// parseList parses the output of `nvidia-smi -L`, and returns the MIG instances by GPU UUID.
 func parseList(b []byte) map[string][]MIGInstance {
 	out := map[string][]MIGInstance{}
-	card := regexp.MustCompile(`^GPU \d+: .*\(UUID: (GPU-[0-9a-fA-F-]{8,64})\)`)
+	gpuLine := regexp.MustCompile(`^GPU \d+: .*\(UUID: (GPU-[0-9a-fA-F-]{8,64})\)`)
 	instance := regexp.MustCompile(`^\s+MIG (\S{1,32})\s.*\(UUID: (MIG-[0-9a-zA-Z/-]{8,128})\)`)
 	current, n := "", 0
 	for line := range strings.Lines(string(b[:min(len(b), maxOutput)])) {
-		if m := card.FindStringSubmatch(line); m != nil {
+		if m := gpuLine.FindStringSubmatch(line); m != nil {
 			current = m[1]
 		} else if m := instance.FindStringSubmatch(line); m != nil && n < maxRows {
 			out[current] = append(out[current], MIGInstance{UUID: m[2], Model: m[1]})
@@ -273,8 +273,8 @@ func parseList(b []byte) map[string][]MIGInstance {
 	return out
 }
 
-// cudaVersion finds the newest CUDA that the driver runs in a report of
-// nvidia-smi.
+// cudaVersion returns the newest CUDA version that the driver supports, from a report of
+// nvidia-smi. It returns "" if the report has none.
 func cudaVersion(b []byte) string {
 	m := regexp.MustCompile(`CUDA Version\s*:\s*(\d{1,2}\.\d{1,2})\b`).FindSubmatch(b[:min(len(b), maxOutput)])
 	if m == nil {
@@ -283,7 +283,7 @@ func cudaVersion(b []byte) string {
 	return string(m[1])
 }
 
-// run gives what a program prints, at most maxOutput of it.
+// run runs a program and returns its combined output, at most maxOutput bytes.
 func run(ctx context.Context, name string, args ...string) ([]byte, error) {
 	if !path.IsAbs(name) {
 		found, err := exec.LookPath(name)
@@ -295,7 +295,7 @@ func run(ctx context.Context, name string, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
 	var out limited
 	cmd.Stdout, cmd.Stderr = &out, &out
-	cmd.WaitDelay = driverTime / 10
+	cmd.WaitDelay = driverTimeout / 10
 	err := cmd.Run()
 	if out.over {
 		err = errors.Join(err, fmt.Errorf("%s prints without end", name))
@@ -303,15 +303,15 @@ func run(ctx context.Context, name string, args ...string) ([]byte, error) {
 	return out.b, err
 }
 
-// limited keeps the first maxOutput bytes of what is written to it.
+// limited is a writer that keeps only the first maxOutput bytes.
 type limited struct {
 	b    []byte
 	over bool
 }
 
 func (l *limited) Write(p []byte) (int, error) {
-	room := maxOutput - len(l.b)
-	l.over = l.over || len(p) > room
-	l.b = append(l.b, p[:min(len(p), room)]...)
+	remaining := maxOutput - len(l.b)
+	l.over = l.over || len(p) > remaining
+	l.b = append(l.b, p[:min(len(p), remaining)]...)
 	return len(p), nil
 }

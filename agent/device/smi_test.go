@@ -12,11 +12,11 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-func TestParseCards(t *testing.T) {
+func TestParseGPUs(t *testing.T) {
 	const text = `NVIDIA H200, GPU-1, 00000000:18:00.0, 143771, 4, 143767, 5, 5, 16, 16, Exclusive_Process, Enabled, 570.86.15, 9.0
 Tesla P40, GPU-2, 00000000:AF:00.0, 23040, [N/A], [N/A], 1, 3, 8, 16, Default, [N/A], 570.86.15, 6.1
 `
-	got, driver, err := parseCards([]byte(text))
+	got, driver, err := parseGPUs([]byte(text))
 	if err != nil || driver != "570.86.15" {
 		t.Fatalf("driver %q, %v", driver, err)
 	}
@@ -30,7 +30,7 @@ Tesla P40, GPU-2, 00000000:AF:00.0, 23040, [N/A], [N/A], 1, 3, 8, 16, Default, [
 		t.Error(diff)
 	}
 	for _, bad := range []string{"NVIDIA H200\n", "an error, of some kind\n", strings.Repeat("a,b,c,d,e,f,g,h,i,j,k,l,m\n", maxRows+1)} {
-		if cards, _, err := parseCards([]byte(bad)); err == nil {
+		if cards, _, err := parseGPUs([]byte(bad)); err == nil {
 			t.Errorf("%.40q gave %d cards and no error", bad, len(cards))
 		}
 	}
@@ -82,8 +82,8 @@ func TestVersions(t *testing.T) {
 	}
 }
 
-// FuzzSMI: whatever a program called nvidia-smi prints, reading it ends, keeps
-// within bounds and yields cards that can be told apart.
+// FuzzSMI checks that parsing any output terminates, stays within the limits, and returns only GPUs
+// that can be identified.
 func FuzzSMI(f *testing.F) {
 	f.Add([]byte("NVIDIA H200, GPU-1, 00000000:18:00.0, 143771, 4, 143767, 5, 5, 16, 16, Default, Disabled, 570.86.15, 9.0\n"))
 	f.Add([]byte("GPU-1, 4242, /usr/bin/python3, 10240\n"))
@@ -91,8 +91,8 @@ func FuzzSMI(f *testing.F) {
 	f.Add([]byte("CUDA Version : 12.8\n"))
 	f.Add([]byte("\"\n,,,,,,,,,,,,,"))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		cards, driver, _ := parseCards(b)
-		if len(cards) > maxCards || len(driver) > 256 {
+		cards, driver, _ := parseGPUs(b)
+		if len(cards) > maxGPUs || len(driver) > 256 {
 			t.Errorf("%d cards, driver %q", len(cards), driver)
 		}
 		for _, g := range cards {

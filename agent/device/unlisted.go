@@ -9,8 +9,7 @@ import (
 	"strings"
 )
 
-// unlisted is why this machine may have a card that none of the sources tells
-// of, but PyTorch does; "" where nothing speaks for it.
+// unlisted returns the reason why this machine may have a GPU that only PyTorch can list, or "".
 func (d *discovery) unlisted() string {
 	if _, err := os.Stat(d.path("dev/dxg")); err == nil { // Microsoft's paravirtual driver
 		return "under WSL, only PyTorch can list the GPUs"
@@ -22,7 +21,7 @@ func (d *discovery) unlisted() string {
 		return "the processor has integrated Intel graphics"
 	}
 	switch {
-	case d.Root != "": // of another machine, whose files are all that is known
+	case d.Root != "": // the files describe another machine, so runtime.GOOS does not apply
 	case runtime.GOOS == "darwin":
 		return "on macOS, only PyTorch can list the GPU"
 	case runtime.GOOS == "windows":

@@ -11,7 +11,7 @@ import (
 // Utilisation returns the percentage of time for which each NVIDIA GPU was computing just now, by
 // UUID. A GPU is missing if nvidia-smi does not report it.
 func Utilisation(ctx context.Context) map[string]int {
-	ctx, cancel := context.WithTimeout(ctx, driverTime)
+	ctx, cancel := context.WithTimeout(ctx, driverTimeout)
 	defer cancel()
 	d := discovery{Options: Options{Run: run}}
 	_, out, err := d.smiRun(ctx, "--query-gpu=uuid,utilization.gpu", "--format=csv,noheader,nounits")

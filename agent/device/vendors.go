@@ -14,10 +14,10 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// kfd is where the kernel shows what AMD's compute driver knows of cards.
+// kfd is the sysfs folder in which AMD's compute driver (KFD) describes its devices.
 const kfd = "sys/class/kfd/kfd/topology/nodes"
 
-// amd adds what the amdgpu driver tells (kernel documentation, gpu/amdgpu).
+// amd adds the information of the amdgpu driver (kernel documentation, gpu/amdgpu).
 func (d *discovery) amd() {
 	nodes := d.kfdNodes()
 	for i := range d.inv.GPUs {
@@ -42,32 +42,32 @@ func (d *discovery) amd() {
 	}
 }
 
-// kfdNode is a node of AMD's topology: a card, or a processor, or both in one.
+// kfdNode is a node of AMD's topology: a GPU, a CPU, or an APU that combines both.
 type kfdNode struct {
 	architecture string
 	cores        int64
 }
 
-// kfdNodes are the nodes that compute, by PCI address.
+// kfdNodes returns the nodes that have GPU compute units, by PCI address.
 func (d *discovery) kfdNodes() map[string]kfdNode {
 	out := map[string]kfdNode{}
 	entries, err := os.ReadDir(d.path(kfd))
 	if err != nil {
 		return out
 	}
-	for _, e := range entries[:min(len(entries), maxCards)] {
+	for _, e := range entries[:min(len(entries), maxGPUs)] {
 		p := properties(d.text(kfd, e.Name(), "properties"))
 		if p["simd_count"] == 0 {
 			continue
 		}
-		// location_id is bus, device and function; the domain is beside it.
+		// location_id encodes the bus, device and function. The domain is a separate property.
 		at := fmt.Sprintf("%04x:%02x:%02x.%x", p["domain"], p["location_id"]>>8&0xff, p["location_id"]>>3&0x1f, p["location_id"]&7)
 		out[at] = kfdNode{gfx(p["gfx_target_version"]), p["cpu_cores_count"]}
 	}
 	return out
 }
 
-// properties reads lines of a name and a number.
+// properties parses "name number" lines.
 func properties(text string) map[string]int64 {
 	out := map[string]int64{}
 	for line := range strings.Lines(text) {
@@ -79,8 +79,7 @@ func properties(text string) map[string]int64 {
 	return out
 }
 
-// gfx names an architecture as AMD's compiler does: 110000 is gfx1100, 90010
-// gfx90a.
+// gfx formats an architecture as AMD's compiler does: 110000 becomes gfx1100, and 90010 becomes gfx90a.
 func gfx(version int64) string {
 	if version <= 0 {
 		return ""
@@ -88,8 +87,7 @@ func gfx(version int64) string {
 	return fmt.Sprintf("gfx%d%x%x", version/10000, version/100%100, version%100)
 }
 
-// intel adds the memory of discrete cards, which the xe driver tells for each
-// tile.
+// intel adds the memory of discrete Intel GPUs. The xe driver reports it for each tile.
 func (d *discovery) intel() {
 	for i := range d.inv.GPUs {
 		g := &d.inv.GPUs[i]

@@ -12,9 +12,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// parseVMStat reads what macOS's vm_stat prints, and gives what programs and the
-// kernel hold and cannot give back: as Activity Monitor counts memory used, without
-// cached files.
+// parseVMStat returns the memory in use, from the output of macOS's vm_stat. Like Activity Monitor,
+// it counts the memory of programs and the kernel that cannot be reclaimed, and excludes cached
+// files.
 func parseVMStat(text string) (tensor.Bytes, error) {
 	m := regexp.MustCompile(`page size of (\d{4,6}) bytes`).FindStringSubmatch(text)
 	if m == nil {

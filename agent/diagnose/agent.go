@@ -31,7 +31,7 @@ type AgentDevice struct {
 	ID        string       `json:"id"`
 	Kind      string       `json:"kind"`
 	UUID      string       `json:"uuid,omitempty"`
-	Announced tensor.Bytes `json:"announced_bytes"` // that plans may use
+	Announced tensor.Bytes `json:"announced_bytes"` // memory that plans may use
 }
 
 // Device returns the agent's device with a UUID. It may be called on nil.
@@ -112,7 +112,7 @@ type KernelTrial struct {
 	DType   string  `json:"dtype"`
 	Library string  `json:"library,omitempty"` // empty if the kernel could not be loaded
 	Reason  string  `json:"reason,omitempty"`  // why it is left out, with the fix
-	Slower  bool    `json:"slower,omitempty"`  // its speed is its only fault
+	Slower  bool    `json:"slower,omitempty"`  // it is left out only because it is slower
 	Speedup float64 `json:"speedup,omitempty"`
 }
 

@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// Member is a node of a cluster, as the coordinator and the node itself tell.
+// Member describes a cluster node, as reported by the coordinator and by the node itself.
 type Member struct {
 	Name        string
 	Address     string
@@ -20,24 +20,24 @@ type Member struct {
 	ProtocolMin uint32
 	ProtocolMax uint32
 	OpSet       uint32
-	System      string // whose commands fix it
-	// Asked says that the node was asked; Error why it did not answer.
+	System      string // selects the commands in fixes; see Facts.System
+	// Asked is true if the node was queried. Error is the reason why it did not answer.
 	Asked bool
 	Error string
-	// Offset is how far the node's clock is ahead of the one who asked, and
-	// Within how well that is known: half of the call's duration.
+	// Offset is how far the node's clock is ahead of the caller's. Within is the uncertainty of
+	// Offset: half of the call's duration.
 	Offset, Within time.Duration
-	Peers          []Peer // that it dialled
+	Peers          []Peer // the results of the node's own dials
 	// Problems are those that the coordinator knows. They are shown if the node does not answer.
 	Problems      []Finding
 	IsUnreachable bool // Problems explain why it does not answer
 }
 
-// Missing is a node that has a name in the cluster and is not there.
+// Missing is a node that belongs to the cluster but is not registered at the moment.
 type Missing struct {
 	Name         string
-	Since        string // "since 15:18"; empty: not known
-	Measuring    bool   // its agent has started, and measures the machine first
+	Since        string // such as "since 15:18"; empty if unknown
+	Measuring    bool   // its agent has started, and is still measuring the machine
 	NeedsNetwork bool   // it had a network address, and all registered nodes are on loopback
 }
 
@@ -86,7 +86,7 @@ func Asleep(first bool, coordinators []Peer) Finding {
 	return f
 }
 
-// Coordinator says whether a coordinator answers a node.
+// Coordinator returns the finding for a node's attempt to dial a coordinator.
 func Coordinator(node string, p Peer) Finding {
 	f := reach(node, "", p)
 	host, port, err := net.SplitHostPort(p.Address)
@@ -118,14 +118,14 @@ func describeMoveFix(port string) string {
 }
 
 const (
-	// skew is when clocks are worth a word, farSkew when certificates made on one
-	// machine are refused on another.
+	// A clock offset of skew causes a warning. From farSkew on, certificates that are issued on one
+	// machine are rejected on another.
 	skew, farSkew = 5 * time.Second, 5 * time.Minute
 )
 
-// Cluster finds what is wrong between nodes: versions, clocks, and which do not
-// reach each other. Peers of members are not looked at where the members'
-// own findings have them: about lists the members whose own findings are shown.
+// Cluster checks versions, clocks and connectivity between nodes. about lists the members whose own
+// findings are shown too. Those findings already include the members' outgoing connections, so
+// Cluster reports only the connections from other members to them.
 func Cluster(members []Member, about []string) []Finding {
 	var out []Finding
 	for _, m := range members {
@@ -168,8 +168,7 @@ func clocks(members []Member) []Finding {
 	return out
 }
 
-// versions says which nodes run another version than most, and which cannot
-// talk to each other.
+// versions reports nodes with different releases, an older op set, or no protocol version in common.
 func versions(members []Member) []Finding {
 	if len(members) == 0 {
 		return nil

@@ -11,7 +11,7 @@ import (
 // File is a model or LoRA with its copies on the nodes of a cluster.
 type File struct {
 	Name       string
-	Difference string // between the copies, as the coordinator says it; empty: none that is known
+	Difference string // the coordinator's description of how the copies differ; empty if none is known
 	Copies     []Copy
 }
 
@@ -19,11 +19,11 @@ type File struct {
 type Copy struct {
 	Node    string
 	Path    string
-	Read    bool   // whole, so that it can be compared
-	Problem string // why it could not be
+	Read    bool   // the whole file was read, so it can be compared
+	Problem string // why it could not be read
 }
 
-// Copies finds files that nodes do not have alike, and such as cannot be read.
+// Copies reports files whose copies differ between nodes, or cannot be read.
 func Copies(files []File) []Finding {
 	var out []Finding
 	alike, unread := 0, []string{}
@@ -47,9 +47,9 @@ func Copies(files []File) []Finding {
 		}
 	}
 	if len(unread) > 0 {
-		const most = 3
-		text := strings.Join(unread[:min(len(unread), most)], ", ")
-		if n := len(unread) - most; n > 0 {
+		const maxListed = 3
+		text := strings.Join(unread[:min(len(unread), maxListed)], ", ")
+		if n := len(unread) - maxListed; n > 0 {
 			text += fmt.Sprintf(" and %d more", n)
 		}
 		out = append(out, Finding{Severity: Note, Check: CheckCopies, Text: "the copies of " + text + " are not compared yet: nodes hash their files when they are idle", Mend: "to compare them now: distorch models verify"})

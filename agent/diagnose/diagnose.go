@@ -22,7 +22,7 @@ import (
 
 // Facts describes one machine. Unknown values are zero.
 type Facts struct {
-	nodename.On                   // its name in the cluster, or the host's
+	nodename.On                   // its name in the cluster, or else the host name
 	Time        time.Time         `json:"time"`
 	Platform    string            `json:"platform"`            // linux/amd64
 	OS          string            `json:"os,omitempty"`        // ID of /etc/os-release: ubuntu
@@ -32,9 +32,9 @@ type Facts struct {
 	Address     string            `json:"address,omitempty"` // where peers dial its agent
 	NVML        bool              `json:"nvml_in_build"`
 	Engine      string            `json:"engine"`                // agent.engine
-	Environment map[string]string `json:"environment,omitempty"` // that hides cards, of those that are set
+	Environment map[string]string `json:"environment,omitempty"` // the variables of Variables that are set
 	Cards       device.Inventory  `json:"cards"`
-	Torch       *Torch            `json:"torch,omitempty"` // nil: it was not looked for
+	Torch       *Torch            `json:"torch,omitempty"` // nil if PyTorch was not probed
 	RAM         RAM               `json:"ram"`
 	Folders     []Folder          `json:"folders"`
 	Data        Disk              `json:"data"`
@@ -49,7 +49,7 @@ type Facts struct {
 	SleepSeconds float64         `json:"sleep_seconds,omitempty"` // idle time until the PC sleeps; 0: never or unknown
 }
 
-// Torch is what a Python's PyTorch can do.
+// Torch describes the PyTorch of one Python installation.
 type Torch struct {
 	Python  string        `json:"python,omitempty"`
 	Version string        `json:"version,omitempty"`
@@ -57,13 +57,13 @@ type Torch struct {
 	Archs   []string      `json:"archs,omitempty"`   // sm_80, gfx1100
 	Devices []TorchDevice `json:"devices,omitempty"`
 	Problem Problem       `json:"problem,omitempty"`
-	Error   string        `json:"error,omitempty"` // in the words of whoever looked
+	Error   string        `json:"error,omitempty"` // the probe's error message
 }
 
-// Problem is why a PyTorch cannot serve.
+// Problem is the reason why a PyTorch installation cannot be used.
 type Problem string
 
-// The problems.
+// Values of Problem.
 const (
 	TorchAbsent Problem = "absent"
 	TorchBroken Problem = "does not load"
@@ -83,7 +83,7 @@ type TorchDevice struct {
 	BF16Via string `json:"bf16_via,omitempty"`
 }
 
-// RAM is the memory of the machine and what the agent is told to take.
+// RAM describes the machine's memory and the agent's configured share of it.
 type RAM struct {
 	Total     tensor.Bytes `json:"total_bytes"` // or the control group's limit
 	Available tensor.Bytes `json:"available_bytes"`
@@ -91,13 +91,12 @@ type RAM struct {
 	Reserve   tensor.Bytes `json:"reserve_bytes,omitempty"` // agent.reserve
 	// Uncommittable is free RAM beyond Available, which Windows cannot allocate because its page file is too small.
 	Uncommittable tensor.Bytes `json:"uncommittable_bytes,omitempty"`
-	// Running says that an agent holds its memory already: what is available is
-	// beside it.
+	// Running is true if an agent already holds its memory, which Available then excludes.
 	Running bool   `json:"running,omitempty"`
 	Error   string `json:"error,omitempty"`
 }
 
-// Folder is one of models.dirs, or a ComfyUI's with all that it has elsewhere.
+// Folder describes one folder of models.dirs, or a ComfyUI installation with its extra model paths.
 type Folder struct {
 	Path        string    `json:"path"`
 	ComfyUI     bool      `json:"comfyui,omitempty"`
@@ -106,18 +105,18 @@ type Folder struct {
 	Denied      bool      `json:"denied,omitempty"`
 	Checkpoints int       `json:"checkpoints"`
 	Skipped     []Skipped `json:"skipped,omitempty"` // at most MaxSkipped
-	Left        int       `json:"left,omitempty"`    // skipped files that are not listed
-	Absent      []string  `json:"absent,omitempty"`  // folders that ComfyUI's extra_model_paths.yaml names
+	Left        int       `json:"left,omitempty"`    // the number of skipped files that are not listed
+	Absent      []string  `json:"absent,omitempty"`  // missing folders that ComfyUI's extra_model_paths.yaml names
 }
 
-// MaxSkipped bounds the files of a folder that are named.
+// MaxSkipped limits the skipped files that are listed for a folder.
 const MaxSkipped = 20
 
-// Skipped is a file that is no model this build runs.
+// Skipped is a file that is not a model which this build can run.
 type Skipped struct {
 	Path    string `json:"path"`
 	Reason  string `json:"reason"`
-	Other   bool   `json:"other,omitempty"`   // a sound file of another kind, as a VAE
+	Other   bool   `json:"other,omitempty"`   // a valid file of another kind, such as a VAE
 	Growing bool   `json:"growing,omitempty"` // it is still being written
 }
 
@@ -129,36 +128,36 @@ type Disk struct {
 	Error string       `json:"error,omitempty"`
 }
 
-// Certificate is the time that this machine's identity is good for.
+// Certificate is the validity period of this node's certificate.
 type Certificate struct {
 	From  time.Time `json:"from"`
 	Until time.Time `json:"until"`
 }
 
-// Peer is another node, and whether it answers where it says it is.
+// Peer is another node, with the result of dialling its advertised address.
 type Peer struct {
 	Name      string        `json:"name"`
 	Address   string        `json:"address"`
-	System    string        `json:"system,omitempty"` // whose commands fix it
+	System    string        `json:"system,omitempty"` // selects the commands in fixes; see Facts.System
 	Failure   Failure       `json:"failure,omitempty"`
 	Error     string        `json:"error,omitempty"`
-	RoundTrip time.Duration `json:"round_trip_nanoseconds,omitempty"` // of connecting and both certificates
+	RoundTrip time.Duration `json:"round_trip_nanoseconds,omitempty"` // includes connecting and the mutual TLS handshake
 }
 
-// Failure says how dialling a peer failed.
+// Failure is the way in which dialling a peer failed.
 type Failure string
 
-// The failures.
+// Values of Failure.
 const (
 	PeerRefused  Failure = "refused" // nothing listens there
 	PeerSilent   Failure = "silent"  // the connection timed out
 	PeerNoRoute  Failure = "no route"
 	PeerNoName   Failure = "no such name"
-	PeerIdentity Failure = "identity" // somebody else answers
+	PeerIdentity Failure = "identity" // a different node or program answers
 	PeerOther    Failure = "other"
 )
 
-// Severity says how bad a finding is.
+// Severity is how serious a finding is.
 type Severity string
 
 // The severities, from worst to best.
@@ -173,30 +172,30 @@ func (s Severity) rank() int {
 	return slices.Index([]Severity{Broken, Warning, Note, OK}, s)
 }
 
-// Known says whether s is one of the severities.
+// Known reports whether s is one of the defined severities.
 func (s Severity) Known() bool { return s.rank() >= 0 }
 
-// The checks, in the order in which findings are given.
+// Names of the checks, in the order of their findings.
 const (
-	CheckCard    = "card"    // a card and what keeps it from being used
-	CheckCards   = "cards"   // the machine's cards together
-	CheckTorch   = "torch"   // the Python that computes on cards
+	CheckCard    = "card"    // one GPU, and any problem that prevents its use
+	CheckCards   = "cards"   // the machine's GPUs together
+	CheckTorch   = "torch"   // the PyTorch that computes on GPUs
 	CheckKernel  = "kernel"  // fused kernels, and why some are left out
 	CheckMemory  = "memory"  // RAM
 	CheckModels  = "models"  // folders with checkpoints
-	CheckCopies  = "copies"  // what they hold, against other nodes'
-	CheckDisk    = "disk"    // the data directory's
-	CheckClock   = "clock"   // and the certificate that it is held against
+	CheckCopies  = "copies"  // model files, compared between nodes
+	CheckDisk    = "disk"    // free space for the data directory
+	CheckClock   = "clock"   // the clock and the certificate's validity period
 	CheckPort    = "port"    // whether nodes reach each other
 	CheckRDMA    = "rdma"    // InfiniBand and RoCE, between nodes
-	CheckVersion = "version" // of the nodes
-	CheckNode    = "node"    // whether it is there, and its agent runs
+	CheckVersion = "version" // the nodes' versions
+	CheckNode    = "node"    // whether a node is present and its agent is running
 
 	CheckFirewall = "firewall" // Windows' rules and network profile
 	CheckSleep    = "sleep"    // Windows' sleep timeout
 )
 
-// Checks are all checks in order.
+// Checks returns the names of all checks, in order.
 func Checks() []string {
 	return []string{CheckCard, CheckCards, CheckTorch, CheckKernel, CheckMemory, CheckModels, CheckCopies, CheckDisk, CheckClock, CheckPort,
 		CheckFirewall, CheckRDMA, CheckSleep, problems.CheckLink, problems.CheckAddress, problems.CheckFullGPU,
@@ -207,10 +206,10 @@ func Checks() []string {
 type Finding struct {
 	Severity Severity `json:"severity"`
 	Check    string   `json:"check"`
-	Subject  string   `json:"subject,omitempty"` // the card, folder or node that it is about
+	Subject  string   `json:"subject,omitempty"` // the GPU, folder or node that it is about
 	Text     string   `json:"text"`
 	Mend     string   `json:"mend,omitempty"`   // the fix: a command or a configuration change
-	Unused   bool     `json:"unused,omitempty"` // because of it the card is not used
+	Unused   bool     `json:"unused,omitempty"` // this finding prevents the GPU's use
 }
 
 // Check runs all checks on one machine.
@@ -233,7 +232,7 @@ func Check(f Facts) []Finding {
 	return out
 }
 
-// Worst is the worst severity of findings; OK without any.
+// Worst returns the worst severity among findings, or OK if there are none.
 func Worst(findings []Finding) Severity {
 	worst := OK
 	for _, f := range findings {
@@ -254,7 +253,7 @@ func Unused(f Facts, g device.GPU) (Finding, bool) {
 	return Finding{}, false
 }
 
-// subject names a card as its vendor does, with its place on the bus.
+// subject returns a GPU's model name and PCI address, for Finding.Subject.
 func subject(g device.GPU) string {
 	if g.PCI == "" {
 		return cmp.Or(g.Model, g.UUID)

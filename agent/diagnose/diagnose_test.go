@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/internal/base/nodename"
 )
 
-// base is a machine in order; a case of testdata says what is otherwise.
+// base returns a healthy machine. Each case in testdata overrides some of its facts.
 func base() Facts {
 	return Facts{
 		On: nodename.Of("den", ""), Time: time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC), Platform: "linux/amd64", OS: "ubuntu", Version: "v1", Engine: "torch",
@@ -46,8 +46,8 @@ func show(findings []Finding) string {
 	return b.String()
 }
 
-// TestFindings: facts in, findings out. The input of "check" is JSON over a
-// machine in order; "cards only" leaves out the findings of other checks.
+// TestFindings compares the findings for given facts with testdata. The input of "check" is JSON
+// that overrides a healthy machine. A case can restrict the output to some checks.
 func TestFindings(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, file string) {
 		if strings.Contains(file, "fuzz") {
@@ -133,8 +133,7 @@ func TestWorst(t *testing.T) {
 	}
 }
 
-// TestCovers holds the rule against what NVIDIA's guide says of binary and PTX
-// compatibility.
+// TestCovers checks Covers against the rules for binary and PTX compatibility in NVIDIA's guide.
 func TestCovers(t *testing.T) {
 	for _, tc := range []struct {
 		archs, card string
@@ -142,7 +141,7 @@ func TestCovers(t *testing.T) {
 	}{
 		{"sm_80 sm_86 sm_90", "sm_86", true},
 		{"sm_80 sm_90", "sm_86", true},  // minor versions run older code
-		{"sm_86 sm_90", "sm_80", false}, // and not newer
+		{"sm_86 sm_90", "sm_80", false}, // but not newer code
 		{"sm_80 sm_90", "sm_100", false},
 		{"sm_80 sm_90 compute_90", "sm_120", true}, // compiled by the driver
 		{"compute_120", "sm_90", false},
@@ -172,7 +171,7 @@ func TestVisible(t *testing.T) {
 	}
 }
 
-// TestDocumented: docs/reference/doctor.md has every check.
+// TestDocumented checks that docs/reference/doctor.md lists every check.
 func TestDocumented(t *testing.T) {
 	doc, err := os.ReadFile("../../docs/reference/doctor.md")
 	if err != nil {
@@ -185,8 +184,8 @@ func TestDocumented(t *testing.T) {
 	}
 }
 
-// FuzzFacts: facts of another machine, or of nobody, are judged and never break
-// the judge; what is shown of each finding is complete.
+// FuzzFacts checks that arbitrary facts, such as another machine may send, never cause a panic, and
+// that every finding is complete.
 func FuzzFacts(f *testing.F) {
 	f.Add([]byte(`{"cards":{"gpus":[{"vendor":"nvidia","mig":{"enabled":true},"sources":["sysfs"],"driver":"nvidia","listed":true}]},"engine":"torch"}`))
 	f.Add([]byte(`{"cards":{"gpus":[{"vendor":"else"},{"vendor":"amd","driver":"amdgpu"},{"vendor":"intel"}]},"torch":{"problem":"absent"},"environment":{"CUDA_VISIBLE_DEVICES":"0,,"}}`))

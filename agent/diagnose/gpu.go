@@ -21,7 +21,7 @@ func checkGPU(f Facts, g device.GPU) []Finding {
 	stop := map[string]func(Facts, device.GPU) *Finding{device.NVIDIA: nvidiaStop, device.AMD: amdStop, device.Intel: intelStop}[g.Vendor]
 	for _, look := range []func(Facts, device.GPU) *Finding{stop, modeStop, hiddenStop, torchStop, engineStop, agentStop} {
 		if look == nil {
-			continue // a vendor that a newer version knows
+			continue // a vendor that only a newer version supports
 		}
 		if found := look(f, g); found != nil {
 			found.Check, found.Subject, found.Unused = CheckCard, subject(g), true
@@ -46,7 +46,7 @@ func engineStop(f Facts, g device.GPU) *Finding {
 	return &Finding{Severity: Note, Text: "usable (" + describe(g) + "), but agent.engine is native, which computes on the CPU"}
 }
 
-// describe is a usable card in one line.
+// describe returns a one-line summary of a usable GPU.
 func describe(g device.GPU) string {
 	var parts []string
 	switch {
@@ -73,7 +73,7 @@ func nvidiaStop(f Facts, g device.GPU) *Finding {
 	switch {
 	case g.Excluded:
 		return &Finding{Severity: Warning, Text: "excluded in the driver's options (NVreg_ExcludedGpus)", Mend: "remove it from the options in /etc/modprobe.d, then: sudo reboot"}
-	case !slices.Contains(g.Sources, device.SourceSysfs): // known from the driver alone: WSL, Windows
+	case !slices.Contains(g.Sources, device.SourceSysfs): // only the driver lists it, as on WSL and Windows
 	case g.Driver == "nouveau" || g.Driver == "nova_core" || g.Driver == "nova-core":
 		return &Finding{Severity: Broken, Text: "held by the driver " + g.Driver + ", which does not support CUDA", Mend: installNVIDIA(f)}
 	case g.Driver != "" && g.Driver != "nvidia":
@@ -99,7 +99,7 @@ func passedThrough(g device.GPU) *Finding {
 	return &Finding{Severity: Warning, Text: "held by the driver " + g.Driver + ", which passes it through to a virtual machine", Mend: "run an agent in that machine, or detach the GPU from it and bind the vendor's driver"}
 }
 
-// onHost says where to act for a process in a container.
+// onHost returns a hint that the fix applies to the host, or "" outside a container.
 func onHost(f Facts) string {
 	if f.Container == "" {
 		return ""
@@ -107,7 +107,7 @@ func onHost(f Facts) string {
 	return " (on the host, not in this container)"
 }
 
-// installNVIDIA is how a system gets NVIDIA's driver.
+// installNVIDIA returns the command that installs NVIDIA's driver on this system.
 func installNVIDIA(f Facts) string {
 	switch f.OS {
 	case "ubuntu", "linuxmint", "pop":
@@ -122,7 +122,7 @@ func installNVIDIA(f Facts) string {
 	return "install the driver of https://www.nvidia.com/drivers, then restart the machine"
 }
 
-// nvidiaNodes looks at the device files.
+// nvidiaNodes reports an NVIDIA device file that is missing or inaccessible, or returns nil.
 func nvidiaNodes(f Facts, g device.GPU) *Finding {
 	own := "/dev/nvidia" + strconv.Itoa(g.Minor)
 	for _, path := range []string{"/dev/nvidiactl", own, "/dev/nvidia-uvm"} {
@@ -212,8 +212,8 @@ func intelStop(f Facts, g device.GPU) *Finding {
 	return passedThrough(g)
 }
 
-// renderStop looks at the files by which programs compute on cards of AMD and
-// Intel.
+// renderStop reports a missing or inaccessible device file of an AMD or Intel GPU, or returns nil.
+// docker and pod are the fixes for a container and for Kubernetes.
 func renderStop(f Facts, g device.GPU, first, docker, pod string) *Finding {
 	for _, path := range []string{first, g.Render} {
 		switch state := f.Cards.Node(path); {
@@ -243,7 +243,7 @@ func modeStop(f Facts, g device.GPU) *Finding {
 	return nil
 }
 
-// id is what nvidia-smi knows a card by.
+// id returns the identifier of a GPU for `nvidia-smi -i`.
 func id(g device.GPU) string { return cmp.Or(g.PCI, g.UUID) }
 
 func exclusive(f Facts, g device.GPU) *Finding {
@@ -265,7 +265,7 @@ func instances(_ Facts, g device.GPU) *Finding {
 		Mend: "sudo nvidia-smi -i " + id(g) + " -mig 0 for the whole GPU, or CUDA_VISIBLE_DEVICES=" + g.MIG.Instances[0].UUID + " for one instance"}
 }
 
-// names lists processes: "python3 (pid 4242, 10.0 GiB)", the largest first.
+// names formats processes, the largest first: "python3 (pid 4242, 10.0 GiB)".
 func names(all []device.Process) string {
 	sorted := slices.Clone(all)
 	slices.SortStableFunc(sorted, func(a, b device.Process) int { return cmp.Compare(b.Memory, a.Memory) })
@@ -284,7 +284,7 @@ func names(all []device.Process) string {
 	return strings.Join(out, ", ")
 }
 
-// others are the processes that are not distorch's own.
+// others returns the GPU's processes that do not belong to distorch.
 func others(g device.GPU) []device.Process {
 	return slices.DeleteFunc(slices.Clone(g.Processes), func(p device.Process) bool { return p.Own })
 }
@@ -340,7 +340,7 @@ func reducedLanes(_ Facts, g device.GPU) *Finding {
 // checkGPUs checks the machine's GPUs together.
 func checkGPUs(f Facts) []Finding {
 	if len(f.Cards.GPUs) == 0 && f.Torch.UsableGPUs() > 0 {
-		return nil // which is said with PyTorch
+		return nil // the PyTorch check lists these GPUs
 	}
 	if len(f.Cards.GPUs) == 0 {
 		return []Finding{{Severity: Note, Check: CheckCards, Text: "no NVIDIA, AMD or Intel GPU: the machine computes on its CPU and can donate its RAM"}}

@@ -15,19 +15,19 @@ import (
 )
 
 const (
-	// leastRAM is what an agent needs beside weights to be of use.
-	leastRAM = 2 * tensor.GB
-	// lowDisk is where the cluster's state, calibrations and logs may run out of
-	// room; leastDisk is where they do.
-	lowDisk, leastDisk = tensor.GB, 100 * tensor.MB
-	// lateClock is when certificates are about to fail.
-	lateClock = 30 * 24 * time.Hour
+	// minRAM is the free memory that an agent needs in addition to weights.
+	minRAM = 2 * tensor.GB
+	// Below lowDisk, the cluster's state, calibrations and logs may run out of disk space. Below
+	// minDisk, they will.
+	lowDisk, minDisk = tensor.GB, 100 * tensor.MB
+	// expiryWarning is how long before a certificate expires the warning starts.
+	expiryWarning = 30 * 24 * time.Hour
 )
 
-// epoch is before any build of this program: an earlier clock was never set.
-func epoch() time.Time { return time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC) }
+// earliestTime returns a time before any build of this program. A clock that is earlier was never set.
+func earliestTime() time.Time { return time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC) }
 
-// memory looks at RAM.
+// memory checks the RAM against agent.memory and the agent's minimum.
 func memory(f Facts) []Finding {
 	r := f.RAM
 	out := Finding{Severity: OK, Check: CheckMemory, Text: fmt.Sprintf("%s, %s free", bytesize.Memory(r.Total), bytesize.Memory(r.Available))}
@@ -38,15 +38,15 @@ func memory(f Facts) []Finding {
 	case r.Error != "":
 		out.Severity, out.Text, out.Mend = Warning, r.Error, "agent.memory: 8GB, or what the machine has to spare"
 	case r.Asked > r.Total:
-		out.Severity, out.Mend = Broken, "agent.memory: "+short(r.Available/10*9)
+		out.Severity, out.Mend = Broken, "agent.memory: "+configSize(r.Available/10*9)
 	case r.Uncommittable > r.Total/10:
 		out.Text += "; another " + bytesize.Memory(r.Uncommittable) + " is free but exceeds Windows' commit limit"
 		out.Severity, out.Mend = Warning, "enlarge the page file (SystemPropertiesPerformance, Advanced, Virtual memory), or free space on its disk"
-	case r.Running: // what is free is beside what the agent took
+	case r.Running: // Available already excludes the agent's memory
 	case r.Asked > r.Available:
-		out.Severity, out.Mend = Warning, "agent.memory: "+short(r.Available/10*9)+", or stop the programs that use the rest"
-	case r.Available < leastRAM:
-		out.Severity, out.Mend = Warning, "stop the programs that use the rest; `"+largest(f.System())+"` lists them"
+		out.Severity, out.Mend = Warning, "agent.memory: "+configSize(r.Available/10*9)+", or stop the programs that use the rest"
+	case r.Available < minRAM:
+		out.Severity, out.Mend = Warning, "stop the programs that use the rest; `"+listLargestProcesses(f.System())+"` lists them"
 		if f.Container != "" {
 			out.Mend = "raise the container's memory limit"
 		}
@@ -54,14 +54,14 @@ func memory(f Facts) []Finding {
 	return []Finding{out}
 }
 
-// short writes an amount as configuration has it.
-func short(b tensor.Bytes) string {
+// configSize formats a size as the configuration spells it, without a space.
+func configSize(b tensor.Bytes) string {
 	return strings.ReplaceAll(b.String(), " ", "")
 }
 
-// models looks at the folders with checkpoints.
+// models checks the model folders, and lists the files that were skipped.
 func models(f Facts) []Finding {
-	if len(f.Folders) == 0 && f.RAM.Running && f.Address == "" { // of the agent, only its port is known
+	if len(f.Folders) == 0 && f.RAM.Running && f.Address == "" { // an agent is running, but only its port is known
 		return []Finding{{Severity: Note, Check: CheckModels, Text: "no model folder was passed to this command; the agent that runs here may have some", Mend: "distorch doctor " + Quote(f.System(), f.Node) + ", which asks the agent"}}
 	}
 	if len(f.Folders) == 0 {
@@ -81,7 +81,7 @@ func models(f Facts) []Finding {
 				out = append(out, Finding{Severity: Note, Check: CheckModels, Subject: s.Path, Text: "not used: " + s.Reason})
 			}
 		}
-		if len(others) > 0 { // which come last: what is left is of their kind
+		if len(others) > 0 { // they are sorted last, so the unlisted files are of another kind too
 			out = append(out, Finding{Severity: Note, Check: CheckModels, Subject: d.Path, Text: noModels(others, left)})
 			left = 0
 		}
@@ -95,12 +95,12 @@ func models(f Facts) []Finding {
 	return out
 }
 
-// folder judges one folder.
+// folder checks that one model folder exists, is readable and has checkpoints.
 func folder(system string, d Folder) Finding {
 	key, fix := "models.dirs", makeFolder(system, d.Path)+", or correct models.dirs"
 	if d.ComfyUI {
 		key, fix = "models.comfyui", "correct models.comfyui (--comfyui)"
-	} else if strings.HasPrefix(d.Path, "~") { // a shell would make a folder of that name
+	} else if strings.HasPrefix(d.Path, "~") { // mkdir would create a folder that is literally named ~
 		fix = "correct models.dirs"
 	}
 	one := Finding{Severity: OK, Check: CheckModels, Subject: d.Path, Text: plural(d.Checkpoints, "checkpoint")}
@@ -108,7 +108,7 @@ func folder(system string, d Folder) Finding {
 	case d.Missing:
 		one.Severity, one.Text, one.Mend = Broken, "does not exist", fix
 	case d.Denied:
-		one.Severity, one.Text, one.Mend = Broken, "this user may not read it", letRead(system, d.Path)
+		one.Severity, one.Text, one.Mend = Broken, "this user may not read it", grantRead(system, d.Path)
 	case d.Error != "":
 		one.Severity, one.Text, one.Mend = Broken, d.Error, "correct "+key
 	case d.Checkpoints == 0:
@@ -117,10 +117,11 @@ func folder(system string, d Folder) Finding {
 	return one
 }
 
-// maxNamed is how many files of another kind are named.
+// maxNamed limits the file names that noModels lists.
 const maxNamed = 3
 
-// noModels is one line for all files of another kind.
+// noModels returns one line for all files that are not diffusion models. left is the number of such
+// files beyond names.
 func noModels(names []string, left int) string {
 	n := len(names) + left
 	text := fmt.Sprintf("%d files are not diffusion models that this build runs: ", n)
@@ -134,14 +135,14 @@ func noModels(names []string, left int) string {
 	return text
 }
 
-func plural(n int, what string) string {
+func plural(n int, noun string) string {
 	if n == 1 {
-		return "1 " + what
+		return "1 " + noun
 	}
-	return fmt.Sprintf("%d %ss", n, what)
+	return fmt.Sprintf("%d %ss", n, noun)
 }
 
-// disk looks at the room of the data directory.
+// disk checks the free space for the data directory.
 func disk(f Facts) []Finding {
 	d := f.Data
 	out := Finding{Severity: OK, Check: CheckDisk, Subject: d.Path, Text: fmt.Sprintf("%v free of %v", d.Free, d.Total)}
@@ -151,8 +152,8 @@ func disk(f Facts) []Finding {
 	case d.Error != "":
 		out.Severity, out.Text, out.Mend = Warning, d.Error, "--data-dir DIR: a folder that this user may write"
 	case d.Total == 0:
-		return nil // the system does not tell
-	case d.Free < leastDisk:
+		return nil // the system does not report the size
+	case d.Free < minDisk:
 		out.Severity, out.Mend = Broken, "free some space, or --data-dir DIR on another disk"
 	case d.Free < lowDisk:
 		out.Severity, out.Mend = Warning, "free some space, or --data-dir DIR on another disk"
@@ -160,7 +161,7 @@ func disk(f Facts) []Finding {
 	return []Finding{out}
 }
 
-// clock holds the time against the certificate's.
+// clock checks the current time against the certificate's validity period.
 func clock(f Facts) []Finding {
 	c := f.Certificate
 	out := Finding{Severity: OK, Check: CheckClock, Text: f.Time.UTC().Format(time.RFC3339)}
@@ -170,19 +171,19 @@ func clock(f Facts) []Finding {
 	switch {
 	case f.Time.IsZero():
 		return nil
-	case f.Time.Before(epoch()):
+	case f.Time.Before(earliestTime()):
 		out.Severity, out.Text, out.Mend = Broken, fmt.Sprintf("the clock says %s: it was never set", f.Time.UTC().Format(time.RFC3339)), setClock(f.System())
 	case !c.From.IsZero() && f.Time.Before(c.From):
 		out.Severity, out.Text, out.Mend = Broken, fmt.Sprintf("the clock says %s, before this node's certificate begins (%s)", f.Time.UTC().Format(time.RFC3339), c.From.UTC().Format(time.RFC3339)), setClock(f.System())
 	case !c.Until.IsZero() && f.Time.After(c.Until):
 		out.Severity, out.Text, out.Mend = Broken, "this node's certificate expired on "+c.Until.UTC().Format(time.DateOnly), rejoin(f)
-	case !c.Until.IsZero() && f.Time.After(c.Until.Add(-lateClock)):
+	case !c.Until.IsZero() && f.Time.After(c.Until.Add(-expiryWarning)):
 		out.Severity, out.Mend = Warning, rejoin(f)
 	}
 	return []Finding{out}
 }
 
-// rejoin is how a node gets a new certificate for the key that it has.
+// rejoin returns the steps by which a node gets a new certificate for its existing key.
 func rejoin(f Facts) string {
 	return "on the coordinator's machine: restart it; elsewhere: " + remove(f.System(), cmp.Or(f.Data.Path, "DATA_DIR")+f.slash()+"node.crt") +
 		", then distorch agent --join-file FILE with a token of `distorch token create`; if the clock is wrong: " + setClock(f.System())
@@ -199,7 +200,7 @@ func checkSleep(f Facts) []Finding {
 	}}
 }
 
-// ports says which nodes do not answer this one.
+// ports returns one finding for each peer that this node dialled.
 func ports(f Facts) []Finding {
 	var out []Finding
 	for _, p := range f.Peers {
@@ -211,7 +212,7 @@ func ports(f Facts) []Finding {
 // DialSubject returns the Subject of the CheckPort finding about a connection between two nodes.
 func DialSubject(from, to string) string { return from + " to " + to }
 
-// reach is what dialling a peer came to, for a node at an address.
+// reach returns the finding for one dial of p. from and address are the dialling node's name and address.
 func reach(from, address string, p Peer) Finding {
 	out := Finding{Severity: Broken, Check: CheckPort, Subject: DialSubject(from, p.Name)}
 	host, port := splitAddress(p.Address)

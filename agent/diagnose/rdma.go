@@ -5,16 +5,16 @@ package diagnose
 
 import "strings"
 
-// RDMA is what the machine has to write into others' memory with, and whether this program
-// may.
+// RDMA describes the machine's devices for remote direct memory access, and whether this program
+// can use them.
 type RDMA struct {
-	Devices []string `json:"devices,omitempty"` // mlx5_0: those with a port that is up
-	UCX     string   `json:"ucx,omitempty"`     // the library's version; empty: it is not in this build
-	Error   string   `json:"error,omitempty"`   // in the library's words
+	Devices []string `json:"devices,omitempty"` // devices with an active port, such as mlx5_0
+	UCX     string   `json:"ucx,omitempty"`     // the library's version; empty if it is not in this build
+	Error   string   `json:"error,omitempty"`   // the library's error message
 	Clear   bool     `json:"clear,omitempty"`   // transport.clear_payloads
 }
 
-// rdma looks at InfiniBand and RoCE.
+// rdma checks whether InfiniBand and RoCE devices can be used.
 func rdma(f Facts) []Finding {
 	r := f.RDMA
 	if len(r.Devices) == 0 {

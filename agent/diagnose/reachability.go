@@ -86,7 +86,8 @@ func Unanswered(lostAddress string) Finding {
 }
 
 // CoordinatorPorts checks the coordinators for a node that has no connection to the cluster. stores
-// holds the results for etcd's ports. One open and one silent port of a host prove a firewall.
+// holds the results for etcd's ports. One open and one unresponsive port of a host prove a
+// firewall.
 func CoordinatorPorts(node string, coordinators, stores []Peer) (out []Finding) {
 	hasAddress := slices.ContainsFunc(coordinators, func(c Peer) bool { return c.Failure != PeerNoName })
 	for _, c := range coordinators {

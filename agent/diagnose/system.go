@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Systems whose commands differ from those of a Linux that is not told.
+// Systems whose commands differ from those of a generic Linux.
 const (
 	windows = "windows"
 	darwin  = "darwin"
@@ -31,13 +31,13 @@ func (f Facts) System() string {
 	return cmp.Or(f.OS, goos)
 }
 
-// SystemOf is that of another machine, which may be of a version that tells its
-// platform alone.
+// SystemOf returns the system of another machine. It falls back to the platform, because older
+// versions report only that.
 func SystemOf(system, platform string) string {
 	return cmp.Or(system, Facts{Platform: platform}.System())
 }
 
-// slash is between the folders of a path.
+// slash returns the system's path separator.
 func (f Facts) slash() string {
 	if f.System() == windows {
 		return `\`
@@ -45,7 +45,7 @@ func (f Facts) slash() string {
 	return "/"
 }
 
-// asRoot is a command that takes an administrator.
+// asRoot returns a command in the form that runs it with administrator rights.
 func asRoot(system, command string) string {
 	if system == windows {
 		return command + " (as administrator)"
@@ -53,7 +53,7 @@ func asRoot(system, command string) string {
 	return "sudo " + command
 }
 
-// Quote makes a path one word of a system's shell.
+// Quote quotes s as one argument for the system's shell.
 func Quote(system, s string) string {
 	plain := "/._-+:@%"
 	if system == windows {
@@ -65,7 +65,7 @@ func Quote(system, s string) string {
 		return s
 	}
 	if system == windows {
-		return `"` + s + `"` // which no path there has
+		return `"` + s + `"` // Windows paths cannot contain a double quote
 	}
 	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 }
@@ -74,7 +74,7 @@ func Quote(system, s string) string {
 func OpenPort(system, port string) string {
 	rule := "netsh advfirewall firewall add rule name=distorch dir=in action=allow protocol=TCP localport=" + port
 	switch system {
-	case windows, "": // on other systems, this command prints their own
+	case windows, "": // on other systems, this command prints the right one
 		return allowCommand
 	case wsl:
 		return "in Windows, as administrator: " + rule + "; and networkingMode=mirrored in .wslconfig"
@@ -94,7 +94,7 @@ func OpenPort(system, port string) string {
 	return fmt.Sprintf("sudo ufw allow %s/tcp (or the firewall that it has)", port)
 }
 
-// setClock sets a clock by the network's.
+// setClock returns the command that synchronises the clock with network time.
 func setClock(system string) string {
 	switch system {
 	case windows:
@@ -109,8 +109,8 @@ func setClock(system string) string {
 	return "sudo timedatectl set-ntp true"
 }
 
-// largest lists the processes that hold most memory.
-func largest(system string) string {
+// listLargestProcesses returns the command that lists the processes that use the most memory.
+func listLargestProcesses(system string) string {
 	switch system {
 	case windows:
 		return `tasklist /fi "memusage gt 1000000"`
@@ -127,8 +127,8 @@ func makeFolder(system, path string) string {
 	return "mkdir -p " + Quote(system, path)
 }
 
-// letRead lets everybody on the machine read a folder.
-func letRead(system, path string) string {
+// grantRead returns the command that lets all users of the machine read a folder.
+func grantRead(system, path string) string {
 	if system == windows {
 		return asRoot(system, "icacls "+Quote(system, path)+` /grant "*S-1-5-32-545:(OI)(CI)RX" /T`)
 	}
@@ -149,7 +149,7 @@ func end(system string, pid int) string {
 	return fmt.Sprintf("kill %d", pid)
 }
 
-// unset takes a variable out of the environment.
+// unset returns the instruction that removes an environment variable.
 func unset(system, name string) string {
 	if system == windows {
 		return "take " + name + " out of the environment"
@@ -157,7 +157,7 @@ func unset(system, name string) string {
 	return "unset " + name
 }
 
-// python is a Python as a command's first word.
+// python returns the quoted path of a Python for a command line, or the system's default if path is empty.
 func python(system, path string) string {
 	if path == "" && system == windows {
 		return "python"

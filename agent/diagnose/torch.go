@@ -14,12 +14,13 @@ import (
 	"github.com/distorch/distorch/internal/base/pyinstall"
 )
 
-// Variables are those of the environment that hide cards.
+// Variables returns the names of the environment variables that can hide GPUs.
 func Variables() []string {
 	return []string{"CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK", "ONEAPI_DEVICE_SELECTOR"}
 }
 
-// hiddenStop is a variable that hides the card from CUDA, ROCm or Level Zero.
+// hiddenStop reports an environment variable that hides the GPU from CUDA, ROCm or Level Zero, or
+// returns nil.
 func hiddenStop(f Facts, g device.GPU) *Finding {
 	var by []string
 	switch g.Vendor {
@@ -45,8 +46,8 @@ func hiddenStop(f Facts, g device.GPU) *Finding {
 	return nil
 }
 
-// listed are the cards that a vendor's runtime counts, in the order of the bus,
-// which is how the torch engine has CUDA count.
+// listed returns the GPUs that a vendor's runtime enumerates, in PCI bus order. The torch engine
+// makes CUDA use the same order.
 func listed(f Facts, vendor string) []device.GPU {
 	var out []device.GPU
 	for _, g := range f.Cards.Of(vendor) {
@@ -66,18 +67,17 @@ func count(seen []bool) (n int) {
 	return n
 }
 
-// visible says which cards a list of numbers or UUIDs leaves. As CUDA does, it
-// stops at the first entry that names nothing (CUDA programming guide,
-// environment variables).
-func visible(value string, cards []device.GPU) []bool {
-	seen := make([]bool, len(cards))
+// visible reports for each GPU whether a list of indices or UUIDs selects it. Like CUDA, it stops
+// at the first invalid entry (CUDA programming guide, environment variables).
+func visible(value string, gpus []device.GPU) []bool {
+	seen := make([]bool, len(gpus))
 	for entry := range strings.SplitSeq(value, ",") {
 		entry = strings.TrimSpace(entry)
-		i := slices.IndexFunc(cards, func(g device.GPU) bool {
+		i := slices.IndexFunc(gpus, func(g device.GPU) bool {
 			return strings.HasPrefix(entry, "GPU-") && strings.HasPrefix(g.UUID, entry) ||
 				slices.ContainsFunc(g.MIG.Instances, func(m device.MIGInstance) bool { return m.UUID != "" && m.UUID == entry })
 		})
-		if n, err := strconv.Atoi(strings.SplitN(entry, ".", 2)[0]); err == nil && n >= 0 && n < len(cards) {
+		if n, err := strconv.Atoi(strings.SplitN(entry, ".", 2)[0]); err == nil && n >= 0 && n < len(gpus) {
 			i = n
 		}
 		if i < 0 {
@@ -88,7 +88,7 @@ func visible(value string, cards []device.GPU) []bool {
 	return seen
 }
 
-// torchStop is a PyTorch that cannot use the card.
+// torchStop returns why PyTorch cannot use a GPU, or nil.
 func torchStop(f Facts, g device.GPU) *Finding {
 	t := f.Torch
 	if t == nil {
@@ -106,8 +106,8 @@ func torchStop(f Facts, g device.GPU) *Finding {
 	return unseenStop(f, g)
 }
 
-// unseenStop is a card that PyTorch could use and does not list. Cards are told
-// apart by UUID; where PyTorch has none, only their number can be compared.
+// unseenStop reports a GPU that PyTorch should support but does not list, or returns nil. GPUs are
+// matched by UUID. If PyTorch reports no UUIDs, only the numbers of GPUs are compared.
 func unseenStop(f Facts, g device.GPU) *Finding {
 	var same []TorchDevice
 	for _, d := range f.Torch.Devices {
@@ -124,23 +124,23 @@ func unseenStop(f Facts, g device.GPU) *Finding {
 		return nil
 	}
 	return &Finding{Severity: Broken, Text: fmt.Sprintf("PyTorch %s+%s does not see it: it lists %d of %d GPUs", f.Torch.Version, f.Torch.Runtime, len(same), len(listed(f, g.Vendor))),
-		Mend: python(f.System(), f.Torch.Python) + ` -c "import torch; torch.zeros(1, device='` + name(g) + `')", which says why`}
+		Mend: python(f.System(), f.Torch.Python) + ` -c "import torch; torch.zeros(1, device='` + torchDeviceType(g) + `')", which says why`}
 }
 
-// kindOf is PyTorch's word for a vendor's runtime, as agent/engine/torch has it.
+// kindOf returns the device kind for a GPU's vendor, as agent/engine/torch spells it.
 func kindOf(g device.GPU) string {
 	return map[string]string{device.NVIDIA: "cuda", device.AMD: "rocm", device.Intel: "xpu"}[g.Vendor]
 }
 
-// name is PyTorch's own name of a device of a vendor.
-func name(g device.GPU) string {
+// torchDeviceType returns PyTorch's device type for a GPU. ROCm builds use "cuda" too.
+func torchDeviceType(g device.GPU) string {
 	if g.Vendor == device.Intel {
 		return "xpu"
 	}
 	return "cuda"
 }
 
-// sameVendor says whether a build of PyTorch is for a card's vendor.
+// sameVendor reports whether a PyTorch build is for the GPU's vendor.
 func sameVendor(t *Torch, g device.GPU) bool {
 	switch g.Vendor {
 	case device.NVIDIA:
@@ -151,16 +151,16 @@ func sameVendor(t *Torch, g device.GPU) bool {
 	return strings.HasPrefix(t.Runtime, "xpu")
 }
 
-// Covers says whether code for archs runs on a card: machine code for its
-// compute capability or an older one of the same major number, or PTX (compute_)
-// of any older one (CUDA programming guide, binary and PTX compatibility).
-// Architectures with a letter (sm_90a) and AMD's run on themselves alone.
-func Covers(archs []string, card string) bool {
-	have := capability(card)
+// Covers reports whether code that is compiled for archs runs on a GPU architecture. Machine code
+// runs on the same or a newer compute capability of the same major version. PTX (compute_) runs on
+// the same or any newer one (CUDA programming guide, binary and PTX compatibility). Architectures
+// with a letter (sm_90a) and AMD's architectures must match exactly.
+func Covers(archs []string, gpuArch string) bool {
+	have := capability(gpuArch)
 	for _, a := range archs {
 		c := capability(strings.Replace(a, "compute_", "sm_", 1))
 		switch {
-		case strings.SplitN(a, ":", 2)[0] == card: // gfx90a:sramecc+:xnack-
+		case strings.SplitN(a, ":", 2)[0] == gpuArch: // gfx90a:sramecc+:xnack-
 			return true
 		case c == 0 || have == 0:
 		case strings.HasPrefix(a, "sm_") && c/10 == have/10 && c <= have:
@@ -172,7 +172,7 @@ func Covers(archs []string, card string) bool {
 	return false
 }
 
-// capability reads sm_86 as 86; 0 for anything else.
+// capability parses sm_86 as 86. It returns 0 for any other format.
 func capability(arch string) int {
 	m := regexp.MustCompile(`^sm_(\d{2,3})$`).FindStringSubmatch(arch)
 	if m == nil {
@@ -223,7 +223,7 @@ func bf16Notes(t *Torch) (notes []Finding) {
 	return notes
 }
 
-// torch is the machine's PyTorch.
+// torch checks the machine's PyTorch installation.
 func torch(f Facts) []Finding {
 	t := f.Torch
 	switch {
@@ -240,11 +240,11 @@ func torch(f Facts) []Finding {
 		}
 		return append([]Finding{{Severity: OK, Check: CheckTorch, Text: text}}, bf16Notes(t)...)
 	case len(f.Cards.GPUs) == 0:
-		// The native engine needs none, and macOS's cards are seen by PyTorch alone.
+		// The native engine needs no PyTorch. On macOS, only PyTorch can see the GPU.
 		if f.Engine == "torch" {
 			return []Finding{{Severity: Broken, Check: CheckTorch, Text: torchText(t), Mend: install(f, t.Python, device.GPU{})}}
 		}
 		return []Finding{{Severity: Note, Check: CheckTorch, Text: torchText(t)}}
 	}
-	return nil // said of each card
+	return nil // torchStop reports the problem for each GPU
 }

@@ -39,22 +39,21 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Config of an examination. The zero value looks at this machine and dials
-// nobody.
+// Config configures an examination. The zero value inspects this machine and dials no peers.
 type Config struct {
-	Node, NodeID    string // its name; the host's otherwise
+	Node, NodeID    string // an empty Node means the host name
 	Version         string
-	Address         string // of its agent; "": none runs
+	Address         string // the agent's address; "" if no agent is running
 	Engine          string
 	Models          catalog.Folders
-	DataDir         string       // whose disk is looked at
-	Certificate     string       // file of this node's certificate; "" or absent: none
+	DataDir         string       // its disk space is checked
+	Certificate     string       // path of this node's certificate; may be "" or a missing file
 	Memory, Reserve tensor.Bytes // agent.memory and agent.reserve
-	Running         bool         // an agent of this process holds its memory
+	Running         bool         // an agent in this process already holds its memory
 	Devices         device.Options
-	// Named says that the configuration names a Python or a ComfyUI.
+	// Named is true if the configuration names a Python or a ComfyUI installation.
 	Named bool
-	// Torch looks for PyTorch; nil: it is not looked for.
+	// Torch probes for PyTorch. If it is nil, PyTorch is not checked.
 	Torch func(ctx context.Context) diagnose.Torch
 	// Off lists the devices that agent.devices turns off.
 	Off []string
@@ -63,33 +62,34 @@ type Config struct {
 	// Peers are dialled by Dial, at most MaxPeers of them.
 	Peers []diagnose.Peer
 	Dial  func(ctx context.Context, p diagnose.Peer) error
-	// UCX is what this program has of UCX: its version, and why it finds no device; nil: nothing.
+	// UCX returns the version of the UCX library, and an error if it finds no device. It is nil if
+	// this build has no UCX.
 	UCX func() (version string, err error)
 	// Clear is transport.clear_payloads.
 	Clear bool
-	// Root is where the system's files are looked for; "" is "/".
+	// Root is the folder that contains the system's files. "" means "/".
 	Root string
 }
 
 const (
-	// MaxPeers bounds the nodes that are dialled.
+	// MaxPeers limits the number of nodes that are dialled.
 	MaxPeers = 256
-	// dials is how many at one time, dialTime how long each may take.
-	dials    = 16
-	dialTime = 4 * time.Second
-	// torchTime bounds the start of a Python that imports PyTorch from a cold disk.
-	torchTime = 60 * time.Second
+	// maxDials limits the concurrent dials, and dialTimeout limits each of them.
+	maxDials    = 16
+	dialTimeout = 4 * time.Second
+	// torchTimeout allows for a Python that imports PyTorch from a cold disk.
+	torchTimeout = 60 * time.Second
 )
 
-// Cards collects what is known of the machine and its cards alone, without
-// what takes their memory.
+// Cards collects only the basic facts about the machine and its GPUs. Unlike Examine, it does not
+// enable the query for the processes that use GPU memory.
 func Cards(ctx context.Context, cfg Config) diagnose.Facts {
 	f := machine(cfg)
 	f.Cards = device.Discover(ctx, cfg.Devices)
 	return f
 }
 
-// machine is what takes no time to tell.
+// machine returns the facts that need no slow probe.
 func machine(cfg Config) diagnose.Facts {
 	f := diagnose.Facts{
 		On: nodename.Of(cfg.Node, cfg.NodeID), Time: time.Now(), Platform: runtime.GOOS + "/" + runtime.GOARCH, Version: cfg.Version, Address: cfg.Address, NVML: device.NVMLBuilt(),
@@ -110,17 +110,16 @@ func machine(cfg Config) diagnose.Facts {
 	return f
 }
 
-// Examine collects the facts. What cannot be told is zero, or an error in its
-// place.
+// Examine collects all facts. A fact that cannot be determined is zero, or has its Error field set.
 func Examine(ctx context.Context, cfg Config) diagnose.Facts {
 	f := machine(cfg)
-	var group sync.WaitGroup // these wait for other things than one another
+	var group sync.WaitGroup // the probes are independent, and each waits for something different
 	group.Go(func() {
 		o := cfg.Devices
 		o.Processes = true
 		f.Cards = device.Discover(ctx, o)
-		own(cfg.Root, f.Cards.GPUs)
-		// A machine without cards needs no PyTorch.
+		markOwnProcesses(cfg.Root, f.Cards.GPUs)
+		// A machine without GPUs needs no PyTorch.
 		if len(f.Cards.GPUs) > 0 || cfg.Engine == "torch" || f.Cards.Unlisted != "" || cfg.Named {
 			f.Torch = Torch(ctx, cfg)
 		}
@@ -141,15 +140,15 @@ func Examine(ctx context.Context, cfg Config) diagnose.Facts {
 	return f
 }
 
-// forebears bounds the way from a worker up to its agent.
-const forebears = 8
+// maxAncestors limits the search from a worker process up to its agent.
+const maxAncestors = 8
 
-// own marks the processes that an agent of distorch is, or has started.
-func own(root string, cards []device.GPU) {
+// markOwnProcesses sets Own for each process that is a distorch agent or a descendant of one.
+func markOwnProcesses(root string, cards []device.GPU) {
 	for i := range cards {
 		for j := range cards[i].Processes {
 			p := &cards[i].Processes[j]
-			for pid, n := p.PID, 0; pid > 1 && n < forebears && !p.Own; n++ {
+			for pid, n := p.PID, 0; pid > 1 && n < maxAncestors && !p.Own; n++ {
 				var name string
 				name, pid = process(root, pid)
 				p.Own = name == "distorch"
@@ -158,8 +157,8 @@ func own(root string, cards []device.GPU) {
 	}
 }
 
-// process is the name of a process and the one that started it; "" and 0 where
-// the system does not tell, as of a process outside this container.
+// process returns the name and the parent PID of a process. It returns "" and 0 if the process is
+// not visible, for example because it is outside this container.
 func process(root string, pid int) (name string, parent int) {
 	b, err := read(filepath.Join(root+"/", "proc", strconv.Itoa(pid), "status"))
 	if err != nil {
@@ -185,7 +184,7 @@ func Torch(ctx context.Context, cfg Config) *diagnose.Torch {
 	if cfg.Torch == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, torchTime)
+	ctx, cancel := context.WithTimeout(ctx, torchTimeout)
 	defer cancel()
 	t := cfg.Torch(ctx)
 	return &t
@@ -201,12 +200,12 @@ func memory(cfg Config) diagnose.RAM {
 	return r
 }
 
-// folders looks through the folders as an agent does at its start.
+// folders scans the model folders as an agent does at startup.
 func folders(all catalog.Folders) []diagnose.Folder {
 	out := []diagnose.Folder{}
 	for _, dir := range all.Dirs {
 		d := folder(dir, catalog.Folders{Dirs: []string{dir}})
-		if _, err := os.ReadDir(dir); err != nil && d.Error == "" { // a folder whose inside may not be seen
+		if _, err := os.ReadDir(dir); err != nil && d.Error == "" { // the folder exists but cannot be listed
 			d.Error, d.Denied = err.Error(), errors.Is(err, fs.ErrPermission)
 		}
 		out = append(out, d)
@@ -224,12 +223,12 @@ func folder(dir string, look catalog.Folders) diagnose.Folder {
 	l, err := catalog.Scan(look)
 	if err != nil {
 		d.Error, d.Denied = err.Error(), errors.Is(err, fs.ErrPermission)
-		if _, gone := os.Lstat(dir); errors.Is(gone, fs.ErrNotExist) { // a link that ends nowhere is there
+		if _, gone := os.Lstat(dir); errors.Is(gone, fs.ErrNotExist) { // a dangling symbolic link does not count as missing
 			d.Missing = true
 		}
 	}
 	d.Checkpoints = len(l.Entries) + l.Pending + l.Unlisted
-	// What is to be mended comes before what is only of another kind.
+	// Files with a problem to fix come before valid files of another kind, such as VAEs.
 	slices.SortStableFunc(l.Skipped, func(a, b catalog.Skipped) int {
 		return cmp.Compare(rank(a), rank(b))
 	})
@@ -253,7 +252,7 @@ func rank(s catalog.Skipped) int {
 	return 0
 }
 
-// disk looks at the file system that a folder is, or would be made, on.
+// disk returns the space on the file system that contains dir, or would contain it once created.
 func disk(dir string) diagnose.Disk {
 	out := diagnose.Disk{Path: dir}
 	at, err := filepath.Abs(dir)
@@ -273,20 +272,20 @@ func disk(dir string) diagnose.Disk {
 	return out
 }
 
-// Dial asks the peers, some at a time.
+// Dial dials the peers, at most maxDials at a time, and returns them with their results.
 func Dial(ctx context.Context, cfg Config) []diagnose.Peer {
 	if cfg.Dial == nil {
 		return nil
 	}
 	out := append([]diagnose.Peer{}, cfg.Peers[:min(len(cfg.Peers), MaxPeers)]...)
 	var group sync.WaitGroup
-	turn := make(chan struct{}, dials)
+	turn := make(chan struct{}, maxDials)
 	for i := range out {
 		group.Go(func() {
 			turn <- struct{}{}
 			defer func() { <-turn }()
 			p := &out[i]
-			ctx, cancel := context.WithTimeout(ctx, dialTime)
+			ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 			defer cancel()
 			watch := stopwatch.Start()
 			if err := cfg.Dial(ctx, *p); err != nil {
@@ -300,7 +299,7 @@ func Dial(ctx context.Context, cfg Config) []diagnose.Peer {
 	return out
 }
 
-// Failure says what kind of error dialling ended with.
+// Failure classifies a dial error.
 func Failure(err error) diagnose.Failure {
 	var timeout interface{ Timeout() bool }
 	var name *net.DNSError
@@ -317,10 +316,10 @@ func Failure(err error) diagnose.Failure {
 	case errors.As(err, &op) && op.Op != "remote error", errors.Is(err, io.EOF):
 		return diagnose.PeerOther // the connection broke
 	}
-	return diagnose.PeerIdentity // it stood, and a certificate was refused
+	return diagnose.PeerIdentity // connected, but a certificate was rejected
 }
 
-// certificate reads the times of a certificate's file.
+// certificate returns the validity period of a PEM certificate file, or zero if it cannot be read.
 func certificate(file string) diagnose.Certificate {
 	b, err := read(file)
 	if err != nil {
@@ -337,7 +336,7 @@ func certificate(file string) diagnose.Certificate {
 	return diagnose.Certificate{From: c.NotBefore, Until: c.NotAfter}
 }
 
-// maxFile bounds what is read of a file of the system.
+// maxFile limits the bytes that are read from a system file.
 const maxFile = 64 << 10
 
 func read(file string) ([]byte, error) {
@@ -357,7 +356,7 @@ func exists(root, file string) bool {
 	return err == nil
 }
 
-// system is the ID of /etc/os-release, "" where there is none.
+// system returns the ID field of /etc/os-release, or "".
 func system(root string) string {
 	b, err := read(filepath.Join(root+"/", "etc/os-release"))
 	if err != nil {
@@ -372,7 +371,7 @@ func system(root string) string {
 	return ""
 }
 
-// container says what kind of container this process runs in, "" for none.
+// container returns the kind of container that this process runs in, or "".
 func container(root string) string {
 	switch {
 	case exists(root, "/var/run/secrets/kubernetes.io/serviceaccount"), os.Getenv("KUBERNETES_SERVICE_HOST") != "" && root == "":
@@ -382,7 +381,7 @@ func container(root string) string {
 	case exists(root, "/.dockerenv"):
 		return "docker"
 	}
-	// systemd's mark (systemd.io, container interface).
+	// systemd's marker file (systemd.io, container interface).
 	b, err := read(filepath.Join(root+"/", "run/systemd/container"))
 	if err != nil {
 		return ""
@@ -394,8 +393,8 @@ func container(root string) string {
 	return cmp.Or(kind[:min(len(kind), 32)], "")
 }
 
-// Free is what the disk of a folder has left for this user; errors.ErrUnsupported where the
-// system does not say.
+// Free returns the bytes that this user can still write to the disk of a folder. It returns
+// errors.ErrUnsupported if the system does not report them.
 func Free(dir string) (int64, error) {
 	free, total, err := diskspace.Read(dir)
 	if err == nil && total == 0 {

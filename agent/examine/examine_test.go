@@ -68,7 +68,7 @@ func TestFolders(t *testing.T) {
 }
 
 func TestContainer(t *testing.T) {
-	t.Setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1") // of this machine, not of the tree
+	t.Setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1") // describes the real machine, so it must not apply to the test's root
 	for name, tc := range map[string]struct{ path, text, want string }{
 		"none":       {"etc/hostname", "den", ""},
 		"docker":     {".dockerenv", "", "docker"},
@@ -152,7 +152,7 @@ func TestOwn(t *testing.T) {
 		file(t, root, fmt.Sprintf("proc/%d/status", pid), fmt.Sprintf("Name:\t%s\nState:\tS\nPPid:\t%d\n", p.name, p.parent))
 	}
 	cards := []device.GPU{{Processes: []device.Process{{PID: 10}, {PID: 12}, {PID: 21}, {PID: 30}, {PID: 99}}}}
-	own(root, cards)
+	markOwnProcesses(root, cards)
 	for i, want := range []bool{true, true, false, false, false} {
 		if p := cards[0].Processes[i]; p.Own != want {
 			t.Errorf("%+v", p)
@@ -185,7 +185,7 @@ func TestDial(t *testing.T) {
 	}
 }
 
-// TestExamine looks at this machine, with a made up root for its cards.
+// TestExamine examines this machine, with a fake root for its GPUs.
 func TestExamine(t *testing.T) {
 	root := t.TempDir()
 	file(t, root, "sys/bus/pci/devices/0000:01:00.0/vendor", "0x10de\n")
@@ -219,7 +219,7 @@ func TestExamine(t *testing.T) {
 	if !unused || found.Severity != diagnose.Broken {
 		t.Errorf("%+v", found)
 	}
-	// A machine without cards is not asked for PyTorch.
+	// PyTorch is not probed on a machine without GPUs.
 	cfg.Devices.Root, cfg.Engine = t.TempDir(), "native"
 	if f := Cards(t.Context(), cfg); len(f.Cards.GPUs) != 0 || asked != 1 {
 		t.Errorf("%+v", f)

@@ -10,11 +10,11 @@ import (
 	"github.com/distorch/distorch/agent/diagnose"
 )
 
-// rdma finds the devices whose network is there, as Linux has them (sysfs,
-// Documentation/ABI/stable/sysfs-class-infiniband).
+// rdma returns the RDMA devices that have an active port, from Linux's sysfs
+// (Documentation/ABI/stable/sysfs-class-infiniband).
 func rdma(cfg Config) diagnose.RDMA {
 	out := diagnose.RDMA{Clear: cfg.Clear}
-	ports, _ := filepath.Glob(filepath.Join(cfg.Root+"/", "sys/class/infiniband/*/ports/*/state")) // the pattern is sound
+	ports, _ := filepath.Glob(filepath.Join(cfg.Root+"/", "sys/class/infiniband/*/ports/*/state")) // the pattern is valid
 	for _, port := range ports {
 		device := filepath.Base(filepath.Dir(filepath.Dir(filepath.Dir(port))))
 		state, err := read(port)
