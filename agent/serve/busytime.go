@@ -20,7 +20,7 @@ type busyClocks struct {
 // busyClock advances during a forward, which may take minutes. A forward's waiting for other nodes
 // is known only at its end, so the clock runs at the pace of the previous forward.
 type busyClock struct {
-	total    time.Duration // until updated
+	total    time.Duration // accumulated up to the time in updated
 	updated  time.Time
 	forwards int     // in progress
 	pace     float64 // compute time divided by wall time

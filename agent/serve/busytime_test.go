@@ -21,7 +21,7 @@ func TestBusyClocksCountRunningForwardsWithoutWaiting(t *testing.T) {
 		stop := clocks.start("cuda:0", "cuda:1")
 		time.Sleep(4 * time.Second)
 		expect("cuda:1", 4*time.Second)
-		stop(2 * time.Second) // it waited for half of the time
+		stop(2 * time.Second) // the forward spent half of its time waiting
 		time.Sleep(time.Minute)
 		stop = clocks.start("cuda:0")
 		time.Sleep(4 * time.Second)

@@ -34,11 +34,13 @@ const (
 	nextTimeout     = 2 * time.Second // to attach to the next stage
 )
 
-// driver is a drive session: the stream through which one coordinator runs forwards on one stage.
+// driver is a drive session: the stream through which one coordinator runs forwards on one stage. A
+// forward is one pass of an input through the model. The endpoint is the part of the coordinator
+// that sends the inputs and receives the final outputs.
 type driver struct {
 	hosted *Hosted
 	stream pb.StageService_DriveServer
-	ctx    context.Context // of the stream; ends with a cause
+	ctx    context.Context // the stream's context, cancelled with a cause
 	end    context.CancelCauseFunc
 	done   chan struct{} // closed when another session may begin
 	wg     sync.WaitGroup
@@ -47,7 +49,7 @@ type driver struct {
 	endpoint    string // the coordinator's node id
 	incarnation [16]byte
 
-	// where outputs go
+	// The destination of the outputs.
 	addr string
 	node transport.NodeID
 	keys []transport.RemoteKey
@@ -56,11 +58,11 @@ type driver struct {
 	runs   map[[16]byte]*run // guarded by Hosted.mu
 }
 
-// run is one announced run of a session.
+// run is a sampling run that the coordinator has announced in a session.
 type run struct {
 	id           string
 	raw          [16]byte
-	number       uint64 // to the core; an older run has a lower one
+	number       uint64 // identifies the run to the core; older runs have lower numbers
 	driver       *driver
 	run          Run
 	digestAt     int64
@@ -104,8 +106,8 @@ func (h *Hosted) drive(stream pb.StageService_DriveServer, req *pb.AttachRequest
 	return nil
 }
 
-// enter makes d the stage's session. One coordinator drives a stage at a time;
-// its own later session takes the place of an earlier one, which has failed.
+// enter makes d the stage's session. Only one coordinator drives a stage at a time. A new session
+// of the same coordinator replaces its earlier session, which must have failed.
 func (h *Hosted) enter(d *driver) error {
 	return Enter(d.ctx, func() (*Former, error) {
 		h.mu.Lock()
@@ -116,7 +118,7 @@ func (h *Hosted) enter(d *driver) error {
 			return nil, status.Error(codes.Aborted, errClosing.Error())
 		case old == nil:
 			h.driver = d
-			return nil, nil // the place is taken
+			return nil, nil // d is now the stage's session
 		case old.endpoint != d.endpoint && old.ctx.Err() == nil:
 			return nil, transport.Errorf(codes.ResourceExhausted, &pb.ErrorCause{Code: pb.ErrorCause_DRIVEN_BY_OTHER, Node: old.endpoint},
 				"deployment %s is driven by another coordinator, node %s; send the request to that one or wait until its runs end",
@@ -126,12 +128,12 @@ func (h *Hosted) enter(d *driver) error {
 	})
 }
 
-// close ends what the session has in flight and frees its runs. A segment that
-// is being computed does not keep the next session waiting.
+// close cancels the session's forwards in flight and frees its runs. It does not wait for a segment
+// that is being computed, so the next session can begin at once.
 func (d *driver) close() {
 	h := d.hosted
 	d.end(io.EOF)
-	d.wg.Wait() // now nobody adds a run
+	d.wg.Wait() // after this, no goroutine adds a run
 	h.mu.Lock()
 	h.wg.Add(1) // Release no longer sees d, and must not close the stage while unlock frees its runs
 	h.driver = nil
@@ -142,7 +144,7 @@ func (d *driver) close() {
 	close(d.done)
 }
 
-// free gives a run's memory back; nothing computes or sends for it any more.
+// free releases a run's memory. No forward of the run may still be computing or sending.
 func (h *Hosted) free(r *run) {
 	r.run.Close()
 	for _, b := range r.conditioning {
@@ -152,7 +154,7 @@ func (h *Hosted) free(r *run) {
 	h.ended()
 }
 
-// end forgets a run.
+// end removes a run from its session. The core frees the run when its forwards have finished.
 func (h *Hosted) end(d *driver, id [16]byte) {
 	h.mu.Lock()
 	defer h.unlock()
@@ -162,8 +164,7 @@ func (h *Hosted) end(d *driver, id [16]byte) {
 	}
 }
 
-// findNext learns where outputs go: to the endpoint from the last stage, else
-// to the next stage.
+// findNext sets the destination of the outputs: the next stage, or the endpoint if this is the last stage.
 func (d *driver) findNext(req *pb.AttachRequest) error {
 	h := d.hosted
 	keys, next := req.Outputs, int(h.key.stage)+1
@@ -238,8 +239,8 @@ func (d *driver) beat() {
 	}
 }
 
-// read takes commands. gRPC ends Recv when the handler returns, which it does
-// as soon as ctx ends.
+// read receives and executes commands. The goroutine that blocks in Recv does not leak, because
+// gRPC ends Recv when the handler returns, and the handler returns when ctx ends.
 func (d *driver) read() {
 	commands := make(chan *pb.StageCommand)
 	go func() {
@@ -341,7 +342,7 @@ func (d *driver) beginRun(req *pb.BeginStageRun) error {
 	return nil
 }
 
-// putConditioning keeps tensors for a run, laid out as the head reads them.
+// putConditioning stores conditioning tensors for a run, in the layout that the model's head reads.
 func (d *driver) putConditioning(req *pb.PutConditioningRequest) (string, error) {
 	digest, err := hex.DecodeString(req.Digest)
 	if err != nil || len(digest) != graph.DigestBytes {
@@ -411,11 +412,11 @@ func (d *driver) endRun(runID string) {
 
 // sendOutput writes a forward's output to the next stage or the endpoint.
 func (d *driver) sendOutput(j *job, out []byte, res stage.Result, spans *pb.StageSpans) {
-	// The report travels beside the output: the endpoint needs both, and the
-	// output's arrival is what says that the stage's work was taken.
+	// The report is sent separately from the output, and the endpoint needs both. Only the output's
+	// arrival shows that the stage's result was accepted.
 	d.send(&pb.StageEvent{Event: &pb.StageEvent_Done{Done: &pb.StageDone{
 		Forward: forwardID(j), Compute: durationpb.New(res.Compute), Waiting: durationpb.New(time.Duration(spans.Began - spans.Arrived)),
-		Blocks: res.Blocks, Lost: lost(res), Without: without(res), Spans: spans,
+		Blocks: res.Blocks, Lost: lostMembers(res), Without: absentMembers(res), Spans: spans,
 	}}})
 	h := d.hosted
 	imm := transport.Immediate{

@@ -15,7 +15,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// frozen is the stream of a coordinator that takes nothing any more.
+// frozen is the stream of a coordinator that has stopped reading.
 type frozen struct {
 	pb.StageService_DriveServer
 	sending chan struct{}
@@ -28,7 +28,7 @@ func (f frozen) Send(*pb.StageEvent) error {
 	return io.EOF
 }
 
-// A coordinator that is frozen keeps the next session waiting for nothing.
+// A frozen coordinator does not delay the next session.
 func TestCloseOfFrozenSession(t *testing.T) {
 	f := frozen{sending: make(chan struct{}), over: make(chan struct{})}
 	defer close(f.over)

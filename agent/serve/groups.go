@@ -21,7 +21,7 @@ type Sharing struct {
 // plans, it returns the newer plan's group.
 func (s *Server) Groups() []Sharing {
 	s.mu.Lock()
-	hosted := slices.SortedFunc(slices.Values(s.led()), func(a, b *Hosted) int {
+	hosted := slices.SortedFunc(slices.Values(s.sharedStages()), func(a, b *Hosted) int {
 		return cmp.Or(cmp.Compare(a.plan.Deployment, b.plan.Deployment), cmp.Compare(a.key.stage, b.key.stage), cmp.Compare(b.key.epoch, a.key.epoch))
 	})
 	s.mu.Unlock()
@@ -38,8 +38,8 @@ func (s *Server) Groups() []Sharing {
 	return out
 }
 
-// led are the stages that are shared; s.mu is held.
-func (s *Server) led() (out []*Hosted) {
+// sharedStages returns the parallel stages that this node leads. The caller holds s.mu.
+func (s *Server) sharedStages() (out []*Hosted) {
 	for _, h := range s.hosted {
 		if h.shared != nil {
 			out = append(out, h)

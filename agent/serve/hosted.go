@@ -28,55 +28,55 @@ type Hosted struct {
 	depID     [16]byte
 	plan      *pb.Plan
 	stage     *stage.Stage
-	released  *stage.Stage // the same, until it is given up
+	released  *stage.Stage // the same as stage until Release sets it to nil
 	shared    Shared       // nil if the stage runs on one device
 	session   engine.Session
-	previous  string   // node of the stage before; "" for the first
-	prevInc   [16]byte // and its incarnation
+	previous  string   // node of the previous stage; "" for the first stage
+	prevInc   [16]byte // incarnation (process instance) of that node
 	slots     []*slot
-	pair      *pair // with another model; nil without
+	pair      *pair // shared with the other model of a pair; nil if there is none
 	pairStage *pairStage
 
-	jobs chan *job // for the device; the core gives it one at a time
+	jobs chan *job // work for the device; the core queues one job at a time
 
-	mu     sync.Mutex
-	core   *stagecore.Core // decides on all that follows
-	runs   map[uint64]*run // by number, until their memory is free
-	begun  uint64          // runs, which are numbered
-	over   []*run          // finished runs whose memory can be freed
-	news   feedbackEvent
-	driver *driver
-	closed bool
-	wg     sync.WaitGroup
+	mu        sync.Mutex
+	core      *stagecore.Core // the state machine that decides how the fields below change
+	runs      map[uint64]*run // by number, until their memory is freed
+	begun     uint64          // the number of runs begun, which is also the latest run's number
+	over      []*run          // finished runs whose memory can be freed
+	lastEvent feedbackEvent
+	driver    *driver
+	closed    bool
+	wg        sync.WaitGroup
 
 	blocksRun, forwards atomic.Uint64
 	busy                atomic.Int32 // forwards and commands in progress
 	compute             atomic.Int64
-	switched            atomic.Int64 // how long it took to get the device back, the last time
+	switched            atomic.Int64 // nanoseconds that the last switch back to the device took
 }
 
 // slot is one input region.
 type slot struct {
 	hosted *Hosted
 	index  uint32
-	// region is nil for the first stage while nobody drives it. Host, the drive
-	// session and Close touch it, one after another.
+	// region is nil for the first stage while no coordinator drives it. It needs no lock, because
+	// Host, the drive session and Close use it one after another.
 	region  *transport.Region
-	arrived time.Time // guarded by Hosted.mu, as job is
-	job     *job      // the newest that was computed
+	arrived time.Time // guarded by Hosted.mu, like job
+	job     *job      // the latest job that was started
 }
 
-// job is a forward that is computed or sent.
+// job is a forward that is being computed or sent.
 type job struct {
 	stagecore.Job
 	run     *run
 	arrived time.Time
-	// ctx ends when nobody wants the output any more.
+	// ctx is cancelled when the output is no longer needed.
 	ctx  context.Context
 	drop context.CancelFunc
 }
 
-// Host begins to serve a loaded stage, which it then owns.
+// Host starts serving a loaded stage, and takes ownership of it.
 func (s *Server) Host(plan *pb.Plan, index int, st *stage.Stage, session engine.Session) (*Hosted, error) {
 	return s.host(plan, index, st, nil, session)
 }
@@ -106,7 +106,7 @@ func (s *Server) host(plan *pb.Plan, index int, st *stage.Stage, shared Shared, 
 		}
 	}
 	if h.pair = s.pairOf(plan, plan.Stages[index].Device); shared != nil {
-		h.pair = nil // each model of a pair is alone on its devices
+		h.pair = nil // with parallel stages, each model of a pair has its devices to itself
 	}
 	if h.pair != nil {
 		h.pairStage = &pairStage{switchable: st, deployment: plan.DeploymentId, first: plan.Deployment != plan.Pair, byTurns: plan.ByTurns}
@@ -119,17 +119,17 @@ func (s *Server) host(plan *pb.Plan, index int, st *stage.Stage, shared Shared, 
 	return h, nil
 }
 
-// Driven says whether an endpoint has a session with the stage.
+// Driven reports whether an endpoint has a drive session with the stage.
 func (h *Hosted) Driven() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.driver != nil
 }
 
-// register lets one node write the slots, with new keys. The stage before is
-// the same process for as long as the plan lives; the first stage gets its
-// inputs from whichever coordinator drives it, so a new session fences what
-// the one before may still be sending.
+// register lets one node write to the slots, under new keys. For later stages, the writer is the
+// previous stage, which is the same process for the plan's lifetime. The first stage gets its
+// inputs from the coordinator that drives it, so each session registers again. That fences off
+// writes that the previous session may still be sending.
 func (h *Hosted) register(from string) (err error) {
 	h.deregister()
 	for _, sl := range h.slots {
@@ -155,7 +155,7 @@ func (h *Hosted) deregister() {
 	}
 }
 
-// Close ends the drive session and the queue and frees the stage.
+// Close ends the drive session, closes the job queue and frees the stage.
 func (h *Hosted) Close() {
 	if st := h.Release(); st != nil {
 		st.Close()
@@ -210,7 +210,7 @@ func (h *Hosted) attached(own *pb.Hello) *pb.AttachResponse {
 	return res
 }
 
-// accept is asked before the first byte of a frame is placed. The region has
+// accept validates a frame before its first byte is written to the slot. The region has already
 // checked the sender's node, the key and the epoch.
 func (h *Hosted) accept(s *slot, imm transport.Immediate, total uint64) error {
 	if imm.DeploymentID != h.depID || imm.Epoch != h.key.epoch {
@@ -242,7 +242,7 @@ func (h *Hosted) accept(s *slot, imm transport.Immediate, total uint64) error {
 	return nil
 }
 
-// runOf needs h.mu.
+// runOf returns the current session's run with an ID, or nil. The caller holds h.mu.
 func (h *Hosted) runOf(id [16]byte) *run {
 	if h.driver == nil {
 		return nil
@@ -250,7 +250,7 @@ func (h *Hosted) runOf(id [16]byte) *run {
 	return h.driver.runs[id]
 }
 
-// arrived takes a forward whose last byte is there.
+// arrived queues a forward whose input has been received completely.
 func (h *Hosted) arrived(s *slot, imm transport.Immediate) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -262,8 +262,8 @@ func (h *Hosted) arrived(s *slot, imm transport.Immediate) {
 	}
 }
 
-// step passes an event to the core and performs its actions. refused applies to a frame. The
-// caller holds h.mu.
+// step passes an event to the core and performs the resulting actions. It returns true if the event
+// is a frame that the core refuses. The caller holds h.mu.
 func (h *Hosted) step(event any) (refused bool) {
 	for _, a := range h.core.Step(event) {
 		switch a := a.(type) {
@@ -292,7 +292,7 @@ func (h *Hosted) lockAndStep(event any) {
 	h.step(event)
 }
 
-// unlock unlocks h.mu and gives back the memory of the runs that are over.
+// unlock unlocks h.mu and then frees the memory of finished runs.
 func (h *Hosted) unlock() {
 	over := h.over
 	h.over = nil
@@ -321,8 +321,8 @@ func (h *Hosted) finishJob(j *job) {
 // stale reports whether the job was cancelled.
 func (j *job) stale() bool { return j.ctx.Err() != nil }
 
-// forward computes one job and hands it with its output to a sender, or says
-// that it did not.
+// forward computes one job and starts a goroutine that sends the output and finishes the job. It
+// returns false if there is no output to send, and the caller must then finish the job.
 func (h *Hosted) forward(j *job) (handed bool) {
 	h.busy.Add(1)
 	defer h.busy.Add(-1)
@@ -346,7 +346,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	}
 	defer release()
 	began, stalled := time.Now(), h.stalled()
-	// The device drains what was issued, so the wait is not cut short.
+	// The device must finish the work that was already issued, so the wait is not cancelled.
 	end, stopClock := h.server.usage.work(h.session), h.server.clocks.start(h.deviceNames()...)
 	res, err := j.run.run.Do(context.WithoutCancel(d.ctx), f)
 	alone := end()
@@ -359,8 +359,8 @@ func (h *Hosted) forward(j *job) (handed bool) {
 		d.fault(j, pb.StageFault_REFUSED, "", err)
 		return false
 	case err != nil:
-		defer h.failed(err) // which may free the stage: the endpoint hears the reason first
-		// Blocks in another node's RAM fail by that node.
+		defer h.failed(err) // deferred because it may free the stage, and the endpoint must get the reason first
+		// If blocks that are offloaded to another node's RAM fail, the fault names that node.
 		if c, ok := errors.AsType[interface {
 			error
 			Culprit() string
@@ -385,15 +385,15 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	return true
 }
 
-// failed tells the agent of an error, after the endpoint: the agent frees a stage
-// whose device is lost or whose file changed, and that ends the session.
+// failed reports an error to the agent. Call it after reporting to the endpoint, because the agent
+// frees a stage whose device is lost or whose file has changed, and that ends the session.
 func (h *Hosted) failed(err error) {
 	if h.server.cfg.Failed != nil {
 		h.server.cfg.Failed(h.plan.Stages[h.key.stage].Device, err)
 	}
 }
 
-// conditioning finds what the forward names at the end of its inputs.
+// conditioning returns the stored conditioning whose digest is at the end of the forward's input.
 func (h *Hosted) conditioning(j *job) (_ engine.Buffer, digest [32]byte, _ error) {
 	at := j.run.digestAt
 	digest = [32]byte(h.stage.Inputs[j.Slot].Host()[at : at+32])

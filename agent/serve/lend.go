@@ -24,7 +24,7 @@ import (
 
 // Lending gives the server access to the devices whose memory it can lend.
 type Lending struct {
-	// Device gives the session of a device, or an error that says which there are.
+	// Device returns the session of a device, or an error that lists the available devices.
 	Device func(name string) (engine.Session, error)
 	// Resolve returns the name of a device that a request gives by name or UUID. It may be nil.
 	Resolve func(ctx context.Context, device string) string
@@ -34,7 +34,7 @@ type Lending struct {
 	// Unused returns the part of a loan that the borrower has not taken yet. If it is nil, that is
 	// the whole loan.
 	Unused func(device string, lent tensor.Bytes) tensor.Bytes
-	// Bus is bytes/s from RAM to the device; 0: not measured.
+	// Bus returns the bandwidth from RAM to the device in bytes per second, or 0 if it was not measured.
 	Bus func(name string) float64
 	// GiveUp evicts and disables the step caches until resume is called. It may be nil.
 	GiveUp func() (resume func())
@@ -55,19 +55,19 @@ const (
 type tenant interface {
 	Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, err error)
 	Restore(ctx context.Context) error
-	// Lendable is what Lend can free at most now.
+	// Lendable returns the maximum that Lend can free now.
 	Lendable() tensor.Bytes
-	// Streamed is what comes to the device in each forward.
+	// Streamed returns the bytes that are transferred to the device in each forward.
 	Streamed() tensor.Bytes
 }
 
-// lent is a tenant with what a forecast of it needs.
+// lent is a tenant with the data that is needed to forecast its forward time.
 type lent struct {
 	tenant
 	deployment string
 	epoch      uint64
 	stage      uint32
-	compute    float64 // seconds of a forward
+	compute    float64 // compute time of one forward, in seconds
 	release    func()
 }
 
@@ -75,7 +75,7 @@ type lent struct {
 type lender struct {
 	cfg    Lending
 	node   string
-	stages func(device string) []lent // held until released
+	stages func(device string) []lent // the stages stay open until their release is called
 	failed func(device string, err error)
 	usage  *usage // records whether any memory is lent; may be nil
 
@@ -83,20 +83,20 @@ type lender struct {
 
 	mu   sync.Mutex
 	lent map[string]*loan
-	wake chan struct{} // holds a token when a time has changed
+	wake chan struct{} // signalled when a loan changes, so that run resets its timer
 }
 
-// loan is what is lent of one device.
+// loan is the memory of one device that is left to other programs.
 type loan struct {
 	bytes tensor.Bytes
-	until time.Time // zero: until restored
+	until time.Time // the expiry; zero if the loan lasts until it is restored
 }
 
 func newLender(cfg Lending, node string, stages func(string) []lent, failed func(string, error)) *lender {
 	return &lender{cfg: cfg, node: node, stages: stages, failed: failed, lent: map[string]*loan{}, wake: make(chan struct{}, 1)}
 }
 
-// bytes is what is lent of a device.
+// bytes returns the amount that is lent of a device.
 func (l *lender) bytes(device string) tensor.Bytes {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -106,7 +106,7 @@ func (l *lender) bytes(device string) tensor.Bytes {
 	return 0
 }
 
-// set notes a loan, or with none its end.
+// set records a device's loan. A nil x ends the loan.
 func (l *lender) set(device string, x *loan) {
 	l.mu.Lock()
 	if x == nil {
@@ -124,7 +124,7 @@ func (l *lender) set(device string, x *loan) {
 	}
 }
 
-// handle answers a request. Errors are of gRPC's kinds.
+// handle executes a request to lend or restore memory. It returns gRPC status errors.
 func (l *lender) handle(ctx context.Context, req *pb.LendRequest) (*pb.LendResponse, error) {
 	l.calls.Lock()
 	defer l.calls.Unlock()
@@ -195,13 +195,15 @@ func (l *lender) forecast(device string, t lent) float64 {
 	return 0
 }
 
-// account is a device's, as large as the device where it has no limit.
+// account returns a device's used memory and its limit. Without a limit, it returns the device's
+// total memory as the limit.
 func account(s engine.Session) (used, limit tensor.Bytes) {
 	used, _, limit = s.Account()
 	return used, cmp.Or(limit, s.Device().Memory)
 }
 
-// lend frees what the request asks for beyond what is free.
+// lend records a loan and makes the requested amount free. It uses free memory first, then evicts
+// idle weights, and then offloads blocks of the tenants.
 func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.Session, tenants []lent, rows []*pb.LentStage) error {
 	device, want, d := req.Device, tensor.Bytes(req.Bytes), req.Duration.AsDuration()
 	switch {
@@ -217,7 +219,7 @@ func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.S
 		until = time.Now().Add(d)
 	}
 	had := l.bytes(device)
-	if want <= had { // asked before: the time is the new one
+	if want <= had { // the loan already covers the request, so only the expiry changes
 		l.set(device, &loan{had, until})
 		return nil
 	}
@@ -237,7 +239,7 @@ func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.S
 		return status.Errorf(codes.ResourceExhausted, "device %s of node %s has %v for distorch, of which it can lend %v at most: %v are free and %v of blocks can be offloaded; asked %v",
 			device, l.node, limit, free+can, free, can, want)
 	}
-	// From now on no stage that is loaded takes it.
+	// Record the loan first, so that stages that load from now on leave the memory free.
 	l.set(device, &loan{want, until})
 	var errs []error
 	for i, t := range tenants {
@@ -262,7 +264,7 @@ func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.S
 	return nil
 }
 
-// restore takes a loan back.
+// restore moves the tenants' blocks back to the device and ends the loan.
 func (l *lender) restore(ctx context.Context, device string, tenants []lent, rows []*pb.LentStage) error {
 	for i, t := range tenants {
 		was := t.Streamed()
@@ -278,7 +280,7 @@ func (l *lender) restore(ctx context.Context, device string, tenants []lent, row
 	return nil
 }
 
-// run takes back what is due until ctx ends.
+// run restores each loan when it expires, until ctx ends.
 func (l *lender) run(ctx context.Context) {
 	timer := time.NewTimer(time.Hour)
 	defer timer.Stop()
@@ -304,7 +306,7 @@ func (l *lender) run(ctx context.Context) {
 	}
 }
 
-// due is the loan that ends first.
+// due returns the loan that expires first. at is zero if no loan has an expiry.
 func (l *lender) due() (device string, at time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -316,7 +318,7 @@ func (l *lender) due() (device string, at time.Time) {
 	return device, at
 }
 
-// postpone tries again later, unless the loan is another one by now.
+// postpone schedules a retry of a failed restore, unless the loan's expiry has changed meanwhile.
 func (l *lender) postpone(device string, was time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -325,7 +327,7 @@ func (l *lender) postpone(device string, was time.Time) {
 	}
 }
 
-// Lend leaves memory of a device to other programs, or takes it back.
+// Lend frees device memory for other programs, or reclaims it.
 func (s *Server) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendResponse, error) {
 	if _, err := s.authorize(ctx, roleCoordinator, "request a memory loan"); err != nil {
 		return nil, err
@@ -352,7 +354,7 @@ func (s *Server) UnusedLoan(device string) tensor.Bytes {
 	return s.lender.cfg.Unused(device, lent)
 }
 
-// tenants are the stages on a device, which do not end before they are released.
+// tenants returns the single-device stages on a device. Each stays open until the caller calls its release.
 func (s *Server) tenants(device string) []lent {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -24,27 +24,27 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// card is a device of which only the account is real.
-type card struct {
+// fakeGPU is a device that implements only its memory account.
+type fakeGPU struct {
 	engine.Session
 	account *engine.Account
 	unified bool
 }
 
-func (c *card) Device() engine.Device { return engine.Device{ID: "sim:0", Unified: c.unified} }
+func (c *fakeGPU) Device() engine.Device { return engine.Device{ID: "sim:0", Unified: c.unified} }
 
-func (c *card) Account() (used, peak, limit tensor.Bytes) { return c.account.Use() }
+func (c *fakeGPU) Account() (used, peak, limit tensor.Bytes) { return c.account.Use() }
 
-// blocks is a stage of blocks of a gigabyte.
+// blocks is a fake stage whose blocks have 1 GB each.
 type blocks struct {
-	card           *card
+	fakeGPU        *fakeGPU
 	resident, away tensor.Bytes
 	mu             sync.Mutex
 	fail           error // guarded by mu
 	calls          []string
 }
 
-// fails makes what follows fail, or work again.
+// fails makes later calls return err. A nil err makes them succeed again.
 func (b *blocks) fails(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -62,7 +62,7 @@ func (b *blocks) Lend(_ context.Context, n tensor.Bytes) (freed tensor.Bytes, er
 	defer b.mu.Unlock()
 	b.calls = append(b.calls, fmt.Sprintf("lend %v", n))
 	for freed < n && b.resident > 0 && b.fail == nil {
-		b.card.account.Give(giga)
+		b.fakeGPU.account.Give(giga)
 		b.resident, b.away, freed = b.resident-1, b.away+1, freed+giga
 	}
 	return freed, b.fail
@@ -75,18 +75,18 @@ func (b *blocks) Restore(context.Context) error {
 	if b.fail != nil {
 		return b.fail
 	}
-	if err := b.card.account.Take(b.away * giga); err != nil {
+	if err := b.fakeGPU.account.Take(b.away * giga); err != nil {
 		return err
 	}
 	b.resident, b.away = b.resident+b.away, 0
 	return nil
 }
 
-// lendFixture is two stages, of 4 and 2 GB, on a card of 10 GB.
-func lendFixture(t *testing.T) (*lender, *card, []*blocks) {
+// lendFixture returns two stages of 4 GB and 2 GB on a GPU of 10 GB.
+func lendFixture(t *testing.T) (*lender, *fakeGPU, []*blocks) {
 	t.Helper()
-	c := &card{account: engine.NewAccount(10*giga, "")}
-	all := []*blocks{{card: c, resident: 4}, {card: c, resident: 2}}
+	c := &fakeGPU{account: engine.NewAccount(10*giga, "")}
+	all := []*blocks{{fakeGPU: c, resident: 4}, {fakeGPU: c, resident: 2}}
 	if err := c.account.Take(6 * giga); err != nil {
 		t.Fatal(err)
 	}
@@ -156,10 +156,10 @@ func TestLendAndRestore(t *testing.T) {
 		req  *pb.LendRequest
 		want *pb.LendResponse
 	}{
-		// 4 GB are free as it is: nothing moves, but no stage may take them.
+		// 4 GB are already free, so nothing moves, but the loan reserves the memory.
 		{ask(3 * giga), &pb.LendResponse{LentBytes: 3e9, FreeBytes: 4e9, Stages: []*pb.LentStage{row(0, 0, 0, 0.75, 0.75), row(1, 0, 0, 0.75, 0.75)}}},
 		{ask(7 * giga), &pb.LendResponse{LentBytes: 7e9, FreeBytes: 7e9, Stages: []*pb.LentStage{row(0, 3*giga, 3*giga, 0.75, 1.5), row(1, 0, 0, 0.75, 0.75)}}},
-		// The same again, and less, move nothing.
+		// Repeating the request, or asking for less, moves nothing.
 		{ask(7 * giga), &pb.LendResponse{LentBytes: 7e9, FreeBytes: 7e9, Stages: []*pb.LentStage{row(0, 0, 3*giga, 1.5, 1.5), row(1, 0, 0, 0.75, 0.75)}}},
 		{ask(5 * giga), &pb.LendResponse{LentBytes: 7e9, FreeBytes: 7e9, Stages: []*pb.LentStage{row(0, 0, 3*giga, 1.5, 1.5), row(1, 0, 0, 0.75, 0.75)}}},
 		{ask(9 * giga), &pb.LendResponse{LentBytes: 9e9, FreeBytes: 9e9, Stages: []*pb.LentStage{row(0, giga, 4*giga, 1.5, 2), row(1, giga, giga, 0.75, 0.75)}}},
@@ -187,7 +187,7 @@ func TestLendRefusals(t *testing.T) {
 	long.Duration = durationpb.New(100 * 24 * time.Hour)
 	for name, tc := range map[string]struct {
 		req   *pb.LendRequest
-		edit  func(*card, []*blocks)
+		edit  func(*fakeGPU, []*blocks)
 		code  codes.Code
 		words string
 	}{
@@ -198,9 +198,9 @@ func TestLendRefusals(t *testing.T) {
 			ask(11 * giga), nil, codes.ResourceExhausted,
 			"device sim:0 of node den has 10.0 GB for distorch, of which it can lend 10.0 GB at most: 4.0 GB are free and 6.0 GB of blocks can be offloaded; asked 11.0 GB",
 		},
-		"computes in RAM": {ask(giga), func(c *card, _ []*blocks) { c.unified = true }, codes.FailedPrecondition, "agent.memory says how much"},
+		"computes in RAM": {ask(giga), func(c *fakeGPU, _ []*blocks) { c.unified = true }, codes.FailedPrecondition, "agent.memory says how much"},
 		"RAM is full": {
-			ask(9 * giga), func(_ *card, b []*blocks) { b[0].fail = errors.New("memory for block 3: host") }, codes.ResourceExhausted,
+			ask(9 * giga), func(_ *fakeGPU, b []*blocks) { b[0].fail = errors.New("memory for block 3: host") }, codes.ResourceExhausted,
 			"6.0 GB of 9.0 GB are free, 3.0 GB more could not be freed: memory for block 3: host",
 		},
 	} {
@@ -217,7 +217,7 @@ func TestLendRefusals(t *testing.T) {
 	if _, err := l.handle(t.Context(), ask(8*giga)); err != nil {
 		t.Fatal(err)
 	}
-	if err := c.account.Take(7 * giga); err != nil { // by somebody of ours
+	if err := c.account.Take(7 * giga); err != nil { // another user of the agent's account takes the memory
 		t.Fatal(err)
 	}
 	_, err := l.handle(t.Context(), &pb.LendRequest{Device: "sim:0", Restore: true})
@@ -226,7 +226,7 @@ func TestLendRefusals(t *testing.T) {
 	}
 }
 
-func TestLentMemoryIsTakenBackInTime(t *testing.T) {
+func TestLoanExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _, all := lendFixture(t)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -239,14 +239,14 @@ func TestLentMemoryIsTakenBackInTime(t *testing.T) {
 			t.Fatal(res, err)
 		}
 		after := func(d time.Duration) tensor.Bytes {
-			<-time.After(d) // of the bubble's clock
+			<-time.After(d) // on synctest's virtual clock
 			synctest.Wait()
 			return all[0].away
 		}
 		if n := after(10*time.Minute - time.Second); n != 3 {
 			t.Errorf("taken back early: %d blocks are away", n)
 		}
-		// The same request again lends for longer.
+		// Repeating the request extends the loan.
 		if _, err := l.handle(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}

@@ -8,15 +8,15 @@ import (
 	"slices"
 )
 
-// Queue is how many forwards wait for a stage to compute them.
+// Queue is the number of forwards that are waiting for a stage.
 type Queue struct {
 	Deployment string
 	Stage      int
 	Waiting    int
 }
 
-// Queues are those of all stages that are served, in order. Of two plans of a
-// deployment, while one takes the place of the other, they are added.
+// Queues returns the queues of all hosted stages, sorted by deployment and stage. While a
+// deployment changes plans, the queues of both plans are added together.
 func (s *Server) Queues() []Queue {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -31,11 +31,11 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Config of a Server. Log may be nil.
+// Config configures a Server. Log may be nil.
 type Config struct {
 	Transport *transport.Host
 	Hello     *pb.Hello // this agent: node, incarnation, protocol, op set
-	// PeerFrom names the caller of an RPC by its certificate.
+	// PeerFrom identifies the caller of an RPC by its certificate.
 	PeerFrom func(ctx context.Context) (node, role string, err error)
 	Facts    Facts
 	Log      *slog.Logger
@@ -50,13 +50,14 @@ type Config struct {
 	// Timed is called after each forward of the plan's size, also with offloaded blocks. It may be
 	// nil and must not block.
 	Timed func(Forward)
-	// Link measures the link to a node; nil refuses to.
+	// Link measures the link to a node. If it is nil, such requests are refused.
 	Link func(ctx context.Context, peer string) (*pb.PeerLink, error)
-	// Members answers those that lead a stage with a part of this agent; nil refuses to.
+	// Members serves the leaders of parallel stages in which this agent is a member. If it is nil,
+	// such requests are refused.
 	Members Members
-	// Donor gives memory to stages of other nodes; nil refuses to.
+	// Donor provides RAM for the stages of other nodes. If it is nil, such requests are refused.
 	Donor Donor
-	// Lending says which devices there are to lend of; without it nothing is lent.
+	// Lending gives access to the devices whose memory can be lent. The zero value disables lending.
 	Lending Lending
 	// Usage returns the node's memory accounts. It may be nil and must not block.
 	Usage func() *pb.NodeUsage
@@ -64,7 +65,8 @@ type Config struct {
 
 // Members serves the sessions that leaders of process groups open with this node.
 type Members interface {
-	// Need is what those parts take of a session's device, and all of them of RAM.
+	// Need returns the memory that this node's members need on a session's device, and the RAM that
+	// all of them need.
 	Need(session engine.Session) (device, host tensor.Bytes)
 	Serve(stream pb.StageService_MeetServer, node string) error
 }
@@ -74,15 +76,15 @@ type Donor interface {
 	Serve(stream pb.StageService_DonateServer, node string) error
 }
 
-// Facts go into a stage's statistics.
+// Facts describes the agent's process for a stage's statistics.
 type Facts struct {
 	NodeName string
 	PID      int64
-	// Memory is the process's peak resident bytes (0 where it is not known).
+	// Memory returns the process's peak resident bytes, or 0 if they are unknown.
 	Memory func() uint64
 }
 
-// Roles that may call.
+// Roles of callers.
 const (
 	roleCoordinator = "coordinator"
 	roleAgent       = "agent"
@@ -108,10 +110,10 @@ type Server struct {
 
 	mu     sync.Mutex
 	hosted map[key]*Hosted
-	pairs  map[[2]string]*pair // by plans' pair and device
+	pairs  map[[2]string]*pair // by Plan.Pair and device
 }
 
-// New checks the configuration.
+// New validates the configuration and returns a Server.
 func New(cfg Config) (*Server, error) {
 	if cfg.Transport == nil || cfg.Hello == nil || cfg.PeerFrom == nil {
 		return nil, errors.New("serve: transport, hello and peer lookup are all needed")
@@ -129,7 +131,7 @@ func New(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// Run hands what arrives to the stages until ctx ends.
+// Run dispatches received inputs to their stages and restores expired loans, until ctx ends.
 func (s *Server) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -163,7 +165,7 @@ func (s *Server) authorize(ctx context.Context, want, action string) (node strin
 	return node, nil
 }
 
-// find answers an attach request with the stage it names, or says why not.
+// find returns the stage that an attach request names, or a gRPC error with the reason.
 func (s *Server) find(req *pb.AttachRequest) (*Hosted, error) {
 	h := req.GetHello()
 	own := s.cfg.Hello
@@ -225,7 +227,7 @@ func (s *Server) MeasureLink(ctx context.Context, req *pb.MeasureLinkRequest) (*
 	return l, nil
 }
 
-// Stats says what the stages of a deployment did.
+// Stats returns the statistics of a deployment's stages on this node.
 func (s *Server) Stats(ctx context.Context, req *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 	if _, err := s.authorize(ctx, roleCoordinator, "read statistics"); err != nil {
 		return nil, err
@@ -251,7 +253,7 @@ func (s *Server) Stats(ctx context.Context, req *pb.StageStatsRequest) (*pb.Stag
 	return res, nil
 }
 
-// Uses says whether a stage runs in a session.
+// Uses reports whether any hosted stage computes in an engine session.
 func (s *Server) Uses(session engine.Session) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -274,7 +276,7 @@ func (s *Server) PlannedMemory(session engine.Session) tensor.Bytes {
 func (s *Server) needs(session engine.Session) (device, host tensor.Bytes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	turns := map[*pair]map[string]tensor.Bytes{} // of each deployment
+	turns := map[*pair]map[string]tensor.Bytes{} // device memory by pair and deployment
 	for _, h := range s.hosted {
 		n := h.stage.Need()
 		if n.Device += h.stage.Kept(); h.shared != nil {
@@ -312,14 +314,14 @@ func largest(all map[string]tensor.Bytes) (n tensor.Bytes) {
 	return n
 }
 
-// Empty says whether no stage is hosted.
+// Empty reports whether no stage is hosted.
 func (s *Server) Empty() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.hosted) == 0
 }
 
-// Running says whether a stage has an open run.
+// Running reports whether any stage has an open run.
 func (s *Server) Running() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -334,7 +336,7 @@ func (s *Server) Running() bool {
 	return false
 }
 
-// Donate is the session of another agent's stage with this node's memory.
+// Donate serves a session in which another agent's stage offloads blocks to this node's RAM.
 func (s *Server) Donate(stream pb.StageService_DonateServer) error {
 	node, err := s.authorize(stream.Context(), roleAgent, "claim donor memory")
 	if err != nil {
@@ -346,7 +348,7 @@ func (s *Server) Donate(stream pb.StageService_DonateServer) error {
 	return s.cfg.Donor.Serve(stream, node)
 }
 
-// Meet is the session of a stage's first member with another one, here.
+// Meet serves a session between the leader of a parallel stage and a member on this node.
 func (s *Server) Meet(stream pb.StageService_MeetServer) error {
 	node, err := s.authorize(stream.Context(), roleAgent, "join a process group")
 	if err != nil {
@@ -358,7 +360,7 @@ func (s *Server) Meet(stream pb.StageService_MeetServer) error {
 	return s.cfg.Members.Serve(stream, node)
 }
 
-// Drive is the session of an endpoint with one stage.
+// Drive serves an endpoint's drive session with one stage.
 func (s *Server) Drive(stream pb.StageService_DriveServer) error {
 	node, err := s.authorize(stream.Context(), roleCoordinator, "run forwards")
 	if err != nil {

@@ -15,16 +15,17 @@ import (
 
 // Shared is the leader's view of a sequence-parallel or tensor-parallel stage.
 type Shared interface {
-	// Stage has this device's part, and the regions of the whole.
+	// Stage returns this device's part of the stage, which also holds the input and output regions
+	// of the whole stage.
 	Stage() *stage.Stage
 	Begin(ctx context.Context, dims graph.Dims) (Run, error)
-	Memory() tensor.Bytes // that this part takes beside its stage
-	// Members says what each one did.
+	Memory() tensor.Bytes // that this part needs in addition to its Stage
+	// Members returns the statistics of each member.
 	Members() []*pb.MemberStats
 	Close()
 }
 
-// Run is a stage at the dimensions of one request.
+// Run is a stage that is specialised for the dimensions of one request.
 type Run interface {
 	Program() *graph.Program
 	InputBytes() tensor.Bytes
@@ -38,7 +39,7 @@ func (s *Server) HostShared(plan *pb.Plan, index int, g Shared, session engine.S
 	return s.host(plan, index, g.Stage(), g, session)
 }
 
-// newRun begins a run of the stage, by all of its devices.
+// newRun begins a run on all of the stage's devices.
 func (h *Hosted) newRun(ctx context.Context, req *pb.BeginStageRun) (Run, error) {
 	if req.Recording != nil {
 		return h.newRecordedRun(ctx, req.Recording)
@@ -70,7 +71,7 @@ func (h *Hosted) newRecordedRun(ctx context.Context, recorded *pb.Recording) (Ru
 	return r, nil
 }
 
-// uses says whether the stage computes in a session.
+// uses reports whether the stage computes in an engine session.
 func (h *Hosted) uses(session engine.Session) bool {
 	several, ok := h.shared.(interface{ Uses(engine.Session) bool })
 	return h.session == session || ok && several.Uses(session)
@@ -84,16 +85,16 @@ func (h *Hosted) groupHostMemory() tensor.Bytes {
 	return 0
 }
 
-// without are the members that had no part in a forward.
-func without(res stage.Result) (out []uint32) {
+// absentMembers returns the indices of the members that did not take part in a forward.
+func absentMembers(res stage.Result) (out []uint32) {
 	for _, k := range res.Without {
 		out = append(out, uint32(k))
 	}
 	return out
 }
 
-// lost are the nodes that a forward was done without in the end.
-func lost(res stage.Result) (out []*pb.LostMember) {
+// lostMembers returns the nodes that were lost during a forward, which finished without them.
+func lostMembers(res stage.Result) (out []*pb.LostMember) {
 	for _, l := range res.Lost {
 		out = append(out, &pb.LostMember{Node: l.Node, Why: l.Why})
 	}

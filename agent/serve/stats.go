@@ -16,7 +16,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// stats says what the stage did since it was loaded.
+// stats returns the stage's statistics since it was loaded.
 func (h *Hosted) stats(runID string) *pb.StageStats {
 	facts, st := h.server.cfg.Facts, h.plan.Stages[h.key.stage]
 	used, peak, _ := h.session.Account()
@@ -62,8 +62,9 @@ type feedbackEvent struct {
 	run   uint64
 }
 
-// feedback is what the device has learned. It tells an event once, to whoever asks first; the
-// stage repeats that until another run begins, so that this one's end has it.
+// feedback returns the device's correction factor. The callback reports each event only once, to
+// its first caller. The stage therefore repeats the event until another run begins, so that the
+// statistics at the end of this run include it.
 func (h *Hosted) feedback(device, kernels string) *pb.Feedback {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -78,14 +79,14 @@ func (h *Hosted) feedback(device, kernels string) *pb.Feedback {
 	}
 	switch {
 	case f.GetEvent() != "":
-		h.news = feedbackEvent{f.Event, h.begun}
-	case f != nil && h.news.run == h.begun:
-		f.Event = h.news.event
+		h.lastEvent = feedbackEvent{f.Event, h.begun}
+	case f != nil && h.lastEvent.run == h.begun:
+		f.Event = h.lastEvent.event
 	}
 	return f
 }
 
-// tierKind is a tier's kind in the record.
+// tierKind converts a kind of memory tier to its protobuf value.
 func tierKind(k offload.Kind) pb.BlockTier_Kind {
 	switch k {
 	case offload.Device:
@@ -102,7 +103,7 @@ func tierKind(k offload.Kind) pb.BlockTier_Kind {
 	return pb.BlockTier_KIND_UNSPECIFIED
 }
 
-// tierStats adds where the stage's weights rest and what came from there.
+// tierStats adds the weights that each memory tier holds, and the transfers from that tier.
 func (h *Hosted) tierStats(s *pb.StageStats) {
 	resting, traffic := h.stage.Resting(), h.stage.Traffic()
 	for _, k := range offload.Kinds() {
@@ -118,7 +119,7 @@ func (h *Hosted) tierStats(s *pb.StageStats) {
 	s.Stall = durationpb.New(traffic.Total().Stall)
 }
 
-// where are the devices and nodes of a tier, as the plan has them.
+// where returns the names of a tier's devices or nodes, from the plan.
 func (h *Hosted) where(kind pb.BlockTier_Kind) string {
 	st := h.plan.Stages[h.key.stage]
 	if kind == pb.BlockTier_DEVICE {

@@ -19,7 +19,8 @@ import (
 // switchable is a stage that can release its device to another.
 type switchable interface {
 	Yield(ctx context.Context) error
-	// Resume says how long it took; nothing where the stage had the device.
+	// Resume takes the device back and returns how long that took. It returns 0 if the stage
+	// already had the device.
 	Resume(ctx context.Context, free tensor.Bytes) (time.Duration, error)
 }
 
@@ -27,8 +28,8 @@ type switchable interface {
 type pairStage struct {
 	switchable
 	deployment string // id
-	first      bool   // of the model that an image starts with
-	byTurns    bool   // it was placed in memory that the other model has too
+	first      bool   // belongs to the model that runs first for an image
+	byTurns    bool   // was placed in memory that the other model also uses
 }
 
 // pair holds the stages of a model pair on one device. If both models do not fit, they take turns.
@@ -39,10 +40,10 @@ type pair struct {
 
 	mu     sync.Mutex
 	stages []*pairStage
-	runs   int // open on any of them
+	runs   int // open runs on all of the stages
 }
 
-// pairOf is the pair of a plan on a device; nil for a plan of one model.
+// pairOf returns the pair for a plan and a device, or nil if the plan's model is not in a pair.
 func (s *Server) pairOf(p *pb.Plan, device string) *pair {
 	if p.Pair == "" {
 		return nil
@@ -89,7 +90,8 @@ func (s *Server) AlternatesWithFirst(p *pb.Plan, device string) bool {
 	return slices.ContainsFunc(x.stages, func(o *pairStage) bool { return o.first && (o.byTurns || p.ByTurns) })
 }
 
-// hold takes the turn until release is called.
+// hold locks p.turn until release is called. It locks exclusively, and returns alone as true, if
+// the models take turns.
 func (p *pair) hold(byTurns func() bool) (release func(), alone bool) {
 	for {
 		if alone = byTurns(); alone {
@@ -99,14 +101,15 @@ func (p *pair) hold(byTurns func() bool) (release func(), alone bool) {
 			p.turn.RLock()
 			release = p.turn.RUnlock
 		}
-		if alone == byTurns() { // else a stage came or went meanwhile
+		if alone == byTurns() { // otherwise a stage joined or left while waiting for the lock
 			return release, alone
 		}
 		release()
 	}
 }
 
-// byTurns says whether the device has no room for both models, with what is loaded.
+// byTurns reports whether the models must take turns because both do not fit on the device. It
+// considers the hosted stages and the loading ones.
 func (p *pair) byTurns(loading ...*pairStage) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -115,7 +118,7 @@ func (p *pair) byTurns(loading ...*pairStage) bool {
 		slices.ContainsFunc(all, func(x *pairStage) bool { return x.deployment != all[0].deployment })
 }
 
-// yield has the stages of other deployments leave the device. The turn is held.
+// yield makes the stages of all other deployments release the device. The caller holds p.turn.
 func (p *pair) yield(ctx context.Context, deployment string) error {
 	p.mu.Lock()
 	all := slices.Clone(p.stages)
@@ -134,8 +137,7 @@ func (p *pair) yield(ctx context.Context, deployment string) error {
 // errGone is the error of a stage that is being freed.
 var errGone = errors.New("the stage is being freed")
 
-// take gives a stage the device until end is called, and says how long its weights
-// took to come back.
+// take gives a stage the device until end is called. It returns how long restoring the stage's weights took.
 func (p *pair) take(ctx context.Context, x *pairStage, free tensor.Bytes) (end func(), took time.Duration, err error) {
 	end, alone := p.hold(func() bool { return p.byTurns() })
 	switch {
@@ -182,7 +184,7 @@ func (p *pair) join(x *pairStage) {
 	p.stages = append(p.stages, x)
 }
 
-// leave ends what the others ask of a stage.
+// leave removes a stage from the pair. It waits for the turn, so no other stage can make x yield afterwards.
 func (p *pair) leave(x *pairStage) {
 	p.turn.Lock()
 	defer p.turn.Unlock()
@@ -191,7 +193,7 @@ func (p *pair) leave(x *pairStage) {
 	p.stages = slices.DeleteFunc(p.stages, func(y *pairStage) bool { return y == x })
 }
 
-// count adds runs that are open, and says whether there are none.
+// count adds n to the number of open runs, and reports whether none is open.
 func (p *pair) count(n int) (idle bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -214,26 +216,26 @@ func (h *Hosted) take(ctx context.Context) (end func(), err error) {
 	return end, err
 }
 
-// begin counts a run and takes the device for it in the background: all stages of a
-// pipeline do so at once, not one after another as forwards reach them.
+// begin counts a new run and acquires the device for it in the background. All stages of a pipeline
+// therefore switch models at the same time, instead of one by one as the forward reaches them.
 func (h *Hosted) begin(ctx context.Context) {
 	if h.pair == nil {
 		return
 	}
 	h.pair.count(1)
 	h.wg.Go(func() {
-		if end, err := h.take(context.WithoutCancel(ctx)); err == nil { // a forward tells of an error
+		if end, err := h.take(context.WithoutCancel(ctx)); err == nil { // the next forward reports any error
 			end()
 		}
 	})
 }
 
-// ended counts a run that is over.
+// ended counts a finished run. After the pair's last run, the first model gets the device back.
 func (h *Hosted) ended() {
 	if h.pair != nil && h.pair.count(-1) {
 		h.wg.Go(func() { h.pair.restoreFirst(context.Background(), h.lent()) })
 	}
 }
 
-// lent is what is to stay free of the stage's device.
+// lent returns the lent memory that must stay free on the stage's device.
 func (h *Hosted) lent() tensor.Bytes { return h.server.UnusedLoan(h.plan.Stages[h.key.stage].Device) }

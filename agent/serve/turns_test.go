@@ -19,21 +19,21 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// place is a device with room for one stage.
-type place struct {
+// oneStageDevice is a device with enough memory for only one stage.
+type oneStageDevice struct {
 	mu    sync.Mutex
 	has   string
 	moves []string
 }
 
-// lodger is a stage that computes there.
-type lodger struct {
-	*place
+// fakeStage is a stage that computes on a oneStageDevice.
+type fakeStage struct {
+	*oneStageDevice
 	name string
 	fail error
 }
 
-func (l *lodger) Yield(context.Context) error {
+func (l *fakeStage) Yield(context.Context) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.has == l.name {
@@ -43,7 +43,7 @@ func (l *lodger) Yield(context.Context) error {
 	return l.fail
 }
 
-func (l *lodger) Resume(context.Context, tensor.Bytes) (time.Duration, error) {
+func (l *fakeStage) Resume(context.Context, tensor.Bytes) (time.Duration, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch l.has {
@@ -57,17 +57,17 @@ func (l *lodger) Resume(context.Context, tensor.Bytes) (time.Duration, error) {
 	return 0, errors.New(l.has + " has the device")
 }
 
-// couple are both models of a pair on one device, the first of which has it.
-func couple(byTurns bool) (p *pair, high, low *pairStage, at *place) {
-	at = &place{has: "high"}
-	high = &pairStage{switchable: &lodger{place: at, name: "high"}, deployment: "h", first: true}
-	low = &pairStage{switchable: &lodger{place: at, name: "low"}, deployment: "l", byTurns: byTurns}
+// newTestPair returns both models of a pair on one device. The first model has the device.
+func newTestPair(byTurns bool) (p *pair, high, low *pairStage, at *oneStageDevice) {
+	at = &oneStageDevice{has: "high"}
+	high = &pairStage{switchable: &fakeStage{oneStageDevice: at, name: "high"}, deployment: "h", first: true}
+	low = &pairStage{switchable: &fakeStage{oneStageDevice: at, name: "low"}, deployment: "l", byTurns: byTurns}
 	return &pair{stages: []*pairStage{high, low}}, high, low, at
 }
 
-// Forwards of both models, however many, never have the device at one time.
+// Concurrent forwards of the two models never have the device at the same time.
 func TestOneModelAtATime(t *testing.T) {
-	p, high, low, at := couple(true)
+	p, high, low, at := newTestPair(true)
 	var wg sync.WaitGroup
 	for i := range 40 {
 		x := []*pairStage{high, low}[i%2]
@@ -78,7 +78,7 @@ func TestOneModelAtATime(t *testing.T) {
 				return
 			}
 			defer end()
-			if name := x.switchable.(*lodger).name; at.has != name {
+			if name := x.switchable.(*fakeStage).name; at.has != name {
 				t.Errorf("%s computes where %s is", name, at.has)
 			}
 		})
@@ -86,10 +86,10 @@ func TestOneModelAtATime(t *testing.T) {
 	wg.Wait()
 }
 
-// With room for both nobody waits for the other and nothing moves.
-func TestRoomForBoth(t *testing.T) {
-	p, high, low, at := couple(false)
-	low.switchable = &lodger{place: &place{has: "low"}, name: "low"}
+// If both models fit, neither waits for the other and no weights move.
+func TestBothModelsFit(t *testing.T) {
+	p, high, low, at := newTestPair(false)
+	low.switchable = &fakeStage{oneStageDevice: &oneStageDevice{has: "low"}, name: "low"}
 	a, _, errA := p.take(t.Context(), high, 0)
 	b, _, errB := p.take(t.Context(), low, 0)
 	if errA != nil || errB != nil || len(at.moves) > 0 {
@@ -99,9 +99,9 @@ func TestRoomForBoth(t *testing.T) {
 	b()
 }
 
-// When nobody makes a picture, the model that the next one begins with comes back.
+// When no run is open, the model that starts the next image gets the device back.
 func TestFirstModelComesBack(t *testing.T) {
-	p, _, low, at := couple(true)
+	p, _, low, at := newTestPair(true)
 	p.count(1)
 	end, took, err := p.take(t.Context(), low, 0)
 	if err != nil || took == 0 {
@@ -121,12 +121,12 @@ func TestFirstModelComesBack(t *testing.T) {
 }
 
 func TestTurnsThatFail(t *testing.T) {
-	p, high, low, _ := couple(true)
-	high.switchable.(*lodger).fail = errors.New("the driver is gone")
+	p, high, low, _ := newTestPair(true)
+	high.switchable.(*fakeStage).fail = errors.New("the driver is gone")
 	if _, _, err := p.take(t.Context(), low, 0); err == nil || !strings.Contains(err.Error(), "the driver is gone") {
 		t.Errorf("error %v", err)
 	}
-	high.switchable.(*lodger).fail = nil
+	high.switchable.(*fakeStage).fail = nil
 	end, _, err := p.take(t.Context(), low, 0)
 	if err != nil {
 		t.Fatalf("the failure left the turn taken: %v", err)
@@ -138,7 +138,7 @@ func TestTurnsThatFail(t *testing.T) {
 	}
 }
 
-// Who loads a stage has the device until the end; then the first model does.
+// A loading stage has the device until it has loaded. Then the first model gets it back.
 func TestLoadingTakesATurn(t *testing.T) {
 	s := &Server{pairs: map[[2]string]*pair{}, lender: newLender(Lending{}, "", nil, nil)}
 	end, err := s.Turn(t.Context(), &pb.Plan{}, "gpu")
@@ -146,7 +146,7 @@ func TestLoadingTakesATurn(t *testing.T) {
 		t.Fatal(err)
 	}
 	end()
-	p, high, low, at := couple(true)
+	p, high, low, at := newTestPair(true)
 	p.stages = []*pairStage{high}
 	s.pairs[[2]string{"wan", "gpu"}] = p
 	end, err = s.Turn(t.Context(), &pb.Plan{Pair: "wan", DeploymentId: "l", ByTurns: true}, "gpu")
@@ -169,14 +169,14 @@ func TestLoadingTakesATurn(t *testing.T) {
 	p.turn.RUnlock()
 	end()
 	p.leave(low)
-	high.byTurns = true // as after a restart: it was placed in the other one's memory, and came first
+	high.byTurns = true // as after a restart: it was placed in the other model's memory, and loaded first
 	if end, err = s.Turn(t.Context(), &pb.Plan{Pair: "wan", DeploymentId: "l"}, "gpu"); err != nil || at.has != "" {
 		t.Fatalf("%q has the device that the other model is loaded to: %v", at.has, err)
 	}
 	end()
 }
 
-// listener is an endpoint's stream.
+// listener is a fake of an endpoint's stream.
 type listener struct {
 	pb.StageService_DriveServer
 	hear func(string)
@@ -187,16 +187,16 @@ func (l listener) Send(e *pb.StageEvent) error {
 	return nil
 }
 
-// The endpoint hears why a stage does not get its device before the agent does, which may
-// free the stage and end the session.
+// If a stage cannot get its device, the endpoint gets the error before the agent does, because the
+// agent may free the stage and end the session.
 func TestFaultOfATurn(t *testing.T) {
 	h := &Hosted{slots: []*slot{{}}, jobs: make(chan *job, 1), core: stagecore.New(1, 1), runs: map[uint64]*run{1: {number: 1}}}
 	h.driver = &driver{ctx: t.Context(), runs: map[[16]byte]*run{{}: h.runs[1]}}
 	h.runs[1].driver = h.driver
 	var heard []string
 	hear := func(s string) { heard = append(heard, s) }
-	p, high, low, _ := couple(true)
-	high.switchable.(*lodger).fail = errors.New("the driver is gone")
+	p, high, low, _ := newTestPair(true)
+	high.switchable.(*fakeStage).fail = errors.New("the driver is gone")
 	h.pair, h.pairStage, h.key.stage, h.previous = p, low, 1, "a"
 	h.plan = &pb.Plan{Stages: []*pb.Stage{{}, {}}}
 	h.server = &Server{log: slog.New(slog.DiscardHandler), lender: newLender(Lending{}, "", nil, nil)}

@@ -20,23 +20,23 @@ import (
 type Forward struct {
 	Plan     *pb.Plan
 	Stage    int
-	Member   *pb.Member    // that computed a share of the tokens; nil: the stage is one device's
-	Elements uint64        // of the largest activation that a block hands on
-	Compute  time.Duration // without anything kept from earlier steps, and for the planned share
+	Member   *pb.Member    // the member that computed a share of the tokens; nil for a single-device stage
+	Elements uint64        // in the largest activation that a block passes on
+	Compute  time.Duration // scaled to the planned share of the work, without savings from the step cache
 }
 
 // usage counts open runs and loads, and detects overlapping computations.
 type usage struct {
-	mu      sync.Mutex
-	runs    tally
-	loads   tally
-	paused  bool
-	lending bool // device memory is lent to another program
-	all     busy // of what uses every device
-	devices map[engine.Session]*busy
-	changed chan struct{} // closed when a tally or lending changes; nil while nobody asks
-	working int           // computations and loads on all devices
-	rested  chan struct{} // closed when working is 0 again; nil while nobody asks
+	mu        sync.Mutex
+	runs      tally
+	loads     tally
+	paused    bool
+	lending   bool // device memory is lent to another program
+	all       busy // work that uses every device
+	devices   map[engine.Session]*busy
+	changed   chan struct{} // closed when a tally, lending or paused changes; nil without a waiter
+	working   int           // computations and loads on all devices
+	workEnded chan struct{} // closed when working returns to 0; nil without a waiter
 }
 
 // tally counts either runs or loads.
@@ -48,7 +48,7 @@ type busy struct {
 	begun   uint64
 }
 
-// enter counts a run that begins.
+// enter counts the start of a run.
 func (u *usage) enter() { u.add(&u.runs, 1) }
 
 func (u *usage) leave() { u.add(&u.runs, -1) }
@@ -96,18 +96,18 @@ func (u *usage) idle() (bool, <-chan struct{}) {
 	return u.runs.open+u.loads.open == 0 && !u.lending && !u.paused, u.changed
 }
 
-// busy says whether anything works, and closes the channel when nothing does.
+// busy implements Server.Working.
 func (u *usage) busy() (bool, <-chan struct{}) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.working > 0 && u.rested == nil {
-		u.rested = make(chan struct{})
+	if u.working > 0 && u.workEnded == nil {
+		u.workEnded = make(chan struct{})
 	}
-	return u.working > 0, u.rested
+	return u.working > 0, u.workEnded
 }
 
-// work begins a computation on a device, or on all for nil. What it returns
-// ends it and says whether it had the device for itself.
+// work records the start of a computation on a device, or on all devices if on is nil. end records
+// its end, and reports whether no other work overlapped with it on the device.
 func (u *usage) work(on engine.Session) (end func() (alone bool)) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -131,9 +131,9 @@ func (u *usage) work(on engine.Session) (end func() (alone bool)) {
 		if b.working--; b.working == 0 {
 			delete(u.devices, on) // A GPU that opens on demand has a new session each time.
 		}
-		if u.working--; u.working == 0 && u.rested != nil {
-			close(u.rested)
-			u.rested = nil
+		if u.working--; u.working == 0 && u.workEnded != nil {
+			close(u.workEnded)
+			u.workEnded = nil
 		}
 		if on == nil {
 			return first && b.begun == mark
@@ -185,30 +185,31 @@ func (s *Server) Occupy() (release func()) {
 	}
 }
 
-// activation returns the elements by which the stage's forecast chooses the device's rates.
+// activation returns the activation size, in elements, by which the stage's forecast selects the
+// device's rates.
 func (h *Hosted) activation() uint64 {
-	if t := h.stage.Table(); t != nil { // its state is opaque
+	if t := h.stage.Table(); t != nil { // a recorded model's state is opaque
 		return uint64(t.Activation)
 	}
 	return elements(h.stage.Program())
 }
 
-// elements of the largest tensor that a block hands on.
+// elements returns the number of elements in the largest tensor that a block passes on.
 func elements(p *graph.Program) uint64 {
-	most := int64(0)
+	maxElements := int64(0)
 	for _, r := range p.Runs {
 		for _, v := range r.State {
 			n := int64(1)
 			for _, x := range v.Shape {
 				n *= x
 			}
-			most = max(most, n)
+			maxElements = max(maxElements, n)
 		}
 	}
-	return uint64(most)
+	return uint64(maxElements)
 }
 
-// Open counts as an open run until it is released.
+// Open counts as an open run until release is called.
 func (s *Server) Open() (release func()) {
 	s.usage.enter()
 	return s.usage.leave
@@ -218,9 +219,9 @@ func (s *Server) Open() (release func()) {
 type Part struct {
 	Plan          *pb.Plan
 	Stage, Member int
-	Ran, Placed   *graph.Program // of the request, and of the plan's workload
-	Compute       time.Duration  // without waiting for others
-	Share         float64        // of the work that was forecast for it
+	Ran, Placed   *graph.Program // the programs for the request and for the plan's workload
+	Compute       time.Duration  // excludes waiting for other members
+	Share         float64        // the work done, as a fraction of the forecast work
 }
 
 // Work counts a follower's computation on a device. end takes the result, or nil after a failure.
@@ -268,9 +269,9 @@ func (s *Server) report(p *Part, activation uint64) {
 		s.cfg.Timed(f)
 	}
 	switch {
-	case len(st.Ranks) > 0: // its time is that of several devices
-	case f.Member != nil && (f.Member.BusySeconds == 0 || f.Member.Stored): // an island has no such forecast, and expanding takes as long for any share
-	case len(tiers) > 0: // it may have waited for blocks, which says nothing of the device
+	case len(st.Ranks) > 0: // tensor parallelism: the time is that of several devices
+	case f.Member != nil && (f.Member.BusySeconds == 0 || f.Member.Stored): // multi-node tensor parallelism has no such forecast, and dequantising does not scale with the share
+	case len(tiers) > 0: // the time may include waiting for offloaded blocks
 	case s.cfg.Taught != nil:
 		s.cfg.Taught(f)
 	}

@@ -68,8 +68,7 @@ func TestWorking(t *testing.T) {
 	}
 }
 
-// A computation is alone if none was there when it began and none began before
-// it ended.
+// A computation is alone if no other was running when it began, and none began before it ended.
 func TestAlone(t *testing.T) {
 	var u usage
 	if a := u.work(nil); !a() {
@@ -92,9 +91,9 @@ func TestAlone(t *testing.T) {
 	}
 }
 
-// A member's forward is held against the forecast for its planned share, where it had its device
-// for itself and nothing but computing took its time.
-func TestWhatMembersTeach(t *testing.T) {
+// A member's forward is compared with the forecast for its planned share, but only if it had the
+// device to itself and spent all of its time computing.
+func TestMemberForwardsCalibrate(t *testing.T) {
 	program := &graph.Program{Dims: graph.Dims{"tokens": 8}}
 	for name, c := range map[string]struct {
 		member *pb.Member
@@ -111,7 +110,7 @@ func TestWhatMembersTeach(t *testing.T) {
 	} {
 		var got Forward
 		s := &Server{cfg: Config{Taught: func(f Forward) { got = f }}}
-		release := s.Open() // which is no computation
+		release := s.Open() // an open run is not a computation
 		end := s.Work(nil)
 		if c.beside {
 			s.Work(nil)(nil)
@@ -125,8 +124,8 @@ func TestWhatMembersTeach(t *testing.T) {
 	}
 }
 
-// Cards of one node that share weights take their time together, which says nothing of one.
-func TestRanksTeachNothing(t *testing.T) {
+// The tensor-parallel GPUs of one node are timed together, so the time calibrates none of them.
+func TestTensorParallelForwardsDoNotCalibrate(t *testing.T) {
 	for ranks, want := range map[int]bool{0: true, 2: false} {
 		taught, program := false, &graph.Program{}
 		s := &Server{cfg: Config{Taught: func(Forward) { taught = true }}}
@@ -137,8 +136,8 @@ func TestRanksTeachNothing(t *testing.T) {
 	}
 }
 
-// A block table is forecast for its largest graph, so a smaller one says nothing about the device.
-func TestOnlyTheForecastRecordedGraphTeaches(t *testing.T) {
+// The forecast of a block table is for its largest graph, so a smaller graph cannot calibrate the device.
+func TestOnlyTheForecastRecordedGraphCalibrates(t *testing.T) {
 	program := func(rows int) *graph.Program {
 		p, err := graph.Specialise(recordedtest.Chain{File: strings.Repeat("a", 64), Rows: rows}.Table(t).Model(), nil, tensor.F32)
 		if err != nil {
