@@ -13,70 +13,71 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Stage is a range of blocks and how it runs them.
+// Stage is a consecutive range of a model's blocks that runs on one device, with the settings that
+// affect its memory. A forward is one pass of an input through the model.
 type Stage struct {
 	Program       *graph.Program // at the workload's dimensions
-	First, Blocks int            // over all runs
+	First, Blocks int            // block indices count across all runs of blocks
 	Head, Tail    bool
-	Stored        bool // weights rest as in the file and are packed for each use
-	Slots, Ring   int  // staging buffers for that, at least 1, and for what rests off the device; 0: 2
-	InFlight      int  // forwards at one time, at least 1
-	Own           bool // the device computes in memory of its own, beside RAM
+	Stored        bool // weights stay in the file's format and are packed for each use
+	Slots, Ring   int  // staging slots for packing (at least 1) and for offloaded weights (0 means 2)
+	InFlight      int  // concurrent forwards, at least 1
+	Own           bool // the device has dedicated memory, separate from RAM
 }
 
-// Launch is one execution of a segment, with what its weights take in each of the
-// forms that they pass through.
+// Launch is one execution of a segment, with the size of its weights in each of their formats.
 type Launch struct {
 	Segment   *graph.Segment
-	Rest      Kind         // where its weights rest; of head, tail and entries Device
-	File      tensor.Bytes // as in the file
-	Stored    tensor.Bytes // as they rest where they are not packed
-	Packed    tensor.Bytes // as the engine takes them; 0: it has none
-	Quantised bool         // Stored is another form than the file's
-	// Of its engine: what it computes in, the segment's arena included, and what it
-	// takes to pack weights. Who places does not know the engine's part, for which
-	// nodes keep their overhead.
+	Rest      Kind         // where its weights are kept; always Device for the head, the tail and entries
+	File      tensor.Bytes // size in the checkpoint
+	Stored    tensor.Bytes // size when kept unpacked
+	Packed    tensor.Bytes // size in the engine's layout; 0 if the segment has no weights
+	Quantised bool         // quantised on loading, so Stored differs from the file's format
+	// Scratch is the engine's working memory, including the segment's arena. Expansion is the
+	// engine's temporary memory for packing weights. The planner does not know the engine's share
+	// of these, which each node's overhead reserve covers.
 	Scratch, Expansion tensor.Bytes
 }
 
-// Footprint is the memory of a stage by its purpose.
+// Footprint is the memory of a stage, broken down by purpose.
 type Footprint struct {
-	Weights      tensor.Bytes // that rest on the device
-	RAM          tensor.Bytes // weights that rest in the node's RAM
-	Reading      tensor.Bytes // buffers in RAM while loading, given back before forwards run
+	Weights      tensor.Bytes // weights that are resident on the device
+	RAM          tensor.Bytes // weights that are offloaded to the node's RAM
+	Reading      tensor.Bytes // RAM buffers for loading, freed before forwards run
 	Staging      tensor.Bytes // slots on the device
-	Bounce       tensor.Bytes // buffers in RAM for what comes from a disk or another node
-	Scratch      tensor.Bytes // the largest of the stage's segments
-	Expansion    tensor.Bytes // the largest
+	Bounce       tensor.Bytes // RAM buffers for weights that come from disk or another node
+	Scratch      tensor.Bytes // the maximum over the stage's segments
+	Expansion    tensor.Bytes // the maximum over the stage's segments
 	State        tensor.Bytes // two buffers between segments
 	Travel       tensor.Bytes
 	Caches       tensor.Bytes // of a causal model; they are on the device even if its weights are offloaded
 	Regions      tensor.Bytes // input and output of each forward in flight, in RAM
 	Near         tensor.Bytes // the device's copies of one forward's input, output and conditioning
-	Constants    tensor.Bytes // of one run
-	Conditioning tensor.Bytes // of one run: a branch for each forward in flight, in RAM
+	Constants    tensor.Bytes // for one sampling run
+	Conditioning tensor.Bytes // for one sampling run: one guidance branch for each forward in flight, in RAM
 	stored, own  bool
 }
 
-// device is what is in use of the device while forwards run, beside weights.
+// device returns the device memory in use while forwards run, excluding weights.
 func (f *Footprint) device() tensor.Bytes {
 	return f.Staging + f.Expansion + f.Scratch + f.State + f.Travel + f.Caches + f.Near + f.Constants
 }
 
-// Peak is the most that is in use of the device at one time; of one that computes
-// in RAM, that is all of the stage.
+// Peak returns the peak use of device memory. For a device that computes in RAM, this includes all
+// of the stage's memory.
 func (f *Footprint) Peak() tensor.Bytes {
 	if f.own {
 		return f.Weights + f.device()
 	}
 	loading := f.Staging + f.Reading
-	if !f.stored { // packed weights are packed while they are read
+	if !f.stored { // weights that stay packed are packed during loading
 		loading += f.Expansion
 	}
 	return f.Weights + f.RAM + f.Bounce + max(loading, f.device()+f.Regions+f.Conditioning)
 }
 
-// HostPeak is the most that is in use of RAM beside a device of its own memory.
+// HostPeak returns the peak use of RAM for a device with dedicated memory. It returns 0 for other
+// devices, whose Peak includes it.
 func (f *Footprint) HostPeak() tensor.Bytes {
 	if !f.own {
 		return 0
@@ -84,15 +85,15 @@ func (f *Footprint) HostPeak() tensor.Bytes {
 	return f.RAM + f.Bounce + max(f.Reading, f.Regions+f.Conditioning)
 }
 
-// Later is the most that a loaded stage may still take of one memory.
+// Later returns the maximum that a stage may still allocate in any one memory after it has loaded.
 func (f *Footprint) Later() tensor.Bytes { return f.Expansion + f.Constants + f.Conditioning }
 
-// Keeps is how many conditionings a stage keeps things of that stay the same over the
-// steps of a run: one for each forward in flight, and for both branches of a run.
+// Keeps returns the number of conditionings for which a stage caches step-invariant values: one for
+// each forward in flight, and at least two for the guidance branches of a sampling run.
 func Keeps(inFlight int) int { return max(inFlight, 2) }
 
-// Kept is what those things take at most, where nobody else needs the memory: it is
-// no part of Peak.
+// Kept returns the maximum size of the stage's step cache, which holds step-invariant values. Peak
+// excludes it, because the cache uses only memory that nothing else needs.
 func (s *Stage) Kept() (n tensor.Bytes, err error) {
 	launches, err := s.Program.Stage(s.First, s.Blocks, s.Head, s.Tail)
 	if err != nil {
@@ -110,7 +111,7 @@ func (s *Stage) Kept() (n tensor.Bytes, err error) {
 	return n * tensor.Bytes(max(Keeps(s.InFlight), CacheCount(s.Program))), nil
 }
 
-// Idle is what a stage keeps of the device while another one has it by turns.
+// Idle returns the device memory that a stage keeps while another stage takes its turn on the device.
 func (f *Footprint) Idle() tensor.Bytes {
 	if f.own {
 		return f.Constants
@@ -118,12 +119,14 @@ func (f *Footprint) Idle() tensor.Bytes {
 	return f.Bounce + IdleRAM(f.Constants+f.Regions+f.Conditioning, f.Reading)
 }
 
-// IdleRAM is what an idle stage takes of RAM that it computes in. The other one reads its
-// weights beside such regions of its own, which its peak does not count together.
+// IdleRAM returns the RAM to reserve for an idle stage that computes in RAM. It adds the overlap of
+// regions and reading, because the active stage reads its weights while its own regions are
+// allocated, and Peak counts only the larger of the two.
 func IdleRAM(regions, reading tensor.Bytes) tensor.Bytes { return regions + min(regions, reading) }
 
-// HostIdle is what the turns take of RAM, beside HostPeak: with aside, the weights of
-// a device with memory of its own are there meanwhile.
+// HostIdle returns the RAM that taking turns on a device with dedicated memory needs in addition to
+// HostPeak. If aside is true, the idle stage's weights are parked in RAM. Otherwise they are read
+// again for each turn.
 func (f *Footprint) HostIdle(aside bool) tensor.Bytes {
 	switch {
 	case !f.own:
@@ -134,8 +137,7 @@ func (f *Footprint) HostIdle(aside bool) tensor.Bytes {
 	return f.Reading
 }
 
-// Of sums up what a stage takes with its launches. It fails for a stage that the
-// program does not have.
+// Of returns the stage's footprint for its launches. It returns an error if the program has no such stage.
 func (s *Stage) Of(launches []Launch) (Footprint, error) {
 	f := Footprint{stored: s.Stored, own: s.Own, State: 2 * State(s.Program), Travel: Sum(s.Program.Travel)}
 	f.Caches = s.cacheBytes()
@@ -187,7 +189,7 @@ func (s *Stage) Of(launches []Launch) (Footprint, error) {
 	return f, nil
 }
 
-// Input is what arrives for one forward.
+// Input returns the layout of the stage's input for one forward.
 func (s *Stage) Input(p *graph.Program) (graph.Layout, error) {
 	if s.Head {
 		l, _ := graph.StepLayout(p)
@@ -196,7 +198,7 @@ func (s *Stage) Input(p *graph.Program) (graph.Layout, error) {
 	return graph.BoundaryLayout(p, s.First)
 }
 
-// Output is what leaves.
+// Output returns the layout of the stage's output for one forward.
 func (s *Stage) Output(p *graph.Program) (graph.Layout, error) {
 	if s.Tail {
 		return graph.OutputLayout(p), nil
@@ -210,7 +212,8 @@ func Aligned(n tensor.Bytes) tensor.Bytes { return graph.Aligned(n) }
 // panelRows is how many rows of a matrix the native engine packs together.
 const panelRows = 32
 
-// InPanels is a matrix [n,k] as the native engine packs it: in whole panels, and bf16 in pairs.
+// InPanels returns the shape of an [n,k] matrix as the native engine packs it. n is rounded up to
+// whole panels, and for bf16, k is rounded up to pairs.
 func InPanels(s tensor.Shape, compute tensor.DType) tensor.Shape {
 	n, k := (s[0]+panelRows-1)/panelRows*panelRows, s[1]
 	if compute == tensor.BF16 {
@@ -219,7 +222,7 @@ func InPanels(s tensor.Shape, compute tensor.DType) tensor.Shape {
 	return tensor.Shape{n, k}
 }
 
-// Sum is what tensors take one after another.
+// Sum returns the total size of tensors that are laid out consecutively, with alignment.
 func Sum(ts []graph.Tensor) (n tensor.Bytes) {
 	for i := range ts {
 		n += Aligned(ts[i].Bytes)
@@ -227,7 +230,7 @@ func Sum(ts []graph.Tensor) (n tensor.Bytes) {
 	return n
 }
 
-// State is the largest state between two segments.
+// State returns the size of the largest state that passes between two segments.
 func State(p *graph.Program) (n tensor.Bytes) {
 	for i := range p.Runs {
 		n = max(n, Sum(p.Runs[i].State))

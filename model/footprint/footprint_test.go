@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Slots and buffers follow where weights rest; every size here is another one.
+// The slots and buffers depend on where the weights are kept. Every size in this test is distinct.
 func TestStaging(t *testing.T) {
 	at := func(rests ...footprint.Kind) (all []footprint.Launch) {
 		for i, r := range rests {
@@ -48,8 +48,8 @@ func TestStaging(t *testing.T) {
 	}
 }
 
-// Each forward in flight has its own regions and, at the head, its conditioning;
-// a device of its own memory has one of each beside them.
+// Each forward in flight has its own regions and, in the head stage, its own conditioning. A device
+// with dedicated memory holds one more copy of each.
 func TestForwardsInFlight(t *testing.T) {
 	g := flux.Model{Channels: 4, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 32, Double: 1, Single: 1, Axes: []int64{8, 12, 12}}.Build(arch.Options{})
 	p, err := graph.Specialise(g, graph.Dims{"B": 1, "S_txt": 8, "h": 8, "w": 8, "mask": 1}, tensor.F32)

@@ -9,20 +9,20 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Kind of place where weights rest, the fastest first.
+// Kind is a kind of location for weights. Faster kinds have lower values.
 type Kind int
 
-// The kinds.
+// Values of Kind.
 const (
 	Device Kind = iota // the compute device itself
 	Donor              // another device of the node
-	RAM                // of the node
+	RAM                // the node's own RAM
 	Remote             // another node's RAM
 	Disk               // the checkpoint
 	kinds
 )
 
-// String is the kind's name in metrics and messages.
+// String returns the kind's name for metrics and messages.
 func (k Kind) String() string {
 	if k < 0 || k >= kinds {
 		return fmt.Sprintf("Kind(%d)", int(k))
@@ -30,7 +30,7 @@ func (k Kind) String() string {
 	return [kinds]string{"device", "donor", "ram", "remote", "disk"}[k]
 }
 
-// AtRest is what a launch's weights take where they rest.
+// AtRest returns the size of a launch's weights in the location where they are kept between uses.
 func (s *Stage) AtRest(l *Launch) tensor.Bytes {
 	if s.Stored || l.Rest == Disk {
 		return l.Stored
@@ -38,20 +38,19 @@ func (s *Stage) AtRest(l *Launch) tensor.Bytes {
 	return l.Packed
 }
 
-// Streamed says whether a launch's weights come to a slot of the device for each
-// use.
+// Streamed reports whether a launch's weights are transferred to a staging slot on the device for each use.
 func (s *Stage) Streamed(l *Launch) bool {
 	return l.Packed > 0 && (s.Stored || l.Rest != Device)
 }
 
-// InPlace says whether the file's bytes are read where they will rest.
+// InPlace reports whether a launch's weights are read from the file directly into their final location.
 func (s *Stage) InPlace(l *Launch) bool {
 	visible := l.Rest == RAM || l.Rest == Device && !s.Own
 	return s.Stored && visible && !l.Quantised
 }
 
-// Reading is the host memory to load with: for one launch as in the file, and for
-// what is made of it on its way to memory that the host does not see.
+// Reading returns the sizes of the two RAM buffers for loading. raw holds one launch's weights in
+// the file's format. second holds them after quantising, or after packing for another node's RAM.
 func (s *Stage) Reading(launches []Launch) (raw, second tensor.Bytes) {
 	for i := range launches {
 		l := &launches[i]
@@ -69,14 +68,14 @@ func (s *Stage) Reading(launches []Launch) (raw, second tensor.Bytes) {
 	return raw, second
 }
 
-// Staging is what brings weights to the device.
+// Staging describes the buffers through which weights are transferred to the device.
 type Staging struct {
-	Depth, Bounces int          // slots on the device, buffers in RAM
-	Slot, Bounce   tensor.Bytes // each of them
-	Raw            tensor.Bytes // for stored bytes from another device, before they are packed
+	Depth, Bounces int          // the numbers of slots on the device and of bounce buffers in RAM
+	Slot, Bounce   tensor.Bytes // the size of each slot and each bounce buffer
+	Raw            tensor.Bytes // buffer for stored bytes from another device, before they are packed
 }
 
-// Staging counts it for launches that rest so.
+// Staging returns the staging buffers that the launches need, given where their weights are kept.
 func (s *Stage) Staging(launches []Launch) (n Staging) {
 	ring := s.Ring
 	if ring == 0 {

@@ -25,23 +25,23 @@ const (
 // Family is Qwen-Image 2.1.
 type Family struct{}
 
-// Name is "qwen_image21".
+// Name returns "qwen_image21".
 func (Family) Name() string { return name }
 
-// Title is "Qwen-Image 2.1".
+// Title returns "Qwen-Image 2.1".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a model of one block.
+// Smallest returns a tiny model with one block.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 64, Hidden: 64, Heads: 2, MLP: 192, Context: 64, Blocks: 1, Axes: []int64{8, 12, 12}}
 }
 
-// Published are the sizes of the one published model.
+// Published returns the sizes of the only published model.
 func (Family) Published() []arch.Published {
 	return []arch.Published{{
 		Name: "qwen-image-2.1", Title: title, Source: "huggingface/diffusers transformer_qwenimage21.py", Branches: 1,
@@ -50,8 +50,8 @@ func (Family) Published() []arch.Published {
 	}}
 }
 
-// Traits are Qwen-Image 2.1's: latents of its own VAE, and the noise levels of
-// ModelSamplingFlux at mu 0.69 (ComfyUI comfy/supported_models.py).
+// Traits returns the model's sampling properties. It uses the latents of its own VAE, and the noise
+// levels of ModelSamplingFlux with mu 0.69 (ComfyUI comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	return arch.Traits{
 		Latent:     f.latent(),
@@ -63,12 +63,12 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// Widen refuses: no LoRA makes a layer of Qwen-Image 2.1 wider.
+// Widen always returns an error, because no LoRA widens a layer of Qwen-Image 2.1.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 1 || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Blocks < 1 || f.Blocks > arch.MaxBlocks || f.Hidden%f.Heads != 0 {
 		return errors.New("its width, heads or number of blocks are of no model")

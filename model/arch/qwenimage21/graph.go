@@ -14,80 +14,81 @@ import (
 )
 
 // Model holds the hyper-parameters of a Qwen-Image 2.1 transformer (ComfyUI
-// comfy/ldm/qwen_image21/model.py, diffusers transformer_qwenimage21.py): blocks over
-// one sequence of the text, the references that stand in it and, last, the picture.
-// No linear has a bias, all blocks share one modulation, and all that stands before
-// the picture is modulated as at noise level 0. What stands there does not see the
-// picture and is a state of its own, so that it stays the same over the steps of a
-// run: nothing but the weights of linears is shared (graph.Graph).
+// comfy/ldm/qwen_image21/model.py, diffusers transformer_qwenimage21.py). Its blocks work on one
+// sequence: the text with reference images inserted into it, followed by the generated image. No
+// linear layer has a bias, and all blocks share one modulation.
 //
-// A request brings x [B,Channels,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Context] without padding and ref.0 … ref.9
-// [B,Channels,h_k,w_k], which cost nothing unless they are there. The word
-// ref<k>_text_behind says how many rows of the text stand behind reference k, which
-// are at most those behind the one before it.
+// The prefix, which is everything before the generated image, is modulated as at noise level 0 and
+// does not attend to the image. It is a separate state value, so that it is invariant over the
+// steps of a run. The prefix and the image share only the weights of linear layers (see
+// graph.Graph).
+//
+// Every forward has the inputs x [B,Channels,h,w] and timestep [B]. The conditioning is context
+// [B,S_txt,Context], without padding, and ref.0 … ref.9 [B,Channels,h_k,w_k]. Absent references
+// cost nothing. The request parameter ref<k>_text_behind is the number of text rows after reference
+// k. It is limited to the number after the previous reference.
 type Model struct {
 	Channels int64   `json:"channels"` // of the latent
 	Hidden   int64   `json:"hidden"`   // D
 	Heads    int64   `json:"heads"`    //
-	MLP      int64   `json:"mlp"`      // width of the feed-forward layers, behind the gate
+	MLP      int64   `json:"mlp"`      // width of the feed-forward layers, after the gate
 	Context  int64   `json:"context"`  // width of the text features
 	Blocks   int64   `json:"blocks"`   //
-	Axes     []int64 `json:"axes_dim"` // RoPE dimensions of place in the sequence, row, column; they add up to the head size
+	Axes     []int64 `json:"axes_dim"` // RoPE dimensions for sequence position, row and column; they add up to the head size
 }
 
 const (
 	theta     = 10000
 	timeScale = 1000
-	pixels    = 16 // per latent cell and direction
-	refs      = 10 // reference latents that a request may bring
+	pixels    = 16 // per side of a latent cell
+	refs      = 10 // the maximum number of reference latents in a request
 	eps       = 1e-6
-	embedding = 256 // width of that of a noise level
+	embedding = 256 // width of the timestep embedding
 	maxText   = 8192
 )
 
-// Arch is "qwen_image21".
+// Arch returns "qwen_image21".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// stretch is a part of the sequence: rows of the text, or a picture's cells.
-type stretch struct {
+// section is a part of the sequence: rows of text, or the latent cells of one image.
+type section struct {
 	name string
 	rows graph.Expr
-	h, w graph.Expr // of a picture
-	ref  int        // number of a reference; -1: the text, or the picture to be made
+	h, w graph.Expr // only for an image
+	ref  int        // index of the reference; -1 for text and for the generated image
 }
 
-func (s stretch) text() bool { return s.h.Kind == graph.ExprInvalid }
+func (s section) text() bool { return s.h.Kind == graph.ExprInvalid }
 
 func refSide(k int, side string) graph.Expr { return graph.D(fmt.Sprintf("ref%d_%s", k, side)) }
 
 func refCells(k int) graph.Expr { return graph.Product(refSide(k, "h"), refSide(k, "w")) }
 
-// behind is how many rows of the text stand behind reference k; all do behind none.
-func behind(k int) graph.Expr {
+// textAfter returns the number of text rows after reference k. For k < 0, it returns all text rows.
+func textAfter(k int) graph.Expr {
 	if k < 0 {
 		return graph.D("S_txt")
 	}
 	return graph.D(fmt.Sprintf("behind%d", k))
 }
 
-// stretches are all parts of the sequence in order.
-func stretches() (out []stretch) {
+// sections returns all parts of the sequence in order.
+func sections() (out []section) {
 	for k := range refs {
 		out = append(out,
-			stretch{name: fmt.Sprintf("txt%d", k), rows: graph.Diff(behind(k-1), behind(k)), ref: -1},
-			stretch{name: fmt.Sprintf("ref%d", k), rows: refCells(k), h: refSide(k, "h"), w: refSide(k, "w"), ref: k},
+			section{name: fmt.Sprintf("txt%d", k), rows: graph.Diff(textAfter(k-1), textAfter(k)), ref: -1},
+			section{name: fmt.Sprintf("ref%d", k), rows: refCells(k), h: refSide(k, "h"), w: refSide(k, "w"), ref: k},
 		)
 	}
 	return append(out,
-		stretch{name: fmt.Sprintf("txt%d", refs), rows: behind(refs - 1), ref: -1},
-		stretch{name: "x", rows: graph.D("S_x"), h: graph.D("h"), w: graph.D("w"), ref: -1},
+		section{name: fmt.Sprintf("txt%d", refs), rows: textAfter(refs - 1), ref: -1},
+		section{name: "x", rows: graph.D("S_x"), h: graph.D("h"), w: graph.D("w"), ref: -1},
 	)
 }
 
-// before is the sum over all references before number k.
+// before returns the sum of of(i) over all references i < k.
 func before(k int, of func(int) graph.Expr) graph.Expr {
 	sum := layers.Shape(graph.Int(0))
 	for i := range k {
@@ -96,9 +97,10 @@ func before(k int, of func(int) graph.Expr) graph.Expr {
 	return graph.Sum(sum...)
 }
 
-// positions are those of the rotation. Each row of the text takes a step along all
-// axes. A picture stands at one step, its centre at 0 (between two cells where the
-// picture to be made has its own there), and the next step is behind its longer side.
+// positions returns the RoPE positions of each section. Each text row advances all axes by one. An
+// image has a single position on the first axis, and its rows and columns are centred on 0. They
+// are shifted by half a cell if their count differs in parity from the generated image's. After an
+// image, the position advances by the image's longer side.
 func positions() (out []graph.Positions) {
 	zero, two := graph.Int(0), graph.Int(2)
 	longer := func(k int) graph.Expr { return graph.Max(refSide(k, "h"), refSide(k, "w")) }
@@ -106,20 +108,20 @@ func positions() (out []graph.Positions) {
 		return graph.Sum(side, graph.Product(two, graph.CeilDiv(own, two)))
 	}
 	k := 0 // references so far
-	for _, s := range stretches() {
+	for _, s := range sections() {
 		steps := graph.Sum(graph.D("S_txt"), before(k, longer))
-		if s.text() { // behind(k-1) rows of it and of later stretches are to come
-			left := behind(k - 1)
+		if s.text() { // this section and later ones have textAfter(k-1) text rows
+			left := textAfter(k - 1)
 			out = append(out, graph.Positions{Grid: layers.Shape(s.rows), Axes: []int{0, 0, 0}, Start: layers.Shape(steps, steps, steps), Minus: layers.Shape(left, left, left)})
 			continue
 		}
 		left := zero
 		if s.ref >= 0 {
-			left = behind(s.ref)
+			left = textAfter(s.ref)
 			k++
 		}
 		h, w := graph.D("h"), graph.D("w")
-		out = append(out, graph.Positions{ // in halves
+		out = append(out, graph.Positions{ // in units of half a position
 			Grid: layers.Shape(s.h, s.w), Axes: []int{-1, 0, 1}, Step: 2, Per: 2,
 			Start: layers.Shape(graph.Product(two, steps), h, w), Minus: layers.Shape(graph.Product(two, left), centre(s.h, h), centre(s.w, w)),
 		})
@@ -127,38 +129,38 @@ func positions() (out []graph.Positions) {
 	return out
 }
 
-// places are where in the sequence each row of the text stands.
-func places() (out []graph.Positions) {
+// textIndices returns the index of each text row in the sequence.
+func textIndices() (out []graph.Positions) {
 	for k := range refs + 1 {
-		rows := behind(k - 1)
+		rows := textAfter(k - 1)
 		if k < refs {
-			rows = graph.Diff(rows, behind(k))
+			rows = graph.Diff(rows, textAfter(k))
 		}
 		out = append(out, graph.Positions{
-			Grid: layers.Shape(rows), Axes: []int{0}, Start: layers.Shape(graph.Sum(graph.D("S_txt"), before(k, refCells))), Minus: layers.Shape(behind(k - 1)),
+			Grid: layers.Shape(rows), Axes: []int{0}, Start: layers.Shape(graph.Sum(graph.D("S_txt"), before(k, refCells))), Minus: layers.Shape(textAfter(k - 1)),
 		})
 	}
 	return out
 }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the head, block and tail graphs share.
 type parts struct {
 	Model
 	x, timestep, context graph.Value
 	refs                 []graph.Value
-	// The sequence up to the picture, and the picture.
+	// The prefix of the sequence, and the generated image.
 	before, img graph.Value
-	// Scale and gate of a block's halves for the picture and for what stands before
-	// it, and the embedded noise level, which the tail takes.
+	// mod and modBefore are the scales and gates of a block's attention and feed-forward layers,
+	// for the image and for the prefix. temb is the timestep embedding, which the tail uses.
 	mod, modBefore, temb graph.Value
 
-	rope              [2][]graph.Constant // cosines and sines of both
+	rope              [2][]graph.Constant // cosines and sines, for the prefix and for the image
 	mask              graph.Constant
 	freqs, zeros      graph.Constant
-	cleanLevel, first graph.Constant // noise level 0; the first row, for each request
+	cleanLevel, first graph.Constant // noise level 0; row index 0 for each batch item
 }
 
-// extents are the rows of what stands before the picture and of the picture.
+// extents returns the row counts of the prefix and of the generated image.
 func extents() []graph.Expr { return layers.Shape(graph.D("S_before"), graph.D("S_x")) }
 
 func (f Model) shared() parts {
@@ -176,7 +178,7 @@ func (f Model) shared() parts {
 		before:  layers.Inner("before", b, graph.D("S_before"), d), img: layers.Inner("img", b, graph.D("S_x"), d),
 		mod: layers.Inner("mod", b, graph.Int(4*f.Hidden)), modBefore: layers.Inner("mod_before", b, graph.Int(4*f.Hidden)), temb: layers.Inner("temb", b, d),
 		rope:  [2][]graph.Constant{rope("rope.before", graph.D("S_before"), at[:len(at)-1]), rope("rope.img", graph.D("S_x"), at[len(at)-1:])},
-		mask:  graph.Constant{Name: "text.mask", Recipe: graph.Causal, Shape: layers.Shape(b, graph.D("S_txt"), graph.D("S_before")), Positions: places()},
+		mask:  graph.Constant{Name: "text.mask", Recipe: graph.Causal, Shape: layers.Shape(b, graph.D("S_txt"), graph.D("S_before")), Positions: textIndices()},
 		freqs: layers.Frequencies(), zeros: layers.Same("zeros", 0, b, d), cleanLevel: layers.Same("clean", 0, graph.Int(1)), first: layers.Same("first", 0, b),
 	}
 	for k := range refs {
@@ -185,8 +187,8 @@ func (f Model) shared() parts {
 	return p
 }
 
-// dims are the dimensions. S_x counts the cells of the picture, S_before all that
-// stands before it, S both.
+// dims returns the model's dimensions. S_x counts the cells of the generated image, S_before the
+// rows of the prefix, and S both.
 func dims() []graph.Dim {
 	out := []graph.Dim{
 		layers.Batch(),
@@ -199,10 +201,10 @@ func dims() []graph.Dim {
 			return graph.Dim{Name: fmt.Sprintf("ref%d_%s", k, name), Max: 256, Request: fmt.Sprintf("ref%d_%s", k, word), Unit: pixels}
 		}
 		word := arch.TextBehind(k)
-		most, asked := behind(k-1), graph.D(word)
+		limit, asked := textAfter(k-1), graph.D(word)
 		out = append(out, side("h", "height"), side("w", "width"),
 			graph.Dim{Name: word, Max: maxText, Request: word, Unit: 1, Choice: true},
-			layers.Derived(behind(k).Name, graph.IfGreater(asked, most, most, asked)))
+			layers.Derived(textAfter(k).Name, graph.IfGreater(asked, limit, limit, asked)))
 	}
 	return append(out,
 		layers.Derived("S_x", graph.Product(graph.D("h"), graph.D("w"))),
@@ -211,7 +213,7 @@ func dims() []graph.Dim {
 	)
 }
 
-// Build writes the model as a graph.
+// Build returns the model's graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	return layers.Finish(&graph.Model{
@@ -229,23 +231,23 @@ func (f Model) Build(arch.Options) *graph.Model {
 
 func begin() *layers.Builder { return &layers.Builder{Unbiased: true} }
 
-// head makes the sequence and what the noise level does to the blocks.
+// head returns the graph that builds the sequence and computes the blocks' modulation from the noise level.
 func (p parts) head() graph.Graph {
 	b := begin()
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
-	pictures := p.pictures(b, x)
+	images := p.embedImages(b, x)
 	text := b.Split(p.text(b, context), 1, textNames(""), textRows()...)
 	var before []layers.Val
 	for k := range refs {
-		before = append(before, text[k], pictures[k])
+		before = append(before, text[k], images[k])
 	}
 	before = append(before, text[refs])
-	b.Output(append([]layers.Val{b.Concat("before", 1, graph.D("S_before"), before...), b.Reshape("img", p.img.Shape, pictures[refs])}, p.modulation(b, timestep)...)...)
+	b.Output(append([]layers.Val{b.Concat("before", 1, graph.D("S_before"), before...), b.Reshape("img", p.img.Shape, images[refs])}, p.modulation(b, timestep)...)...)
 	return b.Graph
 }
 
 func textNames(ending string) (out []string) {
-	for _, s := range stretches() {
+	for _, s := range sections() {
 		if s.text() {
 			out = append(out, s.name+ending)
 		}
@@ -254,7 +256,7 @@ func textNames(ending string) (out []string) {
 }
 
 func textRows() (out []graph.Expr) {
-	for _, s := range stretches() {
+	for _, s := range sections() {
 		if s.text() {
 			out = append(out, s.rows)
 		}
@@ -262,8 +264,8 @@ func textRows() (out []graph.Expr) {
 	return out
 }
 
-// pictures are the cells of each reference and, last, of x as rows of the sequence.
-func (p parts) pictures(b *layers.Builder, x layers.Val) []layers.Val {
+// embedImages projects the latent cells of each reference, and then of x, to rows of the sequence.
+func (p parts) embedImages(b *layers.Builder, x layers.Val) []layers.Val {
 	var cells []layers.Val
 	var names []string
 	var rows []graph.Expr
@@ -281,13 +283,13 @@ func (p parts) pictures(b *layers.Builder, x layers.Val) []layers.Val {
 	for k, v := range out {
 		b.Tap(fmt.Sprintf("img_in.%d", k), graph.TapAsIs, v)
 	}
-	for k := range refs { // upstream counts those that are there
+	for k := range refs { // upstream numbers only the references that are present, so x can have any of these indices
 		b.Tap(fmt.Sprintf("img_in.%d", k), graph.TapAsIs, out[refs])
 	}
 	return out
 }
 
-// text projects the encoder's features.
+// text projects the text encoder's features to the hidden size.
 func (p parts) text(b *layers.Builder, context layers.Val) layers.Val {
 	x := b.RMSNorm("txt_norm", "txt_in.text_norm.weight", eps, p.Context, b.Cast("context.cast", graph.Compute, context))
 	b.Graph.Nodes[len(b.Graph.Nodes)-1].Attrs.Plus1 = true
@@ -297,8 +299,9 @@ func (p parts) text(b *layers.Builder, context layers.Val) layers.Val {
 	return x
 }
 
-// modulation embeds the requests' noise levels and, behind them, 0: the values that
-// travel. A level is rounded as 1000 times and as once itself.
+// modulation returns the values that are passed to every stage: mod, modBefore and temb. It embeds
+// the batch's noise levels, followed by level 0 for the prefix. Each level is rounded to the
+// compute dtype twice: after multiplying by 1000, and after dividing again.
 func (p parts) modulation(b *layers.Builder, timestep layers.Val) []layers.Val {
 	batch, d := graph.D("B"), p.Hidden
 	levels, one := graph.Sum(batch, graph.Int(1)), graph.Int(1)
@@ -323,10 +326,10 @@ func (p parts) modulation(b *layers.Builder, timestep layers.Val) []layers.Val {
 	}
 }
 
-// both are a value of what stands before the picture and one of the picture.
+// both holds one value for the prefix and one for the generated image.
 type both [2]layers.Val
 
-// halves writes a block for both.
+// halves builds a block's operations for the prefix and for the generated image.
 type halves struct {
 	*layers.Builder
 	mods  [2][]layers.Val // scale1, gate1, scale2, gate2
@@ -335,7 +338,7 @@ type halves struct {
 
 var halfNames = [2]string{".before", ".img"}
 
-// each makes a value for both.
+// each calls f for the prefix (i = 0) and for the image (i = 1).
 func (m halves) each(name string, f func(i int, name string) layers.Val) (out both) {
 	for i := range out {
 		out[i] = f(i, name+halfNames[i])
@@ -343,7 +346,7 @@ func (m halves) each(name string, f func(i int, name string) layers.Val) (out bo
 	return out
 }
 
-// join puts both into one value, for what takes a weight, and apart undoes it.
+// join concatenates the prefix and the image, for an operation that has a weight. apart splits them again.
 func (m halves) join(name string, x both) layers.Val {
 	return m.Concat(name, 1, graph.D("S"), x[:]...)
 }
@@ -356,14 +359,14 @@ func (m halves) linear(name, prefix string, n, k int64, x both) both {
 	return m.apart(name, m.Linear(name, prefix, n, k, m.join(name+".in", x)))
 }
 
-// scaled is LN(x)·(1+scale) by chunk i.
+// scaled returns LayerNorm(x)·(1+scale), where scale is the given chunk of the modulation.
 func (m halves) scaled(name string, x both, chunk int) both {
 	return m.each(name, func(i int, name string) layers.Val {
 		return m.Like(graph.OpModulate, graph.Attrs{}, name, m.Like(graph.OpLayerNorm, graph.Attrs{Eps: eps}, name+".norm", x[i]), m.mods[i][chunk], m.zeros)
 	})
 }
 
-// added is x + gate·y by chunk i.
+// added returns x + gate·y, where gate is the given chunk of the modulation.
 func (m halves) added(name string, x, y both, chunk int) both {
 	return m.each(name, func(i int, name string) layers.Val {
 		return m.Like(graph.OpGatedAdd, graph.Attrs{Fused: true}, name, x[i], m.mods[i][chunk], y[i])
@@ -392,8 +395,8 @@ func (p parts) block() graph.Graph {
 	return b.Graph
 }
 
-// attention lets every row of the text see what stands up to it, every reference what
-// stands up to its own end, and the picture all.
+// attention builds block-causal attention. A text row attends to all rows up to itself. A reference
+// attends to all rows up to its own end. The generated image attends to all rows.
 func (p parts) attention(m halves, weights string, x both) both {
 	b, batch, heads, size := m.Builder, graph.D("B"), graph.Int(p.Heads), p.headSize()
 	in := m.join("attn.in", x)
@@ -414,8 +417,8 @@ func (p parts) attention(m halves, weights string, x both) both {
 	attend := func(name string, in ...layers.Val) layers.Val {
 		return b.Like(graph.OpAttention, graph.Attrs{Scale: 1 / math.Sqrt(float64(size))}, name+".attended", in...)
 	}
-	all := stretches()
-	all = all[:len(all)-1] // the picture
+	all := sections()
+	all = all[:len(all)-1] // drop the generated image
 	names, rows := make([]string, len(all)), make([]graph.Expr, len(all))
 	for i, s := range all {
 		names[i], rows[i] = s.name+".q", s.rows
@@ -428,7 +431,7 @@ func (p parts) attention(m halves, weights string, x both) both {
 			continue
 		}
 		end := graph.Sum(graph.D("S_txt"), before(s.ref+1, refCells))
-		seen := layers.Shape(graph.Diff(end, behind(s.ref)), graph.Sum(graph.Diff(graph.D("S_before"), end), behind(s.ref)))
+		seen := layers.Shape(graph.Diff(end, textAfter(s.ref)), graph.Sum(graph.Diff(graph.D("S_before"), end), textAfter(s.ref)))
 		upTo := func(x layers.Val, of string) layers.Val {
 			return b.Split(x, 1, []string{s.name + of, s.name + of + ".rest"}, seen...)[0]
 		}
@@ -450,7 +453,7 @@ func (p parts) attention(m halves, weights string, x both) both {
 	})
 }
 
-// tail takes the picture's rows back to the latent.
+// tail returns the graph that projects the generated image's rows back to a latent.
 func (p parts) tail() graph.Graph {
 	b := begin()
 	x, temb := b.Input(p.img), b.Input(p.temb)

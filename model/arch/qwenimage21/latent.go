@@ -5,10 +5,10 @@ package qwenimage21
 
 import "github.com/distorch/distorch/model/arch"
 
-// latentChannels are those of the published model's latents.
+// latentChannels is the number of latent channels of the published model.
 const latentChannels = 64
 
-// latent is what its VAE makes, normalised by channel (ComfyUI
+// latent returns the format of the VAE's latents, which are normalised per channel (ComfyUI
 // comfy/latent_formats.py QwenImage21).
 func (f Model) latent() arch.Latent {
 	l := arch.Latent{Channels: f.Channels, Scale: 1, Pixels: pixels}

@@ -10,11 +10,11 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// Markers are the norm of the text features.
+// Markers returns the tensor that marks this family: the norm of the text features.
 func (Family) Markers() []string { return []string{"txt_in.text_norm.weight"} }
 
-// Claims looks for that norm and for the modulation that all blocks share, which may
-// be quantised and have other tensors then.
+// Claims reports whether a file has the text norm and the modulation that all blocks share. It
+// matches the modulation by prefix, because a quantised layer has other tensor names.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	if _, ok := own["txt_in.text_norm.weight"]; !ok {
 		return false
@@ -22,16 +22,16 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "modulation.1.")
 }
 
-// Recognise reads the hyper-parameters from shapes and checks every tensor against
-// them. diffusers' files have ComfyUI's names but for the feed-forward layers, of
-// which they have gate and up apart, as GGUF files do.
+// Recognise derives the hyper-parameters from the tensor shapes, and checks every tensor against
+// them. Files from diffusers use ComfyUI's names, except that the gate and up weights of the
+// feed-forward layers are separate tensors, as in GGUF files.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	f, err := family.model(file)
 	if err != nil {
 		return nil, err
 	}
 	var sources map[string]arch.Source
-	if apart(file) {
+	if hasSeparateGate(file) {
 		sources = f.Names().Diffusers
 		if file, err = file.Rename(title, sources); err != nil {
 			return nil, err
@@ -45,8 +45,8 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-func apart(file arch.File) bool {
-	for name := range file.Tensors { // of any block: the first may be what is missing
+func hasSeparateGate(file arch.File) bool {
+	for name := range file.Tensors { // check every block, because the first may be missing
 		if strings.HasSuffix(name, ".img_mlp.proj.weight") {
 			return true
 		}
@@ -59,7 +59,7 @@ func (family Family) model(file arch.File) (f Model, err error) {
 	img, out := read("img_in.weight", 2), read("proj_out.weight", 2)
 	f.Hidden, f.Channels = img[0], img[1]
 	f.Context = read("txt_in.text_norm.weight", 1)[0]
-	if apart(file) {
+	if hasSeparateGate(file) {
 		f.MLP = read("transformer_blocks.0.img_mlp.proj.weight", 2)[0]
 	} else {
 		f.MLP = read("transformer_blocks.0.img_mlp.gate_up.weight", 2)[0] / 2
@@ -81,7 +81,7 @@ func (family Family) model(file arch.File) (f Model, err error) {
 	return f, err
 }
 
-// Names are those of gate and up where they are apart, which LoRAs use too.
+// Names maps each gate_up weight to the separate gate and up tensors. LoRAs use those names too.
 func (f Model) Names() arch.Names {
 	out := map[string]arch.Source{}
 	for i := range f.Blocks {

@@ -24,7 +24,7 @@ func published() qwenimage21.Model {
 	return (qwenimage21.Family{}).Published()[0].Params.(qwenimage21.Model)
 }
 
-// header is that of the published file, in which each tensor's name has a prefix.
+// header returns the tensors of the published file, with a prefix on each name.
 func header(prefix string) map[string]arch.Tensor {
 	out := map[string]arch.Tensor{}
 	for name, s := range published().Build(arch.Options{}).Weights() {
@@ -33,7 +33,7 @@ func header(prefix string) map[string]arch.Tensor {
 	return out
 }
 
-// apart is that of diffusers' file, which has gate and up apart.
+// apart returns the tensors of diffusers' file, in which gate and up are separate.
 func apart() map[string]arch.Tensor {
 	out := header("")
 	for name, t := range maps.Clone(out) {
@@ -96,7 +96,7 @@ func TestRefusesDamagedFiles(t *testing.T) {
 	}
 }
 
-// diffusers' files are damaged ones of this family too, without the block that widths are read of.
+// A diffusers file without the block from which the widths are read counts as a damaged file of this family.
 func TestRefusesDamagedFilesOfDiffusers(t *testing.T) {
 	tensors := apart()
 	maps.DeleteFunc(tensors, func(n string, _ arch.Tensor) bool { return strings.HasPrefix(n, "transformer_blocks.0.") })
@@ -105,7 +105,7 @@ func TestRefusesDamagedFilesOfDiffusers(t *testing.T) {
 	}
 }
 
-// A LoRA of gate or up changes its half of the rows that the file has as one.
+// A LoRA for gate or up changes only its half of the rows of the combined gate_up weight.
 func TestLoRAsOfHalves(t *testing.T) {
 	p := published()
 	const mlp = "transformer_blocks.3.img_mlp."
@@ -129,8 +129,8 @@ func TestLoRAsOfHalves(t *testing.T) {
 	}
 }
 
-// References may stand anywhere in the text without another deployment, and no farther
-// back than those before them.
+// References can be anywhere in the text without a new deployment. A reference is never placed
+// before an earlier one.
 func TestPlacesOfReferences(t *testing.T) {
 	m := (qwenimage21.Family{}).Smallest().Build(arch.Options{})
 	most, err := graph.Specialise(m, graph.Dims{"B": 2, "h": 9, "w": 8, "S_txt": 20, "ref0_h": 7, "ref0_w": 6, "ref1_h": 5, "ref1_w": 5}, tensor.BF16)
