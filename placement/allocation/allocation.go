@@ -40,10 +40,10 @@ import (
 	"github.com/distorch/distorch/internal/base/bytesize"
 )
 
-// Mode is by whose rules a string is read and assigned.
+// Mode selects the rules by which a string is parsed and assigned.
 type Mode string
 
-// The modes.
+// Values of Mode.
 const (
 	Default   Mode = "default"
 	Distorch2 Mode = "distorch2"
@@ -57,18 +57,18 @@ const (
 	mib = 1 << 20
 	gib = 1 << 30
 	tib = 1 << 40
-	// maxBytes bounds every amount, so that sums of them cannot overflow.
+	// maxBytes limits every amount, so that sums cannot overflow.
 	maxBytes = 1 << 56
 )
 
 // String formats the amount in binary units with up to three decimal places.
 func (b Bytes) String() string { return bytesize.Binary(int64(b)) }
 
-// DeviceID names a device: "cpu", "cuda:0", "xpu:1" or "mps", with the node before a slash ("attic/cuda:0") where several
-// machines are meant.
+// DeviceID names a device: "cpu", "cuda:0", "xpu:1" or "mps". With several machines, the node's
+// name and a slash come first: "attic/cuda:0".
 type DeviceID string
 
-// Node is the part before the slash, empty if there is none.
+// Node returns the part before the slash, or "".
 func (d DeviceID) Node() string {
 	if i := strings.LastIndexByte(string(d), '/'); i >= 0 {
 		return string(d[:i])
@@ -76,13 +76,13 @@ func (d DeviceID) Node() string {
 	return ""
 }
 
-// Local is the name of the device on its node.
+// Local returns the device's name without its node.
 func (d DeviceID) Local() string { return string(d[strings.LastIndexByte(string(d), '/')+1:]) }
 
-// Accelerator is false for "cpu".
+// Accelerator reports whether the device is anything other than "cpu".
 func (d DeviceID) Accelerator() bool { return d.Local() != "cpu" }
 
-// on is the device of that name on the same node as d.
+// on returns the ID of the device named local on d's node.
 func (d DeviceID) on(local string) DeviceID {
 	if node := d.Node(); node != "" {
 		return DeviceID(node + "/" + local)
@@ -96,17 +96,18 @@ type Device struct {
 	Total, Free Bytes // 0 <= Free <= Total
 }
 
-// Run is a number of neighbouring blocks of one size.
+// Run is a sequence of consecutive blocks of equal size.
 type Run struct {
 	Count int
-	Bytes Bytes // of each
+	Bytes Bytes // size of each block
 }
 
-// Blocks are a model's blocks from head to tail.
+// Blocks describes a model's blocks from first (head) to last (tail).
 type Blocks struct {
 	Runs []Run
-	// Fixed is what else the compute device holds: the weights in front of and behind the blocks. The default mode takes it
-	// off that device's free memory; distorch2's rules do not know it, and it counts only for what is over.
+	// Fixed is the size of the weights before and after the blocks, which the compute device always
+	// holds. The default mode subtracts it from that device's free memory. Distorch2 mode ignores
+	// it when assigning, and counts it only in Usage.Over.
 	Fixed Bytes
 }
 
@@ -115,14 +116,14 @@ const (
 	maxDevices = 4096
 )
 
-// ErrInput is wrapped by errors about devices and blocks that cannot be.
+// ErrInput is wrapped by all errors about invalid devices or blocks.
 var ErrInput = errors.New("bad devices or blocks")
 
 func inputError(format string, args ...any) error {
 	return fmt.Errorf("%w: %s", ErrInput, fmt.Sprintf(format, args...))
 }
 
-// table is blocks with their running sums: sums[i] bytes lie before block i.
+// table holds the prefix sums of the block sizes: sums[i] is the total size of the blocks before block i.
 type table struct{ sums []Bytes }
 
 func (b Blocks) table() (table, error) {
@@ -157,7 +158,7 @@ func (t table) count() int               { return len(t.sums) - 1 }
 func (t table) total() Bytes             { return t.sums[t.count()] }
 func (t table) bytes(from, to int) Bytes { return t.sums[to] - t.sums[from] }
 
-// upTo is the largest end, at most to, for which the blocks [from, end) have at most limit bytes.
+// upTo returns the largest end <= to for which the blocks [from, end) have at most limit bytes.
 func (t table) upTo(from, to int, limit Bytes) int {
 	i, found := slices.BinarySearch(t.sums[from:to+1], t.sums[from]+min(max(limit, 0), maxBytes))
 	if !found {
@@ -166,7 +167,7 @@ func (t table) upTo(from, to int, limit Bytes) int {
 	return from + i
 }
 
-// downTo is the smallest start, at least from, for which the blocks [start, to) have at most limit bytes.
+// downTo returns the smallest start >= from for which the blocks [start, to) have at most limit bytes.
 func (t table) downTo(from, to int, limit Bytes) int {
 	i, _ := slices.BinarySearch(t.sums[from:to+1], t.sums[to]-min(max(limit, 0), maxBytes))
 	return from + i
@@ -194,8 +195,8 @@ func checkDevices(devices []Device) error {
 	return nil
 }
 
-// ParseDevices reads "cpu=64GB,cuda:0=24GB,attic/cuda:0=20GB/24GB": names with the total memory, or with the free and the
-// total memory. Units are binary as in allocation strings: GB is 2^30 bytes.
+// ParseDevices parses a list such as "cpu=64GB,cuda:0=24GB,attic/cuda:0=20GB/24GB". Each device has
+// its total memory, or FREE/TOTAL. Units are binary, as in allocation strings: GB is 2^30 bytes.
 func ParseDevices(text string) ([]Device, error) {
 	if len(text) > MaxLength {
 		return nil, inputError("a list of devices of %d bytes; at most %d are read", len(text), MaxLength)
@@ -230,7 +231,8 @@ func ParseDevices(text string) ([]Device, error) {
 	return devices, checkDevices(devices)
 }
 
-// ParseBlocks reads "40x0.5GB" or "19x680MB,38x283MB": runs of blocks with the bytes of each, from head to tail.
+// ParseBlocks parses runs of blocks from head to tail, such as "40x0.5GB" or "19x680MB,38x283MB".
+// Each run has a count and the size of one block.
 func ParseBlocks(text string) ([]Run, error) {
 	if len(text) > MaxLength {
 		return nil, inputError("a list of blocks of %d bytes; at most %d are read", len(text), MaxLength)
@@ -258,7 +260,8 @@ func ParseBlocks(text string) ([]Run, error) {
 	return runs, err
 }
 
-// ParseBytes reads an amount with an optional unit. Units are binary as in allocation strings: 1GB = 1GiB = 2^30 bytes.
+// ParseBytes parses an amount with an optional unit. Units are binary, as in allocation strings:
+// 1GB = 1GiB = 2^30 bytes.
 func ParseBytes(text string) (Bytes, error) {
 	v, problem := readValue(strings.TrimSpace(text))
 	if problem == nil && v.Kind == Plain && v.Number == float64(int64(v.Number)) && v.Number <= maxBytes {

@@ -13,18 +13,18 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// Result says which blocks lie where, and why.
+// Result is the assignment of blocks to devices, with the reasons.
 type Result struct {
 	Mode       Mode
-	Compute    DeviceID // where everything is computed
+	Compute    DeviceID // the device that computes all blocks
 	Blocks     int
-	Bytes      Bytes     // of the blocks
-	Assignment []Segment // from head to tail; neighbours are on different devices
+	Bytes      Bytes     // total size of the blocks
+	Assignment []Segment // from head to tail; adjacent segments are on different devices
 	Devices    []Usage   // in the order in which the devices were given
 	Warnings   []string
 }
 
-// Segment is a range of neighbouring blocks on one device.
+// Segment is a range of consecutive blocks on one device.
 type Segment struct {
 	Device DeviceID
 	First  int
@@ -32,32 +32,33 @@ type Segment struct {
 	Bytes  Bytes
 }
 
-// Usage is what one device was asked for and what it holds.
+// Usage describes the amount that was requested of one device, and the blocks that it got.
 type Usage struct {
 	Device
-	Named  bool   // the string names it, or it stands in for a device that it does not name
-	Asked  string // as written, with its spaces taken off; empty if the string does not name the device
-	Limit  Bytes  // what that comes to; the whole free memory for "*"
+	Named  bool   // the string names the device, or implies it as a default
+	Asked  string // the value as written, trimmed; empty if the string does not name the device
+	Limit  Bytes  // Asked in bytes; all usable free memory for "*"
 	Given  Bytes
 	Blocks int
-	Fixed  Bytes // what it holds beside the blocks
+	Fixed  Bytes // weights that it holds in addition to the blocks
 	Why    string
 }
 
-// Over is by how much the device's free memory is exceeded, 0 if it is not. The default mode never exceeds it; distorch2
-// does not look at it.
+// Over returns the amount by which the device's free memory is exceeded, or 0. The default mode
+// never exceeds it. Distorch2 mode ignores free memory.
 func (u Usage) Over() Bytes { return max(0, u.Given+u.Fixed-u.Free) }
 
-// Layout is what a planner needs of a result.
+// Layout is the part of a Result that a planner needs.
 type Layout struct {
 	Compute DeviceID
 	Spans   []Segment // from head to tail, every block once
-	// Contiguous is false if a device has several spans, which distorch2's first fit may lead to.
+	// Contiguous is false if a device has several spans, which the first-fit assignment of
+	// Distorch2 mode can produce.
 	Contiguous bool
 }
 
-// Layout turns the result into contiguous spans per device and the compute device, to which the blocks of the other devices
-// move when they are computed.
+// Layout returns the spans of consecutive blocks on each device, and the compute device. Blocks on
+// other devices are transferred to the compute device to be computed.
 func (r *Result) Layout() Layout {
 	seen, contiguous := map[DeviceID]bool{}, true
 	for _, s := range r.Assignment {
@@ -67,7 +68,7 @@ func (r *Result) Layout() Layout {
 	return Layout{r.Compute, slices.Clone(r.Assignment), contiguous}
 }
 
-// Over names the first device whose free memory is exceeded.
+// Over returns the first device whose free memory is exceeded, or false if there is none.
 func (r *Result) Over() (Usage, bool) {
 	for _, u := range r.Devices {
 		if u.Over() > 0 {
@@ -81,10 +82,11 @@ func (r *Result) warn(format string, args ...any) {
 	r.Warnings = append(r.Warnings, fmt.Sprintf(format, args...))
 }
 
-// Assign applies a string to devices and blocks, in the mode that it was read in.
+// Assign applies a parsed string to devices and blocks, in the mode in which it was parsed.
 //
-// Errors: [ErrInput] about devices or blocks; *[SyntaxError] about a device that is not there; in the default mode *[FitError]
-// if blocks fit nowhere or a device would hold more than it has free.
+// The error wraps [ErrInput] for invalid devices or blocks. It is a *[SyntaxError] if the string
+// names a device that does not exist. In the default mode, it is a *[FitError] if blocks fit
+// nowhere or exceed a device's free memory.
 func Assign(e *Expr, devices []Device, blocks Blocks) (*Result, error) {
 	r, err := assign(e, devices, blocks)
 	if short, ok := errors.AsType[*FitError](err); ok {
@@ -119,7 +121,7 @@ func assign(e *Expr, devices []Device, blocks Blocks) (*Result, error) {
 	return r, a.run(blocks.Fixed)
 }
 
-// ask is what the string wants of one device.
+// ask is the string's request for one device.
 type ask struct {
 	device int
 	limit  Bytes
@@ -127,7 +129,7 @@ type ask struct {
 	words  []string // as written
 }
 
-// assigner is one run of the default mode.
+// assigner holds the state of one assignment in the default mode.
 type assigner struct {
 	*Expr
 	*Result
@@ -156,7 +158,7 @@ func (a *assigner) run(fixed Bytes) error {
 	}
 	var ends []int
 	if len(a.Entries) > 0 && a.Normalised() {
-		ends = a.cutShares()
+		ends = a.splitByShares()
 	} else {
 		ends = a.fill()
 	}
@@ -173,8 +175,8 @@ func (a *assigner) findCompute() error {
 	return nil
 }
 
-// find is the index of a device. A name without a node may stand for a device of a node if only one node has it, or the
-// compute device's does.
+// find returns the index of a device. A name without a node also matches a node's device, if only
+// one node has such a device or if the compute device's node has one.
 func (a *assigner) find(d DeviceRef) (int, error) {
 	var found []int
 	for i, u := range a.Devices {
@@ -193,7 +195,8 @@ func (a *assigner) find(d DeviceRef) (int, error) {
 	return 0, missing(a.Expr, d, a.Devices, found)
 }
 
-// missing is the error of a device that is not there, or that several nodes have.
+// missing returns the error for a device that does not exist, or that is ambiguous because several
+// nodes have it.
 func missing(e *Expr, d DeviceRef, devices []Usage, several []int) error {
 	p := &problem{at: d.Span, found: fmt.Sprintf("there is no device %s", d.ID)}
 	if len(several) > 1 {
@@ -214,7 +217,7 @@ func (a *assigner) usable(device int) Bytes {
 	return max(0, a.Devices[device].Free-a.Devices[device].Fixed)
 }
 
-// want adds to what a device is asked for; its place is where it was named first.
+// want adds to the request for a device. Devices keep the order in which they were first named.
 func (a *assigner) want(device int, limit Bytes, rest bool, word string) {
 	i := slices.IndexFunc(a.asks, func(x ask) bool { return x.device == device })
 	if i < 0 {
@@ -260,7 +263,7 @@ func (a *assigner) askEntries() error {
 	return nil
 }
 
-// wantCPU gives the cpu what amounts leave, if the string does not name it.
+// wantCPU assigns the blocks that the amounts leave over to the CPU, unless the string names the CPU.
 func (a *assigner) wantCPU() {
 	asked := Bytes(0)
 	for _, x := range a.asks {
@@ -273,7 +276,8 @@ func (a *assigner) wantCPU() {
 	a.want(i, 0, true, "")
 }
 
-// part is a fraction of an amount, to the nearest byte: 0.1 of 10 blocks is one, whatever binary fractions make of it.
+// part returns a fraction of an amount, rounded to the nearest byte. Rounding makes 0.1 of 10
+// blocks exactly one block, despite floating-point error.
 func part(b Bytes, fraction float64) Bytes {
 	return Bytes(math.Round(min(float64(b)*fraction, maxBytes)))
 }
@@ -306,8 +310,8 @@ func (a *assigner) askVirtual() error {
 	return nil
 }
 
-// fill gives each ask its range and returns where the ranges end. The last "*" takes what the others leave; what is named
-// behind it takes the last blocks.
+// fill gives each request its range of blocks, and returns the ends of the ranges. The last "*"
+// takes the remaining blocks. Devices that are named after it take their blocks from the tail.
 func (a *assigner) fill() []int {
 	ends := make([]int, len(a.asks))
 	last := -1
@@ -340,9 +344,9 @@ func (a *assigner) fill() []int {
 	return ends
 }
 
-// cutShares cuts the model at the sums of the shares: no cut lies behind what was asked for so far, and the last device with
-// a share takes the rest.
-func (a *assigner) cutShares() []int {
+// splitByShares splits the model at the cumulative shares, and returns the ends of the ranges. Each
+// split point is rounded down to a block boundary. The last device with a share takes the rest.
+func (a *assigner) splitByShares() []int {
 	whole := a.shareSum()
 	if math.Abs(whole-100) > 1e-9 {
 		a.warn("the percentages sum to %.6g and are taken by their sum", whole)
@@ -351,7 +355,7 @@ func (a *assigner) cutShares() []int {
 	for _, x := range a.Entries {
 		i, err := a.find(x.Device)
 		if err != nil {
-			continue // askEntries has found all
+			continue // unreachable: askEntries has found every device
 		}
 		shares[slices.IndexFunc(a.asks, func(k ask) bool { return k.device == i })] += x.Value.Number
 	}
@@ -371,7 +375,7 @@ func (a *assigner) cutShares() []int {
 	return ends
 }
 
-// settle writes the ranges down and refuses what does not fit.
+// settle records the ranges in the result. It returns a *FitError if they do not fit.
 func (a *assigner) settle(ends []int) error {
 	at, short := 0, error(nil)
 	for i, x := range a.asks {
@@ -394,7 +398,7 @@ func (a *assigner) settle(ends []int) error {
 	if at < a.count() && short == nil {
 		short = &FitError{First: at, Blocks: a.count() - at, Needed: a.bytes(at, a.count()), Short: a.bytes(at, a.count())}
 	}
-	// Last, so that a compute device which holds no block is judged by what it holds anyway.
+	// This check comes last. It catches a compute device without blocks whose fixed weights do not fit.
 	if u := a.Devices[a.compute]; short == nil && u.Over() > 0 {
 		short = &FitError{Device: u.ID, Needed: u.Fixed, Free: u.Free, Short: u.Over()}
 	}

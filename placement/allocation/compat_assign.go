@@ -13,14 +13,14 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// quota is what a device may still take. Its key is the device as written.
+// quota is the memory that a device may still receive. key is the device's name as written.
 type quota struct {
 	key      string
 	device   int
 	fraction float64 // of the device's total memory
 	left     float64
 	word     string
-	from     string // how it came about
+	from     string // the origin of the quota, for Usage.Why
 }
 
 // quotas is an ordered dictionary: setting a key again replaces it.
@@ -34,11 +34,12 @@ func (q *quotas) set(n quota) {
 	*q = append(*q, n)
 }
 
-// minBlock is the part of the model below which distorch2 leaves a module on the compute device.
+// minBlock is the fraction of the model below which distorch2 leaves a module on the compute device.
 const minBlock = 0.0001
 
-// assign is distorch2's greedy first fit: from the tail, each block goes to the first device, accelerators by name and the cpu
-// last, whose quota has room for it; what fits in none goes to the compute device.
+// assign implements distorch2's greedy first fit. Starting from the tail, each block goes to the
+// first device with enough quota left. Accelerators are tried in name order, and the CPU last. A
+// block that fits no quota goes to the compute device.
 func (c *compatExpr) assign(e *Expr, r *Result, t table, fixed Bytes) error {
 	compute, err := c.find(e, r, c.compute)
 	if err != nil {
@@ -83,7 +84,7 @@ func (c *compatExpr) assign(e *Expr, r *Result, t table, fixed Bytes) error {
 	if tiny > 0 {
 		r.warn("%s takes %s below 0.01 %% of the model", r.Compute, plaintext.Count(tiny, "block"))
 	}
-	r.judgeCompat()
+	r.warnCompat()
 	return nil
 }
 
@@ -94,7 +95,8 @@ func join(a, b string) string {
 	return a + "; " + b
 }
 
-// firstFit gives every block its device.
+// firstFit returns the device index of each block. orphans counts the blocks that fit no quota, and
+// tiny counts those below minBlock. Both kinds go to the compute device.
 func firstFit(q quotas, t table, compute int) (place []int, orphans, tiny int) {
 	place = make([]int, t.count())
 	smallest := minBlock * float64(t.total())
@@ -116,7 +118,7 @@ func firstFit(q quotas, t table, compute int) (place []int, orphans, tiny int) {
 	return place, orphans, tiny
 }
 
-// collect writes the places of all blocks down as segments.
+// collect groups consecutive blocks on the same device into segments, and updates each device's usage.
 func (r *Result) collect(place []int, t table) {
 	for from := 0; from < len(place); {
 		to := from + 1
@@ -132,8 +134,9 @@ func (r *Result) collect(place []int, t table) {
 	}
 }
 
-// judgeCompat warns of what distorch2 does not look at.
-func (r *Result) judgeCompat() {
+// warnCompat warns of problems that distorch2 ignores: exceeded free memory, a device with several
+// ranges, and a named device without blocks.
+func (r *Result) warnCompat() {
 	for _, u := range r.Devices {
 		if over := u.Over(); over > 0 {
 			r.warn("%s would hold %s and has %s free: out of memory by %s", u.ID, u.Given+u.Fixed, u.Free, over)
@@ -164,7 +167,7 @@ func (c *compatExpr) find(e *Expr, r *Result, d compatDevice) (int, error) {
 	return 0, inputError("distorch2 puts blocks on %s where the string names nothing else, and there is no such device; name it, or end the string in #COMPUTE", d.ID)
 }
 
-// rounded is a fraction as distorch2 hands it on: with four decimals.
+// rounded returns b as a fraction of total, rounded to four decimals as distorch2 does.
 func rounded(b float64, total Bytes) float64 {
 	if total == 0 {
 		return 0
@@ -176,7 +179,7 @@ func rounded(b float64, total Bytes) float64 {
 	return f
 }
 
-// quotas are the devices that the string names, in its order.
+// quotas returns the quotas of the devices that the string names, in the string's order.
 func (c *compatExpr) quotas(e *Expr, r *Result, t table, compute int) (q quotas, err error) {
 	model := float64(t.total())
 	devices := make([]int, len(c.entries))
@@ -239,7 +242,7 @@ func (c *compatExpr) byteQuotas(e *Expr, r *Result, model float64, devices []int
 	if err != nil {
 		return nil, err
 	}
-	// An amount of the same device is kept beside the rest.
+	// If the device that takes the rest also has an amount, it gets both.
 	q.set(quota{key: rest.key, device: i, fraction: rounded(bytes[rest.key]+left, r.Devices[i].Total), word: restWord, from: "the rest"})
 	return q, nil
 }

@@ -12,7 +12,7 @@ import (
 	"unicode"
 )
 
-// compatForm is how distorch2 reads what stands before #.
+// compatForm is the way in which distorch2 interprets the part before #.
 type compatForm int
 
 const (
@@ -22,7 +22,7 @@ const (
 	compatVirtual
 )
 
-// compatExpr is a string as distorch2 reads it.
+// compatExpr is a string that was parsed by distorch2's rules.
 type compatExpr struct {
 	form    compatForm
 	entries []compatEntry
@@ -39,13 +39,14 @@ type compatEntry struct {
 	at    Span // of word
 }
 
-// compatDevice is a device as written, which distorch2 keeps apart from other ways to write it.
+// compatDevice is a device with its name as written. distorch2 treats different spellings of one
+// device as different keys.
 type compatDevice struct {
 	key string
 	DeviceRef
 }
 
-// raises is a string at which distorch2 fails with a Python exception.
+// raises returns the problem for a string on which distorch2 raises a Python exception.
 func raises(at Span, exception, expected, corrected string) *problem {
 	return &problem{at, "distorch2 fails with " + exception, expected, corrected, false}
 }
@@ -91,7 +92,7 @@ func (e *Expr) readCompat() *problem {
 	return p
 }
 
-// publish fills in what other packages see of the string.
+// publish fills in the exported fields of e.
 func (c *compatExpr) publish(e *Expr) {
 	e.Compute = &c.compute.DeviceRef
 	for _, x := range c.entries {
@@ -113,7 +114,8 @@ func (c *compatExpr) publish(e *Expr) {
 	}
 }
 
-// compatName reads a device as torch does: no white space, lower case, no leading zeros, index 0 where none is given.
+// compatName parses a device as PyTorch does: lower case, without white space or leading zeros. The
+// index defaults to 0.
 func compatName(s string, at Span) (compatDevice, *problem) {
 	id, p := readDevice(strings.TrimFunc(s, unicode.IsSpace))
 	switch {
@@ -167,7 +169,7 @@ func (e *Expr) readCompatEntries(left string) *problem {
 	return nil
 }
 
-// noteCompat says what of the entries may surprise.
+// noteCompat adds warnings about entries that distorch2 interprets in a surprising way.
 func (e *Expr) noteCompat(left string) {
 	c := e.compat
 	seen := map[string]int{}
@@ -195,7 +197,7 @@ func (e *Expr) noteCompat(left string) {
 	}
 }
 
-// readCompatBytes reads as much of a value as looks like an amount.
+// readCompatBytes parses the prefix of a value that looks like an amount, and ignores the rest.
 func (e *Expr) readCompatBytes(x compatEntry, at Span) (compatEntry, *problem) {
 	if strings.Contains(x.word, "*") {
 		x.rest = true
@@ -220,7 +222,7 @@ func (e *Expr) readCompatBytes(x compatEntry, at Span) (compatEntry, *problem) {
 	}
 	number, err := strconv.ParseFloat(s[:digits], 64)
 	if err != nil {
-		number = math.Inf(1) // more digits than a float has
+		number = math.Inf(1) // too large for a float64
 	}
 	unit := strings.TrimLeftFunc(s[digits:], unicode.IsSpace)
 	scale := 1.0
@@ -237,7 +239,7 @@ func (e *Expr) readCompatBytes(x compatEntry, at Span) (compatEntry, *problem) {
 	return x, nil
 }
 
-// compatAmount is what was probably meant by a value that distorch2 does not read.
+// compatAmount returns a suggested replacement for a value that distorch2 cannot parse.
 func compatAmount(s string) string {
 	if v, p := readValue(strings.TrimLeft(s, "+-")); p == nil && v.Kind == Amount {
 		return strconv.FormatInt(int64(v.Bytes), 10) + "b"
@@ -245,7 +247,7 @@ func compatAmount(s string) string {
 	return "*"
 }
 
-// readNumber is Python's float() of a value without its percent signs.
+// readNumber parses a value like Python's float(). It first removes the percent signs of a ratio.
 func (c *compatExpr) readNumber(value string, at Span, left string) (float64, *problem) {
 	s := value
 	if c.form == compatRatio {
@@ -269,7 +271,7 @@ func (c *compatExpr) readNumber(value string, at Span, left string) (float64, *p
 	return 0, raises(at, fmt.Sprintf("ValueError: could not convert string to float: '%s'", clip(s)), "a number", corrected)
 }
 
-// pythonFloat reads what Python's float() does.
+// pythonFloat parses the syntax that Python's float() accepts.
 func pythonFloat(s string) (float64, bool) {
 	s = strings.ToLower(strings.TrimSpace(s))
 	body := strings.TrimLeft(s, "+-")
@@ -337,7 +339,7 @@ func (c *compatExpr) readVirtual(right string, start int) *problem {
 	return nil
 }
 
-// ratioSum is over what is left when later entries have replaced earlier ones of their device.
+// ratioSum returns the sum of the ratios. Only the last entry for each device counts.
 func (c *compatExpr) ratioSum() (sum float64) {
 	for i, x := range c.entries {
 		if !slices.ContainsFunc(c.entries[i+1:], func(y compatEntry) bool { return y.key == x.key }) {

@@ -12,8 +12,8 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestDefault runs testdata/default: a string in, the assignment, the reasons and the warnings out, or the refusal. Refresh
-// with -rewrite.
+// TestDefault runs the cases in testdata/default. The input is a string. The output is the
+// assignment with its reasons and warnings, or the error. Update the file with -rewrite.
 //
 //	assign [devices=(…)] [blocks=(…)] [fixed=…]
 //	STRING

@@ -10,10 +10,10 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// explain says why a device got its blocks, and warns where that may surprise.
+// explain records why a device got its blocks, and warns if the result may be surprising.
 func (a *assigner) explain(x ask, i, from, to int) {
 	u := &a.Devices[x.device]
-	// What a block more would have needed tells why it was left.
+	// The size of the next block explains why the device did not get it.
 	next := func() Bytes {
 		if to < a.count() {
 			return a.bytes(to, to+1)
@@ -75,7 +75,7 @@ func (a *assigner) restBefore(i int) bool {
 	return false
 }
 
-// span shows the blocks of a segment.
+// span formats a segment's block numbers: "3" or "3-7".
 func (s Segment) span() string {
 	if s.Blocks == 1 {
 		return fmt.Sprint(s.First)
@@ -83,7 +83,7 @@ func (s Segment) span() string {
 	return fmt.Sprintf("%d-%d", s.First, s.First+s.Blocks-1)
 }
 
-// words names the blocks of a segment.
+// words formats a segment's blocks for a sentence: "block 3" or "blocks 3-7".
 func (s Segment) words() string {
 	if s.Blocks == 1 {
 		return "block " + s.span()
@@ -93,11 +93,11 @@ func (s Segment) words() string {
 
 // Show lists segments from head to tail: "0-4 cuda:0, 5-39 cpu".
 func Show(segments []Segment) string {
-	const most = 12
+	const maxSegments = 12
 	var parts []string
 	for i, s := range segments {
-		if i == most {
-			parts = append(parts, fmt.Sprintf("… %d more", len(segments)-most))
+		if i == maxSegments {
+			parts = append(parts, fmt.Sprintf("… %d more", len(segments)-maxSegments))
 			break
 		}
 		parts = append(parts, s.span()+" "+string(s.Device))
@@ -105,11 +105,11 @@ func Show(segments []Segment) string {
 	return strings.Join(parts, ", ")
 }
 
-// compare warns where distorch2 would do something else with the same string.
+// compare warns if distorch2 would treat the same string differently.
 func (r *Result) compare(e *Expr, devices []Device, blocks Blocks) {
 	for _, d := range devices {
 		if d.ID.Node() != "" {
-			return // it knows one machine
+			return // distorch2 supports only one machine
 		}
 	}
 	if e.Virtual != nil && e.Virtual.named && len(e.Entries) == 0 {

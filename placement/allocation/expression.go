@@ -10,19 +10,19 @@ import (
 	"unicode/utf8"
 )
 
-// Span is a piece of the string: bytes [Start, End).
+// Span is the byte range [Start, End) of a string.
 type Span struct{ Start, End int }
 
-// Expr is an allocation string that was read.
+// Expr is a parsed allocation string.
 type Expr struct {
 	Text    string
 	Mode    Mode
 	Entries []Entry     // in written order; empty in the virtual VRAM form
-	Virtual *Virtual    // nil if the string has none; without effect beside entries
-	Compute *DeviceRef  // nil: the mode's own
-	compat  *compatExpr // distorch2's reading
-	notes   []string    // what was read otherwise than it looks
-	shares  bool        // a % is somewhere: numbers without a unit are percentages
+	Virtual *Virtual    // nil if the string has none; ignored if there are entries
+	Compute *DeviceRef  // nil selects the mode's default
+	compat  *compatExpr // set in Distorch2 mode
+	notes   []string    // warnings about parts with a surprising meaning
+	shares  bool        // the string has a %, so numbers without a unit are percentages
 }
 
 // Entry is DEVICE,VALUE.
@@ -32,24 +32,24 @@ type Entry struct {
 	Value  Value
 }
 
-// DeviceRef is a device as a string names it.
+// DeviceRef is a device's name and its position in the string.
 type DeviceRef struct {
 	Span Span
 	ID   DeviceID
 }
 
-// Kind says what a value means.
+// Kind is the meaning of a value.
 type Kind int
 
 // The kinds of values.
 const (
-	Amount Kind = iota // of bytes
+	Amount Kind = iota // a number of bytes
 	Share              // percent of the model
 	Plain              // fraction of the device's memory
 	Rest               // "*"
 )
 
-// Value is what an entry asks for.
+// Value is the part of an entry after the comma.
 type Value struct {
 	Span   Span
 	Kind   Kind
@@ -58,30 +58,32 @@ type Value struct {
 	note   string
 }
 
-// Virtual is virtual VRAM: so many bytes of the model lie on donors and not on the compute device.
+// Virtual is virtual VRAM: the number of the model's bytes that are offloaded from the compute
+// device to donor devices.
 type Virtual struct {
 	Span   Span // of the amount
 	Bytes  Bytes
-	Donors []DeviceRef // empty: the cpu of the compute device's node
+	Donors []DeviceRef // empty means the CPU of the compute device's node
 	named  bool        // written as virtual_vram=
 }
 
-// SyntaxError says where a string is wrong. Its Nearest string is valid in the same mode.
+// SyntaxError describes an invalid part of a string. Nearest is a similar string that is valid in
+// the same mode.
 type SyntaxError struct {
 	Text        string
-	At          Span   // what is wrong
-	Column      int    // 1-based, in characters, of At
-	Found       string // what is there
+	At          Span   // the invalid part
+	Column      int    // the start of At, in characters, counted from 1
+	Found       string // describes the invalid part
 	Expected    string
 	Nearest     string
-	Unsupported bool // a known kind of device, which distorch does not run
+	Unsupported bool // the kind of device is known, but distorch does not support it
 }
 
 func (e *SyntaxError) Error() string {
 	return fmt.Sprintf("allocation string, column %d: %s; want %s; nearest valid string: %s", e.Column, e.Found, e.Expected, shown(e.Nearest))
 }
 
-// Picture is the part of the string around the fault, and below it a caret under its first character.
+// Picture returns two lines: the text around the error, and a caret under the error's first character.
 func (e *SyntaxError) Picture() string {
 	const before, after = 60, 40
 	line := []rune(e.Text)
@@ -96,15 +98,15 @@ func (e *SyntaxError) Picture() string {
 	return shown + "\n" + strings.Repeat(" ", at-from) + "^"
 }
 
-// problem is a fault in a piece of text, with a change that fixes it.
+// problem is an error in a piece of text, with a replacement that fixes it.
 type problem struct {
-	at              Span // in the text that was looked at
+	at              Span // relative to the text that was parsed
 	found, expected string
-	corrected       string // what takes the place of the piece
+	corrected       string // the replacement for the piece
 	unsupported     bool
 }
 
-// shifted is the problem in a text in which the piece begins at by.
+// shifted moves the problem's span by an offset, to make it relative to the enclosing text.
 func (p *problem) shifted(by int) *problem {
 	p.at.Start += by
 	p.at.End += by
@@ -116,7 +118,8 @@ const maxFixes = 64
 // anyString is valid in both modes.
 const anyString = "cpu,1b"
 
-// fault makes the error of a problem: the string is corrected and read again until it is valid.
+// fault converts a problem to a SyntaxError. To find Nearest, it corrects and parses the string
+// repeatedly until it is valid, at most maxFixes times.
 func fault(text string, mode Mode, p *problem) *SyntaxError {
 	e := &SyntaxError{
 		Text: text, At: p.at, Column: utf8.RuneCountInString(text[:p.at.Start]) + 1, Found: p.found, Expected: p.expected, Unsupported: p.unsupported,
@@ -132,7 +135,7 @@ func fault(text string, mode Mode, p *problem) *SyntaxError {
 	return e
 }
 
-// quoted shows a piece of a string, which may be long.
+// quoted quotes a piece of a string for a message, and truncates a long one.
 func quoted(s string) string {
 	if s == "" {
 		return "nothing"
@@ -140,7 +143,7 @@ func quoted(s string) string {
 	return fmt.Sprintf("%q", clip(s))
 }
 
-// shown is a string for a message: as it is, quoted where it has characters that do not print.
+// shown truncates a string for a message. It adds quotes only if the string has unprintable characters.
 func shown(s string) string {
 	if strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		return fmt.Sprintf("%q", clip(s))
@@ -149,9 +152,9 @@ func shown(s string) string {
 }
 
 func clip(s string) string {
-	const most = 200
-	if len(s) <= most {
+	const maxShown = 200
+	if len(s) <= maxShown {
 		return s
 	}
-	return strings.ToValidUTF8(s[:most], "") + "…"
+	return strings.ToValidUTF8(s[:maxShown], "") + "…"
 }

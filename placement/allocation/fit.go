@@ -12,17 +12,17 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// FitError says what does not fit. Its Nearest string does, on the same devices.
+// FitError describes blocks that do not fit. Nearest is a similar string that fits on the same devices.
 type FitError struct {
-	Device  DeviceID // that would hold too much; empty if blocks fit nowhere
-	First   int      // of the blocks that fit nowhere
-	Blocks  int      // on the device, or that fit nowhere
+	Device  DeviceID // the overfilled device; empty if blocks fit nowhere
+	First   int      // the first of the blocks that fit nowhere
+	Blocks  int      // the number of blocks that are on Device, or that fit nowhere
 	Needed  Bytes
 	Free    Bytes // on the device
 	Short   Bytes
 	Nearest string // empty if none was found
 	All     Bytes  // free on all devices
-	Model   Bytes  // all blocks and what else the compute device holds
+	Model   Bytes  // all blocks plus Blocks.Fixed
 }
 
 func (e *FitError) Error() string {
@@ -42,7 +42,7 @@ func (e *FitError) Error() string {
 	return s + "; no string near it fits either: whole blocks leave too much of the devices empty"
 }
 
-// sum fills in what all devices have and the model needs.
+// sum sets All and Model.
 func (e *FitError) sum(devices []Device, blocks Blocks) {
 	for _, d := range devices {
 		e.All += d.Free
@@ -59,7 +59,7 @@ type change struct {
 	text string
 }
 
-// changed is a string after changes that do not overlap.
+// changed returns text with the changes applied. The changes must not overlap.
 func changed(text string, changes ...change) string {
 	changes = slices.Clone(changes)
 	slices.SortStableFunc(changes, func(a, b change) int { return b.Start - a.Start })
@@ -69,7 +69,8 @@ func changed(text string, changes ...change) string {
 	return text
 }
 
-// nearestFit is a string that fits: the first of single changes, then of pairs, then one of its own.
+// nearestFit returns a similar string that fits, or "". It tries single changes, then pairs of
+// changes, and finally generates a new string.
 func nearestFit(e *Expr, devices []Device, blocks Blocks) string {
 	fits := func(text string) bool {
 		other, p := read(text, e.Mode)
@@ -85,8 +86,8 @@ func nearestFit(e *Expr, devices []Device, blocks Blocks) string {
 			return text
 		}
 	}
-	const most = 40 // pairs of more are not near
-	for i, c := range changes[:min(len(changes), most)] {
+	const maxPaired = 40 // pairs with later changes are too far from the original
+	for i, c := range changes[:min(len(changes), maxPaired)] {
 		for _, d := range changes[:i] {
 			if c.Start == d.Start && c.End > c.Start {
 				continue
@@ -111,7 +112,7 @@ func nearestFit(e *Expr, devices []Device, blocks Blocks) string {
 	return ""
 }
 
-// changes are what may be altered about a string, the smallest first.
+// changes returns candidate edits of the string, the smallest first.
 func (e *Expr) changes(devices []Device, blocks Blocks) []change {
 	t, err := blocks.table()
 	if err != nil {
@@ -128,19 +129,19 @@ func (e *Expr) changes(devices []Device, blocks Blocks) []change {
 	}
 	var list []change
 	end := 0
-	for _, x := range e.Entries { // a device asked for more than it has
+	for _, x := range e.Entries { // reduce amounts that exceed a device's free memory
 		named[x.Device.ID] = true
 		end = max(end, x.Span.End)
-		room, ok := free(x.Device.ID)
+		available, ok := free(x.Device.ID)
 		asked := x.Value.Bytes
 		if x.Value.Kind == Share {
 			asked = part(t.total(), x.Value.Number/100)
 		}
-		if !ok || asked <= room-blocks.Fixed {
+		if !ok || asked <= available-blocks.Fixed {
 			continue
 		}
-		for _, room := range [...]Bytes{room, max(0, room-blocks.Fixed)} {
-			kept := t.bytes(0, t.upTo(0, t.count(), room))
+		for _, available := range [...]Bytes{available, max(0, available-blocks.Fixed)} {
+			kept := t.bytes(0, t.upTo(0, t.count(), available))
 			list = append(list, change{x.Value.Span, amount(kept, kept)})
 		}
 	}
@@ -160,11 +161,11 @@ func (e *Expr) changes(devices []Device, blocks Blocks) []change {
 	} else {
 		list = append(list, e.virtualChanges(devices, blocks, t)...)
 	}
-	const most = 64
-	return list[:min(len(list), most)]
+	const maxChanges = 64
+	return list[:min(len(list), maxChanges)]
 }
 
-// virtualChanges raise virtual VRAM to what the compute device lacks, and name more donors.
+// virtualChanges returns edits that raise the virtual VRAM to the compute device's shortfall, or add a donor.
 func (e *Expr) virtualChanges(devices []Device, blocks Blocks, t table) (list []change) {
 	compute := devices[max(0, slices.IndexFunc(devices, func(d Device) bool { return d.ID.Accelerator() }))]
 	for _, d := range devices {
@@ -192,15 +193,15 @@ func (e *Expr) virtualChanges(devices []Device, blocks Blocks, t table) (list []
 	return list
 }
 
-// gigabytes writes an amount in units of 2^30 bytes, rounded up to a tenth.
+// gigabytes formats an amount in units of 2^30 bytes, rounded up to a tenth.
 func gigabytes(b Bytes) string {
 	tenths := (b*10 + gib - 1) / gib
 	return fmt.Sprintf("%d.%d", tenths/10, tenths%10)
 }
 
-// amount writes an amount that lies between least and most bytes as briefly as it can be.
-func amount(least, most Bytes) string {
-	if least == 0 {
+// amount returns the shortest notation for an amount between low and high bytes, inclusive.
+func amount(low, high Bytes) string {
+	if low == 0 {
 		return "0b"
 	}
 	for _, u := range [...]struct {
@@ -210,18 +211,18 @@ func amount(least, most Bytes) string {
 	}{{"gb", gib, 2}, {"mb", mib, 1}} {
 		scale := 1.0
 		for digits := range u.digits + 1 {
-			n := float64((least*Bytes(scale)+u.bytes-1)/u.bytes) / scale
+			n := float64((low*Bytes(scale)+u.bytes-1)/u.bytes) / scale
 			text := strconv.FormatFloat(n, 'f', digits, 64) + u.name
-			if v, p := readValue(text); p == nil && v.Kind == Amount && v.Bytes >= least && v.Bytes <= most {
+			if v, p := readValue(text); p == nil && v.Kind == Amount && v.Bytes >= low && v.Bytes <= high {
 				return text
 			}
 			scale *= 10
 		}
 	}
-	return strconv.FormatInt(int64(least), 10) + "b"
+	return strconv.FormatInt(int64(low), 10) + "b"
 }
 
-// nearestWord is the candidate that is the fewest changes away.
+// nearestWord returns the candidate with the smallest edit distance from word.
 func nearestWord(word string, candidates []string) string {
 	best, fewest := "", 0
 	for _, c := range candidates {

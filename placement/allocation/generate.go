@@ -11,19 +11,21 @@ import (
 	"strings"
 )
 
-// Options are what a generated string is to do.
+// Options configures Generate.
 type Options struct {
-	Mode    Mode     // whose rules it is for; empty is Default
-	Compute DeviceID // empty: the first accelerator, the first device if there is none
-	// Virtual is how many bytes of the model are to lie elsewhere than on the compute device. The string is then the virtual
-	// VRAM form. 0 keeps as much as fits on the compute device.
+	Mode    Mode     // empty means Default
+	Compute DeviceID // empty means the first accelerator, or the first device if there is none
+	// Virtual is the number of the model's bytes to offload from the compute device. If it is
+	// positive, the string has the virtual VRAM form. 0 keeps as much as fits on the compute
+	// device.
 	Virtual Bytes
 	Reserve Bytes // kept free on every device
 }
 
-// Generate writes a string which, assigned in its mode to the same devices and blocks, puts every block where it fits. The
-// compute device comes first, then the other accelerators and then the cpus in the order of devices, those of its own node
-// before others. Errors: [ErrInput]; *[FitError] if none was found.
+// Generate returns a string that makes all blocks fit when it is assigned to the same devices in
+// its mode. It fills the compute device first, then the other devices of its node, then those of
+// other nodes. In each group, accelerators come before CPUs, and otherwise the order of devices is
+// kept. The error wraps [ErrInput] for invalid input, and is a *[FitError] if no string was found.
 func Generate(devices []Device, blocks Blocks, o Options) (string, error) {
 	t, err := blocks.table()
 	if err == nil {
@@ -65,7 +67,7 @@ type generator struct {
 	Options
 	table
 	blocks  Blocks
-	devices []Device // the compute device first; Free is without the reserve
+	devices []Device // the compute device first; Free excludes the reserve
 }
 
 func (g *generator) sort() error {
@@ -96,20 +98,20 @@ func (g *generator) sort() error {
 	return nil
 }
 
-// room is what a device has for blocks.
-func (g *generator) room(i int) Bytes {
+// capacity returns the memory that device i has available for blocks.
+func (g *generator) capacity(i int) Bytes {
 	if i == 0 {
 		return max(0, g.devices[0].Free-g.blocks.Fixed)
 	}
 	return g.devices[i].Free
 }
 
-// ranges fills the devices one after the other.
+// ranges returns a string that fills the devices in order.
 func (g *generator) ranges() string {
 	var parts []string
 	at := 0
 	for i, d := range g.devices {
-		end := g.upTo(at, g.count(), g.room(i))
+		end := g.upTo(at, g.count(), g.capacity(i))
 		if end == at {
 			continue
 		}
@@ -117,14 +119,14 @@ func (g *generator) ranges() string {
 			parts = append(parts, string(d.ID)+",*")
 			break
 		}
-		least := g.bytes(at, end)
-		parts = append(parts, string(d.ID)+","+amount(least, min(g.bytes(at, end+1)-1, g.room(i))))
+		size := g.bytes(at, end)
+		parts = append(parts, string(d.ID)+","+amount(size, min(g.bytes(at, end+1)-1, g.capacity(i))))
 		at = end
 	}
 	return strings.Join(parts, ";") + "#" + string(g.Compute)
 }
 
-// virtual is the virtual VRAM form with so many donors.
+// virtual returns a string in the virtual VRAM form, with the given number of donors.
 func (g *generator) virtual(donors int) string {
 	var names []string
 	for _, d := range g.devices[1 : donors+1] {
@@ -153,16 +155,16 @@ func (g *generator) fits(text string) bool {
 	return !over
 }
 
-// short is the error of blocks for which no string was found: those behind the last that fits when the devices are filled in
-// turn.
+// short returns the error for the case that no string was found. It names the blocks that remain
+// after all devices are filled in order.
 func (g *generator) short() error {
 	e := &FitError{}
 	e.sum(g.devices, g.blocks)
 	at := 0
 	for i := range g.devices {
-		at = g.upTo(at, g.count(), g.room(i))
+		at = g.upTo(at, g.count(), g.capacity(i))
 	}
-	if at == g.count() { // all fit, but not as they were wanted
+	if at == g.count() { // all blocks fit, but not with the requested options
 		at = 0
 	}
 	e.First, e.Blocks, e.Needed = at, g.count()-at, g.bytes(at, g.count())
@@ -175,8 +177,9 @@ func (g *generator) short() error {
 	return e
 }
 
-// compat gives strings for distorch2. Quotas that are at most what is free cannot overfill a device, but first fit may leave
-// blocks to the compute device, so quotas of the others are tried with more and more room to spare.
+// compat returns candidate strings for Distorch2 mode. A quota within the free memory cannot
+// overfill its device, but first fit may leave blocks over for the compute device. The candidates
+// therefore give the quotas more and more slack.
 func (g *generator) compat() ([]string, error) {
 	for _, d := range g.devices {
 		if d.ID.Node() != "" {
@@ -195,38 +198,39 @@ func (g *generator) compat() ([]string, error) {
 		largest = max(largest, g.bytes(i, i+1))
 	}
 	var list []string
-	const most = 8
-	for spare := range Bytes(most) {
+	const maxSpareBlocks = 8
+	for spare := range Bytes(maxSpareBlocks) {
 		list = append(list, g.fractions(spare*largest, 0))
 	}
-	for spare := range Bytes(most) { // leave room for orphans on the compute device
+	for spare := range Bytes(maxSpareBlocks) { // reserve memory on the compute device for blocks that fit no quota
 		list = append(list, g.fractions(g.total(), (spare+1)*largest))
 	}
-	if slices.ContainsFunc(g.devices, func(d Device) bool { return d.ID == "mps" }) { // its m makes every number bytes
-		list = []string{"mps," + strconv.FormatInt(int64(g.room(0)), 10) + "b;cpu,*#" + string(g.Compute), "mps,0b;cpu,*#" + string(g.Compute)}
-		for spare := range Bytes(most) {
-			kept := max(0, g.room(0)-(spare+1)*largest)
+	if slices.ContainsFunc(g.devices, func(d Device) bool { return d.ID == "mps" }) { // the m in "mps" makes distorch2 read every number as bytes
+		list = []string{"mps," + strconv.FormatInt(int64(g.capacity(0)), 10) + "b;cpu,*#" + string(g.Compute), "mps,0b;cpu,*#" + string(g.Compute)}
+		for spare := range Bytes(maxSpareBlocks) {
+			kept := max(0, g.capacity(0)-(spare+1)*largest)
 			list = append(list, "mps,"+strconv.FormatInt(int64(kept), 10)+"b;cpu,*#"+string(g.Compute))
 		}
 	}
 	return list, nil
 }
 
-// fractions gives each device in turn a quota of what is left, with so much to spare, as far as its free memory goes.
+// fractions returns a string that gives each device in turn a quota for the remaining bytes plus
+// spare, up to its free memory. It keeps orphans bytes of the compute device out of its quota.
 func (g *generator) fractions(spare, orphans Bytes) string {
 	const decimals = 10000
 	left := g.total()
 	var parts []string
 	for i, d := range g.devices {
-		room := g.room(i)
+		capacity := g.capacity(i)
 		if i == 0 {
-			room = max(0, room-orphans)
+			capacity = max(0, capacity-orphans)
 		}
-		wanted := min(room, left+spare)
+		wanted := min(capacity, left+spare)
 		if wanted <= 0 || d.Total <= 0 {
 			continue
 		}
-		share := min(int64(float64(wanted)/float64(d.Total)*decimals)+1, int64(float64(room)/float64(d.Total)*decimals))
+		share := min(int64(float64(wanted)/float64(d.Total)*decimals)+1, int64(float64(capacity)/float64(d.Total)*decimals))
 		if share <= 0 {
 			continue
 		}

@@ -34,8 +34,8 @@ func blocksOf(t *testing.T, text string) Blocks {
 	return Blocks{Runs: r}
 }
 
-// TestDistorch2Golden: what ComfyUI-MultiGPU 2.6.3 was seen to do with 40 equal blocks of 0.5 GB, 64 GB of RAM and two cards
-// of 24 GB.
+// TestDistorch2Golden checks the observed behaviour of ComfyUI-MultiGPU 2.6.3 with 40 equal blocks
+// of 0.5 GB, 64 GB of RAM and two GPUs of 24 GB.
 func TestDistorch2Golden(t *testing.T) {
 	for _, tc := range []struct{ text, want, warning string }{
 		{"cuda:0,2.5gb;cpu,*#cuda:0", "0 cuda:0, 1-34 cpu, 35-39 cuda:0", "no quota has room for 1 block"},
@@ -49,7 +49,7 @@ func TestDistorch2Golden(t *testing.T) {
 		{"cuda:0,99gb;cpu,*#cuda:0", "0-39 cuda:0", ""},
 		{"#cuda:0;4.0;cpu", "0-7 cpu, 8-39 cuda:0", ""},
 		{"#cuda:0;99;cpu", "0-39 cpu", ""},
-		// What is said of strings besides.
+		// Further cases of the string syntax.
 		{"cuda:0,2.5gb;cpu,*", "0 cuda:0, 1-34 cpu, 35-39 cuda:0", ""},
 		{"cuda:0,2.5gb;cpu,*;#cuda:0", "0 cuda:0, 1-34 cpu, 35-39 cuda:0", ""},
 		{"cuda:0,2.5gb;cpu,*#cuda:0;4.0;cpu", "0 cuda:0, 1-34 cpu, 35-39 cuda:0", "the virtual VRAM behind it is without effect"},
@@ -93,7 +93,8 @@ func TestDistorch2MPS(t *testing.T) {
 	}
 }
 
-// TestDistorch2Order: accelerators by name, cuda:10 before cuda:2, the cpu last.
+// TestDistorch2Order checks that accelerators are filled in name order (cuda:10 before cuda:2), and
+// the CPU last.
 func TestDistorch2Order(t *testing.T) {
 	e, err := Parse("cuda:2,0.1;cuda:10,0.1;cpu,1#cuda:0", Distorch2)
 	if err != nil {
@@ -116,7 +117,7 @@ func TestDistorch2Tiny(t *testing.T) {
 	}
 }
 
-// TestDistorch2Errors: the inputs at which it was seen to fail, with its exceptions.
+// TestDistorch2Errors checks the inputs on which ComfyUI-MultiGPU was observed to fail, and its exceptions.
 func TestDistorch2Errors(t *testing.T) {
 	for _, tc := range []struct {
 		text, want string

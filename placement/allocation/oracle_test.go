@@ -15,7 +15,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// drawn is a string for distorch2 in parts, so that the oracle need not read it.
+// drawn is a random distorch2 string in structured form, so that the oracle needs no parser.
 type drawn struct {
 	form    string // bytes, ratio, fraction or virtual
 	devices []string
@@ -51,7 +51,7 @@ func drawCompat(t *rapid.T, devices []string) (d drawn, text string) {
 	return d, strings.Join(entries, ";") + "#cuda:0"
 }
 
-// oracle places blocks as the description of distorch2's algorithm says, in its order of steps and with maps.
+// oracle places blocks by following the description of distorch2's algorithm step by step, with maps.
 func oracle(d drawn, total map[string]float64, sizes []float64) []string {
 	model := 0.0
 	for _, s := range sizes {
@@ -129,7 +129,7 @@ func sorted(m map[string]float64) (names []string) {
 	return append(names, "cpu")
 }
 
-// TestDistorch2Oracle holds the assignment against one that was written apart from it.
+// TestDistorch2Oracle compares the assignment with a separately written implementation.
 func TestDistorch2Oracle(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		names := []string{"cpu", "cuda:0", "cuda:2", "cuda:10"}

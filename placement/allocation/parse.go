@@ -13,13 +13,13 @@ import (
 	"github.com/distorch/distorch/internal/base/edits"
 )
 
-// Bounds of a string.
+// Limits of a string: its length in bytes, and its number of entries or donors.
 const (
 	MaxLength  = 64 << 10
 	MaxEntries = 256
 )
 
-// Parse reads a string by the rules of a mode. Its error is a *[SyntaxError].
+// Parse parses a string by the rules of a mode. Its error is a *[SyntaxError].
 func Parse(text string, mode Mode) (*Expr, error) {
 	if mode != Distorch2 {
 		mode = Default
@@ -52,10 +52,10 @@ func read(text string, mode Mode) (*Expr, *problem) {
 	if len(e.Entries) == 0 && e.Virtual == nil && e.Compute == nil {
 		return nil, &problem{Span{0, len(text)}, "the string names no device", "DEVICE,AMOUNT;… or #COMPUTE", "cpu,*", false}
 	}
-	return e, e.judge()
+	return e, e.validate()
 }
 
-// piece is a part of a text without the white space around it.
+// piece is a trimmed part of a text, with its position.
 type piece struct {
 	text string
 	Span
@@ -68,7 +68,7 @@ func trimmed(s string, start int) piece {
 	return piece{body, Span{start, start + len(body)}}
 }
 
-// pieces cuts a text at every separator; start is where the text begins.
+// pieces splits s at every separator. start is the offset of s in the whole string.
 func pieces(s, separators string, start int) (list []piece) {
 	for {
 		i := strings.IndexAny(s, separators)
@@ -131,7 +131,7 @@ func readEntry(item piece) (Entry, *problem) {
 
 const virtualWord = "virtual_vram"
 
-// cutVirtual gives what stands behind "virtual_vram=".
+// cutVirtual returns the text after "virtual_vram=", or false if left does not begin with that.
 func cutVirtual(left string) (rest string, ok bool) {
 	s := strings.TrimLeftFunc(left, unicode.IsSpace)
 	if len(s) < len(virtualWord) || !strings.EqualFold(s[:len(virtualWord)], virtualWord) {
@@ -172,7 +172,8 @@ func (e *Expr) readDonors(list []piece) *problem {
 	return nil
 }
 
-// readVirtualAmount reads bytes; a number without a unit is in GB, as ComfyUI-MultiGPU's widget has it.
+// readVirtualAmount parses the amount of virtual VRAM. A number without a unit is in GB, as in
+// ComfyUI-MultiGPU's widget.
 func readVirtualAmount(d piece) (*Virtual, *problem) {
 	const expected = "virtual VRAM in GB, such as 4.0, or with a unit"
 	if d.text == "" {
@@ -228,8 +229,8 @@ func (e *Expr) readRight(right string, start int) *problem {
 	return nil
 }
 
-// judge looks at values that depend on each other.
-func (e *Expr) judge() *problem {
+// validate checks the values that depend on each other.
+func (e *Expr) validate() *problem {
 	if len(e.Entries) > 0 && e.Virtual != nil {
 		e.notes = append(e.notes, "the entries before # decide; the virtual VRAM behind it is without effect")
 	}
@@ -261,7 +262,7 @@ func (e *Expr) judge() *problem {
 	return nil
 }
 
-// Normalised is true of a string whose values are all shares of the model: they are taken by their sum.
+// Normalised reports whether all values are shares of the model. Such shares are divided by their sum.
 func (e *Expr) Normalised() bool {
 	for _, x := range e.Entries {
 		if x.Value.Kind != Share && x.Value.Kind != Plain {
@@ -337,7 +338,7 @@ func badUnit(unit piece) *problem {
 	return &problem{unit.Span, quoted(unit.text) + " is no unit", wantUnit, corrected, false}
 }
 
-// numberLength is how many bytes of s are an unsigned decimal number.
+// numberLength returns the length of the unsigned decimal number at the start of s, or 0.
 func numberLength(s string) int {
 	digits := func(i int) int {
 		for i < len(s) && s[i] >= '0' && s[i] <= '9' {
@@ -371,20 +372,20 @@ func numberLength(s string) int {
 
 const wantDevice = "cuda:N (NVIDIA, and AMD with ROCm), xpu:N, mps or cpu, with NODE/ before it if wanted"
 
-// unsupported are kinds of devices that ComfyUI may show and distorch does not run, with what takes their place in the
-// nearest string.
+// unsupported maps the kinds of device that ComfyUI may show, but distorch does not support, to
+// their replacement in SyntaxError.Nearest.
 var unsupported = map[string]string{
 	"npu": "cpu", "mlu": "cpu", "directml": "cpu", "privateuseone": "cpu", "dml": "cpu", "hpu": "cpu", "ipu": "cpu", "xla": "cpu", "tpu": "cpu",
 	"vulkan": "cpu", "opencl": "cpu", "meta": "cpu",
 }
 
-// otherNames are wrong names of what is supported.
+// otherNames maps common wrong names to the supported kinds of device.
 var otherNames = map[string]string{"rocm": "cuda", "hip": "cuda", "gpu": "cuda", "nvidia": "cuda", "metal": "mps", "ram": "cpu", "host": "cpu"}
 
 const maxIndex = 9999
 
-// readDevice reads a trimmed name and gives it as it is written everywhere else: lower case, with an index where the kind
-// has one.
+// readDevice parses a trimmed name and returns its canonical form: lower case, with an index if the
+// kind has one.
 func readDevice(s string) (DeviceID, *problem) {
 	if s == "" {
 		return "", &problem{Span{0, 0}, "no device", wantDevice, "cpu", false}

@@ -47,7 +47,7 @@ func drawBlocks(t *rapid.T, most int) Blocks {
 	return b
 }
 
-// words are what drawn strings are made of: right ones, and some that are not.
+// words are the valid and invalid fragments of which random strings are made.
 var words = strings.Fields("cuda:0 cuda:1 cuda:2 cpu mps npu:0 cud:0 a/cuda:0 2.5gb 500mb 1tb 25% 75% 0.5 0 1 3 * 5gb* -1g abc 1e1gb ; ; ; ; , , , , # # virtual_vram=4gb 4.0 99 ü")
 
 func drawText(t *rapid.T) string {
@@ -63,7 +63,8 @@ func drawText(t *rapid.T) string {
 	return strings.Join(entries, ";") + rapid.SampledFrom([]string{"", "#cuda:0", "#cuda:1", "#cuda:0;4.0;cpu", "#cpu", "#cuda:0;6;cuda:1,cpu"}).Draw(t, "right")
 }
 
-// TestNearestIsValid: what an error proposes can be read, and what does not fit gets a string that does.
+// TestNearestIsValid checks that the string which a syntax error suggests is valid, and that the
+// string which a fit error suggests fits.
 func TestNearestIsValid(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		text, mode := drawText(t), rapid.SampledFrom([]Mode{Default, Distorch2}).Draw(t, "mode")
@@ -106,7 +107,8 @@ func checkFault(t interface{ Errorf(string, ...any) }, wrong *SyntaxError, mode 
 	}
 }
 
-// checkLimits: no device gets more than an amount asks for, and devices follow each other as the string names them.
+// checkLimits checks that no device gets more than its requested amount, and that the devices are
+// in the string's order.
 func checkLimits(t *rapid.T, e *Expr, r *Result) {
 	for _, u := range r.Devices {
 		if shares := len(e.Entries) > 0 && e.Normalised(); !shares && u.Given > u.Limit {
@@ -127,8 +129,8 @@ func checkLimits(t *rapid.T, e *Expr, r *Result) {
 	}
 }
 
-// TestGenerate: what is generated fits, in one range per device, and with equal blocks a string is found whenever there is
-// room.
+// TestGenerate checks that a generated string fits, with one range per device. With equal blocks, a
+// string is found whenever there is enough memory.
 func TestGenerate(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		devices, blocks := drawDevices(t), drawBlocks(t, 3)
@@ -166,7 +168,7 @@ func TestGenerate(t *testing.T) {
 	})
 }
 
-// TestGenerateDistorch2: the same by distorch2's rules, which need room to spare.
+// TestGenerateDistorch2 is TestGenerate for distorch2's rules, which need some slack.
 func TestGenerateDistorch2(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		devices, blocks := drawDevices(t), drawBlocks(t, 3)
