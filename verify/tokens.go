@@ -10,18 +10,18 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Cases from diffusers have pictures as tokens [B,S,C], one for each cell, and
-// say in img_ids [S,4] where each lies: index of the picture, row, column.
+// Golden cases from diffusers store images as tokens [B,S,C], one for each latent cell. img_ids
+// [S,4] has each token's position, beginning with the image index, the row and the column.
 const (
 	tokensName = "tokens"
 	idsName    = "img_ids"
 )
 
-// tiles is where one picture lies among the tokens.
-type tiles struct{ first, h, w int }
+// tokenGrid locates one image among the tokens: its first token, and its height and width in cells.
+type tokenGrid struct{ first, h, w int }
 
-// pictures are those of a case with tokens: the one to be made, then references.
-func (c *goldenCase) pictures() (out []tiles, err error) {
+// images returns the images of a case with tokens: the generated image, then the references.
+func (c *goldenCase) images() (out []tokenGrid, err error) {
 	ids, shape, err := c.io.Float32s("in." + idsName)
 	if err != nil {
 		return nil, err
@@ -35,7 +35,7 @@ func (c *goldenCase) pictures() (out []tiles, err error) {
 			continue
 		}
 		last := ids[(i-1)*width:]
-		t := tiles{first, int(last[1]) + 1, int(last[2]) + 1}
+		t := tokenGrid{first, int(last[1]) + 1, int(last[2]) + 1}
 		if t.h*t.w != i-first {
 			return nil, fmt.Errorf("in.%s: %d tokens from %d on do not form an image of %dx%d", idsName, i-first, first, t.h, t.w)
 		}
@@ -44,8 +44,8 @@ func (c *goldenCase) pictures() (out []tiles, err error) {
 	return out, nil
 }
 
-// of is the picture [B,C,h,w] of tokens [B,S,C].
-func (t tiles) of(tokens []float32, s tensor.Shape) ([]float32, tensor.Shape, error) {
+// of extracts the image [B,C,h,w] from tokens [B,S,C].
+func (t tokenGrid) of(tokens []float32, s tensor.Shape) ([]float32, tensor.Shape, error) {
 	if len(s) != 3 || int(s[1]) < t.first+t.h*t.w {
 		return nil, nil, fmt.Errorf("tokens %v do not contain an image of %dx%d from %d on", s, t.h, t.w, t.first)
 	}
@@ -67,11 +67,11 @@ func (c *goldenCase) fromTokens(in Tensors, shapes map[string]tensor.Shape) erro
 	if err != nil {
 		return err
 	}
-	pictures, err := c.pictures()
+	images, err := c.images()
 	if err != nil {
 		return err
 	}
-	for i, t := range pictures {
+	for i, t := range images {
 		name := "x"
 		if i > 0 {
 			name = fmt.Sprintf("ref.%d", i-1)
@@ -83,8 +83,8 @@ func (c *goldenCase) fromTokens(in Tensors, shapes map[string]tensor.Shape) erro
 	return nil
 }
 
-// output is what a model's output must be: of a case with tokens the picture to
-// be made, without the references behind it.
+// output returns the expected output of the model. For a case with tokens, that is only the
+// generated image, without the references that follow it.
 func (c *goldenCase) output(name string) ([]float32, error) {
 	v, shape, err := c.io.Float32s(name)
 	if c.reversed() {
@@ -95,10 +95,10 @@ func (c *goldenCase) output(name string) ([]float32, error) {
 	if err != nil || !slices.Contains(c.names("in."), tokensName) {
 		return v, err
 	}
-	pictures, err := c.pictures()
+	images, err := c.images()
 	if err != nil {
 		return nil, err
 	}
-	v, _, err = pictures[0].of(v, shape)
+	v, _, err = images[0].of(v, shape)
 	return v, err
 }

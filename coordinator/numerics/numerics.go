@@ -2,7 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package numerics describes in one sentence whether a run's output is bit-identical to that of a
-// single device, and at which step that changed.
+// single device, and at which step that changed. A numerics class names a way of computing: equal
+// classes give bit-identical output.
 //
 // The endpoint and the commands import it. It is pure.
 package numerics
@@ -18,54 +19,53 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// History is what the numerics sentence says of a run. The zero value is that of one
-// without answers.
+// History tracks the numerics classes of a run's completed forwards. The zero value is a run without any.
 type History struct {
-	flown   map[uint32]flight // the newest answer of each branch
+	latest  map[uint32]forwardRecord // the latest forward of each guidance branch
 	changed string
 }
 
-// flight is where an answer came from.
-type flight struct {
+// forwardRecord describes how a forward was computed.
+type forwardRecord struct {
 	plan    *pb.Plan
-	classes []string // by block
-	without []string // names of nodes that share a stage of the plan, and had no part
+	classes []string // the numerics class of each block
+	without []string // names of the nodes that are members of a parallel stage, but did not take part
 }
 
-// Answer is where a forward was answered.
+// Answer identifies a completed forward and the pipeline that computed it.
 type Answer struct {
-	Step, Branch uint32 // from 0
+	Step, Branch uint32 // counted from 0
 	Plan         *pb.Plan
-	Pipeline     int               // of the plan
-	Stages       []*pb.StageTiming // of that one: who had no part in them
+	Pipeline     int               // index of the pipeline in Plan
+	Stages       []*pb.StageTiming // of that pipeline; they list the members that did not take part
 }
 
-// maxBranches bounds those that a run is remembered by.
+// maxBranches limits the guidance branches that a History tracks.
 const maxBranches = 16
 
-// Begun says whether the run has an answer.
-func (h *History) Begun() bool { return len(h.flown) > 0 }
+// Begun reports whether the run has a completed forward.
+func (h *History) Begun() bool { return len(h.latest) > 0 }
 
-// Changed is the sentence where the numerics have changed in the run; empty where they have not.
+// Changed returns the sentence about the run's latest change of numerics, or "" if there was none.
 func (h *History) Changed() string { return h.changed }
 
-// Answered is the sentence about the run after an answer. It counts steps from 1, as people
-// do.
+// Answered records a completed forward and returns the sentence about the run's numerics. The
+// sentence counts steps from 1.
 func (h *History) Answered(a Answer) string {
 	p := a.Plan
 	own := stages(p, a.Pipeline)
-	was, ok := h.flown[a.Branch]
-	if !ok { // the plan's own sentence holds, if everybody had a part
-		was = flight{p, classes(own, nil), nil}
+	was, ok := h.latest[a.Branch]
+	if !ok { // compare with the plan, whose sentence assumes that all members take part
+		was = forwardRecord{p, classes(own, nil), nil}
 	}
-	now := flight{p, classes(own, a.Stages), absent(own, a.Stages)}
+	now := forwardRecord{p, classes(own, a.Stages), absent(own, a.Stages)}
 	if c := difference(a.Step+1, was, now); c != "" {
 		h.changed = c
 	}
-	if h.flown == nil || len(h.flown) >= maxBranches {
-		h.flown = map[uint32]flight{}
+	if h.latest == nil || len(h.latest) >= maxBranches {
+		h.latest = map[uint32]forwardRecord{}
 	}
-	h.flown[a.Branch] = now
+	h.latest[a.Branch] = now
 	if h.changed == "" && IsOtherClass(p, a.Pipeline) {
 		return fmt.Sprintf("equals one device (%s)", strings.Replace(joined(now.classes), "/"+p.GetDtype(), "", 1))
 	}
@@ -88,7 +88,7 @@ func IsOtherClass(p *pb.Plan, pipeline int) bool {
 	return own != first
 }
 
-// stages are those of a pipeline of a plan.
+// stages returns the stages of one pipeline of a plan.
 func stages(p *pb.Plan, pipeline int) (out []*pb.Stage) {
 	for _, s := range p.GetStages() {
 		if int(s.GetPipeline()) == pipeline {
@@ -98,16 +98,16 @@ func stages(p *pb.Plan, pipeline int) (out []*pb.Stage) {
 	return out
 }
 
-// classes are those of a pipeline's blocks, as these stages were computed; without any, as
-// they were planned.
-func classes(stages []*pb.Stage, flown []*pb.StageTiming) []string {
+// classes returns the numerics class of each block of a pipeline, as computed according to timings.
+// For stages without a timing, it returns the planned class.
+func classes(stages []*pb.Stage, timings []*pb.StageTiming) []string {
 	var out []string
 	for i, s := range stages {
 		var without []uint32
-		if i < len(flown) {
-			without = flown[i].GetWithout()
+		if i < len(timings) {
+			without = timings[i].GetWithout()
 		}
-		class := exactly(s, without)
+		class := classWithShares(s, without)
 		for range s.GetBlocks() {
 			out = append(out, class)
 		}
@@ -115,9 +115,9 @@ func classes(stages []*pb.Stage, flown []*pb.StageTiming) []string {
 	return out
 }
 
-// absent names the nodes that had no part in stages which they share.
-func absent(stages []*pb.Stage, flown []*pb.StageTiming) (names []string) {
-	for i, t := range flown[:min(len(flown), len(stages))] {
+// absent returns the names of the nodes that are members of a stage, but did not take part in it.
+func absent(stages []*pb.Stage, timings []*pb.StageTiming) (names []string) {
+	for i, t := range timings[:min(len(timings), len(stages))] {
 		for _, k := range t.GetWithout() {
 			if m := stages[i].GetMembers(); int(k) < len(m) && !slices.Contains(names, m[k].GetNodeName()) {
 				names = append(names, m[k].GetNodeName())
@@ -127,25 +127,26 @@ func absent(stages []*pb.Stage, flown []*pb.StageTiming) (names []string) {
 	return names
 }
 
-// Shared is the class of what a stage computes without some of its members, by their numbers:
-// where bits depend on how many rows are computed at a time, they depend on who is there.
+// Shared returns a stage's numerics class when the members with the indices in without are absent.
+// If the output depends on how many rows are computed at a time, it also depends on which members
+// are present.
 func Shared(s *pb.Stage, without []uint32) string {
 	class := s.GetNumericsClass()
 	if !placement.SharedRows(class) || len(without) == 0 {
 		return class
 	}
-	var all, there []string
+	var all, present []string
 	for i, m := range s.GetMembers() {
 		all = append(all, m.GetDeviceClass())
 		if !slices.Contains(without, uint32(i)) {
-			there = append(there, m.GetDeviceClass())
+			present = append(present, m.GetDeviceClass())
 		}
 	}
-	return strings.Replace(class, placement.SharedClass(all, false), placement.SharedClass(there, len(there) == 1), 1)
+	return strings.Replace(class, placement.SharedClass(all, false), placement.SharedClass(present, len(present) == 1), 1)
 }
 
-// Last is the class of a stage's last forward, by what its members did in it; before the first
-// one, that of the plan.
+// Last returns the numerics class of a stage's last forward, given its members' statistics. Before
+// the first forward, it returns the planned class.
 func Last(s *pb.Stage, members []*pb.MemberStats) string {
 	var without []uint32
 	for i, m := range members {
@@ -159,27 +160,27 @@ func Last(s *pb.Stage, members []*pb.MemberStats) string {
 	return Shared(s, without)
 }
 
-// exactly is Shared with members' shares, where the bits depend on these, too.
-func exactly(s *pb.Stage, without []uint32) string {
+// classWithShares is like Shared, and appends the members' shares if the output depends on them too.
+func classWithShares(s *pb.Stage, without []uint32) string {
 	class := Shared(s, without)
 	if !placement.SharedRows(class) {
 		return class
 	}
-	there := slices.Clone(s.GetMembers())
+	present := slices.Clone(s.GetMembers())
 	for _, k := range without {
-		if int(k) < len(there) {
-			there[k] = nil
+		if int(k) < len(present) {
+			present[k] = nil
 		}
 	}
-	there = slices.DeleteFunc(there, func(m *pb.Member) bool { return m == nil })
-	class += " at " + ratio(there, (*pb.Member).GetShare)
+	present = slices.DeleteFunc(present, func(m *pb.Member) bool { return m == nil })
+	class += " at " + ratio(present, (*pb.Member).GetShare)
 	if s.GetExchange() == string(placement.ExchangeHeads) {
-		class += ", heads " + ratio(there, (*pb.Member).GetHeads)
+		class += ", heads " + ratio(present, (*pb.Member).GetHeads)
 	}
 	return class
 }
 
-// ratio is "60:40".
+// ratio formats a value of each member as percentages, such as "60:40".
 func ratio(members []*pb.Member, of func(*pb.Member) float64) string {
 	sum := 0.0
 	for _, m := range members {
@@ -192,9 +193,10 @@ func ratio(members []*pb.Member, of func(*pb.Member) float64) string {
 	return strings.Join(parts, ":")
 }
 
-// difference says which blocks have another class than before and which nodes
-// the plan has lost, or that the model's graph or file is another one.
-func difference(step uint32, before, after flight) string {
+// difference returns the sentence about a change between two forwards, or "". It names the blocks
+// whose class changed and the nodes that were lost or absent. If no class changed, it reports a
+// change of the model's graph or file.
+func difference(step uint32, before, after forwardRecord) string {
 	first, last := -1, -1
 	now, p := after.classes, after.plan
 	for i := range min(len(now), len(before.classes)) {
@@ -232,34 +234,36 @@ func difference(step uint32, before, after flight) string {
 	return text.String()
 }
 
-// Class names the numerics of a pipeline of a plan: two of one class give equal bits. It is
-// the class of the engine where there is one. Where the pipelines of a pair compute other
-// bits than each other, it names them all, and branches is how many there are: each branch
-// of a run has its own. flown says who had no part in the pipeline's stages; nil: all have.
-func Class(p *pb.Plan, pipeline int, flown []*pb.StageTiming) (class string, branches int) {
+// Class returns the numerics class of a plan's pipeline. Pipelines of equal class give
+// bit-identical output. If all blocks have the same engine class, that is the result. If the
+// pipelines of a pair differ in class, the result names them all and branches is their number,
+// because each guidance branch runs on its own pipeline. Otherwise branches is 0. timings lists the
+// members that did not take part in the pipeline's stages. nil means that all took part.
+func Class(p *pb.Plan, pipeline int, timings []*pb.StageTiming) (class string, branches int) {
 	of := func(n int) string {
 		if n != pipeline {
 			return joined(classes(stages(p, n), nil))
 		}
-		return joined(classes(stages(p, n), flown))
+		return joined(classes(stages(p, n), timings))
 	}
 	own := of(pipeline)
 	if p.GetObjective() != string(placement.ObjectivePair) || isOnDemand(p, pipeline) {
 		return own, 0
 	}
 	var all []string
-	unlike := false
+	differs := false
 	for n := 0; len(stages(p, n)) > 0 && !isOnDemand(p, n); n++ {
 		all = append(all, of(n))
-		unlike = unlike || all[n] != own
+		differs = differs || all[n] != own
 	}
-	if !unlike {
+	if !differs {
 		return own, 0
 	}
 	return strings.Join(all, " | "), len(all)
 }
 
-// joined is one class for those the classes of blocks.
+// joined combines the classes of blocks into one name. It returns their common class, or else a
+// run-length encoding such as "a x19 b x38".
 func joined(all []string) string {
 	var text strings.Builder
 	for at := 0; at < len(all); {

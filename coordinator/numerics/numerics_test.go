@@ -10,7 +10,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// shared is a plan whose blocks two or three nodes share, with rows that depend on who is there.
+// shared returns a plan with one sequence-parallel stage of two or three nodes. The rows that each
+// node computes depend on which members are present.
 func shared(epoch uint64, class string, shares ...float64) *pb.Plan {
 	s := &pb.Stage{Blocks: 6, NumericsClass: class}
 	for i, share := range shares {
@@ -29,8 +30,8 @@ func byHeads(epoch uint64, heads ...float64) *pb.Plan {
 	return p
 }
 
-// TestWithoutMembers: the sentence says from which step on a run has other bits, as members of a
-// stage come and go.
+// TestWithoutMembers checks that the sentence names the step at which the output changes when
+// members of a stage leave or return.
 func TestWithoutMembers(t *testing.T) {
 	three := shared(1, "torch/x/tokens3+lora", 0.5, 0.25, 0.25)
 	for _, c := range []struct {
@@ -78,7 +79,8 @@ func TestWithoutMembers(t *testing.T) {
 	}
 }
 
-// TestLast: before the first forward a stage has the plan's class, and then that of who took part.
+// TestLast checks that a stage has the planned class before its first forward, and afterwards the
+// class of the members that took part.
 func TestLast(t *testing.T) {
 	s := shared(1, "torch/x/tokens2", 0.5, 0.5).Stages[0]
 	for want, parts := range map[string][2]float64{"torch/x/tokens2": {}, "torch/x": {1, 0}} {
