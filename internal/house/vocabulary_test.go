@@ -75,8 +75,13 @@ func TestVocabulary(t *testing.T) {
 	requireOnlyExceptions(t, "vocabulary.txt", found, "use the standard term")
 }
 
-// plainFolders are held to stricter rules than TestVocabulary's. Add a folder once it passes.
-var plainFolders = []string{"coordinator/comfy/internal/filestore", "coordinator/comfy/pool", "placement/report", "transport"}
+// plainFolders are held to stricter rules than TestVocabulary's. Add a folder or a file once it passes.
+var plainFolders = []string{
+	"agent/device", "agent/diagnose", "agent/examine", "agent/serve",
+	"coordinator/comfy/internal/filestore", "coordinator/comfy/pool", "coordinator/numerics",
+	"model/arch/qwenimage21", "model/footprint", "placement/allocation", "placement/report",
+	"transport", "verify/tokens.go",
+}
 
 var (
 	vagueComment = regexp.MustCompile(`\b(what|[Ww]ho|[Ww]hoever|[Nn]obody|[Ss]omebody|says whether)\b`)
