@@ -118,6 +118,12 @@ class States(unittest.TestCase):
             self.assertEqual([alert["title"] for alert in read_view(name)["alerts"]], [title])
         self.assertEqual(read_view("job-failed")["alerts"], [])
 
+    def test_both_times_of_the_route_are_shown_before_run(self):
+        self.assertEqual(
+            read_view("ready")["route"]["comparison"], ["On this GPU: 36 s, measured", "On attic: 36 s, measured"]
+        )
+        self.assertEqual(read_view("queue")["route"]["comparison"], [])
+
     def test_gain(self):
         for name, headline, text in (
             ("ready", "2.1 times as fast as ComfyUI alone", "8 prompts took 74 s: 4 here, 3 on attic, 1 on loft."),

@@ -245,7 +245,8 @@ def _explain_pause(name: str, problems: list[Content]) -> Status:
     cause = problems[0].get("subject") if problems else None
     details = _describe_problems(problems)
     if cause == PAUSED_BY_OWNER:
-        return Status("paused", Tone.WARNING, "Paused by its owner", f"Press Resume on {name}.", details=details)
+        hint = f"Go to {name}, and press Resume there."
+        return Status("paused", Tone.WARNING, "Paused by its owner", hint, details=details)
     if cause:
         text = "Paused while another program uses it"
         return Status("paused_automatically", Tone.WARNING, text, "It resumes by itself.", details=details)

@@ -127,6 +127,7 @@ class Route:
     headline: str = ""
     reason: str = ""
     warning: str = ""
+    comparison: tuple[str, ...] = ()  # These lines give the times while their bars are folded.
     times: tuple[Bar, ...] = ()
     details: tuple[str, ...] = ()
 

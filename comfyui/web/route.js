@@ -126,7 +126,7 @@ function mountMenu(save) {
     model = nextModel;
     scope.hidden = !model;
     scope.title = model;
-    modelName.replaceChildren("Only for ", isolated(model));
+    modelName.replaceChildren("Only for this model: ", isolated(model));
   }
   return { root, update };
 }

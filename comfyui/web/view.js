@@ -17,7 +17,7 @@ import { drawButton, drawFix, element, isolated, pair, redrawOnChange } from "./
  * @typedef {{ setting: string, label: string, is_on: boolean, hint: string }} Switch
  * @typedef {{ value: string, label: string }} Choice
  * @typedef {{ choice: string, choices: Choice[], model: string, is_for_model: boolean, is_offered: boolean }} Menu
- * @typedef {{ title: string, headline: string, times: Bar[], details: string[] }} Summary
+ * @typedef {{ title: string, headline: string, comparison?: string[], times: Bar[], details: string[] }} Summary
  * @typedef {Menu & Summary & { is_preview: boolean, place: string, reason: string, warning: string }} Route
  * @typedef {Summary & { text: string, is_queue: boolean }} Gain
  * @typedef {{ key: string, title: string, items: Item[], badge: string, tone: Tone }} Fold
@@ -127,9 +127,11 @@ export function mountSummary() {
   const summary = element("summary", "");
   const folded = element("div", "distorch-details");
   const root = element("details", "distorch-summary", summary, folded);
-  const showSummary = redrawOnChange(summary, (/** @type {{ headline: string, text: string }} */ lines) => [
+  /** @typedef {{ headline: string, text: string, comparison: string[] }} Lines */
+  const showSummary = redrawOnChange(summary, (/** @type {Lines} */ lines) => [
     ...(lines.headline ? [element("p", "distorch-headline", isolated(lines.headline))] : []),
     element("p", "distorch-soft", isolated(lines.text)),
+    ...lines.comparison.map((line) => element("p", "distorch-soft distorch-comparison", isolated(line))),
   ]);
   const showFolded = redrawOnChange(folded, (/** @type {Pick<Summary, "times" | "details">} */ { times, details }) => [
     ...times.map(drawBar),
@@ -139,9 +141,9 @@ export function mountSummary() {
    * @param {Summary} content
    * @param {string} text
    */
-  function update({ headline, times, details }, text) {
+  function update({ headline, comparison = [], times, details }, text) {
     root.classList.toggle("distorch-plain", times.length + details.length === 0);
-    showSummary({ headline, text });
+    showSummary({ headline, text, comparison });
     showFolded({ times, details });
   }
   return { root, update };

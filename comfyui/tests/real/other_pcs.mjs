@@ -29,7 +29,7 @@ try {
 
   // The route appears before Run, and follows the menu.
   const card = tab.locator(".distorch-route");
-  await card.filter({ hasText: /Next promptRuns on this GPU.*Only for demo/ }).waitFor();
+  await card.filter({ hasText: /Next promptRuns on this GPU.*Only for this model: demo/ }).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-offer.png") });
   const attic = await card.locator("option", { hasText: /^attic/ }).getAttribute("value");
   await card.getByRole("combobox").selectOption(attic);

@@ -102,7 +102,7 @@ async function checkChoices(scene) {
 
   const others = { "of-another-page.safetensors": "here" };
   await page.request.post(scene.settingsURL, { data: { "distorch.modelRoutes": others } });
-  const box = root.getByLabel(`Only for ${MODEL}`);
+  const box = root.getByLabel(`Only for this model: ${MODEL}`);
   scene.route = makeRoute(HERE, { is_for_model: true });
   await box.check();
   await menu.selectOption("attic (RTX 4090)");
@@ -123,7 +123,7 @@ async function checkOffer(scene) {
   await scene.setInPage("distorch.route", "");
   await scene.setInPage("distorch.shareSingleImages", false);
   await scene.show(...STATES.offer);
-  await root.getByLabel(`Only for ${MODEL}`).check();
+  await root.getByLabel(`Only for this model: ${MODEL}`).check();
   await menu.selectOption("Automatic");
   const modelRoutes = { ...(await scene.readStored())["distorch.modelRoutes"], [MODEL]: "automatic" };
   await scene.expectStored({ modelRoutes, route: "", shareSingleImages: false });
