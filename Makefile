@@ -84,7 +84,7 @@ build-ucx: ## build bin/distorch for RDMA fabrics (InfiniBand, RoCE) as well
 	$(UCX)
 	CGO_ENABLED=1 $(GO) build -tags ucx -ldflags '$(LDFLAGS)' -o $(BIN)/distorch ./cmd/distorch
 
-quickstart: $(BIN)/distorch ## one image on three agents, then on one; NETNS=1: each in a network namespace
+quickstart: $(BIN)/distorch ## split a model over three agents, and kill one; NETNS=1: each in a network namespace
 	./$(BIN)/distorch quickstart $(if $(filter 1,$(NETNS)),--netns) $(QUICKSTARTFLAGS)
 
 clean: ## remove what was built; the caches stay (delete .cache and ~/.cache/distorch for those)

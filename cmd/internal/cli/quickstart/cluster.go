@@ -4,23 +4,23 @@
 package quickstart
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"image"
+	"io"
 	"log/slog"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/distorch/distorch/agent/engine/native/isa"
+	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/config"
@@ -28,7 +28,6 @@ import (
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/child"
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/model/demo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -37,58 +36,8 @@ const (
 	callTimeout  = 20 * time.Second
 	stopGrace    = 8 * time.Second
 	tailLines    = 15
-	agentMemory  = "1GB"
 	clusterHost  = 0 // of the network: the coordinator's
 )
-
-// agentSpec describes an agent that the quickstart starts.
-type agentSpec struct {
-	name    string
-	host    int // of the network
-	isa     isa.ISA
-	threads int
-	blocks  int
-}
-
-// pipelineAgents returns n agents that differ in instruction set and thread count. Three agents get
-// blocks 0, 1-3 and 4-5, which splits both the double and the single blocks of the demo model.
-func pipelineAgents(n int) []agentSpec {
-	sets := instructionSets()
-	counts := []int{1, 3, 2}
-	if n != len(counts) {
-		counts = make([]int, n)
-		for b := range demoBlocks {
-			counts[b*n/demoBlocks]++
-		}
-	}
-	agents := make([]agentSpec, n)
-	for i := range agents {
-		agents[i] = agentSpec{
-			name: string(rune('a' + i)), host: clusterHost + 1 + i, isa: sets[i%len(sets)], threads: 1 + i%2, blocks: counts[i],
-		}
-	}
-	return agents
-}
-
-// singleAgent returns the agent that runs the whole model, after n other agents.
-func singleAgent(n int) agentSpec {
-	return agentSpec{name: string(rune('a' + n)), host: clusterHost + 1 + n, isa: instructionSets()[0], threads: 2, blocks: demoBlocks}
-}
-
-// instructionSets returns this CPU's instruction sets, fastest first. It includes the slow generic
-// one only if there is no other.
-func instructionSets() []isa.ISA {
-	var sets []isa.ISA
-	for _, i := range isa.Supported() {
-		if i != isa.Generic {
-			sets = append([]isa.ISA{i}, sets...)
-		}
-	}
-	if len(sets) == 0 {
-		sets = []isa.ISA{isa.Generic}
-	}
-	return sets
-}
 
 // localCluster is the quickstart's running cluster: its processes, their network, and a client.
 type localCluster struct {
@@ -96,20 +45,22 @@ type localCluster struct {
 	exe      string
 	dir      string // of state, logs and tokens
 	models   string
-	progress *output.Progress
-	network  *netns.Network // nil: loopback
-
-	keepsAgents bool // the agents run until the quickstart ends
+	progress *output.Progress // prints nothing without --details or --stream
+	network  *netns.Network   // nil: loopback
 
 	coordinator *child.Process
 	agents      []*child.Process
+	started     []agentSpec // including the agents that have ended
 	client      *cmdutil.Client
-	modelID     string
+	record      *pb.ModelRecord
 	model       sampler.Model
 }
 
 func newLocalCluster(env *cmdutil.Env, f quickstartFlags) (*localCluster, error) {
-	s := &localCluster{env: env, models: f.models, keepsAgents: f.open, progress: output.NewProgress(env.Stderr)}
+	s := &localCluster{env: env, models: f.models, progress: output.NewProgress(io.Discard)}
+	if f.details || f.stream {
+		s.progress = output.NewProgress(env.Stderr)
+	}
 	var err error
 	if s.exe, err = os.Executable(); err != nil {
 		return nil, fmt.Errorf("find this program's own file: %w", err)
@@ -133,7 +84,7 @@ func newLocalCluster(env *cmdutil.Env, f quickstartFlags) (*localCluster, error)
 		}
 	}
 	if f.netns {
-		if s.network, err = netns.New(netns.Options{Hosts: f.agents + 2}); err != nil {
+		if s.network, err = netns.New(netns.Options{Hosts: largeAgent(f.agents).host + 1}); err != nil {
 			return nil, errors.Join(err, s.stop(f.keep == ""))
 		}
 	}
@@ -212,9 +163,10 @@ func (s *localCluster) startAgent(ctx context.Context, g agentSpec) error {
 	if err := os.WriteFile(token, []byte(answer.Token+"\n"), 0o600); err != nil {
 		return err
 	}
+	s.reuseCalibration(g)
 	p, at, err := s.start(ctx, g.name, g.host, map[string]string{
 		"AGENT_NAME": g.name, "AGENT_LISTEN": s.address(g.host), "AGENT_CPU_ISA": g.isa.String(), "AGENT_THREADS": fmt.Sprint(g.threads),
-		"AGENT_ENGINE": "native", "AGENT_MEMORY": agentMemory, "MODELS_DIRS": s.models,
+		"AGENT_ENGINE": "native", "AGENT_MEMORY": fmt.Sprint(processMemory + g.memory), "MODELS_DIRS": s.models,
 	}, "agent", "--join-file", token)
 	if p != nil {
 		s.agents = append(s.agents, p)
@@ -222,8 +174,36 @@ func (s *localCluster) startAgent(ctx context.Context, g agentSpec) error {
 	if err != nil {
 		return err
 	}
+	s.started = append(s.started, g)
 	s.progress.Line("agent %s at %s, process %d: %s, %d threads", g.name, at.Address, p.PID(), g.isa, g.threads)
 	return s.findDemo(ctx)
+}
+
+// reuseCalibration gives a new agent the speed measurements of an earlier agent with the same
+// instruction set and thread count. That saves several seconds of its start.
+func (s *localCluster) reuseCalibration(g agentSpec) {
+	i := slices.IndexFunc(s.started, func(other agentSpec) bool { return other.isa == g.isa && other.threads == g.threads })
+	if i < 0 {
+		return
+	}
+	folder := func(name string) string { return string(assemble.Calibrations(filepath.Join(s.dir, name))) }
+	if os.MkdirAll(filepath.Join(s.dir, g.name), 0o700) == nil {
+		_ = os.CopyFS(folder(g.name), os.DirFS(folder(s.started[i].name))) // without a copy, the agent measures
+	}
+}
+
+// killAgent ends an agent's process without warning, and returns its process ID.
+func (s *localCluster) killAgent(name string) (pid int, err error) {
+	i := slices.IndexFunc(s.agents, func(p *child.Process) bool { return p.Name == name })
+	if i < 0 {
+		return 0, fmt.Errorf("cannot kill agent %s, because it is not running", name)
+	}
+	p := s.agents[i]
+	if err := p.Kill(); err != nil {
+		return 0, err
+	}
+	s.agents = slices.Delete(s.agents, i, i+1)
+	return p.PID(), nil
 }
 
 // findDemo looks up the demo model that the agents have registered.
@@ -234,7 +214,7 @@ func (s *localCluster) findDemo(ctx context.Context) error {
 	}
 	for _, m := range answer.Models {
 		if r := m.GetRecord(); r.GetName() == demoFile {
-			s.modelID = r.Id
+			s.record = r
 			s.model, err = sampler.NewModel(r)
 			return err
 		}
@@ -245,13 +225,14 @@ func (s *localCluster) findDemo(ctx context.Context) error {
 // printCrashLogs prints the end of the log of every process that exited unexpectedly.
 func (s *localCluster) printCrashLogs() {
 	s.progress.Done()
+	log := &cmdutil.Printer{W: s.env.Stderr}
 	for _, p := range append([]*child.Process{s.coordinator}, s.agents...) {
 		if p == nil || !p.Ended() {
 			continue
 		}
-		s.progress.Line("%s exited unexpectedly; the end of its log:", p.Name)
+		log.Line("%s exited unexpectedly; the end of its log:", p.Name)
 		for _, line := range p.Tail(tailLines) {
-			s.progress.Line("  %s: %s", p.Name, output.Clean(line))
+			log.Line("  %s: %s", p.Name, line)
 		}
 	}
 }
@@ -287,20 +268,8 @@ func (s *localCluster) stop(remove bool) error {
 	return errors.Join(errs...)
 }
 
-func encodeSheet(results []*sampler.Result) ([]byte, error) {
-	var pictures []*image.NRGBA
-	for _, r := range results {
-		img, err := demo.Decode(r.Latent, int(r.Shape[2]), int(r.Shape[3]))
-		if err != nil {
-			return nil, err
-		}
-		pictures = append(pictures, demo.Enlarge(img, demo.Zoom))
-	}
-	sheet, err := demo.Sheet(pictures, sheetColumns, sheetGap)
-	if err != nil {
-		return nil, err
-	}
-	var b bytes.Buffer
-	err = demo.EncodePNG(&b, sheet)
-	return b.Bytes(), err
+// readyFile is the content of the --ready-file of `up` and `agent`.
+type readyFile struct {
+	Address string `json:"address"`
+	DataDir string `json:"data_dir"`
 }

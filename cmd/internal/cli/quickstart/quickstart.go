@@ -11,23 +11,12 @@ import (
 	"os/signal"
 	"path/filepath"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	carried "github.com/distorch/distorch"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/cli/deploy"
-	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
-	"github.com/distorch/distorch/cmd/internal/cli/open"
-	"github.com/distorch/distorch/cmd/internal/cli/planview"
-	"github.com/distorch/distorch/cmd/internal/cli/run"
-	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/model/demo"
-	"github.com/distorch/distorch/model/sampling"
-	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // The demo checkpoint and what the quickstart asks of it.
@@ -43,26 +32,30 @@ const (
 )
 
 type quickstartFlags struct {
-	netns  bool
-	open   bool
-	stream bool
-	keep   string
-	agents int
-	models string
-	out    string
+	details bool
+	netns   bool
+	open    bool
+	stream  bool
+	keep    string
+	agents  int
+	models  string
+	out     string
 }
 
 func newQuickstart(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "quickstart",
 		Short: "Try distorch on this machine, without a GPU or a model file",
-		Long: `Starts a temporary cluster on this machine and splits a small built-in model across
-three agents. The agents are separate processes with different instruction sets and
-thread counts. They generate "large red circle on blue" (out.png) and a sheet of nine
-images (sheet.png).
+		Long: `Starts a temporary cluster on this machine, and explains each step. Its three agents
+are separate processes, and each has too little memory for the small built-in model.
+The coordinator splits the model across them. They generate "large red circle on
+blue" (out.png) and a sheet of nine images (sheet.png).
 
-It then generates the same images on a single agent and checks that they are
-bit-identical. At the end it stops every process that it started.
+It then generates the first image again, and kills an agent halfway (failover.png).
+Finally one large agent generates all images alone. The command fails unless the
+results are bit-identical. At the end it stops every process that it started.
+
+With --agents 1 or --models, the agents have enough memory for the whole model.
 
 With --open, the cluster keeps running and the dashboard opens in your browser.
 Ctrl-C then stops the cluster.
@@ -72,6 +65,9 @@ the terminal, where you can type prompts, and its first five seconds are saved a
 stream.gif. With --open too, it plays in the dashboard.`,
 		Example: `# Run the demo. The images are written to the folder "out".
 distorch quickstart
+
+# Also print the plans, the forecasts and the measured times.
+distorch quickstart --details
 
 # Keep the cluster running, and look at it in the dashboard.
 distorch quickstart --open
@@ -85,6 +81,7 @@ distorch quickstart --agents 2 --keep demo`,
 	}
 	var f quickstartFlags
 	flags := cmd.Flags()
+	flags.BoolVar(&f.details, "details", false, "also print the processes, the plans with their forecasts, and the measured times")
 	flags.BoolVar(&f.netns, "netns", false, "run each process in its own network namespace (Linux, as root)")
 	flags.BoolVar(&f.open, "open", false, "keep the cluster running and show it in the dashboard, until Ctrl-C")
 	flags.BoolVar(&f.stream, "stream", false, "play a live video of a toy model, on two agents unless --agents is given")
@@ -152,174 +149,5 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	if f.stream {
 		return s.playStream(ctx, f)
 	}
-	return s.compareImages(ctx, f)
-}
-
-// compareImages generates the images on several agents and on one, and checks that they are identical.
-func (s *localCluster) compareImages(ctx context.Context, f quickstartFlags) (err error) {
-	files := make([]*cmdutil.OutFile, 2)
-	for i, name := range []string{"out.png", "sheet.png"} {
-		if files[i], err = cmdutil.ReserveFile(ctx, filepath.Join(f.out, name), 4<<20, 0o666); err != nil {
-			return err
-		}
-		defer files[i].Abort()
-	}
-	shared, err := s.sampleOn(ctx, pipelineAgents(f.agents))
-	if err != nil {
-		return err
-	}
-	if err := commitImages(files, shared); err != nil {
-		return err
-	}
-	alone, err := s.sampleOn(ctx, []agentSpec{singleAgent(f.agents)})
-	if err != nil {
-		return err
-	}
-	p := &cmdutil.Printer{W: s.env.Stdout}
-	p.Line("")
-	p.Line("images: %s, %s", files[0].Path, files[1].Path)
-	p.Line("digest agents=%d %s", f.agents, digestOf(shared))
-	p.Line("digest agents=1 %s", digestOf(alone))
-	if p.Err == nil && digestOf(shared) != digestOf(alone) {
-		return fmt.Errorf("the images from %d agents and from one agent differ (digests %s and %s); this is a bug, and `distorch verify` can locate it",
-			f.agents, digestOf(shared), digestOf(alone))
-	}
-	if p.Err != nil || !f.open {
-		return p.Err
-	}
-	return s.serveDashboard(ctx, deploymentName(f.agents))
-}
-
-// serveDashboard shows the running cluster in a browser until ctx ends.
-func (s *localCluster) serveDashboard(ctx context.Context, deployment string) error {
-	p := &cmdutil.Printer{W: s.env.Stdout}
-	p.Line("")
-	p.Line("To watch an image being generated, run this in another terminal:")
-	p.Line(`  %s run %s --data-dir "%s" --prompt "%s" --steps 200 --check-every 20`, os.Args[0], deployment, filepath.Join(s.dir, "coordinator"), demoPrompt)
-	p.Line("")
-	if p.Err != nil {
-		return p.Err
-	}
-	return open.Serve(ctx, s.env, open.AsOperator(s.client), open.Options{})
-}
-
-func deploymentName(agents int) string { return fmt.Sprintf("demo-%d", agents) }
-
-func digestOf(results []*sampler.Result) string {
-	return sampler.Digest(cmdutil.Map(results, func(r *sampler.Result) []float32 { return r.Latent })...)
-}
-
-// commitImages writes the first image, and the others as a sheet.
-func commitImages(files []*cmdutil.OutFile, results []*sampler.Result) error {
-	first, err := run.EncodeImage(results[0], files[0].Path)
-	if err != nil {
-		return err
-	}
-	sheet, err := encodeSheet(results[1:])
-	if err != nil {
-		return err
-	}
-	return errors.Join(files[0].Commit(first), files[1].Commit(sheet))
-}
-
-// sampleOn starts the agents, deploys the demo model on them, and samples all images. It then
-// stops the agents, unless the dashboard is to show them.
-func (s *localCluster) sampleOn(ctx context.Context, agents []agentSpec) (results []*sampler.Result, err error) {
-	for _, g := range agents {
-		if err := s.startAgent(ctx, g); err != nil {
-			return nil, err
-		}
-	}
-	name := deploymentName(len(agents))
-	if err := s.deploy(ctx, name, agents); err != nil {
-		return nil, err
-	}
-	results, err = s.sampleImages(ctx, name)
-	if err != nil {
-		return nil, cmdutil.FromRPC("", err)
-	}
-	if s.keepsAgents {
-		return results, nil
-	}
-	if _, err := cmdutil.Call(ctx, s.client, "", s.client.Control.Undeploy, &pb.UndeployRequest{Name: name}); err != nil {
-		return nil, err
-	}
-	return results, s.stopAgents()
-}
-
-func (s *localCluster) deploy(ctx context.Context, name string, agents []agentSpec) error {
-	load, err := deployspec.Workload(demoWorkload)
-	if err != nil {
-		return err
-	}
-	spec := &pb.DeploymentSpec{Name: name, Model: s.modelID, Workload: load, Objective: "latency"}
-	at := 0
-	for _, g := range agents {
-		spec.Pins = append(spec.Pins, &pb.Pin{Node: g.name, FirstBlock: uint32(at), Blocks: uint32(g.blocks)})
-		at += g.blocks
-	}
-	if spec, _, err = deploy.Submit(ctx, s.client, &pb.DeployRequest{Spec: spec}); err != nil {
-		return err
-	}
-	_, err = deploy.WaitReady(ctx, s.client, spec, s.progress)
-	return err
-}
-
-// sampleImages samples the first image and then the nine of the sheet.
-func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*sampler.Result, error) {
-	prompts := append([]string{demoPrompt}, demo.SheetPrompts()...)
-	var results []*sampler.Result
-	var request sampler.Request
-	for i, prompt := range prompts {
-		positive, negative, err := sampler.Prompt(prompt)
-		if err != nil {
-			return nil, err
-		}
-		request = sampler.Request{
-			Deployment: deployment, Model: s.model, Width: demoSide, Height: demoSide, Steps: demoSteps, Seed: uint64(max(i-1, 0)),
-			CFG: 1, Guidance: 3.5, Scheduler: sampling.Simple, Shift: s.model.Shift, Text: positive, Negative: &negative,
-		}
-		var printing error
-		if i == 0 {
-			request.Planned = func(p *pb.Plan) { printing = planview.New(p, nil).Write(s.env.Stdout) }
-		}
-		label, before, all := demoPrompt, 0, demoSteps
-		if i > 0 {
-			label, before, all = "sheet", (i-1)*demoSteps, (len(prompts)-1)*demoSteps
-		}
-		request.Stepped = func(step, _ int, took time.Duration) {
-			s.progress.Step(label, int64(before+step), int64(all), output.Duration(took)+"/it")
-		}
-		r, err := sampler.Sample(ctx, s.client.Endpoint, request)
-		if i == 0 || i == len(prompts)-1 {
-			s.progress.Done()
-		}
-		if err := errors.Join(err, printing); err != nil {
-			return nil, err
-		}
-		results = append(results, r)
-	}
-	if results[0].Digest != results[1].Digest {
-		return nil, fmt.Errorf("the same request gave two different images: digest %s, then %s", results[0].Digest, results[1].Digest)
-	}
-	return results, s.report(request, results)
-}
-
-// report prints the step times of all images and the agents' statistics.
-func (s *localCluster) report(request sampler.Request, results []*sampler.Result) error {
-	last := *results[len(results)-1]
-	for _, r := range results[:len(results)-1] {
-		last.Steps = append(last.Steps, r.Steps...)
-	}
-	v := run.NewReport(request, &last, nil)
-	p := &cmdutil.Printer{W: s.env.Stdout}
-	v.WriteTimes(p)
-	run.WriteAgents(p, v.Agents)
-	return p.Err
-}
-
-// readyFile is the content of the --ready-file of `up` and `agent`.
-type readyFile struct {
-	Address string `json:"address"`
-	DataDir string `json:"data_dir"`
+	return runDemo(ctx, s, f)
 }

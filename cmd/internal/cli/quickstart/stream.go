@@ -28,7 +28,7 @@ const (
 
 // playStream starts the agents and plays the streaming demo, in the dashboard or in the terminal.
 func (s *localCluster) playStream(ctx context.Context, f quickstartFlags) error {
-	for _, g := range pipelineAgents(f.agents) {
+	for _, g := range pipelineAgents(f.agents, ampleMemory) {
 		g.isa, g.threads = instructionSets()[0], 1
 		if err := s.startAgent(ctx, g); err != nil {
 			return err
