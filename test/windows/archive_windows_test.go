@@ -33,7 +33,6 @@ func TestPortableArchive(t *testing.T) {
 	data, coordinator := filepath.Join(t.TempDir(), "data"), freeAddress(t)
 	comfy := startComfyUI(t, python, dir, append(agentSettings(t, "first"), cluster.FixedRates, "DISTORCH_DATA_DIR="+data,
 		"DISTORCH_COORDINATOR_LISTEN="+coordinator, "DISTORCH_COORDINATOR_ETCD_CLIENT_LISTEN="+freeAddress(t))...)
-	comfy.awaitStart()
 	first := setupTab{comfy, "first", comfy.sendSetup}
 	first.awaitState("new")
 	requireAbsent(t, data)

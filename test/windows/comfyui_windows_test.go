@@ -57,7 +57,6 @@ func TestPortableComfyUI(t *testing.T) {
 	agent := second.start(join...)
 	first.expect(0, "", "token", "create", "--client", "studio", "--out", createParent(t, dir, "user", "distorch.txt"))
 	comfy := startComfyUI(t, python, dir)
-	comfy.awaitStart()
 
 	demo := comfy.demoPrompt()
 	requireRedOnBlue(t, comfy.run(demo))
@@ -183,26 +182,27 @@ type comfyUI struct {
 	dir, url string
 }
 
+// startComfyUI runs the portable build until the test ends, and waits until it answers. The wait has no
+// deadline but the test's, because a first start writes the bytecode of thousands of modules.
 func startComfyUI(t *testing.T, python, dir string, env ...string) comfyUI {
 	address, err := cluster.FreeAddress(t.Context())
 	check(t, err)
 	host, port, err := net.SplitHostPort(address)
 	check(t, err)
-	cmd := exec.Command(python, "-s", filepath.Join(dir, "main.py"), "--cpu", "--listen", host, "--port", port,
-		"--disable-api-nodes", "--disable-metadata", "--use-pytorch-cross-attention", "--front-end-root", t.TempDir())
+	cmd := exec.Command(python, "-s")
 	cmd.Dir = filepath.Dir(dir)
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "MKL_CBWR=AUTO,STRICT", "MKL_DYNAMIC=FALSE") // the workers' rounding
 	cmd.Env = append(append(cmd.Env, "DISTORCH_LOCAL_NODES=first"), env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{CreationFlags: windows.CREATE_NO_WINDOW} // its own console
-	return comfyUI{t, startProcess(t, "ComfyUI", cmd), dir, "http://" + address}
-}
-
-// awaitStart has no deadline but the test's, because a first start writes the bytecode of thousands of modules.
-func (c comfyUI) awaitStart() {
-	await(c.t.Context(), c.t, c.process, "its start", func() bool {
-		response, err := http.Get(c.url + "/queue")
-		return err == nil && response.Body.Close() == nil
+	server, err := cluster.LaunchComfyUI(cluster.ComfyUIConfig{
+		Python: cmd, Checkout: dir, Port: port, Log: filepath.Join(t.TempDir(), "log"),
+		Flags: []string{"--listen", host, "--disable-metadata", "--use-pytorch-cross-attention", "--front-end-root", t.TempDir()},
 	})
+	check(t, err)
+	process := server.Process.Process
+	killAtCleanup(t, process)
+	check(t, server.AwaitStart(t.Context()))
+	return comfyUI{t, process, dir, server.URL}
 }
 
 // request decodes the response into result, and also returns it.

@@ -84,18 +84,23 @@ func await(ctx context.Context, t *testing.T, p *child.Process, subject string, 
 	}
 }
 
-// startProcess runs a program until the test ends. A failed test shows the end of its output.
+// startProcess runs a program until the test ends.
 func startProcess(t *testing.T, name string, cmd *exec.Cmd) *child.Process {
 	t.Helper()
 	p, err := child.Start(name, cmd, filepath.Join(t.TempDir(), "log"), nil)
 	check(t, err)
+	killAtCleanup(t, p)
+	return p
+}
+
+// killAtCleanup kills a process when the test ends. A failed test shows the end of its output.
+func killAtCleanup(t *testing.T, p *child.Process) {
 	t.Cleanup(func() {
 		p.Kill()
 		if t.Failed() {
-			t.Logf("%s:\n%s", name, strings.Join(p.Tail(40), "\n"))
+			t.Logf("%s:\n%s", p.Name, strings.Join(p.Tail(40), "\n"))
 		}
 	})
-	return p
 }
 
 // withDeadline returns the context of one step of a test.

@@ -60,7 +60,7 @@ func Dispatch(ctx context.Context, servers []*Server, prompts []Graph) (Dispatch
 					return err
 				}
 				if len(timeline.Files) == 0 {
-					return fmt.Errorf("a prompt on %s saved no file", server.url)
+					return fmt.Errorf("a prompt on %s saved no file", server.URL)
 				}
 				result := &results[next]
 				group.Go(func() (err error) {

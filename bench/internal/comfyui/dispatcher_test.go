@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/coder/websocket"
+
+	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
 // startFakeServer returns a ComfyUI whose prompts end when mayEnd is closed. It calls onDownload for each file that it
@@ -45,7 +47,7 @@ func startFakeServer(t *testing.T, mayEnd <-chan struct{}, onDownload func()) *S
 	})
 	server := httptest.NewServer(routes)
 	t.Cleanup(server.Close)
-	return &Server{base: t.TempDir(), url: server.URL, client: server.Client()}
+	return &Server{base: t.TempDir(), ComfyUI: &cluster.ComfyUI{URL: server.URL, Client: server.Client()}}
 }
 
 // The first server is so slow that the second one must compute all other prompts.

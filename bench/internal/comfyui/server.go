@@ -36,20 +36,15 @@ import (
 	"github.com/distorch/distorch/internal/testing/cluster"
 )
 
-const (
-	// comfyUIWithin limits ComfyUI's start, and each group of prompts.
-	comfyUIWithin = 5 * time.Minute
-	// comfyUIPoll is long, because each poll takes CPU time from the agents. Times come from the history.
-	comfyUIPoll = 200 * time.Millisecond
-)
+// comfyUIWithin limits ComfyUI's start, and each group of prompts.
+const comfyUIWithin = 5 * time.Minute
 
 // Server is a real ComfyUI process on a host of a test network, and a client of its HTTP API.
+// Its times come from ComfyUI's history, so they do not depend on the polling interval.
 type Server struct {
-	Process *cluster.Process
-	base    string // its folder of models, outputs and settings
-	url     string
-	client  *http.Client
-	page    *websocket.Conn // nil until follow needs it
+	*cluster.ComfyUI
+	base string          // its folder of models, outputs and settings
+	page *websocket.Conn // nil until follow needs it
 }
 
 // Start starts the checkout o.ComfyUI with the models and inputs below files. With a connection line it has the
@@ -68,18 +63,21 @@ func Launch(ctx context.Context, o *harness.Options, host *netns.Host, port, bas
 	if err != nil {
 		return nil, err
 	}
-	// On a CPU, ComfyUI's default attention is slower than the one that it uses on a GPU.
-	cmd := exec.CommandContext(context.WithoutCancel(ctx), python, "-B", "main.py", "--cpu", "--use-pytorch-cross-attention",
-		"--port", port, "--base-directory", base, "--database-url", "sqlite:///"+filepath.Join(base, "user", "comfyui.db"), "--disable-api-nodes")
-	cmd.Args, cmd.Dir = append(cmd.Args, flags...), o.ComfyUI
+	cmd := exec.CommandContext(context.WithoutCancel(ctx), python, "-B")
+	cmd.Dir = o.ComfyUI
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "PYTHONDONTWRITEBYTECODE=1", "DISTORCH_CONNECTION="+connection)
-	process, err := cluster.Launch(host, "ComfyUI", filepath.Join(base, "log.txt"), cmd)
+	// On a CPU, ComfyUI's default attention is slower than the one that it uses on a GPU.
+	flags = append([]string{"--use-pytorch-cross-attention", "--database-url", "sqlite:///" + filepath.Join(base, "user", "comfyui.db")}, flags...)
+	process, err := cluster.LaunchComfyUI(cluster.ComfyUIConfig{
+		Python: cmd, Checkout: ".", Base: base, Host: host, Port: port, Flags: flags, Log: filepath.Join(base, "log.txt"),
+	})
 	if err != nil {
 		return nil, err
 	}
-	c := &Server{Process: process, base: base, url: "http://127.0.0.1:" + port, client: &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
-	err = c.Await(ctx, func() (bool, error) { return c.Call(ctx, "/system_stats", nil, new(any)) == nil, nil })
-	if err != nil {
+	c := &Server{ComfyUI: process, base: base}
+	ctx, cancel := context.WithTimeout(ctx, comfyUIWithin)
+	defer cancel()
+	if err := c.AwaitStart(ctx); err != nil {
 		return nil, errors.Join(err, c.Stop())
 	}
 	return c, nil
@@ -95,13 +93,7 @@ func prepareComfyUI(dir, files string, hasPack bool) (string, error) {
 	if hasPack {
 		links[filepath.Join("custom_nodes", "distorch")], err = filepath.Abs("comfyui")
 	}
-	for _, name := range []string{"custom_nodes", "user"} {
-		err = errors.Join(err, os.Mkdir(filepath.Join(base, name), 0o700))
-	}
-	for name, target := range links {
-		err = errors.Join(err, os.Symlink(target, filepath.Join(base, name)))
-	}
-	return base, err
+	return base, errors.Join(err, cluster.PrepareComfyUIBase(base, links))
 }
 
 // Stop ends the process and closes its connections.
@@ -109,24 +101,14 @@ func (c *Server) Stop() error {
 	if c.page != nil {
 		_ = c.page.CloseNow() // a failed read has closed it already
 	}
-	c.client.CloseIdleConnections()
-	return c.Process.Process.Stop(10 * time.Second)
+	return c.ComfyUI.Stop()
 }
 
 // Await polls isDone until it returns true, ComfyUI exits or comfyUIWithin has passed.
 func (c *Server) Await(ctx context.Context, isDone func() (bool, error)) error {
 	ctx, cancel := context.WithTimeout(ctx, comfyUIWithin)
 	defer cancel()
-	for {
-		done, err := isDone()
-		if done {
-			return nil
-		}
-		backoff.Sleep(ctx, comfyUIPoll)
-		if err = errors.Join(err, c.Process.Exit(), ctx.Err()); err != nil {
-			return fmt.Errorf("wait for ComfyUI: %w\n%s", err, strings.Join(c.Process.Tail(30), "\n"))
-		}
-	}
+	return c.ComfyUI.Await(ctx, isDone)
 }
 
 // Call sends body as JSON, or a GET request if it is nil, and decodes the answer unless that is nil.
@@ -139,11 +121,11 @@ func (c *Server) Call(ctx context.Context, path string, body, answer any) error 
 		}
 		method = http.MethodPost
 	}
-	request, err := http.NewRequestWithContext(ctx, method, c.url+path, bytes.NewReader(text))
+	request, err := http.NewRequestWithContext(ctx, method, c.URL+path, bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
-	response, err := c.client.Do(request)
+	response, err := c.Client.Do(request)
 	if err != nil {
 		return err
 	}
@@ -170,7 +152,7 @@ func (c *Server) defaults(ctx context.Context, class string) (Inputs, error) {
 	}
 	info, ok := classes[class]
 	if !ok {
-		return nil, fmt.Errorf("ComfyUI has no node %s:\n%s", class, strings.Join(c.Process.Tail(30), "\n"))
+		return nil, fmt.Errorf("ComfyUI has no node %s:\n%s", class, strings.Join(c.Tail(30), "\n"))
 	}
 	values := Inputs{}
 	for _, inputs := range []map[string][]any{info.Input.Required, info.Input.Optional} {
@@ -248,7 +230,7 @@ func (c *Server) InterruptAfter(ctx context.Context, prompt Graph, delay time.Du
 	if err := c.Call(ctx, "/interrupt", struct{}{}, nil); err != nil {
 		return 0, err
 	}
-	backoff.Sleep(ctx, comfyUIPoll) // a poll would compete with the interrupt
+	backoff.Sleep(ctx, cluster.ComfyUIPollInterval) // a poll would compete with the interrupt
 	if err := c.awaitHistory(ctx, id, entries); err != nil {
 		return 0, err
 	}

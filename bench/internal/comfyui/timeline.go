@@ -96,7 +96,7 @@ func (c *Server) FollowWithNext(ctx context.Context, t *Timeline, prompts []Grap
 	defer log.Close()
 	// ComfyUI forgets a client's id when any of its connections closes, so one connection serves all prompts.
 	if c.page == nil {
-		if c.page, _, err = websocket.Dial(ctx, c.url+"/ws?clientId=bench", &websocket.DialOptions{HTTPClient: c.client}); err != nil {
+		if c.page, _, err = websocket.Dial(ctx, c.URL+"/ws?clientId=bench", &websocket.DialOptions{HTTPClient: c.Client}); err != nil {
 			return err
 		}
 		c.page.SetReadLimit(16 << 20)
@@ -119,7 +119,7 @@ func (c *Server) FollowWithNext(ctx context.Context, t *Timeline, prompts []Grap
 	group.Go(func() error {
 		for _, prompt := range prompts {
 			if err := c.followPrompt(ctx, t, prompt, log); err != nil {
-				return fmt.Errorf("%w\n%s", err, strings.Join(c.Process.Tail(15), "\n"))
+				return fmt.Errorf("%w\n%s", err, strings.Join(c.Tail(15), "\n"))
 			}
 		}
 		return nil

@@ -3,7 +3,7 @@
 
 // Package cluster starts clusters of distorch processes, on loopback or each
 // process on a host of its own network, asks them things as a user or another
-// program does, and ends them.
+// program does, and ends them. It also starts the real ComfyUI beside a cluster.
 //
 // Benchmarks and tests import it.
 package cluster

@@ -28,7 +28,7 @@ const (
 
 // comfyUI is the real ComfyUI on den.
 type comfyUI struct {
-	process    *cluster.Process
+	process    *cluster.ComfyUI
 	den        *pc
 	base       string
 	template   []byte
@@ -45,19 +45,27 @@ func (c *comfyUI) start(ctx context.Context, den *pc, checkout string) error {
 		return err
 	}
 	pack, err := filepath.Abs("comfyui")
-	if err = errors.Join(err, os.MkdirAll(c.base+"/custom_nodes", 0o700), os.Symlink(pack, c.base+"/custom_nodes/distorch")); err != nil {
+	if err = errors.Join(err, cluster.PrepareComfyUIBase(c.base, map[string]string{"custom_nodes/distorch": pack})); err != nil {
 		return err
 	}
 	if c.template, err = os.ReadFile(pack + "/example_workflows/api/distorch_demo.json"); err != nil {
 		return err
 	}
-	cmd := den.prepare(context.WithoutCancel(ctx), den.python, checkout+"/main.py", "--cpu", "--disable-api-nodes", "--disable-metadata", "--cache-classic",
-		"--base-directory", c.base, "--database-url", "sqlite:///:memory:")
-	cmd.Env = append(cmd.Env, "DISTORCH_CONNECTION="+strings.TrimSpace(line))
-	if c.process, err = cluster.Launch(den.host, "ComfyUI", c.base+".log", cmd); err != nil {
+	python := den.prepare(context.WithoutCancel(ctx), den.python)
+	python.Env = append(python.Env, "DISTORCH_CONNECTION="+strings.TrimSpace(line))
+	c.process, err = cluster.LaunchComfyUI(cluster.ComfyUIConfig{
+		Python: python, Checkout: checkout, Base: c.base, Host: den.host, Port: "8188", Log: c.base + ".log",
+		Flags: []string{"--disable-metadata", "--cache-classic", "--database-url", "sqlite:///:memory:"},
+	})
+	if err != nil {
 		return err
 	}
-	if err := await(ctx, "ComfyUI", time.Second, func() error { return c.fillQueue(ctx, distinctImages) }); err != nil {
+	starting, cancel := context.WithTimeout(ctx, hangLimit)
+	defer cancel()
+	if err := c.process.AwaitStart(starting); err != nil {
+		return err
+	}
+	if err := await(starting, "ComfyUI", time.Second, func() error { return c.fillQueue(starting, distinctImages) }); err != nil {
 		return err
 	}
 	_, err = c.checkResults(ctx)
@@ -65,7 +73,7 @@ func (c *comfyUI) start(ctx context.Context, den *pc, checkout string) error {
 }
 
 func (c *comfyUI) call(ctx context.Context, method, path string, body []byte, answer any) error {
-	data, err := c.den.request(ctx, method, "http://127.0.0.1:8188"+path, body)
+	data, err := c.den.request(ctx, method, c.process.URL+path, body)
 	if err != nil {
 		return err
 	}
