@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import processes
+from comfyui_process import ComfyUIProcess, wait_for_api
 from PIL import Image
 
 NAMES = ["a", "two words", "\u732b", "a#b&c", "50%", "a+b", "x:y", "CON", "it's", "a (1)", ".hidden", "A"]
@@ -208,32 +209,26 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
     env = {key: value for key, value in os.environ.items() if not key.startswith("DISTORCH_")}
     env.update(HOME=str(folder), OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="1")
 
-    def spawn(*command: object) -> None:
-        process = subprocess.Popen(list(map(str, command)), cwd=comfyui, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        stack.callback(process.wait)
-        stack.callback(process.terminate)
-
-    ports = [processes.free_port() for _ in range(8)]
-    at = [f"127.0.0.1:{port}" for port in ports]
-    for port in ports[:3]:
-        base = folder / str(port)
-        for name in ("front", "user", "custom_nodes", "input"):
-            (base / name).mkdir(parents=True)
-        spawn(
-            sys.executable, "main.py", "--cpu", "--listen", "127.0.0.1", "--port", port, "--base-directory", base,
-            "--database-url", f"sqlite:///{base}/user/comfyui.db", "--disable-api-nodes", "--front-end-root", base / "front",
-        )
-    spawn(
-        distorch, "up", "--no-mdns", "--no-agent", "--data-dir", folder / "data", "--comfy-listen", at[3],
-        "--listen", at[4], "--etcd-listen", at[5], "--etcd-peer-listen", at[6], "--health-listen", at[7],
-    )
-    clients = [Client(port) for port in ports[:4]]
-    wait_for(lambda: all(client.get("/system_stats") for client in clients), "the servers to start")
+    servers = []
+    for name in ("reference", "worker-1", "worker-2"):
+        servers.append(ComfyUIProcess(Path(sys.executable), comfyui, folder / name, env))
+        stack.callback(servers[-1].stop)
+    farm = Client(processes.free_port())
+    at = [f"127.0.0.1:{processes.free_port()}" for _ in range(4)]
+    up = [
+        distorch, "up", "--no-mdns", "--no-agent", "--data-dir", folder / "data", "--comfy-listen", f"127.0.0.1:{farm.port}",
+        "--listen", at[0], "--etcd-listen", at[1], "--etcd-peer-listen", at[2], "--health-listen", at[3],
+    ]
+    coordinator = processes.Process("coordinator", up, folder / "coordinator.log", env, comfyui)
+    stack.callback(coordinator.stop)
+    for server in servers:
+        wait_for_api(server, server.port)
+    wait_for_api(coordinator, farm.port)
     for index in (1, 2):
-        command = [str(distorch), "comfy", "add", f"http://{at[index]}", "--name", f"worker-{index}"]
-        subprocess.run([*command, "--data-dir", str(folder / "data"), "--coordinator", at[4]], env=env, check=True, stdout=subprocess.DEVNULL)
-    wait_for(lambda: len(clients[3].get("/system_stats").get("devices", [])) == 2, "the workers to connect")
-    return clients[0], clients[3]
+        command = [str(distorch), "comfy", "add", f"http://127.0.0.1:{servers[index].port}", "--name", f"worker-{index}"]
+        subprocess.run([*command, "--data-dir", str(folder / "data"), "--coordinator", at[0]], env=env, check=True, stdout=subprocess.DEVNULL)
+    wait_for(lambda: len(farm.get("/system_stats").get("devices", [])) == 2, "the workers to connect")
+    return Client(servers[0].port), farm
 
 
 def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:

@@ -15,11 +15,11 @@ import urllib.request
 import uuid
 from dataclasses import dataclass, field
 
+from comfyui_process import ComfyUIProcess, wait_for_api
 from frames import Closed, WebSocket
-from processes import Process, free_port, wait_for
+from processes import wait_for
 from safetensors.torch import load_file
 
-BOOT_SECONDS = 180
 RUN_SECONDS = 300
 
 
@@ -77,34 +77,23 @@ class ComfyUI:
     """One server; base is its own directory of models, outputs and settings."""
 
     def __init__(self, python: pathlib.Path, checkout: pathlib.Path, base: pathlib.Path, packs: dict, env: dict, flags: list):
-        self.base, self.port, self.client = base, free_port(), uuid.uuid4().hex
-        for d in ("front", "user", "models/diffusion_models", "models/loras", "custom_nodes", "input", "output", "temp"):
+        self.base, self.client = base, uuid.uuid4().hex
+        for d in ("front", "models/diffusion_models", "models/loras", "output", "temp"):
             (base / d).mkdir(parents=True, exist_ok=True)
         (base / "front" / "index.html").write_text("<html></html>", encoding="utf-8")
         frontend = importlib.util.find_spec("comfyui_frontend_package")
-        front = pathlib.Path(frontend.origin).with_name("static") if frontend else base / "front"
-        for name, folder in packs.items():
-            (base / "custom_nodes" / name).symlink_to(folder)
-        command = [
-            python, "main.py", "--cpu", "--listen", "127.0.0.1", "--port", self.port, "--base-directory", base,
-            "--database-url", f"sqlite:///{base}/user/comfyui.db", "--disable-api-nodes", "--preview-method", "latent2rgb",
-            "--front-end-root", front, *flags,
-        ]
+        front = pathlib.Path(frontend.origin).with_name("static") if frontend else None
         # Nothing is written into the checkout, which may be the user's own. One
         # thread: the demo model is too small for more, and agents compute as well.
         settings = {"PYTHONDONTWRITEBYTECODE": "" if os.environ.get("PYTHONPYCACHEPREFIX") else "1", "OMP_NUM_THREADS": "1", "DISTORCH_WAIT_MINUTES": "0"}
-        self.process = Process("ComfyUI", command, base / "log.txt", {**os.environ, **settings, **env}, checkout)
+        flags = ["--preview-method", "latent2rgb", *flags]
+        self.process = ComfyUIProcess(python, checkout, base, {**os.environ, **settings, **env}, packs=packs, frontend=front, flags=flags)
+        self.port = self.process.port
         self.runs: dict[str, Run] = {}
         self.lock = threading.Lock()
 
     def wait(self):
-        def ready():
-            try:
-                return self.get("/system_stats")
-            except OSError:
-                return None
-
-        self.stats = self.process.wait_for(BOOT_SECONDS, ready)
+        self.stats = wait_for_api(self.process, self.port)
         self.version = self.stats["system"]["comfyui_version"]
         self.socket = WebSocket("127.0.0.1", self.port, f"/ws?clientId={self.client}")
         self.listener = threading.Thread(target=self._listen, daemon=True)
