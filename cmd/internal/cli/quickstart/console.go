@@ -101,15 +101,15 @@ func (c *console) printResult(format string, args ...any) {
 // printPreviews draws images side by side, each with its caption, if the terminal has colour.
 func (c *console) printPreviews(images []*image.NRGBA, captions ...string) {
 	for row := 0; c.hasColour && row < previewSide/2; row++ {
-		line := indent
+		var line strings.Builder
 		for i, img := range images {
 			caption := ""
 			if row == previewSide/4 {
 				caption = captions[i]
 			}
-			line += fmt.Sprintf("%s %-18s", renderRow(img, row), caption)
+			fmt.Fprintf(&line, "%s %-18s", renderRow(img, row), caption)
 		}
-		c.printRaw(strings.TrimRight(line, " "))
+		c.printRaw(indent + strings.TrimRight(line.String(), " "))
 	}
 }
 
