@@ -21,8 +21,9 @@ log = logging.getLogger("distorch")
 
 def is_needed(model: str) -> bool:
     """Returns whether a loader names the demo model in a ComfyUI that uses no cluster."""
-    has_cluster = connection.given() or connection.is_managed() or endpoint_state.cluster.fixed_client is not None
-    return model == DEMO and not has_cluster
+    if model != DEMO or endpoint_state.cluster.fixed_client is not None:
+        return False  # The child has a fixed client, and may not read the files that hold a connection line.
+    return not (connection.given() or connection.is_managed())
 
 
 def load() -> Any:
