@@ -13,8 +13,10 @@ from test_setup import HERE, Archive, reply
 
 from comfyui import connection, page, wire
 from comfyui.cluster import DEMO
+from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, installed
+from comfyui.node_classes import local_demo
 from comfyui.ui import sidebar
 
 
@@ -68,3 +70,8 @@ class Clone(Archive):
         self.assertRaisesRegex(Exception, "uses no cluster", self.load, "other.safetensors")
         load.side_effect = RuntimeError("size mismatch")
         self.assertRaisesRegex(Exception, "update ComfyUI", self.load, DEMO)
+
+    def test_demo_in_the_child_reads_no_connection_file(self):
+        self.enterContext(mock.patch.object(endpoint_state.cluster, "fixed_client", object()))
+        with mock.patch("builtins.open", side_effect=AssertionError("the confinement forbids this")):
+            self.assertFalse(local_demo.is_needed(DEMO))
