@@ -32,7 +32,7 @@ func (a *Agent) recordWork(ctx context.Context) {
 		open, ended := a.serve.CountRuns()
 		status := workfile.Status{PID: os.Getpid(), Devices: a.describeDevices(open > 0 || ended != endedBefore)}
 		endedBefore = ended
-		status.Copy, status.Failure = a.files.Copies.Read()
+		status.Copy, status.Failure = a.files.ReadCopyStatus()
 		if !reflect.DeepEqual(status, recorded) {
 			recorded = status
 			if err := workfile.Write(dir, status); err != nil {

@@ -4,7 +4,10 @@
 package modelfiles
 
 import (
+	"cmp"
 	"errors"
+	"maps"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -25,6 +28,7 @@ type CopyStatus struct {
 	mu       sync.Mutex
 	running  map[string]workfile.Copy // by the key of Report
 	failure  workfile.Failure
+	failedID string // of the failure's model
 	failedAt time.Time
 }
 
@@ -48,7 +52,7 @@ func (s *CopyStatus) Report(key, model string, p *pb.WeightsCopy) {
 }
 
 // recordResult records the end of a model's copy. A success clears an earlier failure.
-func (s *CopyStatus) recordResult(model string, bytes uint64, err error) {
+func (s *CopyStatus) recordResult(model Ref, bytes uint64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err == nil {
@@ -56,7 +60,8 @@ func (s *CopyStatus) recordResult(model string, bytes uint64, err error) {
 		return
 	}
 	s.failedAt = time.Now()
-	s.failure = workfile.Failure{Model: model, Bytes: int64(bytes), Error: err.Error()}
+	s.failedID = model.ID
+	s.failure = workfile.Failure{Model: model.Name, Bytes: int64(bytes), Error: err.Error()}
 	if errors.Is(err, weights.ErrLimit) {
 		s.failure.Cause = workfile.CauseLimit
 	} else if errors.Is(err, weights.ErrDiskFull) || oserror.Is(err, syscall.ENOSPC) {
@@ -64,17 +69,39 @@ func (s *CopyStatus) recordResult(model string, bytes uint64, err error) {
 	}
 }
 
-// Read returns the largest running download and the latest failure. Each may be the zero value.
-func (s *CopyStatus) Read() (largest workfile.Copy, failure workfile.Failure) {
+// ReadCopyStatus returns the largest running download and the latest failure. Each may be the zero value.
+func (m *Manager) ReadCopyStatus() (workfile.Copy, workfile.Failure) {
+	return m.Copies.read(m.cfg.Cache.List)
+}
+
+// read omits the failure of a model that listCopies reports as complete, because a load also completes a copy.
+func (s *CopyStatus) read(listCopies func() []weights.Cached) (workfile.Copy, workfile.Failure) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, c := range s.running {
-		if c.TotalBytes > largest.TotalBytes || c.TotalBytes == largest.TotalBytes && c.Model < largest.Model {
+	running := slices.Collect(maps.Values(s.running))
+	failure := s.failure
+	failedID := s.failedID
+	isRecent := time.Since(s.failedAt) < failureLifetime
+	s.mu.Unlock()
+	isCopied := func(c weights.Cached) bool { return c.IsComplete && c.Model == failedID }
+	if !isRecent || failure.Model != "" && slices.ContainsFunc(listCopies(), isCopied) {
+		failure = workfile.Failure{}
+	}
+	return findLargest(running), failure
+}
+
+// findLargest returns the download of the largest model. A load and a background copy may both report one model. The
+// more advanced of them counts, because the other one waits for it.
+func findLargest(running []workfile.Copy) (largest workfile.Copy) {
+	byModel := map[string]workfile.Copy{}
+	for _, c := range running {
+		if c.CopiedBytes >= byModel[c.Model].CopiedBytes {
+			byModel[c.Model] = c
+		}
+	}
+	for _, c := range byModel {
+		if cmp.Or(cmp.Compare(c.TotalBytes, largest.TotalBytes), cmp.Compare(largest.Model, c.Model)) > 0 {
 			largest = c
 		}
 	}
-	if time.Since(s.failedAt) < failureLifetime {
-		failure = s.failure
-	}
-	return largest, failure
+	return largest
 }

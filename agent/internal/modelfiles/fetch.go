@@ -46,7 +46,7 @@ func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[
 	if ctx.Err() != nil {
 		return status.FromContextError(context.Cause(ctx)).Err()
 	}
-	m.Copies.recordResult(want.Name, e.Value.GetFileBytes(), err)
+	m.Copies.recordResult(want, e.Value.GetFileBytes(), err)
 	if err != nil {
 		p.Error = strings.ToValidUTF8(strings.ReplaceAll(err.Error(), "\n", "; "), "\ufffd")
 		m.log.Warn("cannot copy a model from other nodes", "model", want.Name, "error", p.Error)
