@@ -82,7 +82,9 @@ def loader_choice():
     known = endpoint_state.cluster.listing()
     names = [name for name in dict.fromkeys([*known.names(), *known.model_files()]) if name != NOTHING]
     names.sort(key=DEMO.__eq__)  # the first entry is the default, which should be one of the user's models
-    return (names or [NOTHING], known.menu_options())
+    # Coordinators recognise an unconnected worker by its menu, so only the page adds the demo model to it.
+    local = {"distorch_local_models": [DEMO]} if not names and local_demo.is_needed(DEMO) else {}
+    return (names or [NOTHING], {**known.menu_options(), **local})
 
 
 def placement_inputs() -> dict:

@@ -129,6 +129,10 @@ test("two ComfyUIs", async (t) => {
     await see(pc, "new");
     assert.deepEqual(pc.listListeners(), ["0.0.0.0:8188"]);
   }
+  const demoMenu = await den.page.evaluate(
+    () => window.LiteGraph.createNode("DistorchLoadDiffusionModel").widgets[0].options.values,
+  );
+  assert.ok(demoMenu.includes("distorch_demo.safetensors"), "the demo template would report a missing model");
 
   const start = performance.now();
   await click(den, "Add a PC");

@@ -63,6 +63,7 @@ interface Extension {
   commands?: { id: string; label: string; function(): void }[];
   menuCommands?: { path: string[]; commands: string[] }[];
   setup?(): void;
+  beforeRegisterNodeDef?(nodeType: unknown, definition: { name: string; input: unknown }): void;
   afterConfigureGraph?(): void;
   nodeCreated?(node: GraphNode): void;
   getCanvasMenuItems?(): { content: string; callback(): void }[];
