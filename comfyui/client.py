@@ -30,6 +30,7 @@ from . import discovery
 from .endpoint import faults, released
 from .connection import MANAGED_SOURCE, Connection
 from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, Unreachable
+from .host import terminal_advice
 
 SERVER_NAME = "coordinator.distorch"
 CONNECT_SECONDS = 5.0
@@ -470,6 +471,8 @@ def _error(status: int, body, source: str) -> ClusterError:
         message = "distorch on this PC no longer accepts ComfyUI's token; restart ComfyUI"
     elif code == "unauthenticated":
         message = f"the cluster does not accept the connection line in {source}: {message}"
+    if source == MANAGED_SOURCE:
+        message = terminal_advice.remove_commands(message, fallback=message)
     return ClusterError(message, code, details if isinstance(details, dict) else {})
 
 

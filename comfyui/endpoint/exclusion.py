@@ -33,7 +33,7 @@ def exclude_all_but(name: str, listed: dict[str, Any]) -> list[str]:
     nodes = {pc["name"]: pc for pc in listed["nodes"]}
     if node not in nodes:
         known = ", ".join(sorted(nodes)) or "it has none"
-        message = f"run_on: the cluster has no running PC {node} ({known}); start its agent, or clear run_on"
+        message = f"run_on: the cluster has no running PC {node} ({known}); start distorch there, or clear run_on"
         raise ClusterError(message, "bad_request", {"missing_node": node})
     excludes = sorted(nodes.keys() - {node})
     if not slash:

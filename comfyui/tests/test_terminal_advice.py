@@ -10,15 +10,20 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui import connection
-from comfyui.host import bundle, conversion, installed
-from comfyui.setup import terminal_advice
+from comfyui import client, connection
+from comfyui.host import bundle, conversion, installed, terminal_advice
 from comfyui.ui import sidebar
 
 COPY_ERROR = "attic could not copy it: the disk is full; that is tried again by `distorch models fetch attic`"
 
 
 class TerminalAdvice(unittest.TestCase):
+    def test_the_errors_of_nodes_name_no_command(self):
+        message = 'no model "a" here; did you mean "b"? (`distorch models` lists them)'
+        body = json.dumps({"error": {"code": "not_found", "message": message}}).encode()
+        self.assertEqual(str(client._error(404, body, "distorch.txt")), message)
+        self.assertEqual(str(client._error(404, body, connection.MANAGED_SOURCE)), message.partition(" (")[0])
+
     def test_only_the_clauses_with_commands_are_removed(self):
         for text, expected in {
             COPY_ERROR: "attic could not copy it: the disk is full",

@@ -58,7 +58,7 @@ FAILURE_TITLES = {
     failures.GPU: "distorch's helper process cannot open this PC's GPU.",
     failures.PROCESS: "distorch's helper process on this PC has crashed or hangs.",
     failures.CHILD_MEMORY: "This PC's GPU has too little free memory to prepare prompts.",
-    failures.TEST: "A short test has failed on this PC.",
+    failures.TEST: "A short test job has failed.",
 }
 HOW_TO_FIX = Button("How to fix it", Action.SHOW_DETAILS)
 

@@ -20,9 +20,9 @@ from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, Unreachable
 from ..forwards import outcome
 from ..gain import queues, wording
-from ..host import bundle, user_settings
+from ..host import bundle, terminal_advice, user_settings
 from ..lookahead import state as lookahead_state
-from ..setup import advice, terminal_advice
+from ..setup import advice
 from . import comparison, gpu_rows, tab
 
 TIMEOUT_SECONDS = 10

@@ -134,7 +134,7 @@ def _choose(situation: Situation) -> Route:
         warning = f"this GPU cannot compute it alone, because {situation.need}"
         return dataclasses.replace(_choose_fitting(situation), warning=warning)
     if pin is not None:
-        reason = "you chose that in the tab" if pin.cause is Cause.CHOICE else "this image was made there before"
+        reason = "you chose that in the tab" if pin.cause is Cause.CHOICE else "this image had that route before"
         return _make_route(situation, pin.place, reason, pin.cause, pin.engine)
     if situation.need:
         return _choose_fitting(situation)
@@ -143,7 +143,7 @@ def _choose(situation: Situation) -> Route:
     if (repeats := situation.repeats) is not None:
         # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
         place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
-        return _make_route(situation, place, "ComfyUI has its samplings already", Cause.CACHE, repeats.engine)
+        return _make_route(situation, place, "ComfyUI has its result already", Cause.CACHE, repeats.engine)
     if not situation.allows_single_images:
         return Route(HERE, "" if situation.has_waited else SINGLE_IMAGES_OFF)
     return _choose_fastest(situation)

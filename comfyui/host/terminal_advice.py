@@ -18,16 +18,19 @@ ALTERNATIVE = re.compile(r", or (pass )?`(distorch |--)[^`]*`")
 FALLBACK = "ComfyUI's log has the details."
 
 
-def remove_commands(content: Any) -> Any:
-    """Returns a JSON value whose strings lack the clauses that name one of distorch's commands."""
+def remove_commands(content: Any, fallback: str = FALLBACK) -> Any:
+    """Returns a JSON value whose strings lack the clauses that name one of distorch's commands.
+
+    fallback replaces a string of which nothing remains.
+    """
     if isinstance(content, dict):
-        return {key: remove_commands(value) for key, value in content.items()}
+        return {key: remove_commands(value, fallback) for key, value in content.items()}
     if isinstance(content, tuple):
-        return tuple(remove_commands(value) for value in content)
+        return tuple(remove_commands(value, fallback) for value in content)
     if isinstance(content, list):
-        return [remove_commands(value) for value in content]
+        return [remove_commands(value, fallback) for value in content]
     if isinstance(content, str) and COMMAND.search(content):
-        return _remove_clauses(content) or FALLBACK
+        return _remove_clauses(content) or fallback
     return content
 
 
