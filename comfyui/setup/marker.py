@@ -17,7 +17,15 @@ from ..host import private_file
 
 FILE = "distorch-setup.json"
 GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guest children that its agent starts
-RESULT_FILES = ("distorch-checks.json", "distorch-times.json", "distorch-gpu-times.json", GUEST_FILE)  # of higher layers
+# Other layers write these files.
+RESULT_FILES = (
+    "distorch-checks.json",
+    "distorch-times.json",
+    "distorch-gpu-times.json",
+    "distorch-samplings.json",
+    "distorch-remote-files.json",
+    GUEST_FILE,
+)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -87,7 +87,8 @@ class Tab {
       this.requests[name]++;
       return route.fulfill({ json: name === "setup" ? this.state.setup : { view: this.state.view } });
     });
-    await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
+    const settings = { "Comfy.TutorialCompleted": true, "distorch.routeOfferDismissed": false }; // SidebarTab sets it.
+    await page.request.post(`${url}/api/settings`, { data: settings });
     await page.goto(url);
     await page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]").click();
     await this.root.waitFor();
