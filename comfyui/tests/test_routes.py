@@ -194,6 +194,16 @@ class Speed(Routes):
         self.seconds = {HERE: 8, ATTIC: 12}
         self.assertEqual(self.run_images(6), [ATTIC] + [HERE] * 5)
 
+    def test_a_gpu_that_is_slower_than_estimated_lowers_the_gain_of_all_together(self):
+        self.estimates = estimate(8, 4, 8 / 3)
+        for choice in ("here", "attic"):
+            self.configure(route=choice)
+            self.run_images(3)
+        self.configure(route="automatic")
+        shown = self.preview()
+        self.assertEqual(shown["route"], "together")
+        self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
+
     def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
         self.estimates = estimate(8, 8, 3)
         self.seconds[TOGETHER] = 9

@@ -226,6 +226,19 @@ def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | 
     return seconds * (1 - tile_seconds / here.seconds) + tile_seconds / speedup
 
 
+def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> float:
+    """Returns the estimate of all GPUs together, corrected by the sum of their measured speeds.
+
+    It is 0 unless each GPU has been measured, and if the GPUs divide tiles, which the estimates do not know.
+    """
+    places = (HERE, *state.household.others)
+    measured = [1 / seconds for place in places if (seconds := _measure(state, plan, place))]
+    estimated = [1 / seconds for place in places if (seconds := _estimate_seconds(estimates, place))]
+    if not len(measured) == len(estimated) == len(places) or find_work(state, plan).tiles > 1:
+        return 0.0
+    return (_estimate_seconds(estimates, TOGETHER) or 0.0) * sum(estimated) / sum(measured)
+
+
 def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
     """One slow prompt is no verdict, because a replica may still have been loading.
 
@@ -234,7 +247,7 @@ def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | N
     total = state.forecast.times.find(TOGETHER, plan.kind, TOTAL)
     if total is None:
         expected = _expect_together(state, plan, estimates)
-        return Timing(expected) if expected else None
+        return Timing(max(expected, _scale_to_measurements(state, plan, estimates))) if expected else None
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * _find_local_correction(state, plan, estimates)
     if len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
         return Timing(expected)
