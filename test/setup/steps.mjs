@@ -6,7 +6,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
-import { root } from "../page/harness/cluster.mjs";
+import { root, until } from "../page/harness/cluster.mjs";
 import { comfyURL } from "./household.mjs";
 
 export const modelFile = "my_model.safetensors";
@@ -62,24 +62,31 @@ function arrangeNodes() {
   Object.assign(canvas.ds, { scale: 0.9, offset: [450, 140] });
 }
 
-/** Saves the image that README has as docs/img/comfyui-two-pcs.png. */
-async function saveReadmeImage(pc) {
+/** Queues the workflow, and waits until attic is in the middle of a queued prompt. */
+async function startQueue(pc, count) {
+  await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
+  await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
+  await pc.page.evaluate(arrangeNodes);
+  await pc.page.locator(".distorch-gpu", { hasText: /^attic.*queued prompt.*step [3-8]/ }).waitFor();
+}
+
+/** Runs a further queue, and saves README's docs/img/comfyui-two-pcs.png while the tab shows the last one's gain. */
+export async function saveReadmeImage(pc, count) {
   const size = pc.page.viewportSize();
   await pc.page.setViewportSize({ ...size, height: 600 });
+  await startQueue(pc, count);
   await pc.saveScreenshot("readme");
   await pc.page.setViewportSize(size);
+  await until("the queue to end", () =>
+    pc.page.evaluate(async () => (await (await fetch("/prompt")).json()).exec_info.queue_remaining === 0),
+  );
 }
 
 /** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
 export async function runQueue(pc, count) {
-  await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
-  await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
-  await pc.page.evaluate(arrangeNodes);
-  const tab = pc.page.locator(".distorch-tab");
-  await tab.locator(".distorch-gpu", { hasText: /^attic.*queued prompt.*step [3-8]/ }).waitFor();
+  await startQueue(pc, count);
   await pc.saveScreenshot("working");
-  await saveReadmeImage(pc);
-  const summary = await tab.locator("[data-last-queue]").innerText();
+  const summary = await pc.page.locator(".distorch-tab [data-last-queue]").innerText();
   await pc.saveScreenshot("finished");
   const history = await pc.page.evaluate(async () => Object.values(await (await fetch("/history")).json()));
   const results = history.map(({ status, prompt }) => `${status.status_str} ${prompt[2][1].class_type}`);
