@@ -48,12 +48,14 @@ def build_view(content: Content) -> View:
     is_used = settings["uses_other_gpus"] and len(rows) > 1 and not lookahead.get("obstacle")
     prepare_next = Switch(PREPARE_NEXT, "Prepare the next image", settings["prepares_next"], PREPARE_NEXT_HINT)
     route = lookahead.get("route") if settings["uses_other_gpus"] else None
+    alerts = tuple(_list_alerts(content))
+    has_space = not alerts and not any(row.status.bar for row in rows)
     return View(
         pack_question=PackQuestion(tuple(packs.get("unanswered", ())), packs.get("risk", "")),
         switch=Switch(USE_OTHER_GPUS, "Use my other GPUs", settings["uses_other_gpus"]),
-        alerts=tuple(_list_alerts(content)),
+        alerts=alerts,
         rows=rows,
-        route=_describe_route(route, is_idle=not any(row.status.bar for row in rows)) if route else None,
+        route=_describe_route(route, has_space) if route else None,
         gain=_describe_gain(content) or (NO_GAIN if is_used else None),
         prepare_next=prepare_next if is_used or settings["prepares_next"] else None,
         check=_describe_check(content.get("workflow_check"), lookahead.get("other_pcs", []) if is_used else []),
@@ -87,8 +89,8 @@ def _list_alerts(content: Content) -> Iterator[Item]:
             yield Item(status.text, tone=status.tone, buttons=status.buttons, details=status.details)
 
 
-def _describe_route(route: Content, is_idle: bool) -> Route:
-    """While a GPU works, its progress bar takes the space of the comparison."""
+def _describe_route(route: Content, has_space: bool) -> Route:
+    """has_space is false while an alert or a progress bar takes the space of the comparison."""
     menu = {name: route[name] for name in ("choice", "model", "is_for_model", "is_offered")}
     choices = tuple(Choice(choice["value"], shorten(choice["label"])) for choice in route["choices"])
     upcoming = route["next"]
@@ -105,7 +107,7 @@ def _describe_route(route: Content, is_idle: bool) -> Route:
         headline=shorten_name(upcoming["headline"]),
         reason=shorten(upcoming["reason"]),
         warning=shorten(upcoming["warning"]),
-        comparison=tuple(f"{bar.label}: {bar.value}" for bar in bars) if is_idle else (),
+        comparison=tuple(f"{bar.label}: {bar.value}" for bar in bars) if has_space else (),
         times=bars,
         details=make_details(keep_if_long(upcoming["reason"]), keep_if_long(upcoming["warning"]), *files),
     )
