@@ -59,6 +59,7 @@ class Menus(Connected):
     def check(self, cause):
         names, options = nodes.loader_choice()
         del options["tooltip"]
+        self.assertEqual(options.pop("distorch_local_models", []), [cluster.DEMO] if cause == "no line" else [])
         self.assertEqual((names, options), ([cluster.NOTHING], CAUSES["menus"][cause]))
 
     def test_connected(self):
