@@ -454,7 +454,9 @@ func testTwoWritersKeepOrder(t *testing.T, f *fixture) {
 	wg.Wait()
 }
 
-func TestManyConcurrentWritesOfOneHost(t *testing.T) { carriers(t, testManyConcurrentWritesOfOneHost) }
+func TestManyConcurrentWritesOfOneHost(t *testing.T) {
+	virtualCarriers(t, testManyConcurrentWritesOfOneHost)
+}
 
 func testManyConcurrentWritesOfOneHost(t *testing.T, f *fixture) {
 	k := &cutter{after: []int{700 << 10, 3 << 20}, together: f.rails}
