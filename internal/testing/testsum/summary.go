@@ -38,6 +38,9 @@ type attr struct{ test, key, value string }
 type summary struct {
 	out      io.Writer
 	buffered map[string][]string // output by package, or package and test
+	// trailing has, by package, the output after the result of the test that passed last. If the process crashes or
+	// times out at that point, go test attributes the stack dump to that test.
+	trailing map[string][]string
 	timings  []timing
 	skips    []skip
 	attrs    []attr
@@ -47,7 +50,7 @@ type summary struct {
 }
 
 func newSummary(out io.Writer) *summary {
-	return &summary{out: out, buffered: map[string][]string{}}
+	return &summary{out: out, buffered: map[string][]string{}, trailing: map[string][]string{}}
 }
 
 func (s *summary) passed() bool { return !s.failed && len(s.failures) == 0 }
@@ -92,6 +95,8 @@ func (s *summary) finish(e event, key string, race bool) {
 	}
 	s.tests++
 	switch e.Action {
+	case "pass":
+		s.trailing[e.Package] = afterResult(text)
 	case "fail":
 		s.failures = append(s.failures, e.Package+" "+e.Test)
 		fmt.Fprint(s.out, strings.Join(text, ""))
@@ -104,7 +109,7 @@ func (s *summary) finishPackage(e event, text []string, race bool) {
 	if e.Action == "fail" {
 		s.failures = append(s.failures, e.Package)
 		s.flush(e.Package) // a test that hung or exited has no end of its own
-		fmt.Fprint(s.out, strings.Join(text, ""))
+		fmt.Fprint(s.out, strings.Join(slices.Concat(s.trailing[e.Package], text), ""))
 	}
 	if e.Action == "skip" { // no test files
 		return
@@ -131,6 +136,15 @@ func (s *summary) flush(pkg string) {
 		fmt.Fprint(s.out, strings.Join(s.buffered[key], ""))
 		delete(s.buffered, key)
 	}
+}
+
+// afterResult returns the lines that follow a passed test's result.
+func afterResult(text []string) []string {
+	i := slices.IndexFunc(text, func(line string) bool { return strings.HasPrefix(strings.TrimSpace(line), "--- PASS: ") })
+	if i < 0 {
+		return nil
+	}
+	return text[i+1:]
 }
 
 // reason is what the test itself said, without go test's own lines.

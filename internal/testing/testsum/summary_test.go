@@ -67,6 +67,23 @@ func TestSummary(t *testing.T) {
 	}
 }
 
+func TestSummaryPrintsACrashAfterAPassedTest(t *testing.T) {
+	const crashed = `{"Action":"output","Package":"m/a","Test":"TestOne","Output":"    a_test.go:3: quiet\n"}
+{"Action":"output","Package":"m/a","Test":"TestOne","Output":"--- PASS: TestOne (0.10s)\n"}
+{"Action":"output","Package":"m/a","Test":"TestOne","Output":"panic: test timed out\n"}
+{"Action":"pass","Package":"m/a","Test":"TestOne","Elapsed":0.1}
+{"Action":"output","Package":"m/a","Output":"FAIL\tm/a\t3s\n"}
+{"Action":"fail","Package":"m/a","Elapsed":3}
+`
+	var out strings.Builder
+	if err := newSummary(&out).read(strings.NewReader(crashed), false); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := out.String(), "panic: test timed out\nFAIL\tm/a\t3s\n"; got != want {
+		t.Errorf("output = %q, want %q", got, want)
+	}
+}
+
 func TestRunRefusesAnUnknownMode(t *testing.T) {
 	var out strings.Builder
 	if passed, err := run(t.Context(), []string{"-covermode=sometimes", "."}, &out); passed || err == nil || !strings.Contains(out.String(), "FAIL") {
