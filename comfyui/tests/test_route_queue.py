@@ -3,6 +3,8 @@
 
 """Routes from end to end, through the hooks and two agents. Each image is compared with ComfyUI's. See rig/."""
 
+import urllib.error
+
 import script
 from rig import OTHER_PC, SWITCH_ON
 from rig.scene import MAX_ROUNDING, Scene, measure_error
@@ -57,6 +59,13 @@ class Routes(Scene):
             self.assertEqual(self.list_gpus(result), [OTHER_PC])
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertTrue(self.comfyui.run(prompts[0]).values.equal(results[0].values))
+
+    def test_an_announcement_needs_a_count(self):
+        self.assertEqual(self.comfyui.request("/distorch/queueing", {"count": 1}), {})
+        for body in ({}, [], "8", {"count": "8"}, {"count": 0}, {"count": True}, {"count": 10**400}):
+            with self.assertRaises(urllib.error.HTTPError) as raised:
+                self.comfyui.request("/distorch/queueing", body)
+            self.assertEqual(raised.exception.code, 400, body)
 
     def test_this_gpu_only_gets_comfyuis_own_error(self):
         self.choose("here")

@@ -14,7 +14,7 @@ from unittest import mock
 from prompts import node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, origins, route_view
+from comfyui.lookahead.core import actions, events, origins, route_view, routing
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates, Work
 from comfyui.lookahead.core.forecast import HERE
 from comfyui.lookahead.core.gpus import Household
@@ -323,6 +323,21 @@ class Speed(Routes):
         self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.0), actions.RouteChosen).is_final)
         self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.1), actions.RouteChosen).is_final)
         self.assertEqual(self.ask(events.RouteAsked(item, 3, 0.2), actions.RouteChosen).route.place, HERE)
+
+    def test_the_first_prompt_of_an_announced_queue_is_no_single_image(self):
+        for times, place in (((8, 8, 4), TOGETHER), ((8, 5, 8), "attic")):
+            for seconds, expected in ((1, HERE), (routing.ANNOUNCEMENT_SECONDS + 1, place)):
+                self.setUp()
+                self.expect_times(*times)
+                self.post(events.QueueAnnounced(8))
+                self.wait(seconds)
+                self.assertEqual(self.reach_turn().place, expected, (times, seconds))
+
+    def test_an_announcement_counts_once(self):
+        self.expect_times(8, 8, 4)
+        self.post(events.QueueAnnounced(8))
+        self.assertEqual(self.reach_turn().place, HERE)
+        self.assertEqual(self.state.routing.count_waiting(self.state.now, 0), 0)
 
     def test_counted_forwards_and_tiles_qualify_a_workflow(self):
         self.estimates = estimate(8, 8, 8)

@@ -101,6 +101,16 @@ export function post(route, body) {
 }
 
 /**
+ * Tells distorch how many prompts Run is about to post, because the first one begins before the second arrives.
+ * @param {CustomEvent<{batchCount?: number}>} event
+ */
+function announceQueue(event) {
+  const count = event.detail?.batchCount ?? 1;
+  if (count < 2) return;
+  post("/distorch/queueing", { count }).catch((error) => console.warn("distorch: cannot announce the queue:", error));
+}
+
+/**
  * Queues the open workflow for one other GPU, and returns a sentence about the result.
  * @param {string} name
  */
@@ -251,6 +261,7 @@ app.registerExtension({
     let timer;
     document.addEventListener("visibilitychange", expireReport); // Another page may have reported its workflow.
     api.addEventListener("reconnected", expireReport);
+    api.addEventListener("promptQueueing", announceQueue);
     api.addEventListener("promptQueued", () => {
       expireReport();
       reportNext();

@@ -110,6 +110,13 @@ class Tick(Event):
 
 
 @dataclass(frozen=True)
+class QueueAnnounced(Event):
+    """A client is about to post so many prompts, one after another."""
+
+    count: int
+
+
+@dataclass(frozen=True)
 class RetryRequested(Event):
     pass
 

@@ -20,7 +20,7 @@ from .state import State
 # A prompt's route waits at most so long for each of these.
 ESTIMATE_SECONDS = 1.0
 RESCUE_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
-QUEUE_SECONDS = 0.3  # For the rest of a queue that a client is still posting, before the GPUs change their owners.
+QUEUE_SECONDS = 0.3  # For the rest of a queue that no client has announced, before the GPUs change their owners.
 LISTING_SECONDS = 15.0  # For the GPU that had its workflow or its image, once, soon after ComfyUI's start.
 STARTUP_SECONDS = 60.0
 SAVE_SECONDS = 60.0  # The origins are stored this often during a queue.
@@ -30,6 +30,10 @@ PLANNED_PROMPTS = 4  # So many queued prompts get their estimates before their t
 def restore_origins(state: State, event: events.OriginsRead) -> None:
     state.origins.restore(event.origins)
     state.routing.start = state.now
+
+
+def announce_queue(state: State, event: events.QueueAnnounced) -> None:
+    state.routing.announce_queue(state.now, event.count)
 
 
 def read_estimates(state: State, event: events.EstimatesRead) -> None:
@@ -57,7 +61,8 @@ def choose(state: State, event: events.RouteAsked) -> None:
         return
     subject = situations.find_subject(state, item)
     request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
-    situation = situations.describe(state, item, event.queue_length, is_at_turn=True)
+    waiting = state.routing.count_waiting(state.now, event.queue_length)
+    situation = situations.describe(state, item, waiting, is_at_turn=True)
     route = routes.choose_route(situation)
     if event.waited_seconds < _find_wait_seconds(state, item, situation, route, request_age):
         if not event.waited_seconds:
@@ -107,7 +112,8 @@ def begin(state: State, running: Running, route: Route) -> None:
     if not situations.is_routed(state, item):
         return
     plan = route_times.unshare(item.plan)
-    running.is_single = not state.queue_length and not state.records.has_waited(item.id)
+    waiting = state.routing.count_waiting(state.now, state.queue_length)
+    running.is_single = not waiting and not state.records.has_waited(item.id)
     running.is_warm = route_times.find_change(state, plan, route.place, route.engine) is Change.NONE
     state.routing.note_prompt(plan, running.is_single, state.records.has_waited(item.id))
     if route.place == HERE and route.reason:

@@ -21,6 +21,7 @@ RECENT_PROMPTS = 12
 MIN_BLOCK_SECONDS = 60.0  # A place that has failed gets no such prompt for this long. It doubles with each failure.
 MAX_BLOCK_SECONDS = 3600.0
 TRIAL_SECONDS = 1800.0  # Between two measurements of a GPU that seems slower than its estimate.
+ANNOUNCEMENT_SECONDS = 10.0  # An announced queue is forgotten if none of its prompts has begun by then.
 
 
 class Reading(NamedTuple):
@@ -45,6 +46,8 @@ class Routing:
         self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
+        self._announced_count = 0
+        self._announcement_end = 0.0
         self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)
         self._blocks: dict[tuple[str, str], _Block] = {}  # By place and Plan.shape, as is the next.
         self._trials: dict[tuple[str, str], float] = {}
@@ -59,8 +62,17 @@ class Routing:
     def is_before_first_prompt(self) -> bool:
         return not self._recent
 
+    def announce_queue(self, now: float, count: int) -> None:
+        self._announced_count = count
+        self._announcement_end = now + ANNOUNCEMENT_SECONDS
+
+    def count_waiting(self, now: float, queue_length: int) -> int:
+        """Returns the number of prompts behind the next one, including those that a client has not posted yet."""
+        return max(queue_length, self._announced_count - 1 if now < self._announcement_end else 0)
+
     def note_prompt(self, plan: Plan, is_single: bool, has_waited: bool) -> None:
         """A whole queue counts as one interruption of the single prompts."""
+        self._announced_count = 0
         self.queue_position = self.queue_position + 1 if has_waited else 1
         if is_single:
             self._recent.append(plan.files)

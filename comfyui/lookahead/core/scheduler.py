@@ -32,6 +32,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.RetryRequested: queue_events.retry,
     events.FreeRequested: queue_events.free,
     events.TimesRead: queue_events.restore_times,
+    events.QueueAnnounced: route_events.announce_queue,
     events.OriginsRead: route_events.restore_origins,
     events.EstimatesRead: route_events.read_estimates,
     events.ClusterRead: cluster_events.read_cluster,

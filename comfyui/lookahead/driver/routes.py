@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The routes by which the page reports the prompt that Run would queue now, and asks for new attempts."""
+"""The routes by which the page reports the prompt that Run would queue now, announces a queue, and asks to retry."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from ..core import events
 from . import requests, settings
 from .dispatcher import Dispatcher
 from .plans import Entry
+
+MAX_ANNOUNCED_PROMPTS = 1_000_000
 
 
 def serve(server: Any, dispatcher: Dispatcher) -> None:
@@ -40,11 +42,24 @@ def serve(server: Any, dispatcher: Dispatcher) -> None:
         dispatcher.poller.expect(Entry(math.inf, "", prompt, extra_data, outputs) if outputs else None)
         return web.json_response({"accepted": bool(outputs) and stored.prepares_next})
 
+    async def announce(request: web.Request) -> web.Response:
+        """The page posts a queue's prompts one by one, and the first one's route depends on their number."""
+        try:
+            count = (await request.json())["count"]
+        except (LookupError, TypeError, ValueError):
+            count = None
+        if type(count) is not int or not 1 <= count <= MAX_ANNOUNCED_PROMPTS:
+            text = f'send the number of prompts, from 1 to {MAX_ANNOUNCED_PROMPTS}, as in {{"count": 8}}'
+            return web.Response(status=400, text=text)
+        await asyncio.to_thread(dispatcher.post, events.QueueAnnounced(count))
+        return web.json_response({})
+
     async def retry(_: web.Request) -> web.Response:
         await asyncio.to_thread(dispatcher.post, events.RetryRequested())
         return web.json_response({})
 
     server.routes.post("/distorch/next")(expect)
+    server.routes.post("/distorch/queueing")(announce)
     server.routes.post("/distorch/retry")(retry)
 
 

@@ -168,6 +168,18 @@ async function checkReports(scene) {
   await page.unroute(NEXT);
 }
 
+/** Run announces a queue before its first prompt. ComfyUI never sees these prompts. */
+async function checkAnnouncement(page) {
+  await page.route("**/api/prompt", (request) =>
+    request.request().method() === "POST" ? request.fulfill({ json: { node_errors: {} } }) : request.continue(),
+  );
+  const announcement = page.waitForResponse("**/distorch/queueing");
+  await page.evaluate(() => window.app.queuePrompt(0, 3));
+  const response = await announcement;
+  assert.deepEqual([response.request().postDataJSON(), response.status()], [{ count: 3 }, 200]);
+  await page.unroute("**/api/prompt");
+}
+
 /** A blank text clears the text below a node, but adds no box to a node without one. */
 async function checkBlankTexts(page) {
   const send = (text) =>
@@ -196,6 +208,7 @@ export async function checkRoute(page, url) {
   await checkChoices(scene);
   await checkOffer(scene);
   await checkReports(scene);
+  await checkAnnouncement(page);
   await checkBlankTexts(page);
 
   await scene.setInPage("distorch.route", "");

@@ -6,7 +6,10 @@ export const api: {
   clientId?: string;
   fetchApi(route: string, options?: RequestInit): Promise<Response>;
   addEventListener(event: "promptQueued" | "graphChanged" | "reconnected", listener: () => void): void;
-  addEventListener<T>(event: "distorch_check" | "executed", listener: (event: CustomEvent<T>) => void): void;
+  addEventListener<T>(
+    event: "distorch_check" | "executed" | "promptQueueing",
+    listener: (event: CustomEvent<T>) => void,
+  ): void;
   dispatchCustomEvent?(type: string, detail?: unknown): boolean;
   queuePrompt(position: number, prompt: { output: unknown; workflow: unknown }): Promise<unknown>;
   apiURL(route: string): string;
