@@ -357,10 +357,14 @@ $(PROVIDED):
 
 ## Lint
 
+# cgo's cached output names its source by an absolute path, which the linter opens. This flag has no other
+# effect than to give each checkout its own entry in the build cache.
+UCX_PER_CHECKOUT = -gcflags=./transport/ucx=-D=$(firstword $(shell pwd | cksum))
+
 lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
 	$(LINT) run ./...
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
-	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
+	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 GOFLAGS='$(GOFLAGS) $(UCX_PER_CHECKOUT)' $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
 	cd tools && $(LINT) run --config ../.golangci.yml ./...
 	@$(GO) -C tools build -o $(CACHE)/bin/deadcode golang.org/x/tools/cmd/deadcode
 	sh tools/lint/deadcode.sh $(CACHE)/bin/deadcode
