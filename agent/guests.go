@@ -28,7 +28,7 @@ func (a *Agent) newGuestHost() *guest.Host {
 	cfg := a.cfg.DirectJobs
 	return guest.NewHost(guest.Config{
 		NodeName: a.cfg.Credentials.Self().Name, Command: cfg.Command, Clients: cfg.Clients, Dir: cfg.Dir,
-		SecretFiles: cfg.SecretFiles, Log: a.log, CheckDevice: a.checkGuestDevice,
+		SecretFiles: cfg.SecretFiles, Log: a.log, CheckDevice: a.checkGuestDevice, CheckUnused: a.checkUnused,
 		NewFiles: func() guest.Files { return a.files.NewPins() },
 		BeginJob: func() func() { return a.serve.Open() },
 		FreeGPU: func(ctx context.Context) {
@@ -48,16 +48,26 @@ func (a *Agent) checkGuestDevice(device string) (uuid string, err error) {
 	if err != nil {
 		return "", &guest.Error{Code: guest.NotFound, Message: node + ": " + err.Error()}
 	}
-	// A load hosts its stage before it ends, so the loads are read first.
-	isLoading := u.loads.Load() > 0
-	if s, err := u.open(); isLoading || err == nil && a.serve.Uses(s) || !a.groups.Empty() {
-		message := fmt.Sprintf("the agent of %s has a model on %s; try again when that is unloaded", node, device)
-		return "", &guest.Error{Code: guest.Busy, Message: message}
-	}
 	if !strings.HasPrefix(u.info.UUID, "GPU-") {
 		return "", nil
 	}
 	return u.info.UUID, nil
+}
+
+// checkUnused implements guest.Config.CheckUnused.
+func (a *Agent) checkUnused(device string) error {
+	u, err := a.findDevice(device)
+	if err != nil {
+		return err
+	}
+	// A load hosts its stage before it ends, so the loads are read first.
+	isLoading := u.loads.Load() > 0
+	if s, err := u.open(); isLoading || err == nil && a.serve.Uses(s) || !a.groups.Empty() {
+		node := a.cfg.Credentials.Self().Name
+		message := fmt.Sprintf("the agent of %s has a model on %s; try again when that is unloaded", node, device)
+		return &guest.Error{Code: guest.Busy, Message: message}
+	}
+	return nil
 }
 
 // pauseGuests ends the children on paused GPUs, and all of them if the node is paused. It does not let a job finish,
@@ -95,7 +105,8 @@ func (s *guestService) Run(stream pb.Guests_RunServer) error {
 	defer input.Close()
 	go func() { received.CloseWithError(receiveGuestInput(received, stream)) }() // Only the call's end interrupts Recv.
 	err = s.agent.guests.Serve(stream.Context(), guest.Stream{
-		Client: first.GetClient(), Device: first.GetDevice(), Input: input, Output: guestOutput{stream},
+		Client: first.GetClient(), Device: first.GetDevice(), IsStandby: first.GetStandby(),
+		Input: input, Output: guestOutput{stream},
 		Accept: func() error { return stream.Send(&pb.GuestOutput{}) },
 	})
 	if refusal, ok := errors.AsType[*guest.Error](err); ok {

@@ -60,6 +60,34 @@ func checkGuestService(n *pb.NodeRecord) error {
 // child loads the same files. The end of ctx ends the stream and the child. One goroutine may read while another
 // writes. Errors are *GuestError or gRPC's.
 func (c *Coordinator) OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
+	n, err := c.findGuestHost(ctx, node)
+	if err != nil {
+		return nil, err
+	}
+	// The agent decides on the consent. A client that it will refuse must not evict anything.
+	isListed := slices.ContainsFunc(n.GetDevices(), func(d *pb.Device) bool { return d.GetName() == device })
+	if isListed && DirectJobsOf(n, clientOf(ctx)) == "accepted" {
+		client := clientOf(ctx)
+		isOwn := func(owner string) bool { return owner == client }
+		if _, err := c.cache.FreeDevices(ctx, client, []string{n.GetName() + "/" + device}, isOwn); err != nil {
+			return nil, toStatus(err)
+		}
+	}
+	return c.startGuest(ctx, n, &pb.GuestInput{Client: clientOf(ctx), Device: naming.Printable(device)})
+}
+
+// OpenStandbyGuest is OpenGuest, but leaves all models where they are. The client must free the device before it sends
+// its second frame.
+func (c *Coordinator) OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
+	n, err := c.findGuestHost(ctx, node)
+	if err != nil {
+		return nil, err
+	}
+	return c.startGuest(ctx, n, &pb.GuestInput{Client: clientOf(ctx), Device: naming.Printable(device), Standby: true})
+}
+
+// findGuestHost returns the record of a node that can start a guest child.
+func (c *Coordinator) findGuestHost(ctx context.Context, node string) (*pb.NodeRecord, error) {
 	st, id, err := c.readWithNode(ctx, node)
 	if err != nil {
 		return nil, err
@@ -71,20 +99,11 @@ func (c *Coordinator) OpenGuest(ctx context.Context, node, device string) (io.Re
 	if n.GetStopping() || st.Cordons[id].Value != nil {
 		return nil, status.Errorf(codes.Unavailable, "%s is stopping or cordoned, and takes no new work", n.GetName())
 	}
-	// The agent decides on the consent. A client that it will refuse must not evict anything.
-	isListed := slices.ContainsFunc(n.GetDevices(), func(d *pb.Device) bool { return d.GetName() == device })
-	if isListed && DirectJobsOf(n, clientOf(ctx)) == "accepted" {
-		client := clientOf(ctx)
-		isOwn := func(owner string) bool { return owner == client }
-		if _, err := c.cache.FreeDevices(ctx, client, []string{n.GetName() + "/" + device}, isOwn); err != nil {
-			return nil, toStatus(err)
-		}
-	}
-	return c.startGuest(ctx, n, device)
+	return n, nil
 }
 
 // startGuest calls the agent, and waits for it to accept the stream.
-func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, device string) (io.ReadWriter, error) {
+func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, first *pb.GuestInput) (io.ReadWriter, error) {
 	if c.cfg.RunGuest == nil {
 		return nil, agentError(agents.ErrUnconfigured)
 	}
@@ -93,7 +112,7 @@ func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, device s
 	stream, err := c.cfg.RunGuest(ctx, n.GetAddress(), n.GetId())
 	var answer *pb.GuestOutput
 	if err == nil {
-		_ = stream.Send(&pb.GuestInput{Client: clientOf(ctx), Device: naming.Printable(device)}) // Recv has the error.
+		_ = stream.Send(first) // Recv has the error.
 		answer, err = stream.Recv()
 	}
 	switch {

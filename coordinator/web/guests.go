@@ -28,6 +28,7 @@ const (
 func (s *Server) guestRoutes() []route {
 	return []route{
 		{method: "GET", pattern: "/v1/nodes/{name}/child", scope: coordinator.ScopeRun, serve: s.openGuest},
+		{method: "GET", pattern: "/v1/nodes/{name}/standby-child", scope: coordinator.ScopeRun, serve: s.openStandbyGuest},
 		{method: "POST", pattern: "/v1/nodes/{name}/files", scope: coordinator.ScopeDeploy, serve: s.provideFiles},
 	}
 }
@@ -38,7 +39,15 @@ type guestControl interface {
 	ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error)
 }
 
-var _ guestControl = (*coordinator.Coordinator)(nil)
+// standbyControl is the optional part of Control that starts guest children on standby.
+type standbyControl interface {
+	OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
+}
+
+var (
+	_ guestControl   = (*coordinator.Coordinator)(nil)
+	_ standbyControl = (*coordinator.Coordinator)(nil)
+)
 
 // provideFiles responds with the state of a client's files on a node, and starts the missing copies.
 func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) error {
@@ -67,12 +76,27 @@ func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) 
 	return nil
 }
 
-// openGuest turns the request's connection into the stream of a new guest child.
 func (s *Server) openGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
 	control, ok := s.cfg.Control.(guestControl)
 	if !ok {
 		return noRoute(r)
 	}
+	return s.relayGuest(w, r, control.OpenGuest)
+}
+
+// openStandbyGuest has a route of its own, because an older coordinator would ignore a parameter and unload the models.
+func (s *Server) openStandbyGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
+	control, ok := s.cfg.Control.(standbyControl)
+	if !ok {
+		return noRoute(r)
+	}
+	return s.relayGuest(w, r, control.OpenStandbyGuest)
+}
+
+// relayGuest turns the request's connection into the stream of a new guest child.
+func (s *Server) relayGuest(
+	w http.ResponseWriter, r *http.Request, open func(ctx context.Context, node, device string) (io.ReadWriter, error),
+) error {
 	device := r.URL.Query().Get("device")
 	if device == "" || !strings.EqualFold(r.Header.Get("Upgrade"), guestProtocol) {
 		return fail(CodeBadRequest, "the request needs the parameter device and the header Upgrade: %s; "+
@@ -80,7 +104,7 @@ func (s *Server) openGuest(w http.ResponseWriter, r *http.Request, _ Client) err
 	}
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
-	child, err := control.OpenGuest(ctx, r.PathValue("name"), device)
+	child, err := open(ctx, r.PathValue("name"), device)
 	if err != nil {
 		return err
 	}

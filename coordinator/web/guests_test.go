@@ -59,14 +59,18 @@ func (c *cluster) OpenGuest(ctx context.Context, node, device string) (io.ReadWr
 	return guestCluster{children: make(chan net.Conn, 1)}.OpenGuest(ctx, node, device)
 }
 
+func (c *cluster) OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
+	return c.OpenGuest(ctx, node, device)
+}
+
 func (c *cluster) ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error) {
 	return guestCluster{}.ProvideFiles(ctx, node, files)
 }
 
 // upgrade asks for a stream to a node's guest child.
-func (r *rig) upgrade(node string) (net.Conn, *bufio.Reader, int) {
+func (r *rig) upgrade(node, subject string) (net.Conn, *bufio.Reader, int) {
 	r.Helper()
-	conn, path := r.dial(), "/v1/nodes/"+node+"/child"
+	conn, path := r.dial(), "/v1/nodes/"+node+"/"+subject
 	fmt.Fprintf(conn, "GET %s?device=cpu HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer all\r\nUpgrade: %s\r\n\r\n", path, guestProtocol)
 	reader := bufio.NewReader(conn)
 	res, err := http.ReadResponse(reader, nil)
@@ -83,8 +87,10 @@ func (r *rig) guestAnswers() {
 	for node, want := range map[string]int{
 		"a": 101, "not_allowed": 403, "gone": 404, "no_comfyui": 409, "old_agent": 409, "busy": 429, "paused": 503,
 	} {
-		if _, _, got := r.upgrade(node); got != want {
-			r.Errorf("the stream to %s: %d, want %d", node, got, want)
+		for _, subject := range []string{"child", "standby-child"} {
+			if _, _, got := r.upgrade(node, subject); got != want {
+				r.Errorf("the stream to %s/%s: %d, want %d", node, subject, got, want)
+			}
 		}
 	}
 	const files = `{"files":[{"path":"/a"}]}`
@@ -93,6 +99,7 @@ func (r *rig) guestAnswers() {
 		want               int
 	}{
 		{"GET", "a/child", "", 400},
+		{"GET", "a/standby-child", "", 400},
 		{"POST", "a/files", files, 200},
 		{"POST", "a/files", `{"files":1}`, 400},
 		{"POST", "gone/files", files, 404},
@@ -128,7 +135,7 @@ func TestGuestChildEndsWithItsClient(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				children, tokens := make(chan net.Conn, 1), &revocableClients{Clients: testClients()}
 				r := newVirtualRig(t, func(c *Config) { c.Control, c.Clients = guestCluster{c.Control, children}, tokens })
-				client, reader, _ := r.upgrade("a")
+				client, reader, _ := r.upgrade("a", "child")
 				client.SetDeadline(time.Time{})
 				child := <-children
 				time.Sleep(30 * time.Minute)

@@ -15,8 +15,16 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/distorch/distorch/agent/internal/sharing"
+	"github.com/distorch/distorch/internal/base/backoff"
+)
+
+const (
+	// handoverTimeout limits how long the first job of a child on standby waits for the agent's models to leave.
+	handoverTimeout  = 10 * time.Second
+	handoverInterval = 50 * time.Millisecond
 )
 
 // Code is the stable name of the reason why a stream is refused or closed.
@@ -64,9 +72,11 @@ type Config struct {
 	SecretFiles []string // that a child must not read
 	Log         *slog.Logger
 
-	// CheckDevice returns the UUID of a device's GPU, or an *Error if the device is unknown or a stage uses it. It is
-	// called under the lock that Stop takes, and must not block.
+	// CheckDevice returns the UUID of a device's GPU, or an *Error if the device is unknown.
 	CheckDevice func(device string) (uuid string, err error)
+	// CheckUnused returns an *Error if a stage uses a known device. Like CheckDevice, it is called under the lock that
+	// Stop takes, and must not block.
+	CheckUnused func(device string) error
 	// NewFiles is called once for each child.
 	NewFiles func() Files
 	// BeginJob counts as the agent's work until end is called.
@@ -106,14 +116,14 @@ func (h *Host) checkConsent(client string) error {
 }
 
 // acquire makes a session the owner of its device, and returns the GPU's UUID. It first ends the same client's earlier
-// child there.
+// child there, or any child on standby.
 func (h *Host) acquire(ctx context.Context, s *session) (uuid string, err error) {
 	for {
 		uuid, previous, err := h.tryAcquire(s)
 		if err != nil || previous == nil {
 			return uuid, err
 		}
-		previous.stop(&Error{Replaced, "the client has opened another stream to " + s.device})
+		previous.stop(&Error{Replaced, "another stream was opened to " + s.device})
 		select {
 		case <-previous.released:
 		case <-ctx.Done():
@@ -122,7 +132,7 @@ func (h *Host) acquire(ctx context.Context, s *session) (uuid string, err error)
 	}
 }
 
-// tryAcquire is acquire, but returns the client's earlier session instead of waiting for it.
+// tryAcquire is acquire, but returns the earlier session instead of waiting for it.
 func (h *Host) tryAcquire(s *session) (uuid string, previous *session, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -132,11 +142,18 @@ func (h *Host) tryAcquire(s *session) (uuid string, previous *session, err error
 	if uuid, err = h.cfg.CheckDevice(s.device); err != nil {
 		return "", nil, err
 	}
+	if !s.isOnStandby {
+		if err := h.cfg.CheckUnused(s.device); err != nil {
+			return "", nil, err
+		}
+	}
 	previous = h.children[s.device]
 	switch {
 	case previous == nil:
 		h.children[s.device] = s
-	case previous.client != s.client:
+	case s.isOnStandby:
+		return "", nil, &Error{Busy, fmt.Sprintf("%s of %s has a guest child already", s.device, h.cfg.NodeName)}
+	case previous.client != s.client && !previous.isOnStandby:
 		return "", nil, &Error{Busy, fmt.Sprintf("%s of %s runs another client's jobs; try again later",
 			s.device, h.cfg.NodeName)}
 	}
@@ -151,13 +168,35 @@ func (h *Host) release(s *session) {
 	close(s.released)
 }
 
+// endStandby gives a child on standby its GPU as soon as no stage uses that. It returns an *Error after handoverTimeout.
+func (h *Host) endStandby(ctx context.Context, s *session) error {
+	ctx, cancel := context.WithTimeout(ctx, handoverTimeout)
+	defer cancel()
+	for {
+		h.mu.Lock()
+		err := h.cfg.CheckUnused(s.device)
+		s.isOnStandby = err != nil
+		h.mu.Unlock()
+		if err == nil {
+			return nil
+		}
+		if !backoff.Sleep(ctx, handoverInterval) {
+			return &Error{GPUNeeded, err.Error()}
+		}
+	}
+}
+
+// find returns the session that owns a device, or nil. A child on standby owns nothing.
 func (h *Host) find(device string) *session {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.children[device]
+	if s := h.children[device]; s != nil && !s.isOnStandby {
+		return s
+	}
+	return nil
 }
 
-// HasChild reports whether a child runs on a device.
+// HasChild reports whether a child owns a device.
 func (h *Host) HasChild(device string) bool { return h.find(device) != nil }
 
 func (h *Host) describePause(device string) *Error {
@@ -174,8 +213,8 @@ func (h *Host) SetPaused(device string, isPaused bool) {
 	}
 }
 
-// Stop ends the child on a device that a stage needs. It returns when the child has exited or ctx ends. CheckDevice
-// must already refuse the device.
+// Stop ends the child on a device that a stage needs, unless it is on standby. It returns when the child has exited or
+// ctx ends. CheckUnused must already refuse the device.
 func (h *Host) Stop(ctx context.Context, device string) {
 	s := h.find(device)
 	if s == nil {
@@ -188,12 +227,15 @@ func (h *Host) Stop(ctx context.Context, device string) {
 	}
 }
 
-// Running returns nil if there is no child. Otherwise it returns a channel that is closed when one of them has exited.
+// Running returns nil if no child owns a device. Otherwise it returns a channel that is closed when one of them has
+// exited.
 func (h *Host) Running() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, s := range h.children {
-		return s.released
+		if !s.isOnStandby {
+			return s.released
+		}
 	}
 	return nil
 }

@@ -17,6 +17,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"go.uber.org/goleak"
 )
@@ -75,6 +77,7 @@ type rig struct {
 	host        *Host
 	dir         string
 	isLoading   atomic.Bool
+	isStandby   bool // of the next streams
 	jobs, pins  atomic.Int32
 	gpuRequests chan struct{}
 }
@@ -88,12 +91,13 @@ func newRig(t *testing.T, command ...string) *rig {
 	os.MkdirAll(filepath.Join(r.dir, "left-by-a-crash"), 0o700)
 	r.host = NewHost(Config{
 		NodeName: "attic", Command: command, Clients: []string{"den", "cellar"}, Dir: r.dir, SecretFiles: []string{"/key"},
-		Log: slog.New(slog.DiscardHandler),
-		CheckDevice: func(device string) (string, error) {
+		Log:         slog.New(slog.DiscardHandler),
+		CheckDevice: func(device string) (string, error) { return "GPU-" + device, nil },
+		CheckUnused: func(string) error {
 			if r.isLoading.Load() {
-				return "", &Error{Busy, "loading"}
+				return &Error{Busy, "loading"}
 			}
-			return "GPU-" + device, nil
+			return nil
 		},
 		NewFiles: func() Files { r.pins.Add(1); return r },
 		BeginJob: func() func() { r.jobs.Add(1); return func() { r.jobs.Add(-1) } },
@@ -126,9 +130,11 @@ func (r *rig) tryOpen(client, device string) (*peer, Code) {
 	input, toAgent := io.Pipe()
 	fromAgent, output := io.Pipe()
 	ended := make(chan struct{})
+	stream := Stream{
+		Client: client, Device: device, IsStandby: r.isStandby, Input: input, Output: output, Accept: func() error { return nil },
+	}
 	go func() {
 		defer close(ended)
-		stream := Stream{Client: client, Device: device, Input: input, Output: output, Accept: func() error { return nil }}
 		output.CloseWithError(r.host.Serve(ctx, stream))
 	}()
 	p := &peer{T: r.T, input: toAgent, output: fromAgent}
@@ -265,6 +271,55 @@ func TestEachGPUHasOneOwner(t *testing.T) {
 	second.expectClosed(GPUNeeded)
 	r.expectRefusal("den", "0", Busy)
 	other.expectEcho(nil)
+}
+
+func TestStandby(t *testing.T) {
+	r := newRigWithChild(t)
+	r.isLoading.Store(true)
+	r.isStandby = true
+	r.expectRefusal("stranger", "0", NotAllowed)
+	p := r.open("den", "0")
+	r.host.Stop(t.Context(), "0")
+	p.expectEcho(nil)
+	if p.greeting.UUID != "GPU-0" || r.host.HasChild("0") || r.host.Running() != nil || len(r.gpuRequests) > 0 {
+		t.Errorf("a child on standby owns its GPU, or has the greeting %+v", p.greeting)
+	}
+	r.isLoading.Store(false)
+	p.expectEcho(nil)
+	r.expectRefusal("den", "0", Busy)
+	r.isLoading.Store(true)
+	r.host.Stop(t.Context(), "0")
+	p.expectClosed(GPUNeeded)
+}
+
+func TestStandbyYields(t *testing.T) {
+	r := newRigWithChild(t)
+	r.isStandby = true
+	replaced, paused := r.open("den", "0"), r.open("den", "1")
+	r.isStandby = false
+	r.open("cellar", "0")
+	replaced.expectClosed(Replaced)
+	r.host.SetPaused("1", true)
+	paused.expectClosed(Paused)
+}
+
+func TestNoJobReachesAChildBesideAModel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t)
+		r.isLoading.Store(true)
+		s := &session{device: "0", isOnStandby: true}
+		hello, job := encodeFrame("hello", nil), encodeFrame("job", nil)
+		var received bytes.Buffer
+		relayed := &relay{toChild: &received, beforeSecondFrame: func() error { return r.host.endStandby(t.Context(), s) }}
+		err := relayed.copyFromClient(bytes.NewReader(slices.Concat(hello, job)), func() {})
+		if reason, ok := errors.AsType[*Error](err); !ok || reason.Code != GPUNeeded || !bytes.Equal(received.Bytes(), hello) {
+			t.Errorf("the child has got %q, and the relay ends with %v", received.Bytes(), err)
+		}
+		time.AfterFunc(handoverTimeout/2, func() { r.isLoading.Store(false) })
+		if err := r.host.endStandby(t.Context(), s); err != nil || s.isOnStandby {
+			t.Errorf("the child stays on standby after the model has left: %v", err)
+		}
+	})
 }
 
 func TestPause(t *testing.T) {

@@ -26,6 +26,8 @@ var (
 type relay struct {
 	mu      sync.Mutex // held while a frame is written to toChild
 	toChild io.Writer
+	// beforeSecondFrame may be nil. The client's first frame only lets the child start, and later ones make it work.
+	beforeSecondFrame func() error
 }
 
 // Write writes to the child. The caller holds r.mu.
@@ -53,13 +55,18 @@ func (r *relay) sendControl(message map[string]any) error {
 // the client's Read return.
 func (r *relay) copyFromClient(client io.Reader, onStall func()) error {
 	buffer := make([]byte, copyBytes)
-	for {
+	for number := 1; ; number++ {
 		h, err := readHeader(client)
 		if err != nil {
 			return err
 		}
 		if h.isControl {
 			return fmt.Errorf("%w: a client may not send control frames", errProtocol)
+		}
+		if number == 2 && r.beforeSecondFrame != nil {
+			if err := r.beforeSecondFrame(); err != nil {
+				return err
+			}
 		}
 		r.mu.Lock()
 		err = copyFrame(r, h, stallReader{client, onStall}, buffer)

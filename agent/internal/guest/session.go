@@ -21,6 +21,8 @@ import (
 type Stream struct {
 	Client string // name, as a coordinator has authenticated it
 	Device string
+	// IsStandby starts the child beside the agent's models. It takes the GPU with the client's second frame.
+	IsStandby bool
 	// Accept is called once the child has started, before anything is written to Output.
 	Accept func() error
 	// Input has the client's frames. Closing it must make a Read return.
@@ -37,6 +39,8 @@ type session struct {
 	released chan struct{}           // closed when the device is free again
 	needsGPU chan struct{}           // holds a token when Config.FreeGPU is due
 
+	isOnStandby bool // guarded by Host.mu
+
 	mu     sync.Mutex
 	usage  sharing.GuestUsage // since takeUsage
 	endJob func()             // nil while the child is not working
@@ -51,7 +55,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	defer stop(nil)
 	s := &session{
 		cfg: &h.cfg, client: stream.Client, device: stream.Device, stop: stop,
-		released: make(chan struct{}), needsGPU: make(chan struct{}, 1),
+		released: make(chan struct{}), needsGPU: make(chan struct{}, 1), isOnStandby: stream.IsStandby,
 	}
 	uuid, err := h.acquire(ctx, s)
 	if err != nil {
@@ -76,8 +80,14 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	}
 	defer p.stdout.Close()
 	defer context.AfterFunc(ctx, func() { _ = p.stdout.Close() })() // A wrapper's own child may keep the pipe open.
-	h.cfg.Log.Info("guest child started", "client", s.client, "device", s.device)
-	err = s.run(running, p, stream, map[string]any{
+	h.cfg.Log.Info("guest child started", "client", s.client, "device", s.device, "standby", stream.IsStandby)
+	r := &relay{toChild: p.stdin}
+	if stream.IsStandby {
+		r.beforeSecondFrame = func() error { return h.endStandby(running, s) }
+	} else {
+		s.requestGPU()
+	}
+	err = s.run(running, p, r, stream, map[string]any{
 		"type": "host", "scratch": scratch, "gpu_uuid": uuid, "secret_files": append([]string{}, h.cfg.SecretFiles...),
 	})
 	s.deleteScratch(scratch)
@@ -102,7 +112,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 var errExited = &Error{Exited, "the guest child has exited"}
 
 // run relays the frames, and returns when the child has exited. The error is that of the frames to the client.
-func (s *session) run(ctx context.Context, p *process, stream Stream, greeting map[string]any) error {
+func (s *session) run(ctx context.Context, p *process, r *relay, stream Stream, greeting map[string]any) error {
 	var workers sync.WaitGroup
 	defer func() {
 		<-p.exited
@@ -115,8 +125,6 @@ func (s *session) run(ctx context.Context, p *process, stream Stream, greeting m
 	}
 	files := s.cfg.NewFiles()
 	defer files.Release()
-	r := &relay{toChild: p.stdin}
-	s.requestGPU()
 	workers.Go(func() {
 		defer stream.Input.Close()
 		for ctx.Err() == nil {
