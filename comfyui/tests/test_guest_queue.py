@@ -6,9 +6,10 @@
 That PC's device draws other noise than this one's, and its CPU's noise differs in the last bit.
 """
 
+import pathlib
 import unittest
 
-from rig import OTHER_PC, Rig
+from rig import OTHER_PC, SWITCH_ON, Rig
 from rig.scene import measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_lora
 
@@ -51,6 +52,26 @@ class GuestScene(unittest.TestCase):
 class GuestQueue(GuestScene):
     def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+
+
+class GuestOnStandby(GuestScene):
+    def share_image(self):
+        self.comfyui.request("/probe/share-single-images", {"is_on": True})
+        self.assertEqual(self.comfyui.run(make_guest_prompt()).local_steps, 0)
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
+        self.assertEqual(self.rig.settle()["standby_guests"], [OTHER_PC])
+
+    def count_guests(self):
+        return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")
+
+    def test_the_guest_that_starts_after_a_shared_image_serves_the_next_queue(self):
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "automatic"})
+        before = self.count_guests()
+        self.share_image()
+        self.comfyui.wait_until("a guest has started", lambda: self.count_guests() > before)
+        self.share_image()
+        self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+        self.assertEqual(self.count_guests(), before + 1)
 
 
 class GuestChanges(GuestScene):

@@ -132,6 +132,14 @@ class UnloadGuest(Action):
 
 
 @dataclass(frozen=True)
+class StartStandbyGuest(Action):
+    """Starts a guest child beside the agent's models. Its first job's driver has those leave."""
+
+    gpu: str
+    device: str
+
+
+@dataclass(frozen=True)
 class CloseGuest(Action):
     """Ends the guest child on another PC's GPU, if there is one. A job's driver starts it."""
 

@@ -53,6 +53,7 @@ def refuse_guests(state: State, event: events.GuestRefused) -> None:
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
     state.pool.open_guests.discard(event.gpu)
+    state.pool.standby_guests.discard(event.gpu)
     if child := state.pool.find_own(event.gpu):
         child.loaded = Loaded()
 

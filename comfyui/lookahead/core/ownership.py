@@ -10,7 +10,7 @@ only the prompts of its present owner. It changes hands when none of those is wa
 from __future__ import annotations
 
 from ...prompts.plan import Mode, Plan, find_cluster_node
-from . import jobs
+from . import jobs, standby
 from .gpus import GPU
 from .pace import Loaded
 from .pool import Child
@@ -32,11 +32,14 @@ def update(state: State) -> None:
         child = state.pool.find_own(name)
         if child is not None and name in guests | state.pool.guest_gpus:  # It serves both owners.
             child.loaded = Loaded()
+        elif child is not None and child.is_direct and not child.has_seen_prompt and standby.is_allowed(state, name):
+            state.pool.put_on_standby(state.now, child)  # It has no models. Only its end would surely free those.
         elif child is not None:
             state.pool.stop(child, reason)
         state.outbox.tick_soon()
     state.pool.direct_gpus = direct
     state.pool.guest_gpus = guests
+    standby.stop_unwanted(state)
     for gpu in selectable:
         if state.latest is not None and state.may_take(state.latest.plan, gpu.name):
             state.switch.follow_owner(state.latest.plan, gpu.name, gpu.name in direct)

@@ -7,7 +7,20 @@ from __future__ import annotations
 
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
-from . import binding, caps, child_events, choices, events, failures, idle_jobs, inputs, jobs, ownership, route_events
+from . import (
+    binding,
+    caps,
+    child_events,
+    choices,
+    events,
+    failures,
+    idle_jobs,
+    inputs,
+    jobs,
+    ownership,
+    route_events,
+    standby,
+)
 from .actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
 from .gpus import GPU
 from .job import Purpose
@@ -122,7 +135,9 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
     for loss in pool.shrink(state.now, allowed, keeps_idle=wanted > 0):
         child_events.apply_loss(state, loss)
     direct_gpus = _list_wanted_direct(state, wanted)
-    without_child = [gpu for gpu in direct_gpus if pool.find_own(gpu.name) is None]
+    standby.hand_over(state, direct_gpus)
+    with_child = {child.gpu for child in pool.list_direct()}
+    without_child = [gpu for gpu in direct_gpus if gpu.name not in with_child]
     wanted_relaying = max(int(_awaits_relaying_child(state)), wanted - len(direct_gpus))
     if without_child:
         state.shortage = tick.ram_shortage
@@ -135,6 +150,8 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
             _start_direct_child(state, without_child[0])
         elif wanted_relaying > len(pool.list_relaying()):
             pool.start(state.now, "a GPU can take a job")
+        else:
+            standby.start_due(state, tick)
     cannot_grow = bool(state.shortage and tick.ram_shortage) or state.failures.is_stopped(failures.CHILD)
     _reserve_memory(state, max(0 if cannot_grow else wanted_relaying, len(pool.list_relaying())))
     if state.shortage != FULL_GPU:
@@ -162,7 +179,7 @@ def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
 
 def _start_direct_child(state: State, gpu: GPU) -> None:
     if gpu.holds_agents_model:  # The child needs free memory to open the GPU.
-        state.outbox.add(FreeGPU(gpu.name, "a direct child takes it"))
+        state.outbox.add(FreeGPU(gpu.name, standby.TAKEN))
     state.pool.start(state.now, f"{gpu.name} can run ComfyUI's own models", gpu)
 
 

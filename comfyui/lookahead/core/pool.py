@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -49,6 +50,8 @@ class Child:
     deadline: Deadline | None = None  # For its next message.
     gpu: str = ""  # It keeps that GPU's models in its cache, so it stays with it.
     is_direct: bool = False  # It has opened that GPU instead of ComfyUI's, and so can serve no other.
+    is_on_standby: bool = False  # This direct child gets no job, because the agent has its GPU. See standby.py.
+    handover_end: float = math.inf  # It is set while such a child waits for the agent's models to leave.
     loaded: Loaded = Loaded()
     loaded_epoch: int = 0
     is_ready: bool = False
@@ -61,6 +64,10 @@ class Child:
     @property
     def is_idle(self) -> bool:
         return self.is_ready and self.job is None
+
+    @property
+    def awaits_gpu(self) -> bool:
+        return self.handover_end != math.inf
 
     @property
     def is_working(self) -> bool:
@@ -96,6 +103,7 @@ class Pool:
         self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
         self.guest_gpus: set[str] = set()  # These direct GPUs are in other PCs. Each also needs a relaying child here.
         self.open_guests: set[str] = set()  # The GPUs whose guest child has had a job, and has not ended since.
+        self.standby_guests: set[str] = set()  # The GPUs whose guest child has started early, and has had no job.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._history = history
@@ -122,6 +130,9 @@ class Pool:
     def list_direct(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_direct]
 
+    def list_standby(self) -> list[Child]:
+        return [child for child in self.children.values() if child.is_on_standby]
+
     def count_loaded_direct(self) -> int:
         """Returns how many direct children hold models, or are about to."""
         return sum(child.job is not None or bool(child.loaded.files) for child in self.list_direct())
@@ -132,7 +143,7 @@ class Pool:
 
     @property
     def is_busy(self) -> bool:
-        return not all(child.is_idle for child in self.children.values())
+        return not all(child.is_idle and not child.awaits_gpu for child in self.children.values())
 
     @property
     def is_growing(self) -> bool:
@@ -140,7 +151,7 @@ class Pool:
         return not all(child.is_ready for child in self.list_relaying())
 
     def find_own(self, gpu: str) -> Child | None:
-        return next((child for child in self.children.values() if child.gpu == gpu), None)
+        return next((child for child in self.children.values() if child.gpu == gpu and not child.is_on_standby), None)
 
     def find_loaded(self, gpu: str, epoch: int) -> Loaded:
         """Returns the models with which a GPU can start a job at once."""
@@ -198,17 +209,28 @@ class Pool:
     def may_start(self, now: float) -> bool:
         return now >= self._next_start and not self._history.is_stopped(failures.CHILD)
 
-    def start(self, now: float, reason: str, direct_gpu: GPU | None = None) -> None:
+    def start(self, now: float, reason: str, direct_gpu: GPU | None = None) -> Child:
         child = Child(next(self._ids), now, gpu=direct_gpu.name if direct_gpu else "", is_direct=bool(direct_gpu))
         child.expect_message(now, START_SECONDS)
         self.children[child.id] = child
         self.has_started = True
         uuid = direct_gpu.uuid if direct_gpu else ""
         self._outbox.add(StartChild(child.id, child.gpu not in self._native_start_failures, reason, uuid))
+        return child
+
+    def put_on_standby(self, now: float, child: Child) -> None:
+        child.is_on_standby = True
+        child.handover_end = math.inf
+        child.idle_since = now
+
+    def end_standby(self, child: Child) -> None:
+        child.is_on_standby = False
+        child.handover_end = math.inf
 
     def close_guest(self, gpu: str) -> None:
         self.open_guests.discard(gpu)
         if gpu in self.guest_gpus:
+            self.standby_guests.discard(gpu)
             self._outbox.add(CloseGuest(gpu))
 
     def stop(self, child: Child, reason: str) -> None:
@@ -237,6 +259,8 @@ class Pool:
     def fail_start(self, now: float, child: Child, failure: Failure) -> Loss:
         """A direct child's failure does not count against the others, which leave its GPU to the agent."""
         self._remove(child, failure.summary)
+        if child.is_on_standby:  # The agent's models may have filled its GPU.
+            return Loss()
         self.has_started = False
         if failure.stage == failures.GPU:
             self._native_start_failures.add(child.gpu)
@@ -260,6 +284,7 @@ class Pool:
         child.has_had_job = True
         if job.is_guest:
             self.open_guests.add(job.gpu)
+            self.standby_guests.discard(job.gpu)
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
         self._outbox.add(SendJob(job, child.id, gpu_bytes, self.count_loaded_direct()))
 
@@ -295,7 +320,7 @@ class Pool:
         output = () if child.has_seen_prompt else child.status.output
         failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, output)
         if not child.is_ready and not child.importing:
-            if verb == "crashes":
+            if verb == "crashes" and not child.is_on_standby:
                 self._native_start_failures.add(child.gpu)
             return self.fail_start(now, child, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
         failed_job = self._remove(child, failure.text)

@@ -287,9 +287,8 @@ def _needs_child(state: State, plan: Plan, place: str, engine: Engine) -> bool:
     if engine is not Engine.COMFYUI:
         return not state.pool.ready_count and bool(state.switch.find_untried_node(plan))
     if gpu.accepts_guests:
-        return place not in state.pool.open_guests
-    child = state.pool.find_own(place)
-    return child is None or not child.is_direct or not child.is_ready
+        return place not in state.pool.open_guests | state.pool.standby_guests
+    return not any(child.gpu == place and child.is_ready for child in state.pool.list_direct())
 
 
 def find_change(state: State, plan: Plan, place: str, engine: Engine) -> Change:

@@ -81,6 +81,8 @@ class State:
         self.epoch = 0  # A child drops its cache when this changes.
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
+        self.standby_gpus: set[str] = set()  # These may have a direct child although the agent has them.
+        self.due_standby_gpus: set[str] = set()  # Those of them that have had none since the latest prompt began.
         self.has_asked_for_space = False  # Since ComfyUI's GPU became too full for a child.
         self.reserve = ReserveMemory(0, 0, 0)
 
@@ -238,7 +240,8 @@ class State:
 
     @property
     def may_need_child(self) -> bool:
-        return len(self.pool) < max(self.candidates.spare_count, len(self.household.others))
+        serving_count = len(self.pool) - len(self.pool.list_standby())
+        return serving_count < max(self.candidates.spare_count, len(self.household.others))
 
     def may_try(self, plan: Plan, gpu: str) -> bool:
         """Returns False once a plan's jobs have failed repeatedly on a GPU in the same way."""

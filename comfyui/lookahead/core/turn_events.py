@@ -17,6 +17,7 @@ from . import (
     placements,
     route_events,
     route_learning,
+    standby,
     waiting,
 )
 from .actions import Choice, ComputeInputs, ExpectQueue
@@ -57,6 +58,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
         _set_latest(state, item)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     route_events.begin(state, state.running, event.route)
+    standby.begin_prompt(state, state.running)
     idle_jobs.cancel_unwanted(state)
     ownership.update(state)
     if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.

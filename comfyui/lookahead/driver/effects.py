@@ -55,7 +55,7 @@ class Effects:
         self.forwards: Forwards | None = None  # ComfyUI's execution thread sets it.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
-        self.guests = Guests(post, self.children)
+        self.guests = Guests(post, self.children, read_gpus)
         self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog
@@ -105,6 +105,8 @@ class Effects:
         elif isinstance(action, actions.StopChild):
             log.debug("distorch: child %d ends: %s", action.child, action.reason)
             self.children.stop(action)
+        elif isinstance(action, actions.StartStandbyGuest):
+            self.guests.start_standby(action.gpu, action.device)
         elif isinstance(action, actions.CloseGuest):
             self.guests.close(action.gpu)
         elif isinstance(action, actions.UnloadGuest):

@@ -49,6 +49,7 @@ class Link:
     ) -> None:
         self.sources: messages.Sources | None = None  # It is set when the guest is ready.
         self.failure: failures.Failure | None = None  # It is set when the connection has ended.
+        self.is_on_standby = False  # The agent's models may be on its GPU, so it must get no message yet.
         self._jobs: dict[int, _OpenJob] = {}  # By id. The guest may only report about these.
         self._is_reply_sent = threading.Event()  # A guest asks for one draw at a time.
         self._is_reply_sent.set()

@@ -11,7 +11,7 @@ import functools
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ...endpoint import guest as guest_routes
@@ -20,10 +20,10 @@ from ...errors import ClusterError
 from ...prompts.graph import Prompt
 from ..core import events, failures
 from ..core.actions import SendJob
-from ..core.gpus import find_node
+from ..core.gpus import GPU, find_node
 from ..protocol import guest, messages, payload
 from ..protocol.messages import JobRequest
-from . import guest_requests, sources
+from . import claims, guest_requests, sources
 from .call_results import CallResults
 from .children import Children
 from .guest_link import LOST, Link
@@ -59,11 +59,16 @@ class _Run:
 class Guests:
     """Any thread may use it."""
 
-    def __init__(self, post: Callable[[events.Event], object], children: Children) -> None:
+    def __init__(
+        self, post: Callable[[events.Event], object], children: Children, read_gpus: Callable[[], Sequence[GPU]]
+    ) -> None:
+        """read_gpus asks the cluster."""
+        self._read_gpus = read_gpus
         self._post = post
         self._children = children
-        self._lock = threading.Lock()  # It guards _links and _runs, and is not held during I/O.
+        self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
+        self._opening: set[str] = set()  # The GPUs whose guest on standby is wanted, and has no link yet.
         self._runs: dict[int, _Run] = {}  # By the id of each job whose end has not been reported.
 
     def start(self, action: SendJob, data: JobData, request: JobRequest) -> None:
@@ -71,6 +76,11 @@ class Guests:
         with self._lock:
             self._runs[action.job.id] = run
         threading.Thread(target=self._begin, args=(run,), name="distorch-lookahead-guest-job", daemon=True).start()
+
+    def start_standby(self, gpu: str, device: str) -> None:
+        with self._lock:
+            self._opening.add(gpu)
+        threading.Thread(target=self._open_standby, args=(gpu, device), name="distorch-lookahead-standby", daemon=True).start()
 
     def cancel(self, job_id: int) -> None:
         with self._lock:
@@ -80,17 +90,37 @@ class Guests:
                     run.link.send({"type": "cancel", "id": job_id})
 
     def unload(self, gpu: str) -> None:
-        if link := self._links.get(gpu):
+        if (link := self._links.get(gpu)) and not link.is_on_standby:
             link.send({"type": "unload"})
 
     def close(self, gpu: str) -> None:
         with self._lock:
             link = self._links.pop(gpu, None)
+            self._opening.discard(gpu)
             for run in self._runs.values():
                 if run.action.job.gpu == gpu:
                     run.is_cancelled.set()
         if link is not None:
             link.close()
+
+    def _open_standby(self, gpu: str, device: str) -> None:
+        """A failure only means that the first job starts its own guest."""
+        try:
+            stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device, is_standby=True)
+        except ClusterError as error:
+            log.debug("distorch: %s gets no guest on standby: %s", gpu, error)
+            stream = None
+        with self._lock:
+            is_wanted = gpu in self._opening
+            self._opening.discard(gpu)
+            if is_wanted and stream is not None:
+                self._links[gpu] = Link(stream, self._receive, functools.partial(self._note_close, gpu))
+                self._links[gpu].is_on_standby = True
+                return
+        if stream is not None:
+            stream.close()
+        elif is_wanted:
+            self._post(events.GuestClosed(gpu))
 
     def _begin(self, run: _Run) -> None:
         failed_node = ""
@@ -134,6 +164,7 @@ class Guests:
             if run.is_cancelled.is_set() or link.failure is not None:
                 raise _Ended(link.failure)
             run.link = link
+            link.is_on_standby = False
             link.send_job(guest_requests.make_job(run.request, prompt, listed, digests), inputs)
         run.payloads = {}
 
@@ -145,7 +176,12 @@ class Guests:
 
     def _connect(self, run: _Run) -> Link:
         gpu = run.action.job.gpu
-        if (link := self._links.get(gpu)) is not None and link.failure is None:
+        with self._lock:
+            self._opening.discard(gpu)
+            link = self._links.get(gpu)
+        if link is not None and link.failure is None:
+            if link.is_on_standby:  # That PC's agent holds the job back until the models have left.
+                claims.free_agents_models(self._read_gpus, [gpu], run.is_cancelled)
             return link
         stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), run.action.job.device)
         link = Link(stream, self._receive, functools.partial(self._note_close, gpu))

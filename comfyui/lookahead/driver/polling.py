@@ -107,7 +107,8 @@ class Poller:
         demands = dispatcher.query(State.describe_demands)
         candidates = {}
         if dispatcher.query(lambda state: state.needs_cluster):
-            self.survey.read_nodes(dispatcher.clock())
+            awaits_gpu = dispatcher.query(lambda state: any(child.awaits_gpu for child in state.pool.list_standby()))
+            self.survey.read_nodes(dispatcher.clock(), is_urgent=awaits_gpu)
             self._update_gpus()
             candidates = self.survey.read_replicas(dispatcher.clock(), demands)
         self._update_gpus()  # A prompt may have claimed a GPU during the requests.

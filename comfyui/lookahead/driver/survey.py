@@ -97,8 +97,8 @@ class Survey:
     def nodes(self) -> tuple[str, ...]:
         return gpus.list_node_names(self._answer)
 
-    def read_nodes(self, now: float) -> None:
-        if now < self._nodes_due:
+    def read_nodes(self, now: float, is_urgent: bool = False) -> None:
+        if now < self._nodes_due and not is_urgent:
             return
         self._nodes_due = now + NODES_SECONDS
         self._planned_counts = {}

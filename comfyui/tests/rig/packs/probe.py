@@ -129,6 +129,7 @@ def install(routes):
             "last_busy_plan": plans.busy,
             "children": len(state.pool),
             "jobs": len(state.jobs),
+            "standby_guests": sorted(state.pool.standby_guests),
         }
 
     @routes.post("/probe/state")
@@ -156,6 +157,15 @@ def install(routes):
             raise RuntimeError("the test has broken the dispatcher")
 
         replace(dispatcher._scheduler, "step", fail_once)
+        return web.json_response({})
+
+    @routes.post("/probe/share-single-images")
+    async def share_single_images(request):
+        """Makes either all GPUs together or ComfyUI's own the fastest route, so that no forecast decides a test."""
+        core = load("lookahead.core.routes")
+        together = core.Route(core.TOGETHER, "the test says so", engine=core.Engine.AGENT)
+        route = together if (await request.json())["is_on"] else core.Route()
+        replace(core, "_choose_fastest", lambda _: route)
         return web.json_response({})
 
     @routes.post("/probe/fail-check")
