@@ -167,7 +167,7 @@ func (h *eveningHome) readAgentSeconds() (total float64) {
 	return total
 }
 
-// runQueue queues all prompts at once, and waits for them.
+// runQueue announces and queues all prompts at once, as the page does, and waits for them.
 func (h *eveningHome) runQueue(ctx context.Context, prompts []comfyui.Graph) (queueResult, error) {
 	base := h.inComfyUI("")
 	logLength := len(h.readLog())
@@ -176,6 +176,9 @@ func (h *eveningHome) runQueue(ctx context.Context, prompts []comfyui.Graph) (qu
 	processes := append(h.Cluster.Processes(), h.Comfy.Process)
 	otherSeconds := readOtherCPUSeconds(processes)
 	var result queueResult
+	if err := h.Comfy.Call(ctx, "/distorch/queueing", map[string]int{"count": len(prompts)}, nil); err != nil {
+		return result, err
+	}
 	if err := h.Comfy.Follow(ctx, &result.Timeline, prompts); err != nil {
 		return result, err
 	}
