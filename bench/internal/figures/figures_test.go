@@ -167,6 +167,7 @@ func TestRecordUpdatesHeadlinesAndMisses(t *testing.T) {
 	}{
 		{Row{"queue", "2", "", "12 s and 6 s"}, "6.0 s", "Of 1 figures with a target, [1 ", "target, 0 miss"},
 		{Row{"queue", "1.2", "≥ 2 (missed)", "12 s and 10.04 s"}, "10.0 s", "[2 count", ") | queue | 1.2 | ≥ 2 |\n"},
+		{Row{"queue", "16", "≥ 2", "12 s and 0.74 s"}, "0.7 s", "Of 2 figures with a target, [1 ", "target, 0 miss"},
 		{Row{"queue", "48", "≥ 2", "12 s and 250 ms"}, "0.250 s", "Of 2 figures with a target, [1 ", "target, 0 miss"},
 	} {
 		if err := Record(root, newMeasuredRun(c.queue, pauseRow, ratioRow)); err != nil {

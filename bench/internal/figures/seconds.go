@@ -47,7 +47,7 @@ func formatSeconds(seconds float64) string {
 	switch {
 	case seconds == 0:
 		return "–"
-	case seconds < 1:
+	case seconds < 0.5:
 		return fmt.Sprintf("%.3f s", seconds)
 	}
 	return fmt.Sprintf("%.1f s", seconds)
