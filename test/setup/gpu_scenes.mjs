@@ -93,11 +93,17 @@ function unloadModels({ den }) {
  * Runs queues until attic has loaded its models again and serves a prompt. Each scene has its own number of steps,
  * because the forecast for equal prompts would include the loading time of earlier scenes.
  */
-function awaitServing(household, steps) {
-  return poll("attic to serve a prompt", async () => {
-    const { results } = await household.runQueue(household.makePrompts("sdxl", 4, steps));
-    return countServed(results);
-  });
+async function awaitServing(household, steps) {
+  const notes = new Set();
+  const onTab = ({ lookahead }) => notes.add(lookahead.note);
+  try {
+    await poll("attic to serve a prompt", async () => {
+      const { results } = await household.runQueue(household.makePrompts("sdxl", 4, steps), onTab);
+      return countServed(results);
+    });
+  } catch (cause) {
+    throw new Error(`${cause.message}; the tab has said: ${[...notes].filter(Boolean).join(" | ")}`, { cause });
+  }
 }
 
 async function rest(household) {
