@@ -40,6 +40,13 @@ class Memory(Script):
         self.wait(failures.RAM_RETRY_SECONDS)
         self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
 
+    def test_one_failed_load_does_not_stop_a_gpu_although_several_jobs_get_its_error(self):
+        failure = failures.Failure("load", "attic could not load the model", "other programs hold 12 GB")
+        for _ in range(failures.MAX_IDENTICAL):
+            self.post(events.JobEnded(self.job.id, failure))
+            self.wait(5)
+        self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
+
     def test_free_waits_for_the_end_of_a_queue_that_needs_the_models(self):
         job = self.job
         self.end()

@@ -39,6 +39,8 @@ COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 FULL_GPU_STAGES = ("plan", "memory")
 RAM = "ram"  # The GPUs of one PC lack RAM. Nothing reports the end of that, so such failures expire.
 RAM_RETRY_SECONDS = 60.0
+LOAD = "load"
+REPEATED_LOAD_SECONDS = 30.0  # The coordinator answers at least this long with a failed load's error, without a new load.
 
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
 _BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")
@@ -144,7 +146,8 @@ class Failures:
         self.keep(now, work.gpu, failure)
         earlier = self._series.pop(work, Series(failure, 0, 0))
         repeats = earlier.identical if earlier.latest.is_identical(failure) else 0
-        self._series[work] = Series(failure, repeats + 1, earlier.total + 1, now)
+        is_same_load = repeats and failure.stage == LOAD and now - earlier.time < REPEATED_LOAD_SECONDS
+        self._series[work] = earlier if is_same_load else Series(failure, repeats + 1, earlier.total + 1, now)
         if len(self._series) > MAX_KEPT:
             del self._series[next(iter(self._series))]
 
