@@ -40,7 +40,7 @@ FULL_GPU_STAGES = ("plan", "memory")
 RAM = "ram"  # The GPUs of one PC lack RAM. Nothing reports the end of that, so such failures expire.
 RAM_RETRY_SECONDS = 60.0
 LOAD = "load"
-REPEATED_LOAD_SECONDS = 30.0  # The coordinator answers at least this long with a failed load's error, without a new load.
+REPEATED_LOAD_SECONDS = 30.0  # The coordinator may repeat a failed load's error this long.
 
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
 _BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")
