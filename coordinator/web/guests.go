@@ -36,18 +36,11 @@ func (s *Server) guestRoutes() []route {
 // guestControl is the optional part of Control that serves direct jobs.
 type guestControl interface {
 	OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
+	OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
 	ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error)
 }
 
-// standbyControl is the optional part of Control that starts guest children on standby.
-type standbyControl interface {
-	OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
-}
-
-var (
-	_ guestControl   = (*coordinator.Coordinator)(nil)
-	_ standbyControl = (*coordinator.Coordinator)(nil)
-)
+var _ guestControl = (*coordinator.Coordinator)(nil)
 
 // provideFiles responds with the state of a client's files on a node, and starts the missing copies.
 func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) error {
@@ -86,7 +79,7 @@ func (s *Server) openGuest(w http.ResponseWriter, r *http.Request, _ Client) err
 
 // openStandbyGuest has a route of its own, because an older coordinator would ignore a parameter and unload the models.
 func (s *Server) openStandbyGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(standbyControl)
+	control, ok := s.cfg.Control.(guestControl)
 	if !ok {
 		return noRoute(r)
 	}

@@ -50,6 +50,10 @@ func (c guestCluster) OpenGuest(ctx context.Context, node, _ string) (io.ReadWri
 	return own, nil
 }
 
+func (c guestCluster) OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
+	return c.OpenGuest(ctx, node, device)
+}
+
 func (guestCluster) ProvideFiles(_ context.Context, node string, _ []*pb.LocalFile) (coordinator.Provision, error) {
 	files := []coordinator.ProvidedFile{{}, {Digest: "d", Bytes: 1, ModifiedUnixNanos: 1}}
 	return coordinator.Provision{Files: files}, refuseByName(node)
