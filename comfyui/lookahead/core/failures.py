@@ -39,7 +39,7 @@ COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 FULL_GPU_STAGES = ("plan", "memory")
 RAM = "ram"  # The GPUs of one PC lack RAM. Nothing reports the end of that, so such failures expire.
 RAM_RETRY_SECONDS = 60.0
-LOAD = "load"
+LOAD = "load"  # A node loads its part of a model.
 REPEATED_LOAD_SECONDS = 30.0  # The coordinator may repeat a failed load's error this long.
 
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')

@@ -33,7 +33,7 @@ def update(state: State) -> None:
         if child is not None and name in guests | state.pool.guest_gpus:  # It serves both owners.
             child.loaded = Loaded()
         elif child is not None and child.is_direct and not child.has_seen_prompt and standby.is_allowed(state, name):
-            state.pool.put_on_standby(state.now, child)  # It has no models. Only its end would surely free those.
+            state.pool.put_on_standby(state.now, child)  # A child that has had models ends, to free all memory.
         elif child is not None:
             state.pool.stop(child, reason)
         state.outbox.tick_soon()

@@ -5,7 +5,7 @@
 
 A queue is faster with one prompt on each GPU, but a new child needs as long to start as ComfyUI. A child on standby
 has only a CUDA context on its GPU, which counts against the agent's reserve. It gets no job until the agent's models
-have left. For a guest, the driver and that PC's agent see to that.
+have left. For a guest, the driver unloads those models, and that PC's agent holds the job back until then.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .queued import Running
 from .routes import Cause
 from .state import State
 
-HANDOVER_SECONDS = 10.0  # A child waits at most so long for the agent's models. An operator's model never leaves.
+HANDOVER_SECONDS = 10.0  # The limit of a child's wait for its GPU, because an operator's model is never unloaded.
 TAKEN = "a direct child takes it"
 
 
@@ -34,8 +34,9 @@ def begin_prompt(state: State, running: Running) -> None:
     state.due_standby_gpus = set(state.standby_gpus)
     for child in state.pool.list_standby():
         state.pool.put_on_standby(state.now, child)
-    for child in state.pool.list_relaying() if state.pool.standby_guests else ():  # A guest's jobs need one.
-        child.idle_since = state.now
+    if state.pool.standby_guests:  # A guest's jobs also need a relaying child, so restart its idle timeout.
+        for child in state.pool.list_relaying():
+            child.idle_since = state.now
 
 
 def is_allowed(state: State, gpu: str) -> bool:
@@ -43,7 +44,7 @@ def is_allowed(state: State, gpu: str) -> bool:
 
 
 def stop_unwanted(state: State) -> None:
-    """Ends the children whose GPUs are needed whole, or are gone."""
+    """Ends the children whose GPUs have left the cluster, or whose memory a prompt needs."""
     for child in state.pool.list_standby():
         if not is_allowed(state, child.gpu) and child.gpu not in state.pool.local_direct_gpus:
             state.pool.stop(child, "its GPU is needed for other work")
@@ -57,7 +58,8 @@ def start_due(state: State, tick: events.Tick) -> None:
     """Starts at most one child, and tries each GPU once for each shared prompt. A single prompt must have ended."""
     pool = state.pool
     state.due_standby_gpus -= {child.gpu for child in pool.list_direct()} | pool.standby_guests | pool.open_guests
-    if state.running is not None and state.running.is_single or tick.ram_shortage or not tick.has_cache:
+    is_running_single = state.running is not None and state.running.is_single
+    if is_running_single or tick.ram_shortage or not tick.has_cache:
         return
     for gpu in state.household.usable:
         if gpu.name in state.due_standby_gpus and is_allowed(state, gpu.name) and not gpu.is_full:
@@ -86,7 +88,7 @@ def hand_over(state: State, wanted: list[GPU]) -> None:
         if gpu is None:
             continue
         if not child.awaits_gpu:
-            if gpu in wanted:  # The list of GPUs may be older than the agent's model, so the next one decides.
+            if gpu in wanted:  # The list of GPUs may be outdated, so the child waits for the next reading.
                 child.handover_end = state.now + HANDOVER_SECONDS
                 state.outbox.add(FreeGPU(gpu.name, TAKEN))
         elif gpu.holds_agents_model and state.now < child.handover_end:

@@ -81,8 +81,8 @@ class State:
         self.epoch = 0  # A child drops its cache when this changes.
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
-        self.standby_gpus: set[str] = set()  # These may have a direct child although the agent has them.
-        self.due_standby_gpus: set[str] = set()  # Those of them that have had none since the latest prompt began.
+        self.standby_gpus: set[str] = set()  # These GPUs may have a child on standby.
+        self.due_standby_gpus: set[str] = set()  # These GPUs still need one for the latest prompt.
         self.has_asked_for_space = False  # Since ComfyUI's GPU became too full for a child.
         self.reserve = ReserveMemory(0, 0, 0)
 
