@@ -27,7 +27,7 @@ from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.forwards import outcome, replicas
 from comfyui.gain import queues
-from comfyui.lookahead.core import events, overview
+from comfyui.lookahead.core import events, overview, pool
 from comfyui.lookahead.core.gpus import Household, Identity
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.workflows import Demand
@@ -439,6 +439,18 @@ class Claims(Case):
         self.assertTrue(self.dispatcher._may_have_job(["den/cuda:0"]))
         self.dispatcher.poller._read_cluster()
         self.assertFalse(self.dispatcher._may_have_job(["den/cuda:0"]))
+
+    def test_each_plan_reads_the_gpus_while_a_child_on_standby_waits_for_one(self):
+        child = pool.Child(1, 0.0, gpu="den/cuda:0", is_direct=True, is_on_standby=True)
+        self.dispatcher.query(lambda state: state.pool.children.update({child.id: child}))
+        self.dispatcher.clock = lambda: 0.0
+        self.dispatcher.poller._read_cluster()
+        with mock.patch.object(gpus, "read_nodes", wraps=gpus.read_nodes) as read_nodes:
+            self.dispatcher.poller._read_cluster()
+            self.assertEqual(read_nodes.call_count, 0)
+            child.handover_end = 10.0
+            self.dispatcher.poller._read_cluster()
+            self.assertEqual(read_nodes.call_count, 1)
 
     def test_an_ordinary_prompt_sends_nothing(self):
         self.client.get = mock.Mock()
