@@ -165,6 +165,9 @@ class Resources(unittest.TestCase):
         self.enterContext(mock.patch.object(memory, "has_dynamic_vram", lambda: False))
         with mock.patch.object(memory.psutil, "virtual_memory", lambda: mock.Mock(available=5 * GIB)):
             self.assertEqual(find(4 * GIB), "")
-            self.assertIn("a second copy", find(5 * GIB))
+            self.assertEqual(
+                find(5 * GIB - memory.SPARE_RAM_BYTES + 2**24),
+                "a second copy of its models needs 4.0 GiB of RAM, 16 MiB more than this PC can spare",
+            )
             with mock.patch.object(memory, "has_dynamic_vram", lambda: True):
                 self.assertEqual(find(13 * GIB), "")

@@ -89,10 +89,11 @@ def find_model_ram_shortage(file_bytes: int) -> str:
     Dynamic VRAM maps them, so that all processes share them. Otherwise ComfyUI keeps unused weights in RAM.
     """
     needed = 0 if has_dynamic_vram() else file_bytes
-    available = psutil.virtual_memory().available - SPARE_RAM_BYTES
-    if needed <= max(0, available):
+    available = max(0, psutil.virtual_memory().available - SPARE_RAM_BYTES)
+    if needed <= available:
         return ""
-    return f"a second copy of its models needs {memory_size(needed)} of RAM, and this PC can spare {memory_size(max(0, available))}"
+    missing = memory_size(needed - available)
+    return f"a second copy of its models needs {memory_size(needed)} of RAM, {missing} more than this PC can spare"
 
 
 class Budget:
