@@ -153,11 +153,20 @@ UNINSTRUMENTED = $(call read-list,test/packages/uninstrumented.txt)
 
 # Fewer tests run at a time here, because the detector slows those that use real time. By default
 # it also makes every process sleep for 1 s at its exit, and the scripts start hundreds.
+race = CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
+	$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
+	-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) --
+
+# This package runs alone. It needs almost 20 CPU minutes under the detector, so it would time out on one of two cores.
+RACE_ALONE := cmd/internal/assemble
+
 test-race: ## the concurrent packages again, under the race detector (needs a C compiler)
 	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
-	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
-		$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
-		-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) -- $(if $(short),$(SHORT_RACE),$(call packages-except,$(NO_RACE)))
+	packages="$(if $(short),$(SHORT_RACE),$(call packages-except,$(NO_RACE)))"; \
+	[ -n "$$packages" ] || { echo 'test/packages/no_race.txt excludes every package of PKG=$(PKG): name another one' >&2; exit 2; }; \
+	for group in "$$(echo "$$packages" | grep -v '/$(RACE_ALONE)$$')" "$$(echo "$$packages" | grep '/$(RACE_ALONE)$$')"; do \
+		[ -z "$$group" ] || $(race) $$group || status=1; \
+	done; exit $${status:-0}
 
 # The tests of agent/stage and verify run again with PyTorch in place of the native engine.
 NOT_REPEATED = PyTorch $(sort $(call read-list,agent/stage/own_engine_tests.txt verify/own_engine_tests.txt))
