@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ..cluster import memory_size
 from ..lookahead.core.options import LIST_FILE
 from .gpu_rows import Content
 from .view import (
@@ -108,21 +109,17 @@ def _list_models(content: Content) -> Iterator[Item]:
         )
 
 
-def _format_size(size: float) -> str:
-    return f"{size / 2**30:.1f} GiB" if size >= 2**30 else f"{size / 2**20:.0f} MiB"
-
-
 def _describe_machine(machine: Content) -> Item:
     memories = [memory for memory in machine.get("memories") or [] if memory.get("total_bytes")]
     bars = tuple(
         Bar(
             1 - each["free_bytes"] / each["total_bytes"],
             shorten_name(each["name"]),
-            f"{_format_size(each['free_bytes'])} free",
+            f"{memory_size(each['free_bytes'])} free",
         )
         for each in memories
     )
     owners = (owner for memory in memories for owner in memory["owners"] if owner.get("deployment"))
-    lines = tuple(f"{shorten(owner['label'])}: {_format_size(owner['bytes'])}" for owner in owners)
+    lines = tuple(f"{shorten(owner['label'])}: {memory_size(owner['bytes'])}" for owner in owners)
     value = "this PC" if machine["local"] else "not connected" if machine.get("state") == "missing" else ""
     return Item(shorten_name(machine["name"]), value, bars=bars, lines=lines)
