@@ -33,8 +33,8 @@ def update(state: State) -> None:
         if child is not None and name in guests | state.pool.guest_gpus:  # It serves both owners.
             child.loaded = Loaded()
         elif child is not None and child.is_direct and not child.has_seen_prompt and standby.is_allowed(state, name):
-            state.pool.put_on_standby(state.now, child)  # A child that has had models ends, to free all memory.
-        elif child is not None:
+            state.pool.put_on_standby(state.now, child)
+        elif child is not None:  # A child that has had models must end, to free all of its memory.
             state.pool.stop(child, reason)
         state.outbox.tick_soon()
     state.pool.direct_gpus = direct

@@ -88,7 +88,7 @@ def hand_over(state: State, wanted: list[GPU]) -> None:
         if gpu is None:
             continue
         if not child.awaits_gpu:
-            if gpu in wanted:  # The list of GPUs may be outdated, so the child waits for the next reading.
+            if gpu in wanted:  # The list of GPUs may be outdated, so the child waits until it is read again.
                 child.handover_end = state.now + HANDOVER_SECONDS
                 state.outbox.add(FreeGPU(gpu.name, TAKEN))
         elif gpu.holds_agents_model and state.now < child.handover_end:
