@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 
 from ..errors import NeedsLocalModel
+from ..sentences import capitalise
 from . import inspection
 from .entry import Feature, Use
 from .table import ENTRIES
@@ -38,7 +39,7 @@ def check() -> None:
 
 def list_sentences() -> list[str]:
     """Returns the notices as the tab shows them."""
-    return [f"{notice[0].upper()}{notice[1:]}." for notice in notices.values()]
+    return [f"{capitalise(notice)}." for notice in notices.values()]
 
 
 def is_on(feature: Feature) -> bool:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from .. import boundary
 from ..host import versions
 from ..host.running_prompt import CHILD_VARIABLE
+from ..sentences import capitalise
 from .core import events
 
 if TYPE_CHECKING:
@@ -88,7 +89,7 @@ class Installation:
         """Returns a sentence about why this ComfyUI cannot use other GPUs at all, or ""."""
         for feature in NEEDED_FEATURES:
             if notice := boundary.notices.get(feature):
-                return f"{notice[0].upper()}{notice[1:]}."
+                return f"{capitalise(notice)}."
         if self.hooks is None:
             return f"{self.note}." if self.note else "This process has no queue."
         from .driver import settings

@@ -114,6 +114,7 @@ class Notes(Script):
             self.candidates = candidates
             self.tick()
             self.assertIn(reason, self.read_tab()["note"])
+        self.assertRegex(self.read_tab()["idleness"]["reason"], "^distorch is still starting")
         self.make_ready()
         self.assertIn("sooner itself", self.read_tab()["note"])
 

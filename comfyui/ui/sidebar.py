@@ -22,6 +22,7 @@ from ..forwards import outcome
 from ..gain import queues, wording
 from ..host import bundle, terminal_advice, user_settings
 from ..lookahead import state as lookahead_state
+from ..sentences import capitalise
 from ..setup import advice
 from . import comparison, gpu_rows, tab
 
@@ -134,7 +135,7 @@ def _compare_times(measured: float, alone: float | None) -> list[dict[str, Any]]
 
 def _describe_image(image: outcome.Image) -> dict[str, Any]:
     """Returns the line after the last image in parts. Its rows are measured seconds."""
-    sentences = [image.shares, *(note[:1].upper() + note[1:] for note in image.notes.split("; "))]
+    sentences = [image.shares, *map(capitalise, image.notes.split("; "))]
     if not image.alone_seconds and not image.is_ahead:
         sentences.append(f"No comparison: {queues.UNMEASURED}. Run the workflow once with ComfyUI's own loaders")
     return {

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from ..checking.workflow_verdict import name_gpus
 from ..gain import wording
+from ..sentences import capitalise
 from . import folds, gpu_rows
 from .gpu_rows import USE_OTHER_GPUS, Content
 from .view import (
@@ -144,7 +145,7 @@ def _describe_gain(content: Content) -> Gain | None:
         text = f"{shares}. No comparison with ComfyUI alone." if shares else "No comparison with ComfyUI alone."
     return Gain(
         title="Last queue" if queue else "Last image",
-        headline=ratio[:1].upper() + ratio[1:] or duration,
+        headline=capitalise(ratio) or duration,
         text=shorten(text),
         is_queue=bool(queue),
         times=compare_times(measured["rows"]),

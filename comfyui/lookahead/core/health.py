@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from ...sentences import capitalise
 from . import failures, idle_jobs, proofs
 from .failures import Series
 from .gpus import GPU, find_node
@@ -84,7 +85,7 @@ def write_sentence(clause: str, state: State, files: Iterable[str] = ()) -> str:
     first_word = clause.partition(" ")[0].removesuffix("'s")
     starts_with_name = any(gpu.node == find_node(first_word) for gpu in state.household.gpus)
     starts_with_name |= clause.startswith(tuple(files))
-    return f"{clause if starts_with_name else clause[:1].upper() + clause[1:]}."
+    return f"{clause if starts_with_name else capitalise(clause)}."
 
 
 def describe_readiness(state: State) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import Plan
+from ...sentences import capitalise
 from .actions import Outbox, Topic
 from .failures import backoff_seconds
 from .job import Job
@@ -40,7 +41,7 @@ class Setbacks:
 
     def report(self, note: str) -> None:
         """Shows a line in the tab, and logs it once until the queue is empty."""
-        self.note = note[0].upper() + note[1:]
+        self.note = capitalise(note)
         if note not in self._logged:
             self._logged.add(note)
             self._outbox.log(note, Topic.SETBACK)
