@@ -33,7 +33,7 @@ from comfyui.gain import queues
 from comfyui.host import bundle, user_settings
 from comfyui.lookahead import installation
 from comfyui.lookahead import state as lookahead_state
-from comfyui.lookahead.core import events, failures, overview
+from comfyui.lookahead.core import backoffs, events, failures, overview
 from comfyui.lookahead.core.activities import Copy
 from comfyui.lookahead.core.gpus import SWITCHED_OFF, Candidates, Household, find_node
 from comfyui.lookahead.core.job import Phase
@@ -129,8 +129,8 @@ class Scene(Script):
         self.step_all((1, 2, 3))
 
     def fail(self, failure, gpu):
-        work = failures.identify_work(self.state.latest.plan, gpu) if gpu else failures.CHILD
-        self.state.failures.count(self.now, work, failure)
+        work = backoffs.identify_work(self.state.latest.plan, gpu) if gpu else backoffs.CHILD
+        self.state.count_failure(work, failure)
 
     def publish_check(self, **fields):
         rows = [workflow_results.Row("ComfyUI alone", Times(1, 30, 2))]

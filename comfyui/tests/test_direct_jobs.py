@@ -8,7 +8,7 @@ import dataclasses
 from prompts import node, prompt, sampler
 from scripted import NO_RAM, STEPS, SWITCH_ON, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, ownership, pool, refusals
+from comfyui.lookahead.core import actions, events, ownership, pool
 from comfyui.lookahead.core.failures import Failure
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.job import Purpose
@@ -225,13 +225,13 @@ class Refusals(SecondGPU):
         self.start([self.prompt(seed, sampler=sampler(seed=seed, steps=9)) for seed in (1, 2, 3)])
         self.assertEqual(self.list_children(), ["second", ""])
 
-    def test_a_lack_of_memory_is_forgotten_once(self):
+    def test_a_lack_of_memory_is_retried_after_ten_minutes_and_then_later(self):
         for is_retried in (True, False):
             self.run_alone()
             self.end_job(Failure("child_memory", "it ran out of memory", ""))
             self.make_ready()
             self.end_job()
-            self.now += refusals.TEMPORARY_SECONDS
+            self.now += 600
             self.begin(self.prompt(1))
             self.tick()
             self.assertEqual("out of memory" not in self.read_engine(), is_retried)
@@ -244,9 +244,12 @@ class Refusals(SecondGPU):
         self.report(events.JobEnded(job.id, COMPILER, "decode", frozenset(["sampler"])))
         self.assertIn(job, self.state.jobs.values())
 
-    def test_a_crash(self):
+    def test_only_the_third_crash_in_a_row(self):
         self.start(self.prompts(3))
-        self.report(events.ChildExited(self.child, -11))
+        for _ in range(3):
+            self.make_ready()
+            self.assertTrue(self.job.is_direct)
+            self.report(events.ChildExited(self.child, -11))
         self.assert_agent_takes_over("crashes")
 
     def test_a_call_without_a_key(self):

@@ -5,7 +5,7 @@
 
 from scripted import WITH_AGENTS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, failures
+from comfyui.lookahead.core import actions, backoffs, events, failures
 from comfyui.lookahead.core.gpus import Household
 
 
@@ -33,16 +33,16 @@ class Memory(Script):
         self.assertEqual([action.gpu for action in self.list_actions(actions.FreeGPU)], ["attic/cuda:0"])
 
     def test_gpu_whose_pc_lacked_ram_is_tried_again_after_a_minute(self):
-        for _ in range(failures.MAX_IDENTICAL):
+        for _ in range(3):
             self.post(events.JobEnded(self.job.id, failures.Failure(failures.RAM, "attic has too little RAM", "")))
             self.wait(10)
         self.assertEqual(self.state.list_active_jobs(), [])
-        self.wait(failures.RAM_RETRY_SECONDS)
+        self.wait(backoffs.MINUTE)
         self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
 
     def test_one_failed_load_does_not_stop_a_gpu_although_several_jobs_get_its_error(self):
         failure = failures.Failure("load", "attic could not load the model", "other programs hold 12 GB")
-        for _ in range(failures.MAX_IDENTICAL):
+        for _ in range(3):
             self.post(events.JobEnded(self.job.id, failure))
             self.wait(5)
         self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])

@@ -241,11 +241,12 @@ class Misses(Script):
     SETTINGS = SWITCH_OFF
 
     def count_replays(self, on_replay, **end_fields):
-        """Runs 59 prompts whose jobs end at once. end_fields are for the end of each replay."""
+        """Runs 59 prompts of 15 s whose jobs end at once. end_fields are for the end of each replay."""
         self.start(self.prompts(59))
         count = 0
         job = None
         while self.queue:
+            self.now += 15
             for _ in range(2):
                 if self.job:
                     self.end_job()
@@ -254,7 +255,7 @@ class Misses(Script):
                 count += 1
         return count
 
-    def test_misses_pause_a_workflow_for_ever_more_prompts(self):
+    def test_misses_pause_a_workflow_for_ever_longer(self):
         self.assertIn(self.count_replays(lambda: self.post(events.JobAbandoned(is_wrong=True))), range(3, 6))
         self.assertIn("differed from its job on attic", self.read_tab()["note"])
 

@@ -56,7 +56,7 @@ ROWS = {
     "no-cache": ["idle", "blocked", "blocked"],
     "cluster-error": [],
     "no-connection": [],
-    "eight-gpus": ["current", "unneeded", *["queued"] * 6, "unneeded"],
+    "eight-gpus": ["current", *["queued"] * 6, "unneeded", "unneeded"],
     "long-texts": ["idle", f"failed: {FIX}", "ready"],
 }
 JARGON = re.compile(r"cluster|sampl\w+ ahead|\bjobs?\b|deployment|infeasible|recorded graph|agent|coordinator|rounds")

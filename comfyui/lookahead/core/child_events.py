@@ -8,13 +8,12 @@ from __future__ import annotations
 import dataclasses
 import textwrap
 
-from . import events, failures, idle_jobs, jobs
+from . import backoffs, events, failures, idle_jobs, jobs
 from .actions import DiscardJob
 from .job import Job, Phase, Purpose
 from .options import Imports
 from .pace import Loaded
 from .pool import Loss
-from .refusals import ALL_WORK
 from .state import State
 
 MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
@@ -48,7 +47,7 @@ def note_exit(state: State, event: events.ChildExited) -> None:
 
 
 def refuse_guests(state: State, event: events.GuestRefused) -> None:
-    state.refusals.add(event.gpu, ALL_WORK, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
+    jobs.count_direct_failure(state, None, event.gpu, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
 
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
@@ -64,7 +63,8 @@ def apply_loss(state: State, loss: Loss) -> None:
         _set_imports(state, dataclasses.replace(state.imports, failed=failed))
     if loss.failure is not None:
         state.failures.keep(state.now, loss.direct_gpu, loss.failure)
-        state.refusals.count_start_failure(loss.direct_gpu, textwrap.shorten(loss.failure.text, MAX_ERROR_CHARACTERS))
+        reason = textwrap.shorten(loss.failure.text, MAX_ERROR_CHARACTERS)
+        jobs.count_direct_failure(state, None, loss.direct_gpu, reason, loss.failure.stage)
     if loss.job is not None:
         _conclude(state, loss.job)
 
@@ -92,7 +92,7 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
     job = child.job
     job.failure = event.failure
     if event.needs_agent:
-        jobs.leave_to_agent(state, job, event.error, is_temporary=True)
+        jobs.fail_direct(state, job, event.error, failures.CHILD_MEMORY)
     elif job.purpose.is_for_prompt:
         jobs.count_failure(state, job)
         jobs.fail(state, job, f"cannot start: {event.error}")
@@ -163,7 +163,7 @@ def require_replay(state: State, event: events.ReplayNeeded) -> None:
 
 def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
     if job := _note_progress(state, event.job):
-        state.setbacks.report(f"ComfyUI decodes an image of {job.gpu} itself, because {event.reason}")
+        state.notes.report(f"ComfyUI decodes an image of {job.gpu} itself, because {event.reason}")
 
 
 def note_check_result(state: State, event: events.CheckAnswered) -> None:
@@ -213,8 +213,12 @@ def _record_end(job: Job, event: events.JobEnded) -> None:
 
 
 def _conclude(state: State, job: Job) -> None:
-    if jobs.could_agent_succeed(job):
-        jobs.leave_to_agent(state, job, job.error)
+    if job.is_direct and job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
+        state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
+        if job.purpose.is_for_prompt:
+            state.backoffs.forget(backoffs.identify_direct(job.plan, job.gpu))
+    if job.failure is not None and jobs.could_agent_succeed(job):
+        jobs.fail_direct(state, job, job.error, job.failure.stage)
     elif job.purpose.is_for_prompt:
         idle_jobs.accept_as_proof(state, job)
         jobs.finish(state, job)

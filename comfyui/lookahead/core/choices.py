@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import failures, jobs, outlook, route_times, schedule
+from . import backoffs, jobs, outlook, route_times, schedule
 from .forecast import HERE
 from .job import Purpose
 from .pace import Change
@@ -152,7 +152,7 @@ def list_early_copies(state: State) -> list[tuple[Plan, str]]:
     latest = state.latest
     if latest is None or latest.plan.mode is not Mode.OTHER_PCS:
         return []
-    if state.pool.list_idle() or state.failures.is_stopped(failures.CHILD):
+    if state.pool.list_idle() or state.backoffs.is_suspended(backoffs.CHILD):
         return []
     plan = latest.plan
     is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())

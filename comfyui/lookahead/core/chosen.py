@@ -54,7 +54,7 @@ def decide_job(
     if obstacle := _find_obstacle(state, running, child):
         running.chosen_obstacle = obstacle  # The next question leaves the GPU to the agent.
         if not plan.agent_obstacle and (purpose is Purpose.CHOSEN or running.route.cause is not Cause.SPEED):
-            state.setbacks.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
+            state.notes.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True
         if not running.is_warm or purpose is Purpose.CHOSEN:
@@ -71,4 +71,4 @@ def _find_obstacle(state: State, running: Running, child: Child | None) -> str:
         return "its job has ended without a result"
     if child is not None or running.chosen_gpu in state.pool.guest_gpus and state.pool.list_relaying():
         return ""
-    return state.shortage if state.pool.may_start(state.now) else f"{CHILD} has failed repeatedly"
+    return state.shortage if state.pool.may_start() else f"{CHILD} has failed repeatedly"

@@ -9,8 +9,9 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import Mode
-from . import events, failures, jobs, ownership
+from . import backoffs, events, failures, jobs, ownership
 from .actions import FailForwards
+from .backoffs import Attempt
 from .estimates import TOGETHER
 from .forecast import HERE
 from .gpus import Candidates, Household
@@ -48,7 +49,7 @@ def _set_candidates(state: State, event: events.ClusterRead) -> None:
         workflow.is_blocked = models in event.blocked
         if current.home or not current.spare_count:
             for lost in before.seconds.keys() - current.seconds.keys():  # It gets a job as soon as it returns.
-                state.setbacks.forget_gpu(lost)
+                state.backoffs.clear(Attempt.ANY_JOB, gpu=lost)
                 state.forecast.forget_replica(models, lost)
         forward_seconds[models] = {HERE: current.home_seconds, **current.all_seconds}
     state.forecast.set_cluster_seconds(forward_seconds)
@@ -84,33 +85,33 @@ def _leave_lost_gpus(state: State) -> None:
         gpu = state.household.find(job.gpu)
         if gpu is not None and gpu.lost_cause:
             job.failure = failures.Failure("device", f"{job.gpu} cannot use its GPU", gpu.lost_cause)
-            state.failures.count(state.now, failures.identify_work(job.plan, job.gpu), job.failure)
+            state.count_failure(backoffs.identify_work(job.plan, job.gpu), job.failure)
         jobs.fail(state, job, f"ended, because {gpu.absence}" if gpu and gpu.absence else "was lost with its PC")
-        state.setbacks.forget_gpu(job.gpu)
+        state.backoffs.clear(Attempt.ANY_JOB, gpu=job.gpu)
         state.switch.forget_idle_warm_up(job.plan, job.gpu)
-    if not state.jobs and state.switch.forget_refusals(others):  # New plans would drop all jobs.
-        state.outdate_plans(includes_latest=True)
+    for scope in state.backoffs.list_causes(Attempt.ENCODER):  # The GPU's leaving may have caused its refusal.
+        if scope.gpu not in others and not state.jobs:  # New plans would drop all jobs.
+            state.backoffs.forget(scope)
+            state.outdate_plans(includes_latest=True)
 
 
 def _forget_outdated_failures(state: State, previous: Household) -> None:
     """A GPU gets new attempts with another driver or version, and with clearly more memory if it was full."""
     had_guests = {gpu.name for gpu in previous.gpus if gpu.accepts_guests}
     filled_by_others = {gpu.name for gpu in previous.gpus if gpu.is_full}
-    if not state.is_comfyui_idle:  # Until the next queue, the tab shows the cause.
-        state.failures.forget_expired(state.now)
-        state.refusals.forget_expired(state.now)
+    causes = state.backoffs.list_causes(Attempt.WORK).items()
+    too_full = {scope.gpu for scope, cause in causes if cause.stage in failures.FULL_GPU_STAGES}
     for gpu in state.household.gpus:
         if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
-            state.refusals.forget_gpu(gpu.name)
+            state.backoffs.clear(Attempt.DIRECT, gpu=gpu.name)
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue
-        was_full = not state.failures.list_stages(gpu.name).isdisjoint(failures.FULL_GPU_STAGES)
+        was_full = gpu.name in too_full
         least_bytes = min(gpu.free_bytes, state.least_free_bytes.pop(gpu.name, gpu.free_bytes))
         has_changed = state.identities.get(gpu.name, gpu.identity) != gpu.identity
         is_freed_by_others = gpu.name in filled_by_others and not gpu.is_full
         if has_changed or is_freed_by_others or was_full and gpu.free_bytes - least_bytes >= FREED_BYTES:
-            state.failures.forget_gpu(gpu.name)
-            state.setbacks.forget_gpu(gpu.name)
+            state.backoffs.clear(Attempt.WORK, Attempt.ANY_JOB, gpu=gpu.name)
         elif was_full:
             state.least_free_bytes[gpu.name] = least_bytes
         state.identities[gpu.name] = gpu.identity

@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...sentences import capitalise
-from . import failures, idle_jobs, proofs
-from .failures import Series
+from . import backoffs, failures, idle_jobs, proofs
+from .backoffs import Scope
+from .failures import Failure
 from .gpus import GPU, find_node
 from .job import Purpose
 from .state import State
@@ -36,48 +37,40 @@ FIXES = {
     "memory": "Close other programs that use that GPU, or choose a smaller model or size.",
 }
 DEFAULT_FIX = f"Update the GPU driver and PyTorch on that PC, and restart ComfyUI there. {REPORT}"
-STOPPED = "It has failed repeatedly, so distorch has stopped trying."
+STOPPED = "It has failed repeatedly, so distorch tries again only after an hour or more."
 
 
-def _list_current_works(state: State) -> list[failures.Work]:
+def _list_current_works(state: State) -> list[Scope]:
     plans = [proofs.PLAN, *([state.latest.plan] if state.latest else [])]
     lost = (gpu.name for gpu in state.household.gpus if gpu.lost_cause)
     gpus = sorted({*state.household.others, *lost, *state.candidates.all_seconds})
-    works = [failures.CHILD, failures.LOADERS]
-    return works + [failures.identify_work(plan, gpu) for gpu in gpus for plan in plans]
+    works = [backoffs.CHILD, backoffs.LOADERS]
+    return works + [backoffs.identify_work(plan, gpu) for gpu in gpus for plan in plans]
 
 
-def list_current_failures(state: State) -> list[Series]:
+def _find_current_failures(state: State) -> dict[Scope, Failure]:
     """Returns the unresolved failures of the child, of the readiness jobs and of the latest workflow."""
-    unresolved = filter(None, map(state.failures.find, _list_current_works(state)))
-    return list({series.latest.summary: series for series in unresolved}.values())
-
-
-def _list_failed_gpus(state: State, summary: str) -> list[str]:
-    """Returns the GPUs on which a failure has occurred. It is empty for a failure that affects all."""
-    by_work = ((work, state.failures.find(work)) for work in _list_current_works(state))
-    gpus = {work.gpu for work, series in by_work if series is not None and series.latest.summary == summary}
-    return [] if "" in gpus else sorted(gpus)
+    return {scope: cause for scope in _list_current_works(state) if (cause := state.backoffs.find_cause(scope))}
 
 
 def describe_failures(state: State) -> list[dict[str, Any]]:
-    return [
-        {
-            "stage": series.latest.stage,
-            "what": write_sentence(series.latest.summary, state),
-            "error": series.latest.error,
-            "fix": _describe_fix(series),
-            "frames": list(series.latest.frames),
-            "is_stopped": series.is_stopped,
-            "gpus": _list_failed_gpus(state, series.latest.summary),
+    """Returns one entry for each summary. Its list of GPUs is empty if the failure affects all."""
+    current = _find_current_failures(state)
+    entries = {}
+    for scope, failure in current.items():
+        gpus = {other.gpu for other, cause in current.items() if cause.summary == failure.summary}
+        is_stopped = state.backoffs.is_suspended(scope)
+        fix = FIXES.get(failure.stage, DEFAULT_FIX)
+        entries[failure.summary] = {
+            "stage": failure.stage,
+            "what": write_sentence(failure.summary, state),
+            "error": failure.error,
+            "fix": f"{STOPPED} {fix}" if is_stopped and failure.stage != failures.RAM else fix,
+            "frames": list(failure.frames),
+            "is_stopped": is_stopped,
+            "gpus": [] if "" in gpus else sorted(gpus),
         }
-        for series in list_current_failures(state)
-    ]
-
-
-def _describe_fix(series: Series) -> str:
-    fix = FIXES.get(series.latest.stage, DEFAULT_FIX)
-    return f"{STOPPED} {fix}" if series.is_stopped and series.latest.stage != failures.RAM else fix
+    return list(entries.values())
 
 
 def write_sentence(clause: str, state: State, files: Iterable[str] = ()) -> str:
@@ -96,10 +89,10 @@ def describe_readiness(state: State) -> dict[str, Any]:
         return {"state": OFF, "text": 'Turn on the setting "Start queued prompts early".', "pcs": []}
     gpus = [_describe_gpu(state, gpu) for gpu in idle_jobs.list_gpus(state)]
     # A node that fails in one workflow says nothing about the GPUs.
-    faults = [series for series in list_current_failures(state) if series.latest.stage not in failures.WORKFLOW_STAGES]
+    faults = [cause for cause in _find_current_failures(state).values() if cause.stage not in failures.WORKFLOW_STAGES]
     unready = [gpu for wanted in (FAILED, WAITING) for gpu in gpus if gpu["state"] == wanted]
     if faults:
-        return {"state": FAILED, "text": write_sentence(faults[0].latest.summary, state), "pcs": gpus}
+        return {"state": FAILED, "text": write_sentence(faults[0].summary, state), "pcs": gpus}
     if not gpus:
         return {"state": WAITING, "text": "Waiting for another GPU that is switched on and not paused.", "pcs": gpus}
     if unready:
@@ -110,17 +103,16 @@ def describe_readiness(state: State) -> dict[str, Any]:
 def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
     if state.proofs.is_proven(idle_jobs.identify(state, gpu)):
         return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test."}
-    series = state.failures.find(failures.CHILD) or state.failures.find(failures.identify_work(proofs.PLAN, gpu.name))
-    if series is not None:
-        return {"name": gpu.name, "state": FAILED, "text": write_sentence(series.latest.summary, state)}
-    attempts = state.proofs.find_attempts(idle_jobs.identify(state, gpu))
-    lacks_memory = attempts.is_gpu_full or bool(state.shortage and not state.pool.ready_count)
-    is_starting = state.is_comfyui_idle and not lacks_memory and not attempts.error
+    for scope in (backoffs.CHILD, backoffs.identify_work(proofs.PLAN, gpu.name)):
+        if failure := state.backoffs.find_cause(scope):
+            return {"name": gpu.name, "state": FAILED, "text": write_sentence(failure.summary, state)}
+    is_postponed = state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)) is not None
+    lacks_memory = bool(state.shortage and not state.pool.ready_count)
+    is_starting = state.is_comfyui_idle and not lacks_memory and not is_postponed
     return {"name": gpu.name, "state": WAITING, "text": _explain_wait(state, gpu), "is_starting": is_starting}
 
 
 def _explain_wait(state: State, gpu: GPU) -> str:
-    attempts = state.proofs.find_attempts(idle_jobs.identify(state, gpu))
     if any(job.gpu == gpu.name and job.purpose is Purpose.READINESS and job.is_sent for job in state.tests):
         return f"Running a short test on {gpu.name}."
     if state.shortage and not state.pool.ready_count:
@@ -131,8 +123,8 @@ def _explain_wait(state: State, gpu: GPU) -> str:
         return f"Waiting for {gpu.name} to finish its first job."
     if not state.is_comfyui_idle:
         return f"Waiting for the end of the queue, to run a short test on {gpu.name}."
-    if attempts.is_gpu_full:
+    if idle_jobs.is_too_full(state, gpu):
         return f"The GPU of {gpu.name} is too full for a test. Your next queue tests it instead."
-    if attempts.error:
-        return f"The test on {gpu.name} is repeated soon, because it did not finish: {attempts.error}"
+    if failure := state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)):
+        return f"The test on {gpu.name} is repeated soon, because it did not finish: {failure.text}"
     return f"Preparing a short test for {gpu.name}."

@@ -12,8 +12,9 @@ import dataclasses
 from collections.abc import Sequence
 
 from ...prompts.plan import Cut, Mode
-from . import events, failures, jobs, proofs
+from . import backoffs, events, failures, jobs, proofs
 from .actions import FailCheck, ReleaseDemoModel
+from .backoffs import Attempt, Scope
 from .gpus import GPU
 from .job import Job, Phase, Purpose
 from .queued import Queued
@@ -21,6 +22,7 @@ from .state import State
 
 READINESS_SECONDS = 300.0  # For a PC to start PyTorch, load the demo model and make two steps.
 CHECK_SECONDS = 3600.0  # For a PC to copy and load a workflow's files, and make one forward.
+TOO_FULL = failures.Failure(failures.PLAN, "the demo model would evict another model", "")
 
 
 def list_gpus(state: State) -> tuple[GPU, ...]:
@@ -30,6 +32,15 @@ def list_gpus(state: State) -> tuple[GPU, ...]:
 
 def identify(state: State, gpu: GPU) -> proofs.Subject:
     return gpu.identity, state.settings.permissions, gpu.name in state.pool.direct_gpus
+
+
+def identify_attempt(state: State, gpu: GPU) -> Scope:
+    return Scope(Attempt.READINESS, gpu.name, identify(state, gpu))
+
+
+def is_too_full(state: State, gpu: GPU) -> bool:
+    """Returns whether the demo model of a GPU's latest readiness job would have evicted another model."""
+    return state.backoffs.find_cause(identify_attempt(state, gpu)) == TOO_FULL
 
 
 def is_tested_now(state: State, gpu: str) -> bool:
@@ -48,7 +59,7 @@ def list_due_proofs(state: State) -> list[GPU]:
         return []
     idle = [name for name in state.list_idle_others() if not is_tested_now(state, name)]
     unproven = (gpu for gpu in list_unproven(state) if gpu.name in idle)
-    return [gpu for gpu in unproven if state.now >= state.proofs.find_attempts(identify(state, gpu)).next_start]
+    return [gpu for gpu in unproven if not state.backoffs.is_suspended(identify_attempt(state, gpu))]
 
 
 def find_due_check(state: State, checks: Sequence[events.Check]) -> events.Check | None:
@@ -90,9 +101,9 @@ def postpone(state: State, job: Job, event: events.JobNotPrepared) -> None:
     if job.purpose is Purpose.CHECK and event.error:
         state.outbox.add(FailCheck(job.subject, f"The check cannot start: {event.error}"))
     elif job.purpose is Purpose.READINESS and event.is_gpu_full:
-        state.proofs.note_full_gpu(state.now, job.subject)
+        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), TOO_FULL)
     elif job.purpose is Purpose.READINESS:
-        state.proofs.count_failure(state.now, job.subject, event.error)
+        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), event.error)
     _remove(state, job, "it could not be prepared")
 
 
@@ -111,7 +122,7 @@ def conclude(state: State, job: Job) -> None:
             summary = f"the test job for {job.gpu} fails in this ComfyUI"
             job.failure = dataclasses.replace(job.failure, stage=failures.TEST, summary=summary)
         jobs.count_failure(state, job)
-        state.proofs.count_failure(state.now, job.subject, job.error)
+        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), job.error)
         state.outbox.warn(f"the test job on {job.gpu} has failed: {job.error}")
     _remove(state, job, "it has ended")
 
@@ -125,12 +136,13 @@ def accept_as_proof(state: State, job: Job) -> None:
 
 def _prove(state: State, gpu: str, subject: object) -> None:
     state.proofs.prove(subject)
-    state.failures.forget(failures.identify_work(proofs.PLAN, gpu))
+    state.backoffs.forget(Scope(Attempt.READINESS, gpu, subject))
+    state.backoffs.forget(backoffs.identify_work(proofs.PLAN, gpu))
 
 
 def cancel_unwanted(state: State) -> None:
     """Cancels the tests that are in the way of a prompt, have lost their GPU, or take too long."""
-    if state.failures.find(failures.CHILD) is not None:
+    if state.backoffs.find_cause(backoffs.CHILD) is not None:
         state.proofs.revoke_all()
     for job in list(state.tests):
         find_obstacle = _find_readiness_obstacle if job.purpose is Purpose.READINESS else _find_check_obstacle
@@ -141,8 +153,8 @@ def cancel_unwanted(state: State) -> None:
 def _find_readiness_obstacle(state: State, job: Job) -> str:
     if state.now - job.pace.start > READINESS_SECONDS and state.pool.awaits_cluster(job):
         late = failures.Failure("compute", f"{job.gpu} does not finish its test job", "")
-        state.failures.count(state.now, failures.identify_work(proofs.PLAN, job.gpu), late)
-        state.proofs.count_failure(state.now, job.subject, late.summary)
+        state.count_failure(backoffs.identify_work(proofs.PLAN, job.gpu), late)
+        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), late.summary)
         return late.summary
     if not state.is_comfyui_idle:
         return "a prompt needs the child"

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from . import choices, outlook, schedule
+from .backoffs import Attempt
 from .queued import Queued
 from .state import State
 
@@ -32,12 +33,12 @@ def list_needed_soon(state: State) -> list[Queued]:
     return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]
 
 
-def forget_failing_classes(state: State, digests: Container[str]) -> None:
+def forget_failing_classes(state: State, digests: Container[object]) -> None:
     """Lets the children run the classes of some failed nodes again, because ComfyUI may fail on those nodes too."""
-    remaining = {name: digest for name, digest in state.failing_classes.items() if digest not in digests}
-    if remaining != state.failing_classes:
-        state.failing_classes = remaining
-        state.outdate_plans()
+    for scope in state.backoffs.list_causes(Attempt.DATA_NODE):
+        if scope.work in digests:
+            state.backoffs.forget(scope)
+            state.outdate_plans()
 
 
 def give_up(state: State, item: Queued, node: str, reason: str) -> None:
@@ -47,7 +48,7 @@ def give_up(state: State, item: Queued, node: str, reason: str) -> None:
     item.unavailable.add(node)
     item.is_refused = item.plan.loaders.keys().isdisjoint(item.cut(state.held).prompt)
     state.records.note_reason(item.id, reason)
-    state.setbacks.report(f"a queued prompt is not sampled ahead{'' if item.is_refused else ' whole'}: {reason}")
+    state.notes.report(f"a queued prompt is not sampled ahead{'' if item.is_refused else ' whole'}: {reason}")
 
 
 def give_up_impossible(state: State) -> None:

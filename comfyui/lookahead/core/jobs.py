@@ -5,21 +5,18 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 from ...prompts import graph
 from ...prompts.plan import Cut, Mode, Plan
-from . import failures
-from .actions import DiscardJob, PrepareJob
+from . import backoffs, failures
+from .actions import DiscardJob, PrepareJob, Topic
+from .backoffs import Attempt, Scope
 from .job import ClusterFault, Job, Phase, Purpose
 from .pace import Change, Loaded, Pace
 from .pool import Child
 from .queued import Held, Queued
-from .refusals import ALL_WORK, TEMPORARY_SECONDS
 from .state import State
-
-TEMPORARY_STAGES = (failures.CHILD_MEMORY, failures.COPY)  # A direct job may later succeed after these.
 
 
 def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, reason: str) -> Job:
@@ -91,7 +88,7 @@ def require_replay(state: State, plan: Plan, reason: str) -> None:
 
 
 def _withdraw(state: State, job: Job, reason: str) -> None:
-    """Ends a direct job without a backoff, so that the agent can take its prompt at once."""
+    """Ends a direct job so that a new child or the agent can take its prompt at once."""
     state.switch.forget_gpu(job.plan, job.gpu)
     if child := state.pool.find_own(job.gpu):
         child.loaded = Loaded()
@@ -102,11 +99,23 @@ def _withdraw(state: State, job: Job, reason: str) -> None:
     state.outbox.tick_soon()
 
 
-def leave_to_agent(state: State, job: Job, reason: str, is_temporary: bool = False) -> None:
-    """Has the agent compute all jobs like a direct one that has failed. A finished sampling is still used."""
-    is_temporary |= job.failure is not None and job.failure.stage in TEMPORARY_STAGES
-    work = ALL_WORK if job.purpose is Purpose.READINESS else job.plan.structure
-    state.refusals.add(job.gpu, work, reason, state.now + TEMPORARY_SECONDS if is_temporary else math.inf)
+def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str, stage: str = "") -> None:
+    """Counts a failure of a GPU's direct child with one plan, or with all plans if that is None."""
+    if state.explain_direct_backoff(plan, gpu):
+        return
+    if state.backoffs.count(backoffs.identify_direct(plan, gpu), failures.Failure(stage, reason, "")):
+        subject = "this workflow" if plan else "all jobs"
+        state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", Topic.SETBACK)
+    else:
+        state.notes.report(f"ComfyUI's own code starts again on {gpu}, because {reason}")
+
+
+def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
+    """Ends a direct job that has failed. A finished sampling is still used.
+
+    The failure's stage decides whether the next such job goes to a new child or to the agent.
+    """
+    count_direct_failure(state, None if job.purpose is Purpose.READINESS else job.plan, job.gpu, reason, stage)
     if job.failure is not None:
         state.failures.keep(state.now, job.gpu, job.failure)
     if job.phase is Phase.FINISHED_IN_PART:
@@ -119,7 +128,7 @@ def distrust_guest(state: State, job: Job, reason: str) -> None:
     """Leaves a workflow to the agent, because a guest's calls have no keys or other ones. That PC may be the cause."""
     for other in list(state.jobs.values()):
         if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
-            leave_to_agent(state, other, f"of {reason}")
+            fail_direct(state, other, f"of {reason}")
 
 
 def could_agent_succeed(job: Job) -> bool:
@@ -144,7 +153,8 @@ def give_up(state: State, job: Job, reason: str) -> None:
 def fail(state: State, job: Job, outcome: str, keeps_answers: bool = False) -> None:
     """Leaves a job's prompt to ComfyUI, unless its GPU has left. outcome completes "its job on attic ..."."""
     reason = f"its job on {job.gpu} {outcome}"
-    state.setbacks.count_failure(state.now, job.gpu, reason)
+    state.backoffs.count(Scope(Attempt.ANY_JOB, job.gpu), reason)
+    state.notes.report(f"ComfyUI computes a queued prompt itself, because {reason}")
     for item in state.items:
         if item.plan.key == job.plan.key:
             item.is_refused = job.plan.mode is not Mode.OTHER_PCS or job.gpu in state.household.others
@@ -166,17 +176,17 @@ def finish(state: State, job: Job) -> None:
         return
     has_new_input = _leave_failed_node_to_comfyui(state, job)
     if job.has_sampled:
-        state.setbacks.forget_gpu(job.gpu)
-        state.failures.forget(failures.identify_work(job.plan, job.gpu))
+        state.backoffs.clear(Attempt.ANY_JOB, gpu=job.gpu)
+        state.backoffs.forget(backoffs.identify_work(job.plan, job.gpu))
         if job.failure is not None:
             state.failures.keep(state.now, job.gpu, job.failure)
         if job.error:
-            state.setbacks.report(f"a queued prompt is not sampled ahead whole: {job.error}")
+            state.notes.report(f"a queued prompt is not sampled ahead whole: {job.error}")
     elif has_new_input:
         state.switch.forget_idle_warm_up(job.plan, job.gpu)
         drop(state, job, "it starts again with an output of ComfyUI")
     elif state.switch.keep_refused_encoders(job):
-        state.setbacks.report(f"ComfyUI encodes this workflow's texts for {job.gpu}, because {job.error}")
+        state.notes.report(f"ComfyUI encodes this workflow's texts for {job.gpu}, because {job.error}")
         drop(state, job, "its text encoder stays in ComfyUI")
         state.outdate_plans(includes_latest=True)
     else:
@@ -195,11 +205,11 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
     if job.failure is None or job.failure.stage != failures.NODE or not job.plan.is_data_node(node):
         return False
     name = job.item.prompt[node]["class_type"]
-    state.failing_classes[name] = job.plan.digests[node]
+    state.backoffs.count(Scope(Attempt.DATA_NODE, work=job.plan.digests[node]), name)
     state.outdate_plans(includes_latest=True)
     if not job.has_sampled:
         state.failures.keep(state.now, job.gpu, job.failure)
-        state.setbacks.report(f"ComfyUI runs {name} for the other GPUs from now on, because {job.error}")
+        state.notes.report(f"ComfyUI runs {name} for the other GPUs from now on, because {job.error}")
     return True
 
 
@@ -216,16 +226,19 @@ def count_failure(state: State, job: Job) -> None:
     if is_outage or has_lost_replica:
         state.failures.keep(state.now, job.gpu, job.failure)
     else:
-        state.failures.count(state.now, failures.identify_work(job.plan, job.gpu), job.failure)
+        state.count_failure(backoffs.identify_work(job.plan, job.gpu), job.failure)
 
 
 def _retry_with_more_memory(state: State, job: Job) -> bool:
     """Raises the cap of a job that has exceeded it. Returns whether its prompt can get a new job."""
     if job.failure is None or job.failure.stage != failures.CHILD_MEMORY:
         return False
-    if not state.caps.double(job.plan.kind):
+    scope = Scope(Attempt.LARGER_CAP, work=job.plan.kind)
+    if state.backoffs.is_suspended(scope):
         state.caps.forget(job.plan.kind)
         return False
+    state.backoffs.count(scope, job.failure)
+    state.caps.double(job.plan.kind)
     if job.has_sampled or state.running is not None and state.running.job is job:
         return False
     state.failures.keep(state.now, job.gpu, job.failure)

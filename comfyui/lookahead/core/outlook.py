@@ -9,6 +9,7 @@ from collections.abc import Collection
 
 from ...prompts.plan import Plan
 from . import schedule
+from .backoffs import Attempt, Scope
 from .forecast import HERE, Cost
 from .job import Job
 from .pace import Loaded
@@ -93,7 +94,8 @@ def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
     """A job for the prompt that Run would queue counts as free time, because real work goes first."""
     slots = {}
     for gpu in gpus:
-        slots[gpu] = Slot(state.setbacks.wait_seconds(state.now, gpu), state.pool.find_loaded(gpu, state.epoch))
+        wait_seconds = state.backoffs.wait_seconds(Scope(Attempt.ANY_JOB, gpu))
+        slots[gpu] = Slot(wait_seconds, state.pool.find_loaded(gpu, state.epoch))
     for job in state.list_computing_jobs():
         if job.is_loading:
             slots.pop(job.gpu, None)
@@ -118,7 +120,7 @@ def list_with_child(state: State) -> list[str]:
     def rank(gpu: str) -> tuple[bool, bool, bool, bool, float]:
         has_child = state.pool.find_own(gpu) is not None
         keeps_child = has_child and state.pool.is_growing
-        is_failing = not state.may_try(plan, gpu) or state.setbacks.wait_seconds(state.now, gpu) > 0
+        is_failing = not state.may_try(plan, gpu) or state.backoffs.is_suspended(Scope(Attempt.ANY_JOB, gpu))
         seconds = state.forecast.seconds(plan, gpu) * (1.0 if has_child else schedule.SLOW)  # A move costs time.
         return gpu not in busy, not keeps_child, is_failing, not state.switch.is_warm(plan, gpu), seconds
 

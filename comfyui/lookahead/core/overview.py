@@ -9,11 +9,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import activities, failures, health, options, outlook, pins, reasons, route_view
+from . import activities, backoffs, health, options, outlook, pins, reasons, route_view
 from .forecast import HERE
 from .gpus import GPU, SWITCHED_OFF
 from .queued import Queued
-from .refusals import ALL_WORK
 from .state import State
 
 MAX_RECORDS = 10  # The tab shows so many.
@@ -44,9 +43,9 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
         "copies": [copy._asdict() for copy in texts.copies],
         "idleness": _describe_idleness(state, texts),
         "switches": {"uses_other_gpus": state.settings.uses_other_gpus, "prepares_next": state.settings.prepares_next},
-        "setback": state.setbacks.note,
+        "setback": state.notes.latest,
         "prompts": [_describe_prompt(state, item, texts.find_label(item)) for item in items if is_active],
-        "note": state.setbacks.note or _explain(state, texts),
+        "note": state.notes.latest or _explain(state, texts),
         "route": route_view.describe(state),
         "readiness": health.describe_readiness(state),
         "failures": health.describe_failures(state),
@@ -62,8 +61,9 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
 def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
     absence = gpu.absence or ("it has failed a check" if gpu.name in state.household.excluded else "")
     if not absence and state.latest is not None:
-        series = state.failures.find(failures.identify_work(state.latest.plan, gpu.name))
-        absence = series.latest.summary if series is not None and series.is_stopped else ""
+        scope = backoffs.identify_work(state.latest.plan, gpu.name)
+        failure = state.backoffs.find_cause(scope)
+        absence = failure.summary if failure and state.backoffs.is_suspended(scope) else ""
     plan = state.latest.plan if state.latest else None
     agent_reason = state.explain_agent(plan, gpu.name)
     engine_text = f"distorch's agent computes on it, because {agent_reason}." if agent_reason else DIRECT
@@ -81,7 +81,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "reason": health.write_sentence(absence, state) if absence else "",
         "engine": "agent" if agent_reason else "comfyui",
         "engine_text": engine_text,
-        "can_retry": bool(state.refusals.find_reason(gpu.name, plan.structure if plan else ALL_WORK)),
+        "can_retry": bool(state.explain_direct_backoff(plan, gpu.name)),
     }
 
 
@@ -120,17 +120,17 @@ def _explain_idle_gpu(state: State, texts: Texts) -> str:
         return "other GPUs have taken all queued prompts"
     if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
         return "a prompt is about to start on an idle GPU"
-    if state.setbacks.note:
-        return state.setbacks.note
+    if state.notes.latest:
+        return state.notes.latest
     reason = find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)
     return "the other GPUs are expected to finish sooner" if state.jobs and reason == reasons.SOONER_HERE else reason
 
 
 def _find_blocking_failure(state: State, plan: Plan) -> str:
-    if (series := state.failures.find(failures.CHILD)) is not None and not state.pool.ready_count:
-        return series.latest.summary
-    by_gpu = [state.failures.find(failures.identify_work(plan, gpu)) for gpu in state.household.others]
-    return by_gpu[0].latest.summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
+    if (failure := state.backoffs.find_cause(backoffs.CHILD)) is not None and not state.pool.ready_count:
+        return failure.summary
+    by_gpu = [state.backoffs.find_cause(backoffs.identify_work(plan, gpu)) for gpu in state.household.others]
+    return by_gpu[0].summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
 
 
 def _explain_choice(state: State, plan: Plan) -> str:
@@ -154,7 +154,7 @@ def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
         has_same_models=bool(state.window),
         has_new_samplers=any(item.plan.sampler_digests - plan.sampler_digests for item in state.window),
         failure=_find_blocking_failure(state, plan),
-        is_paused=state.setbacks.is_paused(plan),
+        is_paused=state.is_paused(plan),
         absence=f"{absent[0].name} is left out, because {absent[0].absence}" if absent else "",
         shortage=state.shortage,
         has_child=bool(state.pool.ready_count),

@@ -8,12 +8,12 @@ from __future__ import annotations
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
 from . import (
+    backoffs,
     binding,
     caps,
     child_events,
     choices,
     events,
-    failures,
     idle_jobs,
     inputs,
     jobs,
@@ -28,7 +28,6 @@ from .pace import Loaded
 from .routes import Engine
 from .state import State
 
-MAX_CHILDREN = 7
 # These are the times between two ticks without an event.
 BUSY_SECONDS = 0.25
 QUEUED_SECONDS = 5.0  # A GPU may join or leave while no event comes.
@@ -88,7 +87,7 @@ def _tidy_after_queue(state: State) -> None:
 def _choose_interval(state: State) -> float | None:
     if state.pool.is_busy or state.window and state.candidates.spare_count:
         return BUSY_SECONDS
-    has_pending_proof = idle_jobs.list_unproven(state) and not state.failures.is_stopped(failures.CHILD)
+    has_pending_proof = idle_jobs.list_unproven(state) and not state.backoffs.is_suspended(backoffs.CHILD)
     if state.window or state.list_open_guess() or state.running or has_pending_proof:
         return QUEUED_SECONDS
     return IDLE_SECONDS if state.pool or state.follows_gpus else None
@@ -100,12 +99,12 @@ def _report_obstacle(state: State) -> None:
     skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
     untaken = next(filter(None, (state.explain_no_taker(item.plan) for item in state.list_waiting())), "")
     if untaken and has_spare:
-        state.setbacks.report(f"a queued prompt is not sampled ahead: {untaken}")
+        state.notes.report(f"a queued prompt is not sampled ahead: {untaken}")
     elif obstructed and has_spare:
         extent = " whole" if obstructed[0].targets else ""
-        state.setbacks.report(f"queued prompts are not sampled ahead{extent}: {obstructed[0].obstacle}")
+        state.notes.report(f"queued prompts are not sampled ahead{extent}: {obstructed[0].obstacle}")
     elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
-        state.setbacks.report(f"a queued prompt is not sampled ahead: {skipped[0].obstacle}")
+        state.notes.report(f"a queued prompt is not sampled ahead: {skipped[0].obstacle}")
 
 
 def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
@@ -116,8 +115,8 @@ def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
     child of a lost GPU stays until its idle timeout, because that GPU may return.
     """
     is_before_first = state.latest is None and state.settings.uses_other_gpus
-    attempts = (state.proofs.find_attempts(idle_jobs.identify(state, gpu)) for gpu in idle_jobs.list_due_proofs(state))
-    has_proof = tick.has_cache and any(not attempt.is_gpu_full for attempt in attempts)
+    due_proofs = idle_jobs.list_due_proofs(state)
+    has_proof = tick.has_cache and not all(idle_jobs.is_too_full(state, gpu) for gpu in due_proofs)
     candidates = state.household.candidates if is_before_first or has_proof else state.candidates
     has_work = (
         has_proof
@@ -127,7 +126,7 @@ def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
     )
     is_early = is_before_first and state.running is None and tick.has_cache and not state.pool.has_started
     wanted = max(1, candidates.replica_count) if has_work else int(is_early)
-    allowed = max(min(MAX_CHILDREN, candidates.spare_count), len(state.pool)) if state.settings.samples_ahead else 0
+    allowed = max(candidates.spare_count, len(state.pool)) if state.settings.samples_ahead else 0
     return min(wanted, candidates.spare_count, allowed), allowed
 
 
@@ -149,14 +148,14 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         state.shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
     else:
         state.shortage = ""
-    if not state.shortage and pool.may_start(state.now):
+    if not state.shortage and pool.may_start():
         if without_child:
             _start_direct_child(state, without_child[0])
         elif wanted_relaying > len(pool.list_relaying()):
             pool.start(state.now, "a GPU can take a job")
         else:
             standby.start_due(state, tick)
-    cannot_grow = bool(state.shortage and tick.ram_shortage) or state.failures.is_stopped(failures.CHILD)
+    cannot_grow = bool(state.shortage and tick.ram_shortage) or state.backoffs.is_suspended(backoffs.CHILD)
     _reserve_memory(state, max(0 if cannot_grow else wanted_relaying, len(pool.list_relaying())))
     if state.shortage != FULL_GPU:
         state.has_asked_for_space = False
@@ -221,7 +220,7 @@ def _run_loaders(state: State) -> None:
     if latest is None or not latest.plan.targets or latest.plan.mode is not Mode.EXPLICIT:
         return
     for child in state.pool.list_relaying():
-        if child.is_idle and not child.has_had_job and not state.failures.is_stopped(failures.LOADERS):
+        if child.is_idle and not child.has_had_job and not state.backoffs.is_suspended(backoffs.LOADERS):
             loaders = plans.find_plain_cluster_loaders(latest.plan.child_prompt)
             cut = Cut(loaders, list(loaders), [], [])
             job = jobs.create(state, latest, cut, "", Purpose.LOADERS, "its child is new")

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The child processes: which one has which job, their deadlines, and the backoff after their failures."""
+"""The child processes: which one has which job, and their deadlines."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from . import failures
+from . import backoffs, failures
 from .actions import CancelJob, CloseGuest, Outbox, SendJob, StartChild, StopChild, Topic, UnloadChild, UnloadGuest
+from .backoffs import Backoffs, Scope
 from .events import ChildStatus
-from .failures import Failure, backoff_seconds
+from .failures import Failure
 from .gpus import GPU
 from .job import Job, Phase, Purpose
 from .pace import Loaded
@@ -97,8 +98,8 @@ class Loss(NamedTuple):
 
 
 class Pool:
-    def __init__(self, outbox: Outbox, history: failures.Failures) -> None:
-        """history gets the failures of the children themselves."""
+    def __init__(self, outbox: Outbox, table: Backoffs, history: failures.FailureLog) -> None:
+        """table and history get the failures of the children themselves."""
         self.children: dict[int, Child] = {}
         self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
         self.guest_gpus: set[str] = set()  # These direct GPUs are in other PCs. Each also needs a relaying child here.
@@ -106,12 +107,11 @@ class Pool:
         self.standby_guests: set[str] = set()  # The GPUs whose guest child has started early, and has had no job.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
+        self._backoffs = table
         self._history = history
         self._ids = itertools.count(1)
         # A child for these could not open its GPU, or has crashed at its start. "" stands for all relaying children.
         self._native_start_failures: set[str] = set()
-        self._failure_count = 0
-        self._next_start = 0.0
 
     def __len__(self) -> int:
         return len(self.children)
@@ -206,8 +206,8 @@ class Pool:
         idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
         return [Loss(self._remove(child, "its child process was stopped")) for child in idle_last[max_children:]]
 
-    def may_start(self, now: float) -> bool:
-        return now >= self._next_start and not self._history.is_stopped(failures.CHILD)
+    def may_start(self) -> bool:
+        return not self._backoffs.is_suspended(backoffs.RESTART) and not self._backoffs.is_suspended(backoffs.CHILD)
 
     def start(self, now: float, reason: str, direct_gpu: GPU | None = None) -> Child:
         child = Child(next(self._ids), now, gpu=direct_gpu.name if direct_gpu else "", is_direct=bool(direct_gpu))
@@ -236,10 +236,6 @@ class Pool:
     def stop(self, child: Child, reason: str) -> None:
         self._remove(child, reason)
 
-    def end_backoff(self) -> None:
-        self._failure_count = 0
-        self._next_start = 0.0
-
     def note_import(self, now: float, child: Child, pack: str) -> None:
         child.importing = pack
         child.expect_message(now, IMPORT_SECONDS)
@@ -249,7 +245,7 @@ class Pool:
         child.importing = ""
         child.deadline = None
         child.idle_since = now
-        self._history.forget(failures.CHILD)
+        self._backoffs.forget(backoffs.CHILD)
 
     def note_exit(self, now: float, child: Child, code: int, output: tuple[str, ...]) -> Loss:
         child.status = ChildStatus(output=output)
@@ -266,7 +262,7 @@ class Pool:
             self._native_start_failures.add(child.gpu)
         if child.is_direct:
             return Loss(direct_gpu=child.gpu, failure=failure)
-        self._count_failure(now, failures.CHILD, failure)
+        self._count_failure(now, backoffs.CHILD, failure)
         return Loss()
 
     # The following methods follow the jobs of children.
@@ -308,9 +304,9 @@ class Pool:
     def release(self, now: float, child: Child) -> None:
         """Makes a child idle after the end of its job."""
         if child.job is not None and child.job.purpose is Purpose.LOADERS:
-            self._history.forget(failures.LOADERS)
+            self._backoffs.forget(backoffs.LOADERS)
         elif child.job is not None and (child.job.has_sampled or child.job.is_delivering):
-            self._failure_count = 0
+            self._backoffs.forget(backoffs.RESTART)
         child.job = None
         child.deadline = None
         child.idle_since = now
@@ -330,7 +326,7 @@ class Pool:
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
             return Loss(None, child.importing, pack_reason)
-        if failed_job is not None and failed_job.is_direct:  # The agent gets such jobs from now on.
+        if failed_job is not None and failed_job.is_direct:  # It counts against that GPU's direct jobs.
             failed_job.failure = failure
         else:
             self._count_failure(now, None if child.is_direct else _identify_work(child.job), failure)
@@ -347,19 +343,17 @@ class Pool:
         child.job.error = reason
         return child.job
 
-    def _count_failure(self, now: float, work: failures.Work | None, failure: Failure) -> None:
+    def _count_failure(self, now: float, work: Scope | None, failure: Failure) -> None:
         """work is None if nothing has been lost that a new child would attempt again."""
-        self._failure_count += 1
-        self._next_start = now + backoff_seconds(self._failure_count)
-        if work is None:
-            self._history.keep(now, "", failure)
-        else:
-            self._history.count(now, work, failure)
+        self._history.keep(now, work.gpu if work else "", failure)
+        self._backoffs.count(backoffs.RESTART, failure)
+        if work is not None:
+            self._backoffs.count(work, failure)
         place = "".join(f"\n  {frame}" for frame in failure.frames)
         self._outbox.warn(f"ComfyUI computes its prompts itself, because {failure.text}{place}", Topic.CHILD)
 
 
-def _identify_work(job: Job | None) -> failures.Work | None:
+def _identify_work(job: Job | None) -> Scope | None:
     if job is None:
         return None
-    return failures.LOADERS if job.purpose is Purpose.LOADERS else failures.identify_work(job.plan, job.gpu)
+    return backoffs.LOADERS if job.purpose is Purpose.LOADERS else backoffs.identify_work(job.plan, job.gpu)

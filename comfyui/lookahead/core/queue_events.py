@@ -8,8 +8,9 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode, Plan
-from . import child_events, events, inputs, jobs, route_times
+from . import backoffs, child_events, events, jobs, route_times
 from .actions import KeepModels
+from .backoffs import Attempt
 from .job import Job, Purpose
 from .state import WINDOW, State
 
@@ -27,11 +28,12 @@ def configure(state: State, event: events.SettingsRead) -> None:
     if not settings.shares_images or settings.route != state.settings.route:
         state.switch.forget_sharing()
     if not settings.uses_other_gpus:
-        state.switch.forget_returns()
+        state.backoffs.clear(Attempt.SPEEDUP, Attempt.SHARING)
     state.settings = settings
     state.routing.homes = {}
     state.outdate_plans()
-    _forget_failures(state)
+    state.backoffs.clear(*set(Attempt) - backoffs.ABOUT_WORKFLOWS)
+    state.switch.forget_idle_warm_ups()
 
 
 def replan(state: State, event: events.FilesChanged) -> None:
@@ -41,13 +43,14 @@ def replan(state: State, event: events.FilesChanged) -> None:
 
 def retry(state: State, event: events.RetryRequested) -> None:
     """Lets the workflows that have returned to ComfyUI, and all failed work, use the other GPUs again."""
-    state.switch.forget_returns()
+    rules = state.plan_rules
+    state.backoffs.clear(*Attempt)
+    if state.plan_rules != rules:
+        state.outdate_plans()
     route_times.forget_failures(state)
-    _forget_failures(state)
-    state.setbacks.begin_workflow()  # The note is about the forgotten failures.
-    inputs.forget_failing_classes(state, state.failing_classes.values())
-    state.proofs.reset()
-    state.replays.reset()
+    state.switch.forget_idle_warm_ups()
+    state.notes.clear()
+    state.proofs.revoke_all()
     state.outbox.tick_soon()
 
 
@@ -65,17 +68,6 @@ def free(state: State, event: events.FreeRequested) -> None:
         state.deferred_free = None
         state.pool.unload()
         state.routing.loaded = {}
-
-
-def _forget_failures(state: State) -> None:
-    state.failures.forget_all()
-    state.refusals.reset()
-    state.routing.forget_failures()
-    state.caps.allow_doubling()
-    state.pool.end_backoff()
-    state.switch.forget_idle_warm_ups()
-    for gpu in state.household.others:
-        state.setbacks.forget_gpu(gpu)
 
 
 def read_queue(state: State, event: events.QueueRead) -> None:
@@ -120,7 +112,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         needed.update(state.latest.plan.sampler_digests if state.latest else ())  # A next prompt may add an upscaler.
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
     if not state.window and not state.running:
-        state.setbacks.end_queue()
+        state.notes.end_queue()
 
 
 def _may_repeat_latest(state: State) -> bool:

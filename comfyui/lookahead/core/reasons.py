@@ -29,7 +29,7 @@ class Conditions:
     has_same_models: bool = True  # the next prompt uses the models of the running one, or loaded ones
     has_new_samplers: bool = True  # ComfyUI's cache will not answer all queued prompts
     failure: str = ""  # that keeps the child or every other GPU from working
-    is_paused: bool = False  # see Setbacks.is_paused
+    is_paused: bool = False  # see State.is_paused
     absence: str = ""  # names a GPU that is left out, and the reason
     shortage: str = ""  # of memory for a child
     has_child: bool = True

@@ -32,7 +32,7 @@ def recover(state: State, event: events.Event) -> None:
         jobs.drop(state, job, REASON)
     if state.running is not None and not state.running.is_placed:
         _stop_waiting(state.running)
-    state.setbacks.report(f'{REASON}, and has ended its jobs. Press "Save a report" and report a bug')
+    state.notes.report(f'{REASON}, and has ended its jobs. Press "Save a report" and report a bug')
     if (reply := _choose_reply(event)) is not None:
         state.outbox.add(reply)
 

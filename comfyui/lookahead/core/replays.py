@@ -1,22 +1,21 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Remembers which workflows need a replay of single forwards, because ComfyUI cannot find their whole calls."""
+"""Decides which workflows need a replay of single forwards, because ComfyUI cannot find their whole calls."""
 
 from __future__ import annotations
 
 from ...prompts.plan import Mode, Plan
 from .actions import Outbox, Topic
+from .backoffs import Attempt, Backoffs, Scope
 
-MAX_KINDS = 64
 OWN_LOADERS = "distorch's loaders"
 
 
 class Replays:
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: Outbox, table: Backoffs) -> None:
         self._outbox = outbox
-        self._reasons: dict[str, str] = {}  # By Plan.structure, the oldest first.
-        self._suspects: list[str] = []  # The kinds whose latest whole call has had other inputs than in its job.
+        self._backoffs = table
 
     def find_reason(self, plan: Plan) -> str:
         """Returns why a job would be replayed, or "" if ComfyUI can keep its loaders. It completes "because of"."""
@@ -26,13 +25,13 @@ class Replays:
             return f"{min(plan.remote_files)}, which this PC lacks"
         if plan.unknown_node:
             return f"{plan.unknown_node}, which may change a model"
-        return self._reasons.get(plan.structure, "")
+        return self._backoffs.explain(Scope(Attempt.WHOLE_CALLS, work=plan.structure))
 
     def require(self, plan: Plan, reason: str) -> None:
-        if plan.structure in self._reasons:
+        scope = Scope(Attempt.WHOLE_CALLS, work=plan.structure)
+        if self._backoffs.is_suspended(scope):
             return
-        self._reasons[plan.structure] = reason
-        self._reasons = dict(list(self._reasons.items())[-MAX_KINDS:])
+        self._backoffs.count(scope, reason)
         effect = "stay in ComfyUI" if plan.agent_obstacle else "from other GPUs take more of ComfyUI's time"
         self._outbox.log(f"this workflow's prompts {effect}, because of {reason}", Topic.SETBACK)
 
@@ -41,13 +40,7 @@ class Replays:
 
         A repeated miss suggests that ComfyUI's own model rounds a node's output differently, which a replay avoids.
         """
-        is_repeated = plan.kind in self._suspects
-        self._suspects = [*self._suspects, plan.kind][-MAX_KINDS:]
-        return is_repeated
+        return self._backoffs.count(Scope(Attempt.EQUAL_INPUTS, work=plan.kind), "a call had other inputs")
 
     def count_hit(self, plan: Plan) -> None:
-        self._suspects = [kind for kind in self._suspects if kind != plan.kind]
-
-    def reset(self) -> None:
-        self._reasons = {}
-        self._suspects = []
+        self._backoffs.forget(Scope(Attempt.EQUAL_INPUTS, work=plan.kind))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 from ...prompts.plan import Mode
-from . import events, jobs, options, origins, pins, route_times, routes, situations
+from . import backoffs, events, jobs, options, origins, pins, route_times, routes, situations
 from .actions import Choice, Decision, RouteChosen, SaveOrigins
 from .estimates import TOGETHER
 from .forecast import HERE
@@ -119,7 +119,7 @@ def begin(state: State, running: Running, route: Route) -> None:
     if route.place == HERE and route.reason:
         running.local_reason = route.reason
     if route.warning:
-        state.setbacks.report(route.warning)
+        state.notes.report(route.warning)
     if not situations.is_automatic(state, item):
         if route.place == TOGETHER and state.switch.begin_sharing(plan, state.forecast):
             state.outdate_plans()
@@ -174,8 +174,8 @@ def note_placement(state: State, running: Running) -> None:
 
 def give_up(state: State, running: Running, reason: str) -> Decision:
     """Returns the running prompt to ComfyUI before it has begun."""
-    state.routing.block(state.now, running.item.plan, running.route.place, reason)
-    state.setbacks.report(f"ComfyUI computes this prompt itself, because {reason}")
+    state.backoffs.count(backoffs.identify_route(running.item.plan, running.route.place), reason)
+    state.notes.report(f"ComfyUI computes this prompt itself, because {reason}")
     running.route = Route(HERE, reason, warning=running.route.warning)
     running.chosen_gpu = ""
     return Decision(Choice.COMPUTE, reason)

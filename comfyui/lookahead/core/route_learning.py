@@ -8,7 +8,8 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode
-from . import events, origins, route_times, situations
+from . import backoffs, events, origins, route_times, situations
+from .backoffs import Attempt, Scope
 from .estimates import TOGETHER
 from .forecast import HERE
 from .pace import Loaded
@@ -36,7 +37,7 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
         state.origins.record(digest, origin)
     elif is_automatic and not running.route.warning:
         running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
-        state.setbacks.report(running.route.warning)
+        state.notes.report(running.route.warning)
     if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
         state.origins.note_cached(digest, origin)
 
@@ -54,7 +55,7 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     if not situations.is_routed(state, item) or running.is_rescued:
         return
     if route.place != HERE and event.fallback_reason:
-        state.routing.block(state.now, plan, route.place, event.fallback_reason)
+        state.backoffs.count(backoffs.identify_route(plan, route.place), event.fallback_reason)
         state.routing.loaded.pop(route.place, None)
     if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
         return
@@ -72,7 +73,7 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         route_times.record_local_success(state, plan)
         _plan_trials(state, running)
         return
-    state.routing.unblock(plan, route.place)
+    state.backoffs.forget(backoffs.identify_route(plan, route.place))
     if running.taken_job is None:
         state.routing.loaded[route.place] = Loaded.of(plan)
     if running.taken_job is None and route.gpu:
@@ -84,5 +85,7 @@ def _plan_trials(state: State, running: Running) -> None:
     plan = running.item.plan
     if running.is_single and running.route.cause is Cause.SPEED and situations.is_automatic(state, running.item):
         for gpu in route_times.list_promising(state, plan):
-            if state.routing.claim_trial(state.now, plan, gpu):
+            scope = Scope(Attempt.TRIAL, gpu, plan.shape)
+            if not state.backoffs.is_suspended(scope):
+                state.backoffs.count(scope, "it was measured recently")
                 state.switch.request_warm_up(plan, gpu)

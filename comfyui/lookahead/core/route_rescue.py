@@ -59,7 +59,7 @@ def _move(state: State, running: Running, route: Route) -> None:
     running.gpu = route.gpu
     running.chosen_gpu = "" if route.gpu else TOGETHER
     state.own_models = Loaded()
-    state.setbacks.report(f"this GPU ran out of memory, so the prompt continues on {routes.name_place(route.place)}")
+    state.notes.report(f"this GPU ran out of memory, so the prompt continues on {routes.name_place(route.place)}")
     route_events.remember(state, running)
     choices.reserve_home(state)
     ownership.update(state)

@@ -18,9 +18,6 @@ from .routes import MAX_REPAYING_PROMPTS
 
 MAX_SUBJECTS = 64
 RECENT_PROMPTS = 12
-MIN_BLOCK_SECONDS = 60.0  # A place that has failed gets no such prompt for this long. It doubles with each failure.
-MAX_BLOCK_SECONDS = 3600.0
-TRIAL_SECONDS = 1800.0  # Between two measurements of a GPU that seems slower than its estimate.
 ANNOUNCEMENT_SECONDS = 10.0  # An announced queue is forgotten if none of its prompts has begun by then.
 
 
@@ -29,12 +26,6 @@ class Reading(NamedTuple):
     time: float  # Of the request.
     gpus: tuple[str, ...]  # Those that were usable then.
     answer_seconds: float = 0.0
-
-
-class _Block(NamedTuple):
-    failure_count: int
-    end: float
-    reason: str
 
 
 class Routing:
@@ -49,8 +40,6 @@ class Routing:
         self._announced_count = 0
         self._announcement_end = 0.0
         self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)
-        self._blocks: dict[tuple[str, str], _Block] = {}  # By place and Plan.shape, as is the next.
-        self._trials: dict[tuple[str, str], float] = {}
 
     def answer(self, now: float, subject: Subject, estimates: Estimates) -> None:
         if (request := self.requests.pop(subject, None)) is not None:
@@ -85,28 +74,3 @@ class Routing:
         open_length = runs.pop()[1] if runs and runs[-1][0] == plan.files else 0
         lengths = [length for files, length in runs if files == plan.files]
         return max(statistics.mean(lengths), open_length + 1) if lengths else MAX_REPAYING_PROMPTS
-
-    def block(self, now: float, plan: Plan, place: str, reason: str) -> None:
-        before = self._blocks.pop((place, plan.shape), _Block(0, 0.0, ""))
-        seconds = min(MAX_BLOCK_SECONDS, MIN_BLOCK_SECONDS * 2 ** min(before.failure_count, 10))
-        self._blocks[place, plan.shape] = _Block(before.failure_count + 1, now + seconds, reason)
-        self._blocks = dict(list(self._blocks.items())[-MAX_SUBJECTS:])
-
-    def unblock(self, plan: Plan, place: str) -> None:
-        self._blocks.pop((place, plan.shape), None)
-
-    def find_block(self, now: float, plan: Plan, place: str) -> str:
-        """Returns why a place has recently failed with such a prompt, or ""."""
-        block = self._blocks.get((place, plan.shape))
-        return block.reason if block is not None and now < block.end else ""
-
-    def claim_trial(self, now: float, plan: Plan, gpu: str) -> bool:
-        """Returns whether a GPU may repeat a prompt only to be measured, and if so counts that trial."""
-        self._trials = {key: time for key, time in self._trials.items() if now - time < TRIAL_SECONDS}
-        is_due = (gpu, plan.shape) not in self._trials
-        self._trials.setdefault((gpu, plan.shape), now)
-        return is_due
-
-    def forget_failures(self) -> None:
-        self._blocks = {}
-        self._trials = {}

@@ -9,7 +9,7 @@ import dataclasses
 import math
 
 from ...prompts.plan import Mode, Plan
-from . import options, pins, reasons, route_times
+from . import backoffs, options, pins, reasons, route_times
 from .estimates import TOGETHER, Estimates, Subject
 from .forecast import HERE
 from .job import Purpose
@@ -111,7 +111,7 @@ def _list_options(
             engine=engine,
             obstacle=_find_obstacle(state, plan, place, estimates),
             doubt=_find_doubt(state, plan, place, engine) if place != HERE else "",
-            has_failed=bool(state.routing.find_block(state.now, plan, place)),
+            has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
             busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
         )
@@ -134,9 +134,9 @@ def _find_doubt(state: State, plan: Plan, place: str, engine: Engine) -> str:
         return "the other GPUs made this workflow slower"
     if plan.obstacle:
         return plan.obstacle
-    if reason := state.routing.find_block(state.now, plan, place):
+    if reason := state.backoffs.explain(backoffs.identify_route(plan, place)):
         return f"the last attempt on {name_place(place)} has failed: {reason}"
-    if state.setbacks.is_paused(plan):
+    if state.is_paused(plan):
         return "earlier jobs of this workflow differed from their prompts"
     if not state.may_try(plan, place):
         return f"{place} has failed repeatedly with this workflow"

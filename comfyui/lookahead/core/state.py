@@ -9,13 +9,15 @@ import itertools
 from collections.abc import Mapping
 
 from ...prompts.plan import Mode, Plan
-from . import failures, options, pins, schedule
+from . import backoffs, failures, options, pins, schedule
 from .actions import Outbox, ReserveMemory
+from .backoffs import Attempt, Backoffs, Scope
 from .caps import Caps
 from .events import Revision
 from .forecast import HERE, Forecast
 from .gpus import Candidates, Household, Identity
 from .job import Job, Purpose
+from .notes import Notes
 from .options import Imports, PlanRules, Settings
 from .origins import Origins
 from .pace import Loaded
@@ -23,11 +25,9 @@ from .pool import Pool
 from .proofs import Proofs
 from .queued import Held, Queued, Running
 from .records import Records
-from .refusals import ALL_WORK, Refusals
 from .replays import Replays
 from .routes import Cause, Engine, Pin
 from .routing import Routing
-from .setbacks import Setbacks
 from .switch import Switch
 from .workflows import Demand, Models, Workflows
 
@@ -39,6 +39,7 @@ class State:
     def __init__(self) -> None:
         self.now = 0.0
         self.outbox = Outbox()
+        self.backoffs = Backoffs(lambda: self.now)
 
         # The plans of prompts depend on these.
         self.settings = Settings()
@@ -73,8 +74,8 @@ class State:
         self.bound_gpu = ""  # See actions.Bind.
 
         # These describe the children and their jobs.
-        self.failures = failures.Failures()
-        self.pool = Pool(self.outbox, self.failures)
+        self.failures = failures.FailureLog()
+        self.pool = Pool(self.outbox, self.backoffs, self.failures)
         self.job_ids = itertools.count(1)
         self.jobs: dict[str, Job] = {}  # Those for prompts, by Plan.key.
         self.tests: list[Job] = []  # The running readiness jobs and checks.
@@ -89,17 +90,15 @@ class State:
 
         # These are learned from prompts and jobs.
         self.caps = Caps()
-        self.failing_classes: dict[str, str] = {}  # Each has the digest of its data node that has failed in a child.
         self.forecast = Forecast()
         self.origins = Origins()
         self.next_origins_save = 0.0
         self.proofs = Proofs()
         self.records = Records()
-        self.refusals = Refusals(self.outbox)
-        self.replays = Replays(self.outbox)
+        self.replays = Replays(self.outbox, self.backoffs)
         self.routing = Routing()
-        self.setbacks = Setbacks(self.outbox)
-        self.switch = Switch(self.outbox)
+        self.notes = Notes(self.outbox)
+        self.switch = Switch(self.outbox, self.backoffs)
 
     # The following methods are about prompts.
 
@@ -114,8 +113,8 @@ class State:
             uses_other_gpus=self.settings.uses_other_gpus,
             permissions=self.settings.permissions,
             imports=self.imports,
-            refused_loaders=frozenset(self.switch.refused_loaders),
-            failing_classes=frozenset(self.failing_classes),
+            refused_loaders=frozenset(str(scope.work) for scope in self.backoffs.list_causes(Attempt.ENCODER)),
+            failing_classes=frozenset(cause.summary for cause in self.backoffs.list_causes(Attempt.DATA_NODE).values()),
         )
 
     def outdate_plans(self, includes_latest: bool = False) -> None:
@@ -151,8 +150,12 @@ class State:
         job = self.jobs.get(self.guess.plan.key) if self.guess else None
         return [self.guess] if self.guess and not (job and job.is_done) else []
 
+    def is_paused(self, plan: Plan) -> bool:
+        """Returns whether a workflow gets no jobs for now, because ComfyUI could not use the latest ones."""
+        return self.backoffs.is_suspended(backoffs.identify_prediction(plan))
+
     def is_eligible(self, item: Queued) -> bool:
-        stays_local = item.is_refused or self.setbacks.is_paused(item.plan) or self.switch.has_returned(item.plan)
+        stays_local = item.is_refused or self.is_paused(item.plan) or self.switch.has_returned(item.plan)
         if not item.plan.targets or self.explain_no_taker(item.plan) or item.run_on or stays_local:
             return False
         pin = self.find_pin(item).pin
@@ -257,7 +260,7 @@ class State:
 
     def may_try(self, plan: Plan, gpu: str) -> bool:
         """Returns False if no owner of a GPU can compute a plan, or its jobs have failed repeatedly in one way."""
-        return self.has_engine(plan, gpu) and not self.failures.is_stopped(failures.identify_work(plan, gpu))
+        return self.has_engine(plan, gpu) and not self.backoffs.is_suspended(backoffs.identify_work(plan, gpu))
 
     def has_engine(self, plan: Plan, gpu: str) -> bool:
         return not plan.agent_obstacle or self.is_direct(plan, gpu)
@@ -275,11 +278,16 @@ class State:
         if not self.settings.allows_direct_jobs or not self.settings.samples_ahead:
             return NO_DIRECT_JOBS if self.settings.samples_ahead else "nothing is sampled ahead"
         if plan is None:
-            return self.refusals.find_reason(gpu, ALL_WORK)
+            return self.explain_direct_backoff(None, gpu)
         if cause := self.replays.find_reason(plan):
             return f"of {cause}"
         guest_obstacle = plan.guest_obstacle if listed.accepts_guests else ""
-        return plan.direct_obstacle or guest_obstacle or self.refusals.find_reason(gpu, plan.structure)
+        return plan.direct_obstacle or guest_obstacle or self.explain_direct_backoff(plan, gpu)
+
+    def explain_direct_backoff(self, plan: Plan | None, gpu: str) -> str:
+        """Returns a clause on the failure that suspends a plan's direct jobs on a GPU, or ""."""
+        for_all_plans = self.backoffs.explain(backoffs.identify_direct(None, gpu))
+        return for_all_plans or self.backoffs.explain(backoffs.identify_direct(plan, gpu))
 
     def is_direct(self, plan: Plan | None, gpu: str) -> bool:
         return not self.explain_agent(plan, gpu)
@@ -306,7 +314,7 @@ class State:
 
     def list_idle(self) -> list[str]:
         idle = self.list_spare() - self.list_busy()
-        return sorted(gpu for gpu in idle if not self.setbacks.wait_seconds(self.now, gpu))
+        return sorted(gpu for gpu in idle if not self.backoffs.is_suspended(Scope(Attempt.ANY_JOB, gpu)))
 
     def list_idle_others(self) -> list[str]:
         """Returns the other GPUs without an unfinished job, whichever models they have."""
@@ -323,6 +331,11 @@ class State:
         return self.switch.needs_warm_up(latest.plan, gpu) and gpu not in self.list_busy()
 
     # The following methods are about jobs.
+
+    def count_failure(self, scope: Scope, failure: failures.Failure) -> None:
+        """Counts a failure towards a backoff, and keeps it for the report."""
+        self.failures.keep(self.now, scope.gpu, failure)
+        self.backoffs.count(scope, failure)
 
     def list_active_jobs(self) -> list[Job]:
         return [job for job in self.jobs.values() if not job.is_done]

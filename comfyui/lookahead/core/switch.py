@@ -9,18 +9,17 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Container
 
 from ...prompts import graph
 from ...prompts.plan import Mode, Plan
-from . import schedule
+from . import backoffs, schedule
 from .actions import Outbox
+from .backoffs import Attempt, Backoffs, Scope
 from .forecast import Forecast
 from .job import ClusterFault, Job
 
 MAX_WORKFLOWS = 32
 MAX_SLOW_IMAGES = 3  # in a row, after which a shared workflow returns to ComfyUI
-MAX_SLOW_QUEUES = 3  # the same for any workflow; a single prompt counts as a queue
 # A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
 SLOW_RATIO = 1.1
 MIN_LOSS_SECONDS = 1.0
@@ -33,7 +32,6 @@ class _Sharing:
     shape: str
     local_step_seconds: float  # for that shape
     slow_images: int = 0
-    notice: str = ""  # set when it returns to ComfyUI
 
 
 @dataclasses.dataclass
@@ -44,17 +42,23 @@ class _Workflow:
     requested: set[str] = dataclasses.field(default_factory=set)  # GPUs that get a further one, to be measured
     was_direct: dict[str, bool] = dataclasses.field(default_factory=dict)  # Job.is_direct of each GPU's latest job
     sharing: dict[int, _Sharing] = dataclasses.field(default_factory=dict)  # by Plan.forwards_per_step
-    slow_queues: dict[str, int] = dataclasses.field(default_factory=dict)  # in a row, by Plan.kind
-    notices: dict[str, str] = dataclasses.field(default_factory=dict)  # by the Plan.kind that has returned to ComfyUI
+
+
+def _identify_sharing(plan: Plan) -> Scope:
+    return Scope(Attempt.SHARING, work=(plan.files, plan.forwards_per_step))
+
+
+def _identify_speedup(plan: Plan) -> Scope:
+    return Scope(Attempt.SPEEDUP, work=(plan.files, plan.kind))
 
 
 class Switch:
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: Outbox, table: Backoffs) -> None:
+        self._backoffs = table
         self._outbox = outbox
         self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
         self._clean_classes: set[str] = set()  # that a confined child has run to their end
         self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
-        self.refused_loaders: dict[str, str] = {}  # the GPU that refused each; see planner.make_plan
 
     def _find(self, plan: Plan) -> _Workflow:
         return self._workflows.get(plan.files) or _Workflow()
@@ -123,16 +127,10 @@ class Switch:
         before = graph.ancestors(plan.child_prompt, [job.failed_node])
         encoders = (node for node in before if node in plan.moves and set(plan.classes[node].outputs) == {"CLIP"})
         loaders = [plan.moves[node].node for node in encoders]
-        self.refused_loaders.update(dict.fromkeys(map(graph.digest, loaders), job.gpu))
-        if loaders:
+        for loader in loaders:
+            self._backoffs.count(Scope(Attempt.ENCODER, job.gpu, graph.digest(loader)), job.error)
             self.forget_idle_warm_up(plan, job.gpu)
         return bool(loaders)
-
-    def forget_refusals(self, present: Container[str]) -> bool:
-        """Forgets those of absent GPUs, whose leaving may have caused them. Returns whether there were any."""
-        before = self.refused_loaders
-        self.refused_loaders = {loader: gpu for loader, gpu in before.items() if gpu in present}
-        return self.refused_loaders != before
 
     def forget_warmth(self, plan: Plan, gpu: str) -> None:
         """Notes that a GPU may have lost a workflow's files."""
@@ -154,7 +152,8 @@ class Switch:
     def is_shared(self, plan: Plan) -> bool:
         """Returns whether all prompts like this one run on the whole cluster, including queued ones."""
         sharing = self._find(plan).sharing.get(plan.forwards_per_step)
-        return sharing is not None and not sharing.notice and self._can_share(plan)
+        has_ended = self._backoffs.is_suspended(_identify_sharing(plan))
+        return sharing is not None and not has_ended and self._can_share(plan)
 
     def _can_share(self, plan: Plan) -> bool:
         can_move = not plan.obstacle and not plan.agent_obstacle
@@ -193,14 +192,15 @@ class Switch:
     def record_shared_image(self, plan: Plan, step_seconds: float | None, has_failed: bool) -> bool:
         """Returns whether a shared workflow now returns to ComfyUI."""
         sharing = self._find(plan).sharing.get(plan.forwards_per_step)
-        if sharing is None or sharing.notice:
+        if sharing is None or self._backoffs.is_suspended(_identify_sharing(plan)):
             return False
         if step_seconds and plan.shape == sharing.shape:
             sharing.slow_images = sharing.slow_images + 1 if step_seconds >= sharing.local_step_seconds else 0
-        if has_failed or sharing.slow_images >= MAX_SLOW_IMAGES:
-            cause = "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row"
-            sharing.notice = self._announce_return(plan, cause)
-        return bool(sharing.notice)
+        if not has_failed and sharing.slow_images < MAX_SLOW_IMAGES:
+            return False
+        sharing.slow_images = 0
+        cause = "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row"
+        return self._count_loss(_identify_sharing(plan), plan, cause)
 
     def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
         """Adds the time that ComfyUI spent on a prompt's delegated nodes, and their time in ComfyUI alone."""
@@ -212,49 +212,43 @@ class Switch:
         times = self._times
         self._times = {}
         has_return = False
-        for kind, (plan, seconds, alone) in times.items():
-            workflow = self._use(plan)
-            count = workflow.slow_queues.pop(kind, 0) + 1
-            if seconds <= max(SLOW_RATIO * alone, alone + MIN_LOSS_SECONDS):
-                continue
-            if count < MAX_SLOW_QUEUES:
-                workflow.slow_queues[kind] = count
-                continue
+        count = backoffs.POLICIES[Attempt.SPEEDUP].any_failures
+        for plan, seconds, alone in times.values():
+            scope = _identify_speedup(plan)
             cause = f"was slower {count} times in a row. It last took {seconds:.1f} s instead of {alone:.1f} s"
-            if plan.mode is Mode.SHARED and (sharing := workflow.sharing.get(plan.forwards_per_step)):
-                sharing.notice = sharing.notice or self._announce_return(plan, cause)
-            else:
-                workflow.notices[kind] = self._announce_return(plan, cause)
-            has_return = True
+            is_shared = plan.mode is Mode.SHARED and plan.forwards_per_step in self._find(plan).sharing
+            if self.has_returned(plan) or is_shared and self._backoffs.is_suspended(_identify_sharing(plan)):
+                continue
+            if seconds <= max(SLOW_RATIO * alone, alone + MIN_LOSS_SECONDS):
+                self._backoffs.forget(scope)
+            elif self._count_loss(scope, plan, cause):
+                has_return = True
+                if is_shared:  # Sharing ends for all sizes of this workflow.
+                    self._backoffs.count(_identify_sharing(plan), self._backoffs.explain(scope))
+                    self._backoffs.forget(scope)
         return has_return
 
     def has_returned(self, plan: Plan) -> bool:
         """Returns whether ComfyUI computes all prompts of this kind, because the other GPUs were repeatedly slower."""
-        return plan.files in self._workflows and plan.kind in self._workflows[plan.files].notices
+        return self._backoffs.is_suspended(_identify_speedup(plan))
 
     def list_returns(self) -> list[str]:
         """Returns the tab's notice for each workflow that has returned to ComfyUI."""
-        workflows = self._workflows.values()
-        shared = (sharing.notice for workflow in workflows for sharing in workflow.sharing.values() if sharing.notice)
-        return sorted({*shared, *(notice for workflow in workflows for notice in workflow.notices.values())})
-
-    def forget_returns(self) -> None:
-        for workflow in self._workflows.values():
-            workflow.slow_queues = {}
-            workflow.notices = {}
-            for sharing in workflow.sharing.values():
-                sharing.slow_images = 0
-                sharing.notice = ""
+        scopes = [*self._backoffs.list_causes(Attempt.SPEEDUP), *self._backoffs.list_causes(Attempt.SHARING)]
+        return sorted(set(map(self._backoffs.explain, scopes)) - {""})
 
     def forget_sharing(self) -> None:
+        self._backoffs.clear(Attempt.SHARING)
         for workflow in self._workflows.values():
             workflow.sharing.clear()
 
-    def _announce_return(self, plan: Plan, cause: str) -> str:
-        """Logs and returns the notice about a return to ComfyUI. cause completes the sentence "the cluster ..."."""
+    def _count_loss(self, scope: Scope, plan: Plan, cause: str) -> bool:
+        """Returns whether a workflow now returns to ComfyUI. cause completes the sentence "the cluster ..."."""
         loaders = {node for listed in plan.loaders.values() for node in listed}
         files = " and ".join(sorted({plan.moves[node].name for node in loaders & plan.moves.keys()}))
         subject = "single images of the workflow" if plan.mode is Mode.SHARED else "the workflow"
         notice = f"ComfyUI computes {subject} with {files} itself again, because the cluster {cause}."
+        if not self._backoffs.count(scope, notice):
+            return False
         self._outbox.log(f"{notice} To undo that, press Try my other GPUs again in the distorch tab.")
-        return notice
+        return True

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from ...prompts.plan import Mode
 from . import (
+    backoffs,
     binding,
     choices,
     events,
@@ -21,6 +22,7 @@ from . import (
     waiting,
 )
 from .actions import Choice, ComputeInputs, ExpectQueue
+from .backoffs import Attempt
 from .job import Job, Phase, Purpose
 from .pace import Change, Loaded, Pace
 from .queued import EVERY_GPU, Queued, Running
@@ -36,7 +38,7 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     state.workflows.reset()
     state.origins.cached = {}
     state.routing.loaded = {}
-    state.replays.reset()  # A model that a node had changed is loaded again.
+    state.backoffs.clear(Attempt.WHOLE_CALLS, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
     if state.deferred_free is not None and not event.has_replaced_files:
         return
     state.epoch += 1
@@ -49,7 +51,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.turn_changes += 1
     state.queue_length = event.queue_length
     state.is_executing = True
-    state.setbacks.begin_prompt()
+    state.notes.begin_prompt()
     state.running = Running(item, Pace(state.now), state.now, placements.explain_missing_job(state, item))
     state.running.is_new_workflow = state.latest is None or state.latest.plan.kind != item.plan.kind
     if state.latest is not None:
@@ -69,7 +71,8 @@ def begin(state: State, event: events.PromptBegan) -> None:
 def _set_latest(state: State, item: Queued) -> None:
     before = state.latest
     if (before is None or before.plan.kind != item.plan.kind) and item not in state.window:
-        state.setbacks.begin_workflow()
+        state.backoffs.clear(Attempt.ANY_JOB)
+        state.notes.clear()
     if before is None or before.plan.mode is not item.plan.mode:
         state.held = {}
     elif before.list_classes() != item.list_classes():
@@ -188,7 +191,8 @@ def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> N
     running.job = None
     if event.is_wrong:
         state.epoch += 1  # The child may have cached a file that was replaced.
-        state.setbacks.count_miss(job)
+        state.backoffs.count(backoffs.identify_prediction(job.plan), "a job has differed from its prompt")
+        state.notes.report_miss(job)
         jobs.drop_kind(state, job.plan.kind, "a job of its workflow has differed from its prompt")
     jobs.give_up(state, job, "its prompt does not wait for it")
     choices.reserve_home(state)
@@ -201,7 +205,7 @@ def set_parts(state: State, running: Running, event: events.PartsFound) -> None:
 
 
 def note(state: State, event: events.Noted) -> None:
-    state.setbacks.report(event.note)
+    state.notes.report(event.note)
     if state.running is not None:
         state.running.local_reason = event.note
 
@@ -221,12 +225,11 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     if running.job is not None:
         jobs.drop(state, running.job, "its prompt has ended")
         if event.fallback_reason and not event.has_hits:  # A loader may fail only in ComfyUI.
-            state.setbacks.count_unused(running.job)
-            if state.setbacks.is_paused(plan):
+            state.backoffs.count(backoffs.identify_prediction(plan), event.fallback_reason)
+            if state.is_paused(plan):
                 jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
-        state.setbacks.report(f"a prompt continued on ComfyUI's own model: {event.fallback_reason}")
-    state.setbacks.end_prompt(plan)
+        state.notes.report(f"a prompt continued on ComfyUI's own model: {event.fallback_reason}")
     place_name, reason = placements.explain_result(running, event)
     record = Record(item.id, place_name, reason, event.is_success, state.now - running.began, state.now, item.prompt)
     state.records.add(record, event.waiting_ids)
@@ -243,7 +246,9 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
         state.forecast.record_end(state.now, plan, running.gpu, running.pace)
     elif running.job is not None and event.has_hits:
         state.forecast.record_replay(state.now, plan, state.now - running.pace.start - event.waited_seconds)
-        state.setbacks.count_hit(running.job)
+        if not running.job.error:
+            state.notes.clear()
+        state.backoffs.forget(backoffs.identify_prediction(plan))
         state.replays.count_hit(plan)
 
 

@@ -248,7 +248,8 @@ class Guests:
             self._wait(run, POLL_SECONDS)
         if link.sources is None:
             failure = link.failure or failures.Failure(failures.START, "ComfyUI's code does not start there", "")
-            raise _Ended(failure, needs_agent_for_all=failure.stage not in failures.OUTAGE_STAGES)
+            may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
+            raise _Ended(failure, needs_agent_for_all=not may_pass)
         if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
             raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, link.sources)))
 

@@ -15,7 +15,7 @@ from ...gain import baselines
 from ...prompts import graph
 from ..core import actions, events, planning
 from ..core.activities import Copy
-from ..core.failures import backoff_seconds
+from ..core.backoffs import QUICK_RETRY
 from ..core.gpus import Household
 from ..core.state import WINDOW, State
 from . import memory, settings, stored_origins, stored_times, survey, weight_copies
@@ -66,7 +66,7 @@ class Poller:
                 log.exception("distorch: cannot plan the queued prompts")
                 timeout = planning.BUSY_SECONDS
                 failure_count += 1
-                time.sleep(backoff_seconds(failure_count))
+                time.sleep(QUICK_RETRY.find_seconds(failure_count, failure_count))
 
     def plan(self) -> float | None:
         """Returns the seconds until the next call, or None if only an event can make one necessary."""

@@ -1,0 +1,49 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The tab's note about the latest setback."""
+
+from __future__ import annotations
+
+from ...prompts import graph
+from ...sentences import capitalise
+from .actions import Outbox, Topic
+from .job import Job
+
+MAX_SUSPECTS = 3
+
+
+class Notes:
+    def __init__(self, outbox: Outbox) -> None:
+        self.latest = ""
+        self._outbox = outbox
+        self._logged: set[str] = set()  # The notes of this queue.
+
+    def report(self, note: str) -> None:
+        """Shows a line in the tab, and logs it once until the queue is empty."""
+        self.latest = capitalise(note)
+        if note not in self._logged:
+            self._logged.add(note)
+            self._outbox.log(note, Topic.SETBACK)
+
+    def begin_prompt(self) -> None:
+        if not self._logged:  # The note is about an earlier queue.
+            self.latest = ""
+
+    def clear(self) -> None:
+        self.latest = ""
+
+    def end_queue(self) -> None:
+        self._logged.clear()
+
+    def report_miss(self, job: Job) -> None:
+        self.report(f"a prompt was sampled again, because it differed from its job on {job.gpu}: {_name_suspects(job)}")
+
+
+def _name_suspects(job: Job) -> str:
+    """Only nodes of other packs, and those that read a file, can compute something else at their turn."""
+    classes = job.plan.classes
+    suspects = [node for node in job.list_nodes() if not classes[node].is_pure and node not in job.plan.moves]
+    suspects.sort(key=lambda node: not classes[node].may_change)
+    names = " or ".join(graph.describe_node(job.cut.prompt, node) for node in suspects[:MAX_SUSPECTS])
+    return f"a file was replaced, or {names or 'a node'} counts, draws random numbers or depends on an earlier prompt"
