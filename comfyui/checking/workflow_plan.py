@@ -10,10 +10,11 @@ from collections.abc import Collection, Iterable
 
 from ..errors import ClusterError
 from ..prompts import graph, plan
+from ..prompts.call_planner import RESULT_TYPES, Catalog
 from ..prompts.graph import Link, Prompt, ancestors, links
 from ..prompts.moves import place_loader
 from ..prompts.plan import Mode, Plan
-from ..prompts.planner import RESULT_TYPES, Catalog, make_plan
+from ..prompts.planner import make_plan
 
 
 @dataclasses.dataclass(frozen=True)

@@ -51,7 +51,7 @@ Slot = tuple[Any, str]  # a class or a Python module, and the name of an attribu
 
 def find_origin(value: Any) -> str:
     """Returns the origin of a function, a class or the class of an object."""
-    return _find_origin(find_file(value))
+    return find_file_origin(find_file(value))
 
 
 def remove_overrides(function: Any) -> Any:
@@ -264,7 +264,7 @@ def find_file(value: Any) -> str:
 
 
 @functools.lru_cache(1 << 10)
-def _find_origin(file: str) -> str:
+def find_file_origin(file: str) -> str:
     """Python's own code counts as PyTorch's. Code that was compiled from a string counts as a pack's."""
     if not file or file.startswith("<"):
         return PACK if file and not file.startswith("<frozen") else TORCH

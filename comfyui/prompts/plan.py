@@ -38,6 +38,8 @@ class NodeClass:
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
     leaves_models_unchanged: bool = False  # it is known to write into no weight and no module of its models
     is_for_guests: bool = False  # another PC accepts it in a direct job
+    is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
+    needs_own_weights: bool = False  # Only a job that returns node outputs can run it.
     is_output: bool = False
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache
@@ -68,6 +70,7 @@ class Plan:
     classes: dict[str, NodeClass] = dataclasses.field(default_factory=dict)
     objects: frozenset[Link] = frozenset()  # the outputs that hold a model
     unused_objects: frozenset[Link] = frozenset()  # the same for the unconnected outputs of sampled nodes
+    samplers: frozenset[str] = frozenset()  # including those that stay in ComfyUI
     sampled: frozenset[str] = frozenset()  # samplers and their descendants
     moves: dict[str, Move] = dataclasses.field(default_factory=dict)  # the loaders whose models another GPU may have
     loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)  # by sampler: those of its diffusion models
@@ -97,6 +100,10 @@ class Plan:
     remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
     staying: dict[str, str] = dataclasses.field(default_factory=dict)  # the loaders that are not replaced, with Move.obstacle
+    # The plan of a direct child in ComfyUI's PC that returns node outputs, or None if no such job is possible.
+    output_plan: Plan | None = None
+    needs_outputs: bool = False  # Whole calls would leave some of that job's work to ComfyUI.
+    adoptable: frozenset[str] = frozenset()  # In an output_plan: the nodes that may turn out to be costly.
 
     @property
     def is_empty(self) -> bool:

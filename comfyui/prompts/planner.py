@@ -1,61 +1,18 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Decides which nodes of a prompt a child process runs. It imports nothing of ComfyUI.
-
-The child runs the samplers of the cluster's models, the later nodes that use such models, and all nodes that these need.
-Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if it is
-wrong, the child's forwards differ from ComfyUI's, and are not used.
-"""
+"""Decides which nodes of a prompt a child process runs. It imports nothing of ComfyUI."""
 
 from __future__ import annotations
 
-import collections
 import dataclasses
-import re
 from collections.abc import Container, Iterable
-from typing import Any, NamedTuple, Protocol
 
-from . import forwards, graph, guests, moves, settings
-from .graph import Node, Prompt, ancestors, links
+from . import graph, moves, output_planner
+from .call_planner import MERGING_CLASSES, CallPlanner, Catalog
+from .graph import Prompt, ancestors
 from .moves import Move
-from .plan import (
-    ABSENT_ENCODER_NODE,
-    INPUT_NODE,
-    LOADER_PREFIX,
-    Mode,
-    NodeClass,
-    Plan,
-    find_cluster_node,
-    is_chained,
-    make_stand_in,
-    replace_loader,
-)
-
-PARALLEL_STEPS = {"DistorchParallelSteps", "DistorchStepParallelSampler"}
-TENSOR_TYPES = {"LATENT", "IMAGE", "MASK", "CONDITIONING", "SIGMAS", "AUDIO", "AUDIO_ENCODER_OUTPUT"}
-DATA_TYPES = {*TENSOR_TYPES, "INT", "FLOAT", "STRING", "BOOLEAN", "COMBO", "VHS_VIDEOINFO"}
-LIGHT_TYPES = {"NOISE", "VIDEO"}  # objects that hold no model
-ADDED_MODEL_TYPES = {"CONTROL_NET", "MODEL_PATCH"}  # their weights join a recorded model's deployment
-WEIGHT_TYPES = {"MODEL", "CLIP", "VAE", "CLIP_VISION", "UPSCALE_MODEL", "LATENT_UPSCALE_MODEL", *ADDED_MODEL_TYPES}
-CONDITIONING_MODEL_TYPES = {"CONTROL_NET", "GLIGEN"}  # A CONDITIONING holds these models.
-ENCODING_TYPES = {"CONDITIONING", "CLIP_VISION_OUTPUT"}  # A model computes them, and they may count as holding it.
-RESULT_TYPES = {"LATENT", "IMAGE", "AUDIO", "VIDEO"}
-MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes that change the weights of a MODEL
-COUNTERS = re.compile("seed|index")  # the names of inputs that change with each prompt and not its duration
-LOOP_TYPE = re.compile("FLOW_CONTROL|LIST_CONTROL|LOOP")  # links the beginning of a loop to its end
-MAX_OWN_MODEL_BYTES = 1 << 30  # of the files that one node loads in a child, where they take memory from ComfyUI's GPU
-DEFAULT_STEPS = 20
-FAILS_IN_CHILD = "fails in the child process"
-
-
-class Catalog(Protocol):
-    def classify(self, name: str) -> NodeClass: ...
-
-    def measure_models(self, node: Node) -> int:
-        """Returns the bytes of the model files that a node names, other than LoRAs."""
-
-    def describe_host(self) -> moves.Host: ...
+from .plan import Mode, Plan, find_cluster_node
 
 
 def make_plan(
@@ -69,14 +26,14 @@ def make_plan(
     """Returns the plan of a validated prompt. outputs are the ids of the output nodes that it runs.
 
     A prompt that has one of the pack's loaders of diffusion models is always explicit. refused has the digests of
-    replacing loaders that the cluster cannot serve. failing has the classes whose data nodes fail in a child.
+    replacing loaders that the cluster cannot serve. failing has the classes whose nodes have failed in a child.
 
     If loaders that the agent cannot replace leave nothing to sample ahead, the plan is for direct children alone.
     """
     outputs = list(outputs)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if mode is Mode.EXPLICIT or any(value["class_type"] in moves.DIFFUSION_LOADERS for value in used.values()):
-        return _Planner(used, outputs, catalog, Mode.EXPLICIT, {}, failing, {}).plan()
+        return CallPlanner(used, outputs, catalog, Mode.EXPLICIT, {}, failing, {}).plan()
     kept = Move(obstacle="loads a model that the cluster has refused")
     host = catalog.describe_host()
     replacements = moves.find_moves(used, host)
@@ -89,12 +46,36 @@ def make_plan(
             replacements[node] = Move(obstacle=move.patch_obstacle, name=move.name)
         if node in patched and host.find_wrapper(moves.MERGE_METHOD):
             replacements[node] = dataclasses.replace(replacements[node], is_wrapped=True)
-    planned = _Planner(used, outputs, catalog, mode, replacements, failing, remote).plan()
-    if planned.targets or not planned.staying or mode is not Mode.OTHER_PCS:
+    planned = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote).plan()
+    if mode is not Mode.OTHER_PCS:
         return planned
-    direct = _Planner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
-    is_runnable = direct.targets and not direct.direct_obstacle and not direct.unknown_node
-    return direct if is_runnable and direct.agent_obstacle else planned
+    if not planned.targets and planned.staying:
+        direct = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
+        if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.unknown_node:
+            planned = direct
+    if remote or find_cluster_node(used):  # A direct child has only this PC's files, and no connection.
+        return planned
+    return _add_output_plan(planned, output_planner.make_plan(used, outputs, catalog, failing), used)
+
+
+def _add_output_plan(for_calls: Plan, for_outputs: Plan, prompt: Prompt) -> Plan:
+    """Returns the plan for all GPUs. for_outputs counts only if it moves at least the same samplers."""
+    samplers = for_calls.loaders.keys() & for_calls.child_prompt.keys()
+    if not for_outputs.targets or not samplers <= for_outputs.child_prompt.keys():
+        obstacle = for_calls.obstacle or ("" if for_calls.targets else for_outputs.obstacle)
+        return dataclasses.replace(for_calls, obstacle=obstacle)
+    if not for_calls.targets:
+        name = graph.describe_node(prompt, next(iter(for_outputs.loaders)))
+        reason = for_calls.obstacle or f"{name} runs only on the GPUs of this PC"
+        obstacles = dataclasses.replace(for_outputs, agent_obstacle=reason, guest_obstacle=reason)
+        return dataclasses.replace(obstacles, output_plan=for_outputs, needs_outputs=True)
+    has_whole_calls = not for_outputs.needs_outputs and for_calls.child_prompt.keys() >= set(for_outputs.targets)
+    return dataclasses.replace(
+        for_calls,
+        key=graph.digest([for_calls.key, for_outputs.key]),
+        output_plan=for_outputs,
+        needs_outputs=bool(for_calls.direct_obstacle) or not has_whole_calls,
+    )
 
 
 def _find_patched_nodes(prompt: Prompt, outputs: list[str], catalog: Catalog) -> set[str]:
@@ -107,346 +88,3 @@ def _find_patched_nodes(prompt: Prompt, outputs: list[str], catalog: Catalog) ->
         return is_merging and not {"MODEL", "CLIP"}.isdisjoint(catalog.classify(name).outputs)
 
     return set(ancestors(enabled, filter(merges_weights, ancestors(enabled, outputs))))
-
-
-def _classify(catalog: Catalog, node: Node) -> NodeClass:
-    kind = catalog.classify(node["class_type"])
-    return kind if kind.is_pure_for is None or kind.is_pure_for(node) else dataclasses.replace(kind, is_pure=False)
-
-
-class _Model(NamedTuple):
-    """A model that a value holds."""
-
-    loader: str
-    type: str
-
-
-class _Planner:
-    def __init__(
-        self,
-        prompt: Prompt,
-        outputs: list[str],
-        catalog: Catalog,
-        mode: Mode,
-        found: dict[str, Move],
-        failing: Container[str],
-        remote: dict[str, dict[str, tuple[str, ...]]],
-        is_direct_only: bool = False,
-    ) -> None:
-        """remote has the result of moves.find_remote_files for each loader that lacks a file, including LoRAs.
-
-        With is_direct_only, the child runs the user's own loaders, so they need no replacement. A loader that another
-        pack has wrapped still stays, because no key covers what that pack does to the weights.
-        """
-        self.is_direct_only = is_direct_only
-        self.remote = remote
-        self.failing = failing
-        self.prompt, self.catalog, self.mode = graph.drop_disabled_branches(prompt), catalog, mode
-        self.moves = {node: move for node, move in found.items() if move.node}
-        if is_direct_only:
-            unwrapped = ((node, move) for node, move in found.items() if not move.is_wrapped)
-            self.moves = {node: dataclasses.replace(move, node=None, name_output=None) for node, move in unwrapped}
-        self.staying = {node: move.obstacle for node, move in found.items() if node not in self.moves}
-        self.classes = {node: _classify(catalog, value) for node, value in prompt.items()}
-        self.order = ancestors(self.prompt, outputs)
-        self.needed = set(ancestors(self.prompt, outputs, self.is_lazy))
-        self.sockets: dict[str, set[int]] = collections.defaultdict(set)  # the used ones, by node
-        self.digests: dict[str, str] = {}
-        self.taken: dict[str, frozenset[_Model]] = {}  # by node: the models in its inputs
-        self.sizes: dict[str, int] = {}  # of the local model files that a node names
-        self.samplers: list[str] = []
-        self.sampled: set[str] = set()
-        self.absent_encoders: set[str] = set()  # loaders
-        self.inputs: dict[str, str] = {}  # nodes whose data ComfyUI must send, with the reason
-        self.blocked: dict[str, str] = {}  # nodes whose outputs a child cannot have, with the reason
-        for node, value in prompt.items():
-            for source, socket in links(value).values():
-                self.sockets[source].add(socket)
-            self.trace(node)
-        for_sampling = (self.prompt[node] for node in ancestors(self.prompt, self.samplers))
-        self.sampling_links = {link for value in for_sampling for link in links(value).values()}
-        for node in self.order:
-            self.place(node)
-
-    def is_lazy(self, node: str) -> bool:
-        return self.classes[node].is_lazy and not graph.find_branch(self.prompt, node)
-
-    def is_on_cluster(self, loader: str) -> bool:
-        return loader in self.moves or self.prompt[loader]["class_type"].startswith(LOADER_PREFIX)
-
-    def is_loader(self, node: str) -> bool:
-        outputs = set(self.classes[node].outputs)
-        only_loads = not self.taken[node] and bool(outputs) and outputs <= WEIGHT_TYPES
-        return only_loads or self.is_on_cluster(node) or node in self.staying or self.sizes[node] > 0
-
-    def type_of(self, node: str, socket: int) -> str:
-        """Nodes with a variable number of outputs declare fewer than they have."""
-        outputs = self.classes[node].outputs
-        return outputs[socket] if socket < len(outputs) else "*"
-
-    def find_models(self, node: str, socket: int) -> frozenset[_Model]:
-        """Returns the models that an output may hold. An unknown type, such as a pipe, may hold all of its node's."""
-        kind, taken = self.type_of(node, socket), self.taken[node]
-        if kind == "CONDITIONING" and any(model.type in CONDITIONING_MODEL_TYPES for model in taken):
-            return frozenset(model for model in taken if model.type in (*CONDITIONING_MODEL_TYPES, "VAE"))
-        if kind in DATA_TYPES or kind in LIGHT_TYPES:
-            return frozenset()
-        if kind in ("CLIP", "VAE"):
-            taken = frozenset(model for model in taken if model.type == kind)
-        elif kind == "MODEL":
-            taken = frozenset(model for model in taken if model.type != "CLIP")
-        is_new = self.is_loader(node) and all(model.type != kind for model in taken)
-        return taken | {_Model(node, kind)} if is_new else taken
-
-    def find_diffusion_loaders(self, node: str) -> frozenset[str]:
-        return frozenset(model.loader for model in self.taken[node] if model.type == "MODEL")
-
-    def trace(self, node: str) -> None:
-        """Records a node's digest, its models and its relation to the samplers."""
-        value, sources, outputs = self.prompt[node], links(self.prompt[node]), set(self.classes[node].outputs)
-        linked = {name: [self.digests[source], socket] for name, (source, socket) in sources.items()}
-        self.digests[node] = graph.digest([value["class_type"], {**value["inputs"], **linked}])
-        self.taken[node] = frozenset().union(*(self.find_models(*link) for link in sources.values()))
-        self.sizes[node] = 0 if self.is_on_cluster(node) else self.catalog.measure_models(value)
-        if self.find_diffusion_loaders(node) and outputs & {"LATENT", "IMAGE"} and not _is_bundle(value, outputs):
-            self.samplers.append(node)
-        if self.samplers[-1:] == [node] or any(source in self.sampled for source, _ in sources.values()):
-            self.sampled.add(node)
-
-    def has_only_data(self, node: str) -> bool:
-        types = {self.type_of(node, socket) for socket in self.sockets[node]}
-        holds_models = any(self.find_models(node, socket) for socket in self.sockets[node])
-        return not holds_models and all(kind in DATA_TYPES or kind == "*" or "MATCHTYPE" in kind for kind in types)
-
-    def place(self, node: str) -> None:
-        """Records whether a node is replaced in the child, and by what."""
-        outputs, name = set(self.classes[node].outputs), graph.describe_node(self.prompt, node)
-        is_local_loader = self.is_loader(node) and not self.is_on_cluster(node) and not self.taken[node]
-        if is_local_loader and outputs == {"CLIP"}:
-            self.absent_encoders.add(node)
-            return
-        can_be_sent = node not in self.sampled and self.has_only_data(node)
-        if can_be_sent and not self.taken[node] and self.prompt[node]["class_type"] in self.failing:
-            kind = self.classes[node]
-            self.classes[node] = dataclasses.replace(kind, obstacle=kind.obstacle or FAILS_IN_CHILD)
-        reason = self.find_own_obstacle(node, is_local_loader)
-        reason = f"{name} {reason}" if reason else self.find_blocked_input(node)
-        local = sorted(model.loader for model in self.taken[node] if not self.is_on_cluster(model.loader))
-        if not reason and can_be_sent and local:
-            # ComfyUI has the model on its GPU already, so it computes the node if it may.
-            encoders = [loader for loader in local if loader in self.absent_encoders]
-            if encoders or all(self.classes[other].is_pure for other in ancestors(self.prompt, [node])):
-                reason = f"{graph.describe_node(self.prompt, (encoders or local)[0])} loads a model in ComfyUI"
-        if reason:
-            (self.inputs if can_be_sent else self.blocked)[node] = reason
-
-    def find_own_obstacle(self, node: str, is_local_loader: bool) -> str:
-        if self.sizes[node] > MAX_OWN_MODEL_BYTES or is_local_loader and "MODEL" in self.classes[node].outputs:
-            return self.staying.get(node) or "loads a model in ComfyUI"
-        if self.moves and node in self.samplers and any(self.find_models(node, socket) for socket in self.sockets[node]):
-            return "passes its model on, so it would sample twice if the other PC were lost"
-        if any((node, socket) in self.sampling_links for socket in self.classes[node].local_sockets):
-            return "has an output that only ComfyUI can read"
-        return "" if node in self.moves else self.classes[node].obstacle
-
-    def find_blocked_input(self, node: str) -> str:
-        """A lazy node may choose another input of the same type."""
-        sources = list(links(self.resolve_constants(node) if node in self.moves else self.prompt[node]).values())
-        others = {self.type_of(*link) for link in sources if link[0] not in self.blocked and self.is_lazy(node)}
-        return next((self.blocked[link[0]] for link in sources if link[0] in self.blocked and self.type_of(*link) not in others), "")
-
-    def is_target(self, node: str) -> bool:
-        if node not in self.sampled or node not in self.needed or node in self.blocked:
-            return False
-        uses_cluster = any(self.is_on_cluster(model.loader) for model in self.taken[node])
-        if uses_cluster and RESULT_TYPES.intersection(self.classes[node].outputs):
-            return True
-        return self.is_lazy(node) and any(other in self.samplers for other in set(ancestors(self.prompt, [node])) - self.needed)
-
-    def make_child_node(self, node: str) -> Node:
-        if node in self.inputs or node in self.blocked:
-            return make_stand_in(INPUT_NODE, reason=self.inputs.get(node) or self.blocked[node])
-        if node in self.absent_encoders:
-            return make_stand_in(ABSENT_ENCODER_NODE, loader=graph.describe_node(self.prompt, node))
-        if self.is_direct_only and node in self.moves:
-            return self.resolve_constants(node)
-        return replace_loader(self.prompt, node, self.moves)
-
-    def find_shareable(self, child_prompt: Prompt) -> dict[str, frozenset[int]]:
-        """Returns the nodes whose outputs ComfyUI may send.
-
-        Another PC encodes a text itself, so that its image does not depend on the prompts that ComfyUI ran before.
-        """
-        computed_there: set[str] = set()
-        for node, value in child_prompt.items():
-            sources = (source for source, _ in links(value).values())
-            if self.mode is Mode.OTHER_PCS and (node in self.moves or not computed_there.isdisjoint(sources)):
-                computed_there.add(node)
-        allowed = (node for node in child_prompt if node not in computed_there or node in self.sampled)
-        used: dict[str, set[int]] = collections.defaultdict(set)
-        for value in child_prompt.values():
-            for source, socket in links(value).values():
-                used[source].add(socket)
-        return {node: frozenset(used[node]) for node in allowed if self.has_only_data(node)}
-
-    def changes_weights(self, node: str) -> bool:
-        """Returns whether a node changes the weights of a diffusion model on the cluster, or loads further ones for it."""
-        outputs = set(self.classes[node].outputs)
-        if "MODEL" in outputs:
-            return bool(self.find_diffusion_loaders(node) and MERGING_CLASSES.search(self.prompt[node]["class_type"]))
-        return self.is_on_cluster(node) and bool(outputs & ADDED_MODEL_TYPES)
-
-    def count_steps(self, sampler: str) -> int:
-        inputs = self.prompt[sampler]["inputs"]
-        schedule = ancestors(self.prompt, [inputs["sigmas"][0]]) if graph.is_link(inputs.get("sigmas")) else [sampler]
-        steps = self.find_number(schedule, "steps", DEFAULT_STEPS)
-        end = min(steps, self.find_number([sampler], "end_at_step", steps))
-        return max(1, int(end - self.find_number([sampler], "start_at_step", 0)))
-
-    def find_number(self, nodes: Iterable[str], name: str, default: float) -> float:
-        return forwards.find_number(self.prompt, nodes, name, default)
-
-    def guess_forwards(self, samplers: Iterable[str]) -> int:
-        """Returns the forwards per step of the sampler that makes the most forwards."""
-        counts = {node: forwards.count_forwards(self.prompt, self.classes, node) for node in samplers}
-        return counts[max(counts, key=lambda node: counts[node] * self.count_steps(node))]
-
-    def describe_sizes(self) -> list[Any]:
-        """Returns the class of each node and the inputs that affect its duration: whole numbers other than counters."""
-        linked = (item for node in self.order for item in links(self.prompt[node]).items())
-        counters = {source for name, (source, _) in linked if COUNTERS.search(name)}
-
-        def describe(node: str) -> list[Any]:
-            inputs = self.prompt[node]["inputs"]
-            sizes = {name: value for name, value in inputs.items() if isinstance(value, int) and not COUNTERS.search(name)}
-            return [self.prompt[node]["class_type"], inputs.get("sampler_name"), node in counters or sizes]
-
-        return list(map(describe, self.order))
-
-    def find_fallback_obstacle(self) -> str:
-        """Names a node that would keep the cluster's model after the loss of a PC, or returns ""."""
-        for node in self.order:
-            name, outputs = graph.describe_node(self.prompt, node), self.classes[node].outputs
-            if any(map(LOOP_TYPE.search, outputs)):
-                return f"{name} begins a loop"
-            if is_chained(self.prompt[node]):
-                return f"{name} takes its model from a latent"
-        return ""
-
-    def list_model_users(self) -> list[str]:
-        """Returns the nodes that get a model of a replaced loader."""
-        return [node for node in self.order if any(model.loader in self.moves for model in self.taken[node])]
-
-    def find_unknown_node(self) -> str:
-        unknown = (node for node in self.list_model_users() if not self.classes[node].leaves_models_unchanged)
-        return next((graph.describe_node(self.prompt, node) for node in unknown), "")
-
-    def may_compute(self, node: str) -> bool:
-        """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
-        kinds = {self.type_of(node, socket) for socket in self.sockets[node]}
-        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or bool(kinds & ENCODING_TYPES)
-        return has_data or "MODEL" in kinds and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
-
-    def resolve_constants(self, node: str) -> Node:
-        """Returns a loader with links only to computed values. It omits those that only place memory."""
-        inputs = {}
-        for name, given in self.prompt[node]["inputs"].items():
-            if (value := graph.read_constant(self.prompt, node, name)) is not None:
-                inputs[name] = value
-            elif graph.is_link(given) and not settings.places_memory(name):
-                inputs[name] = given
-        return make_stand_in(self.prompt[node]["class_type"], **inputs)
-
-    def explain_loaders(self, nodes: Iterable[str]) -> str:
-        """Returns a clause on the first of some loaders that the agent cannot replace, or ""."""
-        obstacles = ((node, self.moves[node].obstacle) for node in nodes)
-        return next((f"{graph.describe_node(self.prompt, node)} {clause}" for node, clause in obstacles if clause), "")
-
-    def find_direct_obstacle(self, child_prompt: Prompt, inputs: dict[str, str]) -> str:
-        """Returns a clause on why a child cannot run a job with the user's loaders, or "".
-
-        Run on must repeat that job's image, and could not start it before ComfyUI has computed its inputs.
-        """
-        if node := find_cluster_node({node: self.prompt[node] for node in child_prompt}):
-            return f"{graph.describe_node(self.prompt, node)} uses the cluster"
-        for node in child_prompt:
-            for file, pcs in self.remote.get(node, {}).items():
-                return f"{file} is only on {' and '.join(pcs)}"
-            if node in self.moves and self.classes[node].obstacle:
-                return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
-        return next(iter(inputs.values()), "")
-
-    def plan(self) -> Plan:
-        samplers = [node for node in self.samplers if node in self.order]
-        obstacle = next((self.blocked[node] for node in samplers if node in self.blocked and node in self.needed), "")
-        loaders = {node: frozenset(filter(self.is_on_cluster, self.find_diffusion_loaders(node))) for node in samplers}
-        loaders = {node: found for node, found in loaders.items() if found}
-        if not loaders:
-            return Plan(obstacle=obstacle if self.mode is not Mode.EXPLICIT else "", staying=self.staying)
-        diffusion = sorted(frozenset().union(*loaders.values()))
-        targets = list(filter(self.is_target, self.order))
-        if pinned := [loader for loader in diffusion if self.prompt[loader]["inputs"].get("run_on")]:
-            targets, obstacle = [], f"{graph.describe_node(self.prompt, pinned[0])} chooses a PC in run_on"
-        if self.moves and (reason := self.find_fallback_obstacle()):
-            targets, obstacle = [], f"{reason}, which cannot return to ComfyUI's models"
-        nodes = {node: self.make_child_node(node) for node in self.order}
-        child_prompt = {node: nodes[node] for node in ancestors(nodes, targets)}
-        loaders = {node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked} or loaders
-        files = frozenset(self.digests[loader] for loader in diffusion)
-        conditions = max(forwards.count_conditions(self.prompt, node) for node in loaders)
-        remote_loaders = [node for node in self.order if node in self.moves and node in self.remote]
-        outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
-        unused = ((node, socket) for node in self.sampled for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node])
-        inputs = {node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs}
-        users_loaders = {node: self.resolve_constants(node) for node in child_prompt if node in self.moves}
-        shareable = self.find_shareable(child_prompt)
-        division = guests.divide({**child_prompt, **users_loaders}, targets, self.classes, users_loaders, shareable)
-        with_local_files = [node for node in users_loaders if self.moves[node].needs_local_file]
-        return Plan(
-            mode=self.mode,
-            digests=self.digests,
-            classes=self.classes,
-            objects=frozenset(link for link in outputs if self.find_models(*link)),
-            unused_objects=frozenset(link for link in unused if self.find_models(*link)),
-            sampled=frozenset(self.sampled),
-            moves=self.moves,
-            loaders=loaders,
-            files=files,
-            weights=frozenset(self.digests[node] for node in self.order if self.changes_weights(node)),
-            shape=graph.digest([sorted(files), conditions, self.describe_sizes()]),
-            steps=sum(map(self.count_steps, loaders)),
-            forwards_per_step=self.guess_forwards(loaders),
-            steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
-            has_one_class=any(self.prompt[loader]["inputs"].get("numerics") == "one" for loader in diffusion),
-            child_prompt=child_prompt,
-            targets=tuple(targets),
-            shareable=shareable,
-            inputs=inputs,
-            own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
-            key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt], *self.remote]),
-            obstacle=obstacle,
-            unknown_node=self.find_unknown_node(),
-            computing=frozenset(filter(self.may_compute, set(self.list_model_users()) - self.sampled)),
-            users_loaders=users_loaders,
-            direct_obstacle=self.find_direct_obstacle(child_prompt, inputs),
-            guest_inputs=division.inputs,
-            guest_obstacle=self.explain_loaders(with_local_files) or division.obstacle,
-            agent_obstacle=self.explain_loaders(node for node in (*diffusion, *self.moves) if node in self.moves),
-            remote_files={file: pcs for node in remote_loaders for file, pcs in self.remote[node].items()},
-            remote_loaders=frozenset(remote_loaders),
-            staying=self.staying,
-        )
-
-
-def _is_bundle(node: Node, outputs: set[str]) -> bool:
-    """Returns whether a node with a sampler's types only packs or unpacks a pipe.
-
-    A pipe may carry a seed, as rgthree's Context does. Unlike a sampler, that node has no setting of its own.
-    """
-    passes_numbers = "INT" in outputs and all(map(graph.is_link, node["inputs"].values()))
-    sampling_inputs = "sigmas" if passes_numbers else "steps|seed|sigmas"
-    return "MODEL" in outputs and not any(re.search(sampling_inputs, name) for name in node["inputs"])
-
-
-def _enables_parallel_steps(node: Node) -> bool:
-    return node["class_type"] in PARALLEL_STEPS and bool(node["inputs"].get("enabled", True))

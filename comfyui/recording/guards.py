@@ -123,7 +123,7 @@ def identify_function(frame: types.FrameType) -> Function | None:
     if _is_stateless(module):
         return None
     is_generated = code.co_filename == "<string>" and code.co_name == "__init__"  # of a dataclass
-    is_known = is_generated or provenance._find_origin(code.co_filename) != provenance.PACK
+    is_known = is_generated or provenance.find_file_origin(code.co_filename) != provenance.PACK
     is_imported = getattr(sys.modules.get(module), "__dict__", None) is frame.f_globals
     if is_known and is_imported and module.startswith(("comfy.", "torch.")):
         return Function(code, module)

@@ -11,7 +11,7 @@ from comfyui.prompts.plan import Mode, NodeClass
 
 
 def pure(*outputs, **fields):
-    return NodeClass(outputs, is_pure=True, leaves_models_unchanged=True, is_for_guests=True, **fields)
+    return NodeClass(outputs, is_pure=True, leaves_models_unchanged=True, is_for_guests=True, is_builtin=True, **fields)
 
 
 CLASSES = {
@@ -35,7 +35,7 @@ CLASSES = {
     "PrimitiveBoolean": pure("BOOLEAN"),
     "PrimitiveInt": pure("INT"),
     "PreviewAny": pure("STRING", is_output=True),
-    "TextGenerate": pure("STRING", obstacle="generates text"),
+    "TextGenerate": pure("STRING", needs_own_weights=True),
     "KSampler": pure("LATENT"),
     "VAEDecode": pure("IMAGE"),
     "VAEEncode": pure("LATENT"),

@@ -38,15 +38,29 @@ class Result(TypedDict):
     report: dict[str, Any]  # For the line below a sampler.
 
 
-def _list_generators() -> dict[str, Any]:
+def list_generators() -> dict[str, Any]:
     """Returns the modules of PyTorch that have the global generators of the CPU and of ComfyUI's GPU."""
     kind = comfy.model_management.get_torch_device().type
     module = getattr(torch, kind, None)
     return {"cpu": torch, **({kind: module} if hasattr(module, "get_rng_state") else {})}
 
 
-def _read_generators() -> dict[str, torch.Tensor]:
-    return {name: module.get_rng_state() for name, module in _list_generators().items()}
+def read_generators() -> dict[str, torch.Tensor]:
+    return {name: module.get_rng_state() for name, module in list_generators().items()}
+
+
+def follow_steps(call: Call, on_step: OnStep) -> Call:
+    """Returns a sampling that calls on_step after its own callback, if it has one."""
+    arguments = keys.bind(call)
+    callback = arguments.arguments["callback"]
+
+    def call_both(*step: Any) -> Any:
+        returned = callback(*step)
+        on_step(step)
+        return returned
+
+    arguments.arguments["callback"] = callback and call_both
+    return call._replace(args=arguments.args, kwargs=arguments.kwargs)
 
 
 def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tuple[Any, Result]:
@@ -57,19 +71,15 @@ def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tupl
         arguments = keys.bind(call)
         for name in keys.ROUNDED_ARGUMENTS:
             rounded[name] = [part.to("cpu", copy=True) for part in keys.list_parts(arguments.arguments[name])]
-        callback = arguments.arguments["callback"]
 
-        def keep_step(*step: Any) -> Any:
+        def keep_step(step: Sequence[Any]) -> None:
             last_step[:] = step
-            returned = callback(*step)
             on_step(step)
-            return returned
 
-        arguments.arguments["callback"] = callback and keep_step
-        call = call._replace(args=arguments.args, kwargs=arguments.kwargs)
-    before = _read_generators()
+        call = follow_steps(call, keep_step)
+    before = read_generators()
     value = call.run()
-    after = _read_generators()
+    after = read_generators()
     used = {name: [before[name], after[name]] for name in before if not torch.equal(before[name], after[name])}
     return value, {
         "value": _pack(call, value),
@@ -104,7 +114,7 @@ def find_other_data(call: Call, result: Result) -> str:
         others = result["rounded"][name]
         if len(parts) != len(others) or not all(_is_close(name, own.cpu(), other) for own, other in zip(parts, others)):
             return DIFFERENCES[name]
-    states = _read_generators() if result["generators"] else {}
+    states = read_generators() if result["generators"] else {}
     for name, (before, _) in result["generators"].items():
         if name not in states or not torch.equal(states[name], before):
             return "other random numbers"
@@ -121,7 +131,7 @@ def _is_close(name: str, own: torch.Tensor, other: torch.Tensor) -> bool:
 def apply(call: Call, result: Result) -> None:
     """Advances the random generators and calls the sampler's callback, as the skipped call would have done."""
     for name, (_, after) in result["generators"].items():
-        _list_generators()[name].set_rng_state(after)
+        list_generators()[name].set_rng_state(after)
     if result["last_step"] and (callback := keys.bind(call).arguments["callback"]):
         callback(*result["last_step"])
 

@@ -77,25 +77,34 @@ class DirectCalls:
         return call_unless_fallback
 
     @contextlib.contextmanager
-    def running(self, method: str = "", traced_options: str = "") -> Iterator[None]:
-        """Surrounds a call. Raises an error if its result must not be used, even if the call has succeeded.
-
-        traced_options is that field of the call's key.
-        """
+    def calling(self, method: str, traced_options: str = "") -> Iterator[None]:
+        """Surrounds a call. traced_options describes the options of a compiled model, and is otherwise empty."""
         if traced_options and traced_options != self._traced_options:
             torch.compiler.reset()
             self._traced_options = traced_options
-        errors = _KernelErrors()
-        logging.getLogger().addHandler(errors)
+        self._noise.begin_call()
         self._forbids_tiles = method in UNTILED_METHODS
         try:
-            with self._noise.supplying():
+            yield
+        finally:
+            self._forbids_tiles = False
+
+    @contextlib.contextmanager
+    def running(self, method: str = "", traced_options: str = "", has_same_noise: bool = False) -> Iterator[None]:
+        """Surrounds a call or a node. Raises an error if its result must not be used, even if it has succeeded.
+
+        has_same_noise tells that this GPU draws the random numbers of ComfyUI's by itself.
+        """
+        errors = _KernelErrors()
+        logging.getLogger().addHandler(errors)
+        noise = contextlib.nullcontext() if has_same_noise else self._noise.supplying()
+        try:
+            with self.calling(method, traced_options), noise:
                 yield
         except Exception:
             self._check_denial()
             raise
         finally:
-            self._forbids_tiles = False
             logging.getLogger().removeHandler(errors)
         self._check_denial()
         if errors.first:

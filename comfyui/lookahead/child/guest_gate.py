@@ -69,6 +69,8 @@ class Gate:
             "saving": [],
             "unexpandable": list(prompt),
             "caches_calls": job["caches_calls"],
+            "adoptable": None,
+            "gpu_model": "",
             "expects_replay": False,
             "returned": job["returned"],
             "direct_children": 0,  # A prompt of the owner's ComfyUI ends this process.

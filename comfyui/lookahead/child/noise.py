@@ -89,6 +89,10 @@ class NoiseSupply:
             self._states = {}
             self._asking = set()
 
+    def begin_call(self) -> None:
+        """MAX_GENERATORS applies to each call of a node, because an upscaler samples once for each tile."""
+        self._asking = set()
+
     def _check_before(self, seed: Callable[[int], Any]) -> Callable[[int], Any]:
         """A new seed would hide an unknown draw."""
 

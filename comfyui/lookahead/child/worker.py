@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import logging
 import os
@@ -32,12 +33,15 @@ from ..calls import interception
 from ..core import failures
 from ..driver import files, job_errors, memory, readiness_job, remote_loras, sources, survey, weight_copies
 from ..executor import user_prompt
+from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
 from . import stand_ins
 from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
 from .guest_gate import Gate
+from .node_watch import NodeWatch
 from .noise import NoiseSupply
+from .output_recorder import MustStay, OutputRecorder
 from .pipe_client import Naming, PipeClient, Questions
 from .sender import Sender
 from .start_ups import StartUps
@@ -64,6 +68,7 @@ class Worker:
         self._epoch = ""
         self._inputs: dict[str, list[Any]] = {}  # the parent's outputs for the job, by the digest of their content
         self._node = ""  # the running one
+        self._stepped_node = ""  # the latest one of this job that has reported a step
         self._failed_node = ""
         self._failure: messages.JobFailure | None = None
         self._gpu_bytes = 0  # the cap of this job so far
@@ -93,6 +98,13 @@ class Worker:
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         recorder = CallRecorder(call_keys, self.report, direct, self._sender.defer if is_guest else None)
         self._steps = recorder.steps
+        self._output_recorder: OutputRecorder | None = None
+        if direct is not None and not is_guest:
+            tracer = Tracer(files.identify)
+            tracer.install()
+            watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]])
+            self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report)
+        self._outputs: OutputRecorder | None = None  # It is set if the job returns node outputs.
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
         self._wrap_nodes(naming, recorder)
@@ -112,8 +124,18 @@ class Worker:
             self._raise_cap(memory.count_gpu_bytes(self._job["own_model_bytes"], input_data_all))
             try:
                 final = naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext()
-                with recorder.running_node(self._job, unique_id), final:
-                    result = await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+                compute = functools.partial(original, prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+                if self._outputs is None:
+                    with recorder.running_node(self._job, unique_id), final:
+                        result = await compute()
+                else:
+                    with final:
+                        result = await self._outputs.run_node(unique_id, type(obj), input_data_all, compute)
+                    if self._stepped_node != unique_id:  # A node without a progress bar counts as one step.
+                        self._on_progress(1, 1, None)
+            except MustStay as error:
+                self._refuse(self._node, str(error))
+                raise
             except Exception as error:
                 self._check_denial()
                 if not isinstance(error, comfy.model_management.InterruptProcessingException):
@@ -176,7 +198,9 @@ class Worker:
                 continue
             job = admitted
             self._report_usage(is_working=True)
-            if job["epoch"] != self._epoch:
+            self._outputs = None if job["adoptable"] is None else self._output_recorder
+            has_stale_models = self._outputs is not None and self._outputs.models.begin_job(job["original"], job["prompt"])
+            if job["epoch"] != self._epoch or has_stale_models:
                 self._unload()
             self._pinned_limit.share(job["direct_children"])
             self._copy_limit.set_growth(job["copy_growth_bytes"])
@@ -186,6 +210,7 @@ class Worker:
             if self._client is not None:
                 self._client.job_id = job["id"]
             self._node = ""
+            self._stepped_node = ""
             self._failure = None
             self._gpu_bytes = 0
             self._has_listed_parts = False
@@ -214,6 +239,8 @@ class Worker:
     def _unload(self) -> None:
         """Does what ComfyUI does for POST /free."""
         self._executor.reset()
+        if self._output_recorder is not None:
+            self._output_recorder.forget()
         if self._is_direct:
             comfy.model_management.free_memory(sharing.ALL, comfy.model_management.get_torch_device())
             gc.collect()
@@ -309,8 +336,11 @@ class Worker:
         comfy.model_management.soft_empty_cache()
 
     def _on_event(self, event: str, data: Any, sid: Any = None) -> None:
+        if self._outputs is not None:
+            self._outputs.watch.note_message(event)
         if self._job_id and event == "execution_cached":
-            self.report({"type": "active", "id": self._job_id, "passed": list(data["nodes"])})
+            cached = self._outputs.begin_job(self._job, self._executor.caches.outputs) if self._outputs else data["nodes"]
+            self.report({"type": "active", "id": self._job_id, "passed": list(cached)})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()
             self._node = str(data.get("display_node")) if data["node"] not in self._job["prompt"] else data["node"]
@@ -326,4 +356,5 @@ class Worker:
             for target in survey.find_parts(self._job["prompt"], self._executor.caches.outputs):
                 threading.Thread(target=replicas.list_replicas, args=(target,), kwargs={"refresh": True}, daemon=True).start()
         self._report_usage(is_working=True)
+        self._stepped_node = self._node
         self.report({"type": "progress", "id": self._job_id, "node": self._node, "value": value, "total": total})

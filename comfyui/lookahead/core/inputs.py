@@ -29,7 +29,7 @@ def list_needed_soon(state: State) -> list[Queued]:
     if not deadline:  # Nothing is measured yet.
         items += list(filter(state.is_eligible, state.window))[: len(idle)]
     computed = set(state.latest.plan.digests.values() if state.latest else ())  # A later prompt may add to these.
-    lacking = (item for item in items if item.cut(state.held).missing)
+    lacking = (item for item in items if state.needs_early_inputs(item.plan) and item.cut(state.held).missing)
     return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]
 
 
@@ -58,7 +58,7 @@ def give_up_impossible(state: State) -> None:
     earlier = set(state.latest.plan.digests.values() if state.latest else ())
     waiting = state.list_waiting()
     for item in state.window:
-        if item in waiting and state.is_eligible(item):
+        if item in waiting and state.is_eligible(item) and state.needs_early_inputs(item.plan):
             for node, reason in item.list_impossible_inputs(state.held, earlier):
                 give_up(state, item, node, reason)
         earlier.update(item.plan.digests.values())

@@ -71,6 +71,7 @@ class Job:
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
     is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
     is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
+    returns_outputs: bool = False  # It is direct, and ComfyUI takes node outputs from it instead of whole calls.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
@@ -87,6 +88,11 @@ class Job:
     @property
     def plan(self) -> Plan:
         return self.item.plan
+
+    @property
+    def own_plan(self) -> Plan:
+        """The plan from which its cut was made."""
+        return self.plan.output_plan if self.returns_outputs and self.plan.output_plan else self.plan
 
     @property
     def is_done(self) -> bool:

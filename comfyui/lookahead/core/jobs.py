@@ -31,8 +31,9 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     job.is_direct = gpu in state.pool.direct_gpus
     job.is_guest = gpu in state.pool.guest_gpus
     job.device = chosen.device if chosen else ""
+    job.returns_outputs = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
     if job.is_direct:
-        job.cut = cut.with_loaders(item.plan.users_loaders)
+        job.cut = cut if job.returns_outputs else cut.with_loaders(item.plan.users_loaders)
     else:
         job.replay_reason = state.replays.find_reason(item.plan)
     return job
@@ -55,7 +56,7 @@ def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, 
     if is_repeated and purpose is not Purpose.ROUTED:  # A repetition must sample again.
         results = {plan.digests[node] for node in plan.sampled}
         held = {digest: outputs for digest, outputs in held.items() if digest not in results}
-    cut = item.cut(held)
+    cut = state.cut_job(item, gpu, held)
     if cut.missing:
         return
     job = create(state, item, cut, gpu, purpose, reason)
@@ -83,8 +84,8 @@ def require_replay(state: State, plan: Plan, reason: str) -> None:
     state.replays.require(plan, reason)
     for job in [job for job in state.jobs.values() if job.plan.structure == plan.structure]:
         job.replay_reason = job.replay_reason or reason
-        if job.is_direct:  # It has no answers to single forwards.
-            _withdraw(state, job, f"only the agent can compute it, because of {reason}")
+        if job.is_direct and not job.returns_outputs:  # It has no answers to single forwards.
+            _withdraw(state, job, f"its calls have no keys, because of {reason}")
 
 
 def _withdraw(state: State, job: Job, reason: str) -> None:
@@ -131,9 +132,16 @@ def distrust_guest(state: State, job: Job, reason: str) -> None:
             fail_direct(state, other, f"of {reason}")
 
 
+def _has_failed_in_pack(job: Job) -> bool:
+    """Returns whether a job with node outputs has failed in a pack's node, which a plan without that node avoids."""
+    kind = job.plan.classes.get(job.failed_node)
+    is_node_failure = job.failure is not None and job.failure.stage == failures.NODE
+    return job.returns_outputs and is_node_failure and kind is not None and not kind.is_builtin
+
+
 def could_agent_succeed(job: Job) -> bool:
     """Returns whether a direct job has failed, other than in a node that uses no model and so fails in any child."""
-    if not job.is_direct or job.failure is None:
+    if not job.is_direct or job.failure is None or _has_failed_in_pack(job):
         return False
     if job.is_guest and not job.has_failed_here:  # Any node may fail only on that PC.
         return job.failure.stage not in failures.OUTAGE_STAGES
@@ -202,14 +210,17 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
     Such a node may read something that only ComfyUI's process has, such as an upload. The next prompt has another one.
     """
     node = job.failed_node
-    if job.failure is None or job.failure.stage != failures.NODE or not job.plan.is_data_node(node):
+    is_avoidable = job.plan.is_data_node(node) or _has_failed_in_pack(job)
+    if job.failure is None or job.failure.stage != failures.NODE or not is_avoidable:
         return False
     name = job.item.prompt[node]["class_type"]
     state.backoffs.count(Scope(Attempt.DATA_NODE, work=job.plan.digests[node]), name)
     state.outdate_plans(includes_latest=True)
     if not job.has_sampled:
+        is_input = job.plan.is_data_node(node)
+        effect = f"ComfyUI runs {name} for the other GPUs" if is_input else f"ComfyUI runs {name} itself"
         state.failures.keep(state.now, job.gpu, job.failure)
-        state.notes.report(f"ComfyUI runs {name} for the other GPUs from now on, because {job.error}")
+        state.notes.report(f"{effect} from now on, because {job.error}")
     return True
 
 

@@ -36,8 +36,10 @@ class Notes:
     def end_queue(self) -> None:
         self._logged.clear()
 
-    def report_miss(self, job: Job) -> None:
-        self.report(f"a prompt was sampled again, because it differed from its job on {job.gpu}: {_name_suspects(job)}")
+    def report_miss(self, job: Job, reason: str) -> None:
+        """reason completes "because of". It is empty if the difference is unknown."""
+        cause = f"of {reason}" if reason else f"it differed from its job on {job.gpu}: {_name_suspects(job)}"
+        self.report(f"a prompt was sampled again, because {cause}")
 
 
 def _name_suspects(job: Job) -> str:

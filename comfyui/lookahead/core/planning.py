@@ -95,7 +95,9 @@ def _choose_interval(state: State) -> float | None:
 
 def _report_obstacle(state: State) -> None:
     has_spare = state.candidates.spare_count > 0
-    obstructed = [item.plan for item in state.list_waiting() if item.plan.obstacle]
+    gpu = next(iter(state.household.others), "")
+    plans = (state.find_output_plan(item.plan, gpu) or item.plan for item in state.list_waiting())
+    obstructed = [plan for plan in plans if plan.obstacle]
     skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
     untaken = next(filter(None, (state.explain_no_taker(item.plan) for item in state.list_waiting())), "")
     if untaken and has_spare:

@@ -71,12 +71,7 @@ class Queued:
 
     def cut(self, held: Mapping[str, Held]) -> Cut:
         """Returns the nodes of its job. The result is memoised, because each tick asks for every prompt."""
-
-        def is_held(node: str) -> bool:
-            entry = held.get(self.plan.digests[node])
-            return entry is not None and entry.sockets is not None and self.plan.shareable[node] <= entry.sockets
-
-        held_nodes = set(filter(is_held, self.plan.shareable))
+        held_nodes = list_held(self.plan, held)
         key = (held_nodes, set(self.unavailable))
         if self._cut is None or self._cut_key != key:
             self._cut = self.plan.cut(held_nodes.__contains__, self.unavailable)
@@ -134,6 +129,7 @@ class Running:
     chosen_since: float = 0.0
     has_had_chosen_job: bool = False
     chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.
+    miss_reason: str = ""  # It completes "because of", if a job with node outputs has differed from this prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
@@ -141,6 +137,12 @@ class Running:
     has_declined_job: bool = False
     waited_seconds: float = 0.0  # For answers that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
+
+
+def list_held(plan: Plan, held: Mapping[str, Held]) -> set[str]:
+    """Returns the nodes of a plan whose outputs ComfyUI can send."""
+    entries = ((node, held.get(plan.digests[node])) for node in plan.shareable)
+    return {node for node, entry in entries if entry and entry.sockets is not None and plan.shareable[node] <= entry.sockets}
 
 
 def is_check(extra_data: dict[str, Any]) -> bool:

@@ -35,7 +35,7 @@ def decide_turn(state: State, running: Running) -> Decision:
         return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, route.reason, job)
     if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
         return Decision(Choice.COMPUTE, route.reason)
-    cut = running.item.cut(state.held)
+    cut = state.cut_job(running.item, route.gpu, state.held)
     if cut.missing:
         return route_events.give_up(state, running, "its job would need data that only ComfyUI can compute")
     if not cut.targets:

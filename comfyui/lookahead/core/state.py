@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping
 
-from ...prompts.plan import Mode, Plan
+from ...prompts.plan import Cut, Mode, Plan
 from . import backoffs, failures, options, pins, schedule
 from .actions import Outbox, ReserveMemory
 from .backoffs import Attempt, Backoffs, Scope
@@ -23,7 +23,7 @@ from .origins import Origins
 from .pace import Loaded
 from .pool import Pool
 from .proofs import Proofs
-from .queued import Held, Queued, Running
+from .queued import Held, Queued, Running, list_held
 from .records import Records
 from .replays import Replays
 from .routes import Cause, Engine, Pin
@@ -62,6 +62,7 @@ class State:
         self.preview: Queued | None = None  # The same, even if it cannot. The tab shows its route.
         self.has_same_weights = True  # See reasons.Conditions.
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
+        self.unkeyed_files: set[str] = set()  # The Plan.files of the cached models that an unknown node has received.
         self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
         self.held: dict[str, Held] = {}  # By the digest of the node. It is replaced, and never changed.
 
@@ -210,7 +211,8 @@ class State:
     def needs_key_probe(self, item: Queued) -> bool:
         """Returns whether ComfyUI should test that the calls of a prompt, which it computes itself, have keys."""
         is_new = self.running is not None and self.running.is_new_workflow
-        return is_new and self.is_eligible(item) and not self.replays.find_reason(item.plan)
+        has_calls = not (item.plan.needs_outputs and item.plan.agent_obstacle)
+        return is_new and has_calls and self.is_eligible(item) and not self.replays.find_reason(item.plan)
 
     def has_inputs(self, item: Queued) -> bool:
         """Returns False while ComfyUI has yet to compute data that a job needs, or would compute a second time."""
@@ -220,7 +222,7 @@ class State:
             pending = {plan.digests[node] for node in plan.shareable} - running.offered
             if not pending.isdisjoint(item.plan.digests[node] for node in item.plan.list_costly()):
                 return False
-        return not item.plan.inputs or not item.cut(self.held).missing
+        return not self.needs_early_inputs(item.plan) or not item.cut(self.held).missing
 
     # The following methods are about GPUs.
 
@@ -279,6 +281,8 @@ class State:
             return NO_DIRECT_JOBS if self.settings.samples_ahead else "nothing is sampled ahead"
         if plan is None:
             return self.explain_direct_backoff(None, gpu)
+        if plan.output_plan is not None and not listed.accepts_guests:
+            return self.explain_direct_backoff(plan, gpu)
         if cause := self.replays.find_reason(plan):
             return f"of {cause}"
         guest_obstacle = plan.guest_obstacle if listed.accepts_guests else ""
@@ -291,6 +295,21 @@ class State:
 
     def is_direct(self, plan: Plan | None, gpu: str) -> bool:
         return not self.explain_agent(plan, gpu)
+
+    def find_output_plan(self, plan: Plan, gpu: str) -> Plan | None:
+        """Returns the plan of a GPU's job if that job returns node outputs, because whole calls do not suffice."""
+        lacks_keys = not plan.files.isdisjoint(self.unkeyed_files) or self.replays.find_reason(plan)
+        listed = self.household.find(gpu) if plan.needs_outputs or lacks_keys else None
+        return plan.output_plan if listed and not listed.accepts_guests and self.is_direct(plan, gpu) else None
+
+    def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
+        plan = self.find_output_plan(item.plan, gpu)
+        return plan.cut(list_held(plan, held).__contains__) if plan else item.cut(held)
+
+    def needs_early_inputs(self, plan: Plan) -> bool:
+        """Returns whether ComfyUI must compute data for some GPU's job. A job with node outputs needs none."""
+        others = self.household.others
+        return bool(plan.inputs) and not (others and all(self.find_output_plan(plan, gpu) for gpu in others))
 
     def may_take(self, plan: Plan, gpu: str) -> bool:
         """Returns whether a GPU's present owner is the one that computes a plan there, and may try it."""

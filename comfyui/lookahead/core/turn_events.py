@@ -35,6 +35,7 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     """Forgets the data that ComfyUI has dropped with its cache. The children do the same, unless prompts need them."""
     state.held = {}
     state.own_models = Loaded()
+    state.unkeyed_files = set()
     state.workflows.reset()
     state.origins.cached = {}
     state.routing.loaded = {}
@@ -82,6 +83,8 @@ def _set_latest(state: State, item: Queued) -> None:
         state.workflows.leave()
     else:
         state.workflows.select(item.plan)
+    if item.plan.unknown_node:
+        state.unkeyed_files |= item.plan.files
     state.latest = item
 
 
@@ -176,10 +179,14 @@ def decide_after_miss(state: State, running: Running, event: events.ForwardDiffe
 
 def note_missed_call(state: State, running: Running, event: events.CallMissed) -> None:
     plan = running.item.plan
+    if running.job is not None and running.job.returns_outputs:
+        running.miss_reason = event.reason
     if event.has_other_data and not state.replays.count_wrong_inputs(plan):
         return
     if running.job is not None and running.job.is_guest:
         jobs.distrust_guest(state, running.job, event.reason)
+    elif running.job is not None and running.job.returns_outputs:
+        jobs.fail_direct(state, running.job, f"of {event.reason}")
     else:
         jobs.require_replay(state, plan, event.reason)
 
@@ -192,7 +199,7 @@ def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> N
     if event.is_wrong:
         state.epoch += 1  # The child may have cached a file that was replaced.
         state.backoffs.count(backoffs.identify_prediction(job.plan), "a job has differed from its prompt")
-        state.notes.report_miss(job)
+        state.notes.report_miss(job, running.miss_reason)
         jobs.drop_kind(state, job.plan.kind, "a job of its workflow has differed from its prompt")
     jobs.give_up(state, job, "its prompt does not wait for it")
     choices.reserve_home(state)

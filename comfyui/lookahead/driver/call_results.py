@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The whole calls of one job. Their results are stored in parts, beside the answers to its forwards."""
+"""The whole calls or the node outputs of one job. They are stored in parts, beside the answers to its forwards."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ class CallResults:
         self._answers = answers
         self._calls: dict[tuple[str, int], JobCall] = {}  # By node and number.
         self._passed: set[str] = set()
+        self._progress: dict[str, tuple[int, int]] = {}  # By node.
         self._sizes: dict[str, list[int]] = {}  # Of the parts of each result, by its name.
         self._complete: set[str] = set()
         self._assembled: dict[str, concurrent.futures.Future[Callable[[Any], Any]]] = {}  # By name.
@@ -52,6 +53,17 @@ class CallResults:
         if self._steps and (step := self._steps.pop())[:2] == (node, number):
             return step[2]
         return b""
+
+    def note_progress(self, message: messages.Progress) -> None:
+        self._progress[message["node"]] = (int(message["value"]), int(message["total"]))
+
+    def read_progress(self, node: str) -> tuple[int, int]:
+        """Returns the finished steps of a node, and all its steps."""
+        return self._progress.get(node, (0, 0))
+
+    def is_left_out(self, node: str) -> bool:
+        """Returns whether a job with node outputs has passed a node without sending them."""
+        return node in self._passed and ((call := self.find_call(node, 0)) is None or call.end is None)
 
     def note_passed(self, nodes: list[str]) -> None:
         self._passed.update(nodes)

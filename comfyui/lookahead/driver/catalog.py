@@ -18,7 +18,7 @@ from ...endpoint import state as endpoint_state
 from ...prompts.moves import Host
 from ...prompts.plan import NodeClass
 from ..calls import reviews
-from ..core.options import Imports, Permissions
+from ..core.options import LIST_FILE, Imports, Permissions
 from ..protocol import guest, messages
 from . import data_nodes, files, loader_host
 
@@ -30,6 +30,7 @@ OBSTACLES = {
     "SamplerARVideo": "keeps its state on the agents",  # two such samplings would evict each other's caches
 }
 TEXT_GENERATOR = "TextGenerate"
+EXCLUSION_MARK = "!"  # It begins a line of LIST_FILE whose class or pack runs only in ComfyUI.
 # Files of comfy_extras whose nodes train, or use the browser or the GPU outside ComfyUI's model management.
 IMPURE_MODULES = {"nodes_glsl.py", "nodes_load_3d.py", "nodes_multigpu.py", "nodes_train.py", "nodes_webcam.py"}
 IMPURE_FLAGS = ("OUTPUT_NODE", "HAS_INTERMEDIATE_OUTPUT", "NOT_IDEMPOTENT")
@@ -124,6 +125,8 @@ class Catalog:
                 is_pure=self._is_pure(name, cls),
                 leaves_models_unchanged=reviews.is_known_node(name, cls),
                 is_for_guests=name in guest.read_node_classes(),
+                is_builtin=find_class_pack(cls) in ("", self._own_pack),
+                needs_own_weights=name.startswith(TEXT_GENERATOR),
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
                 is_lazy=overrides(cls, "check_lazy_status"),
                 may_change=overrides(cls, "IS_CHANGED") or overrides(cls, "fingerprint_inputs") or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),
@@ -141,8 +144,8 @@ class Catalog:
         pack = find_class_pack(cls)
         if forbidden := _find_prohibition(name, cls):
             return forbidden
-        if name.startswith(TEXT_GENERATOR):
-            return "generates text, which only ComfyUI does"
+        if not self.permissions.listed.isdisjoint(EXCLUSION_MARK + each.lower() for each in (name, pack) if each):
+            return f"is excluded in {LIST_FILE}"
         if name in data_nodes.OBSTACLES:
             return data_nodes.OBSTACLES[name]
         if pack in self.imports.failed:

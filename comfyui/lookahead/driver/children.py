@@ -140,6 +140,8 @@ class Children:
         elif message["type"] == "discarded":
             self._post(events.ResultDiscarded(message["id"], message["reason"]))
         elif message["type"] == "progress":
+            if (data := self._jobs.get(message["id"])) and data.calls is not None:
+                data.calls.note_progress(message)
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
         elif message["type"] == "computed":
             self._post(events.JobComputed(message["id"]))

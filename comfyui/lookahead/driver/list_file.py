@@ -19,4 +19,4 @@ def list_unknown_entries(listed: frozenset[str]) -> list[str]:
         return []
     known = {*nodes.NODE_CLASS_MAPPINGS, *map(catalog.name_pack, catalog.list_packs())}
     known.update(map(catalog.find_class_pack, list(nodes.NODE_CLASS_MAPPINGS.values())))
-    return sorted(listed - {name.lower() for name in known})
+    return sorted(listed - {mark + name.lower() for name in known for mark in ("", catalog.EXCLUSION_MARK)})

@@ -95,6 +95,15 @@ def measure_available_ram() -> int:
     return int(min(psutil.virtual_memory().available, commit_limit.read_free_bytes()))
 
 
+def identify_gpu_model() -> str:
+    """Returns a text that is equal for GPUs that draw the same random numbers, or "" if that is unknown."""
+    device = comfy.model_management.get_torch_device()
+    if device.type != "cuda":
+        return ""
+    properties = torch.cuda.get_device_properties(device)
+    return f"{properties.name} {properties.multi_processor_count}"
+
+
 def find_model_ram_shortage(file_bytes: int, is_compiled: bool = False) -> str:
     """Returns why ComfyUI or a direct child cannot load some further files, or "".
 

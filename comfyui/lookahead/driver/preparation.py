@@ -14,6 +14,7 @@ import folder_paths
 from ...endpoint import demo_model
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
+from ...prompts.call_planner import WEIGHT_TYPES
 from ...prompts.plan import Mode
 from ..core import events
 from ..core.actions import PrepareJob
@@ -85,9 +86,14 @@ class Preparer:
             return "a model of the cluster stays on that GPU"
         if job.pace.change is not Change.FILES:
             return ""
-        file_bytes = files.measure_models(*job.plan.users_loaders.values())
+        plan = job.own_plan
+        file_bytes = files.measure_models(*plan.users_loaders.values())
         is_compiled = any("TorchCompile" in node["class_type"] for node in job.cut.prompt.values())
-        return memory.find_model_ram_shortage(file_bytes, is_compiled) or memory.find_commit_shortage(
+        # A pack's own type of model has no dynamic VRAM either.
+        own_types = (value for node, value in plan.users_loaders.items() if WEIGHT_TYPES.isdisjoint(plan.classes[node].outputs))
+        shortage = memory.find_model_ram_shortage(file_bytes, is_compiled)
+        shortage = shortage or memory.find_model_ram_shortage(files.measure_models(*own_types), True)
+        return shortage or memory.find_commit_shortage(
             file_bytes, lambda: sum(gpu.memory_bytes for gpu in self._read_gpus() if gpu.name == job.gpu)
         )
 
@@ -116,6 +122,7 @@ class Preparer:
             return events.JobNotPrepared(job.id, "")
         # RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others.
         revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
-        request["epoch"] = " ".join([str(action.epoch), *revisions])
+        # A cached node of a job with whole calls has no outputs to send, and the reverse.
+        request["epoch"] = " ".join([str(action.epoch), *revisions, *["outputs"] * job.returns_outputs])
         data.request = request
         return events.JobPrepared(job.id)

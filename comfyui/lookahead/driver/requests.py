@@ -14,6 +14,7 @@ from ..core.job import Job
 from ..core.queued import Outputs
 from ..protocol import payload
 from ..protocol.messages import JobRequest
+from . import memory
 
 SHARED_KEYS = ("extra_pnginfo",)  # Nodes read these keys of extra_data. The others may hold a user's credentials.
 # No node gets this input. Two of the user's loaders may have one replacement, but their models' calls have other keys.
@@ -46,6 +47,8 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "saving": [],
         "unexpandable": [],
         "caches_calls": False,
+        "adoptable": None,
+        "gpu_model": "",
         "expects_replay": True,
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
@@ -55,7 +58,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
 
 def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) -> tuple[JobRequest, Payloads]:
     """Returns the request for a prompt, and the outputs of its sent nodes."""
-    planned = job.plan
+    planned = job.own_plan
     prompt = dict(job.cut.prompt)
     payloads = {}
     for node, outputs in sent.items():
@@ -80,4 +83,7 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["unexpandable"] = model_users if planned.moves else []
     request["caches_calls"] = planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt
     request["expects_replay"] = bool(job.replay_reason)
+    if job.returns_outputs:
+        request["adoptable"] = sorted(planned.adoptable)
+        request["gpu_model"] = memory.identify_gpu_model()
     return request, payloads

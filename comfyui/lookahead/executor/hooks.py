@@ -30,6 +30,7 @@ from ..core.routes import Route
 from ..driver import files, guest_offer
 from ..driver.dispatcher import Dispatcher
 from ..driver.plans import Entry
+from ..outputs.tracer import Tracer
 from . import cache_keys, local, missing_files, omitted_files, user_prompt
 from .handover import Handover
 from .loaded_files import LoadedFiles
@@ -61,7 +62,7 @@ class Observer(Protocol):
     def note_outputs(self, inputs: Inputs, outputs: Outputs) -> None: ...
 
 
-MakeTurn = Callable[[Dispatcher, Substituter, Keys, RunningPrompt, Any], Turn]
+MakeTurn = Callable[[Dispatcher, Substituter, Keys, Tracer, RunningPrompt, Any], Turn]
 
 
 class Hooks:
@@ -76,6 +77,7 @@ class Hooks:
         self._make_check_turn = make_check_turn
         self._substituter = Substituter()
         self._keys: Keys  # It is set by install.
+        self._tracer = Tracer(files.identify)
         self._turn: Turn | None = None
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
@@ -87,6 +89,7 @@ class Hooks:
 
     def install(self) -> None:
         self._keys = interception.install(files.identify)
+        self._tracer.install()
         executor = execution.PromptExecutor
         queue_updated = self._server.queue_updated
         execute = executor.execute
@@ -282,7 +285,8 @@ class Hooks:
                 self.dispatcher.vacate_claimed_gpus(running.item)
                 has_current_files = self._reload_replaced_files(executor, running.item)
                 make_turn = self._make_check_turn if queued.is_check(running.item.extra_data) else Turn
-                turn = make_turn(self.dispatcher, self._substituter, self._keys, running, executor.caches.outputs)
+                cache = executor.caches.outputs
+                turn = make_turn(self.dispatcher, self._substituter, self._keys, self._tracer, running, cache)
                 self._prompt = turn.prepare(must_stay=not has_current_files)
                 self._turn = turn
             elif self.dispatcher.queue.queue:

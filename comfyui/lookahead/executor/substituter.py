@@ -27,7 +27,8 @@ class Substituter:
         self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
     def substitute(self, item: Queued, placement: Placement) -> Substitution:
-        return substitution.substitute(item.prompt, item.plan, placement, self._cached, self._generation)
+        plan = item.plan if placement.adopted is None else item.plan.output_plan or item.plan
+        return substitution.substitute(item.prompt, plan, placement, self._cached, self._generation)
 
     def has_models(self, plan: Plan) -> bool:
         """Returns whether the cache has kept a plan's models from an earlier prompt."""

@@ -33,10 +33,12 @@ from ..core.state import State
 from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
 from ..driver.preparation import JobData
+from ..outputs.tracer import Tracer
 from . import adoption, counting, local
 from .adoption import Adoption
 from .fallback import Call, Fallback
 from .local import Evaluator, Unavailable
+from .output_adoption import OutputAdoption
 from .replay import INTERRUPT_SECONDS, Replay
 from .rescue import Rescue
 from .running import RunningPrompt
@@ -53,22 +55,32 @@ T = TypeVar("T")
 class Turn(progress.ProgressHandler):
     """Follows the running prompt through ComfyUI's progress registry."""
 
-    def __init__(self, dispatcher: Dispatcher, substituter: Substituter, call_keys: Keys, running: RunningPrompt, cache: Any) -> None:
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        substituter: Substituter,
+        call_keys: Keys,
+        tracer: Tracer,
+        running: RunningPrompt,
+        cache: Any,
+    ) -> None:
         super().__init__("distorch-lookahead")
         self.is_evaluating = False  # the nodes that run belong to a queued prompt
         self._dispatcher = dispatcher
         self._substituter = substituter
         self._keys = call_keys
+        self._tracer = tracer
         self._cache = cache
         self._running = running
         self._item = running.item
         self._plan = running.item.plan
         self._substitution: Substitution | None = None
         self._fallback: Fallback | None = None
-        self._adoption: Adoption | None = None
+        self._adoption: Adoption | OutputAdoption | None = None
         self._rescue = Rescue(dispatcher, running, cache)
         self._counter: counting.Counter | None = None
         self._probe: call_cache.Handler | None = None
+        self._stepped_node = ""  # the latest one that has reported a step
         self._is_cancelled = False  # before ComfyUI has begun it
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
 
@@ -100,6 +112,8 @@ class Turn(progress.ProgressHandler):
         if placement is not None and placement.is_forced and (chosen := self.request_direct_job(placement.chosen)):
             data = chosen
             placement = dataclasses.replace(placement, keeps_loaders=True, is_direct=True)
+        if placement is not None and data is not None and data.job.returns_outputs:
+            placement = _adopt_outputs(placement, data)
         if placement is not None and self._plan.agent_obstacle and not placement.is_direct:
             self._report_local(self._plan.agent_obstacle)
             placement = None
@@ -119,7 +133,9 @@ class Turn(progress.ProgressHandler):
         if data is not None or gpu:
             self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference(), not route.is_required)
             self._running.replay.install()
-            if data is not None and data.calls is not None:
+            if data is not None and data.calls is not None and data.job.returns_outputs:
+                self._adoption = OutputAdoption(self._dispatcher, self._tracer, self._running.replay, data.calls)
+            elif data is not None and data.calls is not None:
                 self._adoption = Adoption(self._dispatcher, self._keys, self._running.replay, data.calls, keeps_loaders)
         else:
             self._dispatcher.post(events.TurnPlaced())
@@ -215,7 +231,7 @@ class Turn(progress.ProgressHandler):
                 return Placement(route.gpu, excludes, _leave_out_inputs(nodes, nodes))
             if job is None:
                 return None
-            on_cluster = _leave_out_inputs(job.list_nodes(), nodes)
+            on_cluster = _leave_out_inputs(job.list_nodes(), job.own_plan.child_prompt)
             return Placement(job.gpu, job.excludes, on_cluster, keeps_loaders=job.is_direct or not job.replay_reason, is_direct=job.is_direct)
         household = _ask(self._dispatcher.read_household) or Household()
         if chosen := household.resolve(name):
@@ -264,6 +280,8 @@ class Turn(progress.ProgressHandler):
             else:
                 result = await self._rescue.run(node, compute, call, instance, inputs)
         if self._plan.moves and node in self._plan.loaders:
+            if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
+                self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
             self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
             self._stamp_workflow()
         return result
@@ -293,7 +311,7 @@ class Turn(progress.ProgressHandler):
     def _choose_call_handler(self, node: str) -> call_cache.Handler | None:
         """A job's result may only enter a node whose cache key is that of a sampler, or belongs to the job's GPU."""
         found = self._substitution
-        if self._adoption is None or found is None:
+        if not isinstance(self._adoption, Adoption) or found is None:
             is_in_job = self._plan.child_prompt.get(node, {}).get("class_type", INPUT_NODE) != INPUT_NODE
             return self._probe if is_in_job else None
         may_adopt = node in found.placement.on_cluster and (node in found.separate or node in self._plan.sampled)
@@ -301,6 +319,8 @@ class Turn(progress.ProgressHandler):
         return self._adoption.make_handler(node) if may_adopt and not has_left_cluster else None
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        if isinstance(self._adoption, OutputAdoption):
+            return await self._adoption.run(node, call, instance, inputs)
         name = self._item.prompt.get(node, {}).get("class_type", "")
         counted = self._counter.counting(name) if self._counter else contextlib.nullcontext()
         with call_cache.handling(self._choose_call_handler(node)), counted:
@@ -329,6 +349,7 @@ class Turn(progress.ProgressHandler):
 
     def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
         if not self.is_evaluating:
+            self._stepped_node = node_id
             self._running.times.record_step(node_id, value, max_value)
         replay = self._running.replay
         has_own_steps = replay is None or replay.job is None and replay.gpu and not (self._fallback and self._fallback.reason)
@@ -347,7 +368,8 @@ class Turn(progress.ProgressHandler):
     def _offer_outputs(self) -> None:
         """Gives the dispatcher the data that has been computed so far. A queued prompt may have the same nodes."""
         found = {}
-        for node in {*self._plan.shareable, *self._plan.list_conditionings()}:  # the cluster may yet refuse an encoder
+        shareable = {*self._plan.shareable, *(self._plan.output_plan or self._plan).shareable}
+        for node in shareable.union(self._plan.list_conditionings()):  # the cluster may yet refuse an encoder
             digest = self._plan.digests[node]
             entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
             outputs = self._find_local(node) if entry is None else entry.outputs
@@ -402,6 +424,15 @@ class Turn(progress.ProgressHandler):
         if (uses_model or node in item.plan.inputs) and not kind.may_change and not kind.is_output:
             sockets = local.find_data_sockets(outputs) if node in item.plan.shareable else None
             self._hold(item, node, Held(outputs, sockets, inputs, files.stamp(value)))
+
+
+def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
+    """Returns the placement for a job with node outputs. Its nodes before the first sampler have usually run by now."""
+    assert data.calls is not None
+    plan = data.job.own_plan
+    nodes = _leave_out_inputs(data.job.list_nodes(), plan.child_prompt)
+    adopted = frozenset(node for node in nodes & plan.adoptable if not data.calls.is_left_out(node))
+    return dataclasses.replace(placement, on_cluster=nodes, adopted=adopted)
 
 
 def _leave_out_inputs(nodes: Iterable[str], child_prompt: graph.Prompt) -> frozenset[str]:

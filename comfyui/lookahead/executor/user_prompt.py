@@ -28,6 +28,7 @@ import nodes
 from ...prompts import graph, plan
 from ...prompts.graph import Node, Prompt, Rewritten
 from ..calls import tracking
+from ..outputs import tracer
 
 log = logging.getLogger("distorch")
 
@@ -88,7 +89,9 @@ async def announce(call: Callable[..., Awaitable[Any]], instance: Any, inputs: A
     try:
         are_lists = getattr(instance, "OUTPUT_IS_LIST", None) or [False] * len(outputs)
         result = tuple(values if is_list else next(iter(values), None) for values, is_list in zip(outputs, are_lists))
-        await call(_replace_function(instance, lambda **_: result), inputs)
+        stand_in = _replace_function(instance, lambda **_: result)
+        setattr(stand_in, tracer.IS_ANNOUNCED, True)
+        await call(stand_in, inputs)
     except comfy.model_management.InterruptProcessingException:
         raise
     except Exception:

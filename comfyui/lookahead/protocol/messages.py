@@ -66,6 +66,8 @@ class JobRequest(TypedDict):
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
     caches_calls: bool  # Whether it sends the results of whole calls.
+    adoptable: list[str] | None  # If it is set, it sends the outputs of the costly ones among these nodes instead.
+    gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
@@ -241,7 +243,7 @@ class Draw(TypedDict):
 
 
 class CallState(TypedDict):
-    """A whole call has begun or ended."""
+    """A whole call has begun or ended. An adoptable node counts as one call, which ends only if it has a result."""
 
     type: Literal["call"]
     id: int

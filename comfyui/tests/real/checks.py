@@ -42,6 +42,7 @@ import visitor
 import workflow_check
 import workflows
 from graph import DISABLED, Graph
+from node_outputs.checks import NodeOutputs
 from one_pc.checks import OnePC
 from PIL import Image, ImageChops, ImageStat
 from processes import wait_for
@@ -688,6 +689,7 @@ ORDER = {
     differential.Differential: 90,
     simulated_gpu.SimulatedGPU: 150,
     OnePC: 180,
+    NodeOutputs: 240,
     EveryClass: 1200,
 }
 
@@ -728,7 +730,7 @@ def run(a) -> int:
         if a.keep:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
-        OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
+        NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world

@@ -5,6 +5,9 @@
 
 `make test-comfyui` runs a few seeds as the check ServedPrompts. For more, run this file with ComfyUI's Python:
 served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
+
+With --suite node-outputs, it compares sequences of edited prompts on a second GPU, as the check NodeOutputs does.
+--suite real-packs runs the workflows of the third-party packs in the folder --packs.
 """
 
 import argparse
@@ -14,7 +17,11 @@ import sys
 import tempfile
 import unittest
 
+from node_outputs.checks import NodeOutputs
+from node_outputs.real_packs import RealPacks
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
+
+SUITES = {"served": ServedPrompts, "node-outputs": NodeOutputs, "real-packs": RealPacks}
 
 
 def main():
@@ -23,9 +30,16 @@ def main():
     parser.add_argument("--distorch", type=resolve, required=True, help="the binary")
     parser.add_argument("--seeds", type=parse_seeds, default=DEFAULT_SEEDS, help="such as 1-300 or 4,7-9")
     parser.add_argument("--keep", type=resolve, help="a new folder for state and logs (default: a temporary one)")
-    parser.add_argument("only", nargs="*", default=["test_seeds"], help="parts of the names of checks")
-    options = ServedPrompts.options = parser.parse_args()
-    names = unittest.defaultTestLoader.getTestCaseNames(ServedPrompts)
+    parser.add_argument("--suite", choices=SUITES, default="served")
+    parser.add_argument("--packs", type=resolve, help="a folder with the node packs of the suite real-packs")
+    parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or all of real-packs)")
+    options = parser.parse_args()
+    case = SUITES[options.suite]
+    case.options = options
+    options.only = options.only or ["test" if case is RealPacks else "test_seeds"]
+    if case is RealPacks and not options.packs:
+        parser.error("the suite real-packs needs --packs")
+    names = unittest.defaultTestLoader.getTestCaseNames(case)
     chosen = [name for name in names if any(part in name for part in options.only)]
     if not chosen:
         parser.error(f"no check is called {' or '.join(options.only)}")
@@ -35,10 +49,10 @@ def main():
         options.folder = options.keep or pathlib.Path(temporary)
         options.folder.mkdir(parents=True, exist_ok=True)
         try:
-            suite = unittest.TestSuite(map(ServedPrompts, chosen))
+            suite = unittest.TestSuite(map(case, chosen))
             result = unittest.TextTestRunner(sys.stdout, verbosity=2).run(suite)
         finally:
-            ServedPrompts.doClassCleanups()  # unittest skips them after an interrupt.
+            case.doClassCleanups()  # unittest skips them after an interrupt.
     return 0 if result.wasSuccessful() else 1
 
 

@@ -23,6 +23,8 @@ LONG_TOKENS = 2048  # Every image and video has more tokens, and every text has 
 KEPT_KEYS = 32
 MAX_CATCH_UP = 4  # After a delay, at most this many attentions run without waiting.
 
+product_hooks = []  # They get the result of each matrix product, convolution and attention.
+
 
 class Kernels:
     def __init__(self, machine):
@@ -87,6 +89,13 @@ def _widen(value):
 
 
 def _multiply(op, *args, **kwargs):
+    result = _accumulate(op, *args, **kwargs)
+    for hook in product_hooks:
+        hook(result)
+    return result
+
+
+def _accumulate(op, *args, **kwargs):
     """Computes a 16-bit product in float32, as a GPU accumulates it. The CPU's 16-bit kernels are very slow."""
     dtype = args[0].dtype
     if dtype not in (torch.float16, torch.bfloat16):

@@ -31,17 +31,16 @@ stand_in = every_process.load(every_process.PC_SOURCE)
 
 
 class PC:
+    GPUS = ("rtx3060", "rtx3060")
+    FLAGS = ("--use-sage-attention",)
+
     def __init__(self, checkout, distorch, folder):
         self._numbers = itertools.count(1)
         self.base = folder / "comfyui"
         models = self.base / "models"
-        pack = shutil.copy(HERE / "packs/layered_models.py", folder)  # In the repository, it would be distorch's code.
-        subprocess.run([sys.executable, "-B", HERE / "packs/layered_models.py", checkout, models], check=True, stdout=subprocess.DEVNULL)
-        scale = WEIGHT_BYTES // sum(path.stat().st_size for path in models.glob("*/*") if path.stem != "shallow")
+        packs, sizes = self.install(checkout, folder, models)
         self.gpus = stand_in.PC(folder / "gpu")
-        # ComfyUI's pull request 16333 reports these sizes for Windows, and for ComfyUI without weights.
-        sizes = [f"ram_mib={RAM_MIB}", "system_mib=4800", "process_mib=2450", f"weight_scale={scale}"]
-        create = [every_process.PC_SOURCE, "create", self.gpus.folder, "linux", "rtx3060", "rtx3060", *sizes]
+        create = [every_process.PC_SOURCE, "create", self.gpus.folder, "linux", *self.GPUS, *sizes]
         subprocess.run([sys.executable, "-I", *create], check=True)
         with contextlib.ExitStack() as stack:
             cluster = Cluster(distorch, folder / "cluster", [models])
@@ -49,12 +48,12 @@ class PC:
             env = {
                 "DISTORCH_CONNECTION": cluster.connection("comfyui"),
                 "DISTORCH_LOCAL_NODES": "den",
-                "PYTHONPATH": str(HERE / "libraries"),
+                "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "libraries"), os.environ.get("PYTHONPATH")])),
                 "TRITON_CACHE_DIR": str(folder / "comfyuis-kernels"),
                 "SIMULATED_GPU": str(self.gpus.folder),
             }
-            packs = {"distorch": PACK, "layered_models.py": pack}
-            flags = ["--cuda-device", "0", "--preview-method", "none", "--use-sage-attention"]
+            packs = {"distorch": PACK, **packs}
+            flags = ["--cuda-device", "0", "--preview-method", "none", *self.FLAGS]
             self.comfy = ComfyUI(pathlib.Path(sys.executable), checkout, self.base, packs, env, flags, has_gpu=True)
             stack.callback(self.comfy.stop)
             cluster.env.update(
@@ -67,6 +66,15 @@ class PC:
             self.comfy.wait()
             self.comfy.post("/settings", {"distorch.shareSingleImages": False})
             self.stop = stack.pop_all().close
+
+    def install(self, checkout, folder, models):
+        """Writes the model files. Returns the other node packs, and the settings of the simulated PC."""
+        pack = shutil.copy(HERE / "packs/layered_models.py", folder)  # In the repository, it would be distorch's code.
+        subprocess.run([sys.executable, "-B", HERE / "packs/layered_models.py", checkout, models], check=True, stdout=subprocess.DEVNULL)
+        scale = WEIGHT_BYTES // sum(path.stat().st_size for path in models.glob("*/*") if path.stem != "shallow")
+        # ComfyUI's pull request 16333 reports these sizes for Windows, and for ComfyUI without weights.
+        sizes = [f"ram_mib={RAM_MIB}", "system_mib=4800", "process_mib=2450", f"weight_scale={scale}"]
+        return {"layered_models.py": pack}, sizes
 
     def change(self, *assignments):
         stand_in.run_command(["set", str(self.gpus.folder), *assignments])

@@ -1,0 +1,269 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Sends the outputs of a job's costly nodes to the parent, and keeps the child's cache as a new ComfyUI would have it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+
+from ...forwards import call_cache
+from ...forwards.call_cache import Call
+from ...host import speed, values
+from ...prompts import graph
+from ..calls import keys, model_state
+from ..calls import results as call_results
+from ..calls.description import COMPILE_WRAPPER, NoKey
+from ..core.queued import Inputs, Outputs
+from ..driver import memory
+from ..outputs import description, file_stamps, lineage, results, tracer
+from ..outputs.lineage import Traced
+from ..protocol import messages
+from .call_recorder import Report, send_in_parts
+from .direct_calls import DirectCalls, TiledFallback, check_finite
+from .fresh_models import FreshModels, WeightSamples
+from .node_watch import Activity, NodeWatch
+from .pipe_client import Withheld
+from .step_sender import StepSender
+
+
+class MustStay(Exception):
+    """A node must run in ComfyUI. The text completes a sentence that begins with that node."""
+
+
+@dataclasses.dataclass
+class _Record:
+    """What is known about a node's entry in the child's cache."""
+
+    files: file_stamps.Stamps
+    state: str = ""  # The result of describe_state for its new objects. It is empty for a loader.
+    conditions: results.Conditions | None = None
+    result: results.Result | None = None
+
+
+@dataclasses.dataclass
+class _Run:
+    """One node, with what it may change."""
+
+    node: str
+    inputs: Inputs
+    patchers: list[Any]
+    has_model: bool
+    has_pack_code: bool
+    conditions: results.Conditions | None = None  # It is None if ComfyUI runs the node in any case.
+    activity: Activity = dataclasses.field(default_factory=Activity)
+    last_step: list[Any] = dataclasses.field(default_factory=list)
+
+
+class OutputRecorder:
+    """Only the thread that executes nodes uses it."""
+
+    def __init__(self, nodes: tracer.Tracer, watch: NodeWatch, direct: DirectCalls, steps: StepSender, report: Report) -> None:
+        self.models = FreshModels()
+        self.watch = watch
+        self._tracer = nodes
+        self._direct = direct
+        self._steps = steps
+        self._report = report
+        self._records: dict[Any, _Record] = {}  # By the keys of ComfyUI's cache.
+        self._job: messages.JobRequest
+        self._cache: Any
+        self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has placeholders.
+        self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
+        self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
+
+    def begin_job(self, job: messages.JobRequest, cache: Any) -> list[str]:
+        """Evicts the outdated entries of the cache, and sends the results of the others. Returns the nodes of those."""
+        self._job = job
+        self._cache = cache
+        self._kept_objects = set()
+        self._used_models = set()
+        self._is_seeded = False
+        known = self._records
+        self._records = {}
+        cached: list[str] = []
+        evicted: set[str] = set()
+        for node, value in job["prompt"].items():  # Each node follows its ancestors.
+            entry = cache.get_local(node)
+            record = known.get(self._find_key(node))
+            if entry is None:
+                continue
+            is_derived = any(source in evicted for source, _ in graph.links(value).values())
+            if record is None or is_derived or _is_outdated(record, entry.outputs):
+                evicted.add(node)
+                continue
+            cached.append(node)
+            self._records[self._find_key(node)] = record
+            if record.result is not None:
+                self._send(node, results.name_conditions(node), record.conditions)
+                self._send_result(node, record.result)
+        for node in evicted:
+            cache.set_local(node, None)
+        return cached
+
+    def forget(self) -> None:
+        """Is called when the child has dropped its cache."""
+        self._records = {}
+        self._cache = None
+        self.models.forget()
+
+    async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Callable[[], Awaitable[Any]]) -> Any:
+        """Returns the result of compute, which is get_output_data for that node. It raises MustStay."""
+        has_model = any(isinstance(value, torch.nn.Module) for value in tracer.list_objects(inputs))
+        run = _Run(node, inputs, tracer.list_patchers(inputs), has_model, tracer.may_run_pack_code(cls, inputs))
+        if node in (self._job["adoptable"] or ()) or self._takes_kept_object(node):
+            try:
+                run.conditions = results.read_conditions(self._tracer, cls, inputs)
+            except NoKey as error:
+                raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
+            self._send(node, results.name_conditions(node), run.conditions)
+        if has_model and not tracer.is_builtin(cls):
+            self.models.note_receiver(node)
+        state = _describe_objects(inputs.values()) if run.conditions else ""
+        generators = results.read_generators() if run.conditions else {}
+        with self._checking_models(run):
+            returned = await self._compute(run, compute)
+        if node in self._job["prompt"] and not any(returned[2:]):
+            record = self._records[self._find_key(node)] = _make_record(run, returned[0])
+            if any(isinstance(each, Traced) and each.lineage.has_pack_code for each in returned[0]) and not has_model:
+                self.models.require_class(self._job["prompt"][node]["class_type"])
+            if self._is_adopted(run, returned[0], returned[1]):
+                self._adopt(run, record, returned[0], state, generators)
+        self._is_seeded |= run.activity.has_seeded
+        return returned
+
+    async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
+        job = self._job
+        guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
+        try:
+            with self.watch.watching() as run.activity, guard if run.conditions else contextlib.nullcontext():
+                with call_cache.handling(lambda call: self._run_call(run, call)):
+                    return await compute()
+        except TiledFallback as error:
+            if run.node not in job["final"] or run.node in job["returned"]:
+                raise
+            self._report({"type": "discarded", "id": job["id"], "reason": str(error)}, b"")
+            raise Withheld from None
+
+    def _run_call(self, run: _Run, call: Call) -> Any:
+        run.activity.has_used_gpu = True
+        if call.method != keys.SAMPLING:
+            with self._direct.calling(call.method):
+                return call.run()
+        with self._steps.sending(self._job["id"], run.node, 0) as send_step:
+
+            def keep_step(step: Sequence[Any]) -> None:
+                run.last_step = [step[0], step[1], step[3]]
+                send_step(step)
+
+            with self._direct.calling(call.method, _describe_traced_options(call.args[0].model_patcher)):
+                return call_results.follow_steps(call, keep_step).run()
+
+    @contextlib.contextmanager
+    def _checking_models(self, run: _Run) -> Iterator[None]:
+        """Raises MustStay after a node whose change of a model ComfyUI could not compare with its own."""
+        weights = WeightSamples(run.patchers if run.has_pack_code else ())
+        before = {id(patcher.model): self._tracer.describe_changes([patcher]) for patcher in run.patchers}
+        try:
+            yield
+        finally:  # A cancelled node may not have undone a temporary change.
+            after = {id(patcher.model): self._tracer.describe_changes([patcher]) for patcher in run.patchers}
+            changed = {model for model in before if before[model] != after[model]}
+            has_written = weights.have_changed()
+            is_skipped = run.conditions is not None and run.activity.has_used_gpu
+            if has_written or changed and (is_skipped or not changed.isdisjoint(self._used_models)):
+                self.models.spoil()
+            elif changed:
+                self.models.require_same_workflow()
+        if has_written or changed and is_skipped:
+            raise MustStay(f"changes the {'weights' if has_written else 'modules'} of a loaded model")
+        if run.activity.has_used_gpu:
+            self._used_models.update(before)
+
+    def _is_adopted(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
+        """Returns False for a cheap node, and for one before the samplers that ComfyUI must repeat."""
+        activity = run.activity
+        is_sampled = run.node in self._job["sampled"]
+        if run.conditions is None or not activity.has_used_gpu and not self._takes_kept_object(run.node):
+            return False
+        if any(shown.values()) or activity.has_sent_message or any(map(os.path.exists, activity.written)):
+            if is_sampled:
+                raise MustStay("shows or saves its result")
+            return False
+        links = {link for value in self._job["original"].values() for link in graph.links(value).values()}
+        return is_sampled or all(values.is_data(each) for socket, each in enumerate(outputs) if (run.node, socket) in links)
+
+    def _adopt(self, run: _Run, record: _Record, outputs: Outputs, state: str, generators: results.Generators) -> None:
+        """state and generators are from before the node."""
+        assert run.conditions is not None
+        data = [listed if values.is_data(listed) else None for listed in outputs]
+        for socket, listed in enumerate(data):
+            if listed is None:
+                outputs[socket] = lineage.trace(outputs[socket], lineage.of_adopted(run.conditions["key"], socket))
+        after = results.read_generators()
+        of_torch = call_results.list_generators()
+        used = [name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch]
+        continues_seed = self._is_seeded and not run.activity.has_seeded
+        has_other_code = self._tracer.code.describe() != run.conditions["code"]
+        sources = (self._records.get(self._find_key(node)) for node in graph.ancestors(self._job["prompt"], [run.node]))
+        result: results.Result = {
+            "outputs": data,
+            "files": {path: stamp for source in sources if source for path, stamp in source.files.items()},
+            "generators_before": {name: generators[name] for name in used if continues_seed and name in of_torch},
+            "generators_after": {name: after[name] for name in used},
+            "leaves_state": has_other_code or _describe_objects(run.inputs.values()) != state,
+            "last_step": run.last_step if values.is_data(run.last_step) else [],
+        }
+        if run.node in self._job["sampled"]:
+            check_finite(data)
+        else:  # Only these nodes stay in the cache.
+            record.conditions = run.conditions
+            record.result = result
+        self._send_result(run.node, result)
+
+    def _send_result(self, node: str, result: results.Result) -> None:
+        self._kept_objects.update((node, socket) for socket, listed in enumerate(result["outputs"]) if listed is None)
+        self._send(node, results.name_result(node), result, has_ended=True)
+
+    def _send(self, node: str, name: str, value: Any, has_ended: bool = False) -> None:
+        job_id = self._job["id"]
+        send_in_parts(self._report, job_id, name, value)
+        state = messages.CallState(type="call", id=job_id, node=node, number=0, key=name, data_key="", has_ended=has_ended)
+        self._report(state, b"")
+
+    def _takes_kept_object(self, node: str) -> bool:
+        value = self._job["prompt"].get(node)  # A node that another one has expanded into is not in the job.
+        return value is not None and not self._kept_objects.isdisjoint(graph.links(value).values())
+
+    def _find_key(self, node: str) -> Any:
+        return self._cache.cache_key_set.get_data_key(node)
+
+
+def _make_record(run: _Run, outputs: Outputs) -> _Record:
+    for listed in outputs:
+        if isinstance(listed, Traced):
+            listed.lineage.has_used_gpu = run.activity.has_used_gpu
+    made = tracer.list_objects({str(socket): listed for socket, listed in enumerate(outputs)})
+    is_loader = not run.has_model and any(isinstance(value, torch.nn.Module) for value in made)
+    return _Record(run.activity.read, "" if is_loader else _describe_objects(outputs))
+
+
+def _is_outdated(record: _Record, outputs: Outputs) -> bool:
+    return bool(file_stamps.find_changed(record.files) or record.state and record.state != _describe_objects(outputs))
+
+
+def _describe_objects(lists: Iterable[list[Any]]) -> str:
+    return description.describe_state([listed for listed in lists if isinstance(listed, Traced)])
+
+
+def _describe_traced_options(patcher: Any) -> str:
+    """Returns the options that torch.compile may build into its graphs, or "" for a model that is not compiled."""
+    state = model_state.read_state(patcher)
+    is_compiled = COMPILE_WRAPPER in state or any(speed.uncompiled(each) is not each for each in patcher.object_patches.values())
+    return description.describe_state([patcher.model_options, patcher.wrappers]) if is_compiled else ""

@@ -1,0 +1,122 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Takes the outputs of the running prompt's costly nodes from its job."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+from typing import Any
+
+from ... import late
+from ...forwards import call_cache
+from ...prompts import graph
+from ..calls import previews
+from ..calls.description import NoKey
+from ..core.queued import Inputs, Outputs
+from ..driver.call_results import CallResults
+from ..driver.dispatcher import Dispatcher
+from ..outputs import absent, file_stamps, lineage, replaced_code, results, tracer
+from . import local
+from .fallback import Call
+from .job_reader import Difference, JobReader, Miss
+from .replay import Replay
+
+log = logging.getLogger("distorch")
+
+
+class OutputAdoption(JobReader):
+    """After a miss, ComfyUI runs the remaining nodes itself."""
+
+    def __init__(self, dispatcher: Dispatcher, nodes: tracer.Tracer, replay: Replay, calls: CallResults) -> None:
+        super().__init__(dispatcher, replay, calls, keeps_loaders=True)
+        self._tracer = nodes
+        self._plan = self._job.own_plan
+        self._nodes = set(self._job.cut.prompt) - set(self._job.cut.sent)
+        self._stateful: list[absent.SkippedNode] = []  # See results.Result.leaves_state.
+
+    async def run(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        """Returns the result of get_output_data."""
+        may_be_costly = node in self._plan.adoptable or bool(absent.list_absent(inputs))
+        if may_be_costly and node in self._nodes and not self._replay.has_missed:
+            with self._missing_on_error():
+                if (outputs := self._adopt(node, call, instance, inputs)) is not None:
+                    return outputs, {}, False, False
+        if self.reason and node in self._plan.loaders:
+            late.show(f"computed with ComfyUI's own model: {self.reason}")
+        if node in self._plan.samplers:
+            while self._stateful:
+                await self._stateful.pop(0).run_once()
+        return await call(instance, inputs)
+
+    def _adopt(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Outputs | None:
+        """Returns None for a node that the job has left to ComfyUI. Raises Miss if the job is of no further use."""
+        calls = self._calls
+        self._wait(node, lambda: calls.has_reached(node, 0))
+        if calls.is_left_out(node):
+            return None
+        conditions: results.Conditions = self._read(results.name_conditions(node))
+        self._compare_conditions(node, type(instance), inputs, conditions)
+        callback = previews.make_callback(tracer.list_patchers(inputs)) if node in self._plan.samplers else None
+        previewed = (0, callback) if callback and previews.are_on() else None
+        self._wait(node, lambda: self._has_ended(node, 0) or calls.is_left_out(node), previewed)
+        if calls.is_left_out(node):
+            return None
+        result: results.Result = self._read(results.name_result(node))
+        self._compare_result(result)
+        skipped = absent.SkippedNode(functools.partial(_run_skipped, call, instance, inputs, results.read_generators()))
+        if result["leaves_state"]:
+            self._stateful.append(skipped)
+        if callback and result["last_step"]:
+            previews.show_last(callback, *result["last_step"])
+        results.set_generators(result["generators_after"])
+        if node in self._job.plan.loaders:
+            self._report_sampling(node, 0, {"deployment": "", "workload": {}, "steps": 0, "notices": []})
+
+        def make_placeholder(socket: int) -> list[Any]:
+            return lineage.trace([absent.Absent(skipped, socket)], lineage.of_adopted(conditions["key"], socket))
+
+        return [make_placeholder(socket) if each is None else each for socket, each in enumerate(result["outputs"])]
+
+    def _read(self, name: str) -> Any:
+        if (found := self._calls.read(name)) is None:
+            raise Miss(f"a result of {self._job.gpu} is lost")
+        return found
+
+    def _compare_conditions(self, node: str, cls: Any, inputs: Inputs, of_child: results.Conditions) -> None:
+        try:
+            own = results.read_conditions(self._tracer, cls, inputs)
+        except NoKey as error:
+            raise Difference(str(error)) from None
+        name = graph.describe_node(self._job.item.prompt, node)
+        if source := lineage.find_difference(own["key"], of_child["key"]):
+            cause = "other inputs" if source == cls.__name__ else f"another result of {source}"
+            raise Difference(f"{name}, which had {cause} on {self._job.gpu}", has_other_data=True)
+        if not absent.list_absent(inputs) and (source := replaced_code.find_difference(own["changes"], of_child["changes"])):
+            advice = 'press "Free model and node cache" to undo that'
+            raise Difference(f"{source}, which has changed a loaded model; {advice}", has_other_data=True)
+        if label := replaced_code.find_difference(own["code"], of_child["code"]):
+            raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
+
+    def _compare_result(self, result: results.Result) -> None:
+        if path := file_stamps.find_changed(result["files"]):
+            raise Difference(f"{os.path.basename(path)}, which has changed on the disk", has_other_data=True)
+        states = results.read_generators()
+        if any(states.get(name) != state for name, state in result["generators_before"].items()):
+            raise Difference(f"a node that had other random numbers on {self._job.gpu}", has_other_data=True)
+
+
+async def _run_skipped(call: Call, instance: Any, inputs: Inputs, generators: results.Generators) -> Outputs:
+    """Runs a node with the random generators that it would have had, and then restores the present ones."""
+    log.info("distorch: ComfyUI repeats %s, because a later node needs its objects", type(instance).__name__)
+    present = results.read_generators()
+    results.set_generators(generators)
+    try:
+        with call_cache.handling(None):
+            outputs: Outputs = (await call(instance, inputs))[0]
+    finally:
+        results.set_generators(present)
+        local.release_buffers()
+    return outputs

@@ -1,0 +1,243 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes any value for a lineage. It reads only stored attributes, so it runs no code of another pack."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import enum
+import functools
+import os
+import random
+import types
+from collections.abc import Container, Iterable
+from typing import Any
+
+import numpy as np
+import torch
+from comfy_execution.graph import DynamicPrompt
+
+from ...host import provenance
+from ..calls import model_state, reviews
+from ..calls.description import MEMORY_MARK
+from .lineage import Lineage
+
+MAX_ITEMS = 500_000
+MAX_SCHEDULE_VALUES = 1024  # A vector of this length may be a schedule, which a GPU rounds differently from a CPU.
+SAMPLE_VALUES = 16
+OPEN_ORIGINS = (provenance.PACK, provenance.COMFYUI, provenance.COMFYUI_NODES)  # Their objects' attributes count.
+DEVICE_TYPES = (torch.dtype, torch.device)  # ComfyUI chooses these for each GPU.
+# A tokeniser has thousands of objects, and a VAE computes its size when it is first loaded.
+IGNORED_PATHS = (model_state.TOKENISER, (model_state.HOLDER, "size"))
+SEQUENCES = (list, tuple, collections.deque)
+
+
+def is_readable(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return is_plain and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested or tensor.is_complex())
+
+
+def sample(tensor: torch.Tensor) -> list[float]:
+    """Returns some values from all over a tensor. It copies only those."""
+    if not is_readable(tensor) or not tensor.numel():
+        return []
+    positions = np.linspace(0, tensor.numel() - 1, min(SAMPLE_VALUES, tensor.numel()), dtype=np.int64)
+    indexes = tuple(map(torch.from_numpy, np.unravel_index(positions, tuple(tensor.shape) or (1,))))
+    return torch.atleast_1d(tensor.detach())[indexes].cpu().double().tolist()
+
+
+def has_weights(module: torch.nn.Module) -> bool:
+    return next(torch.nn.Module.parameters(module), None) is not None
+
+
+class Describer:
+    """Adds values to a lineage. Its methods may raise any error, because a value may be any object."""
+
+    def __init__(self, lineage: Lineage, inherited: Container[int] = (), ignored: Container[int] = ()) -> None:
+        """inherited has the ids of the objects that a source describes, and ignored those of values that never count.
+
+        Lists, dictionaries and patchers are described even if they are inherited, because nodes add to them in place.
+        """
+        self.models: list[torch.nn.Module] = []  # Those that are not inherited, and whose file is unknown.
+        self.has_pack_code = False  # It has met a function or an object of a pack.
+        self._lineage = lineage
+        self._items = lineage.items
+        self._inherited = inherited
+        self._ignored = ignored
+        self._enclosing: set[int] = set()
+        self._seen: dict[int, Any] = {}  # It keeps the objects alive, so that no id repeats.
+        self._is_exact = False
+
+    def add_data(self, value: Any) -> None:
+        """Adds a value with the whole content of its tensors."""
+        was_exact = self._is_exact
+        self._is_exact = True
+        self.add(value)
+        self._is_exact = was_exact
+
+    def add(self, value: Any) -> None:
+        kind = type(value)
+        if len(self._items) > MAX_ITEMS:
+            raise model_state.TooManyObjects
+        if kind is float and not self._is_exact:
+            self._items.append("float")
+            self._lineage.numbers.append(value)
+        elif kind in model_state.SCALARS:
+            self._items.append(value)
+        elif kind in DEVICE_TYPES:
+            pass
+        elif id(value) in self._enclosing or id(value) in self._ignored:
+            self._items.append("known")
+        elif issubclass(kind, (*SEQUENCES, dict, set, frozenset)):
+            self._enclosing.add(id(value))
+            self._add_container(value)
+            self._enclosing.remove(id(value))
+        else:
+            self._add_object(value)
+
+    def _add_all(self, tag: str, values: Iterable[Any]) -> None:
+        self._items.append((tag,))
+        for value in values:
+            self.add(value)
+        self._items.append(())
+
+    def _add_container(self, value: Any) -> None:
+        """The order of a set, and of a dictionary that was filled from one, differs between processes."""
+        if isinstance(value, dict):
+            self._add_all("dict", sorted(dict.items(value), key=lambda pair: _make_sort_key(pair[0])))
+        else:
+            self._add_all("list", value if isinstance(value, SEQUENCES) else sorted(value, key=_make_sort_key))
+
+    def _add_object(self, value: Any) -> None:
+        kind = type(value)
+        is_model = not issubclass(kind, model_state.LEAF_TYPES) and model_state.find_patcher(value) is not None
+        if id(value) in self._seen or id(value) in self._inherited and not is_model:
+            self._items.append("known")
+        elif issubclass(kind, torch.Tensor):
+            self._add_tensor(value)
+        elif kind is np.ndarray and value.dtype.kind in "biuf":
+            self._add_tensor(torch.from_numpy(np.require(value, requirements=["C", "W"])))
+        elif issubclass(kind, (np.ndarray, np.generic)):
+            self.add(value.tolist())
+        elif issubclass(kind, (enum.Enum, slice, range, complex, bytearray, os.PathLike, *model_state.SCALARS)):
+            self._items.append(str(value))
+        elif is_model:
+            self._seen[id(value)] = value
+            self._add_model(value)
+        else:
+            self._seen[id(value)] = value
+            self.has_pack_code |= reviews.is_of_pack(value if kind is types.FunctionType else kind)
+            self._add_all(kind.__name__, self._list_members(value))
+
+    def _add_tensor(self, tensor: torch.Tensor) -> None:
+        self._items.append(tuple(tensor.shape))
+        if type(tensor) is not torch.Tensor or not is_readable(tensor) and not tensor.is_complex():
+            return  # It is a weight of a model, whose loader describes it.
+        if tensor.dim() <= 1 and tensor.numel() <= MAX_SCHEDULE_VALUES and tensor.is_floating_point():
+            numbers = tensor.detach().cpu().double().flatten().tolist()
+            if self._is_exact:
+                self._lineage.numbers += numbers
+            else:
+                self._lineage.samples.append(numbers)
+        elif self._is_exact:
+            self._lineage.tensors.append(tensor)
+        else:
+            self._lineage.samples.append(sample(tensor))
+
+    def _add_model(self, model: Any) -> None:
+        patcher = model_state.find_patcher(model)
+        state = model_state.read_state(model)
+        if id(patcher.model) not in self._inherited:
+            files = _list_loaded_files(patcher)
+            self._add_all("model", [type(patcher.model).__name__, files])
+            self.models += [] if files else [patcher.model]
+        self._seen[id(patcher.model)] = patcher.model
+        self.add({path: value for path, value in state.items() if path not in IGNORED_PATHS})
+        self._add_patches(patcher)
+
+    def _add_patches(self, patcher: Any) -> None:
+        new = {key: [each for each in listed if id(each) not in self._inherited] for key, listed in patcher.patches.items()}
+        self.add_data([sum(map(len, patcher.patches.values())), {key: listed for key, listed in new.items() if listed}])
+
+    def _list_members(self, value: Any) -> list[Any]:
+        kind = type(value)
+        if kind is types.FunctionType:
+            return _list_function(value)
+        if kind is types.MethodType:
+            return [value.__func__, value.__self__]
+        if kind is functools.partial:
+            return [value.func, value.args, value.keywords]
+        if issubclass(kind, (type, types.ModuleType, types.BuiltinFunctionType)):
+            return [value.__name__]
+        if isinstance(value, torch.Generator):
+            return [bytes(value.get_state().tolist())]
+        if kind is random.Random:
+            return [value.getstate()]
+        if issubclass(kind, torch.nn.Module):
+            return self._list_module(value)
+        is_open = kind is types.SimpleNamespace or provenance.find_origin(value) in OPEN_ORIGINS or reviews.is_of_pack(kind)
+        return [_read_attributes(value)] if is_open and kind is not DynamicPrompt else []
+
+    def _list_module(self, module: torch.nn.Module) -> list[Any]:
+        if has_weights(module):
+            self.models.append(module)
+            return []
+        members = {name: value for name, value in vars(module).items() if name[:1] != "_" and MEMORY_MARK not in name}
+        return [members, module._buffers, module._modules]
+
+
+class StateDescriber(Describer):
+    """Describes the state that using an object may change. Such a description is valid in one process."""
+
+    def _add_tensor(self, tensor: torch.Tensor) -> None:
+        self._items.append(id(tensor))
+
+    def _add_patches(self, patcher: Any) -> None:
+        self._items.append(sum(map(len, patcher.patches.values())))
+
+    def _list_module(self, module: torch.nn.Module) -> list[Any]:
+        """Loading a model replaces the buffers of its modules."""
+        return []
+
+
+def describe_state(value: Any) -> str:
+    """Returns a text that changes when a node leaves state in an object, as a cache of steps does."""
+    lineage = Lineage("")
+    StateDescriber(lineage).add_data(value)
+    return ascii(lineage.items)
+
+
+def _make_sort_key(value: Any) -> str:
+    if type(value) is tuple:
+        return " ".join(map(_make_sort_key, value))
+    return repr(value) if type(value) in model_state.SCALARS else ""
+
+
+def _read_attributes(value: Any) -> dict[str, Any]:
+    members = dict(getattr(value, "__dict__", {})) if type(value).__dictoffset__ else {}
+    for cls in type(value).__mro__:
+        for name, slot in vars(cls).items():
+            if isinstance(slot, types.MemberDescriptorType):
+                with contextlib.suppress(AttributeError):  # The slot is empty.
+                    members[name] = slot.__get__(value)
+    members.pop("loaded_keys", None)  # Each layer of a LoRA has the names of all layers.
+    return {name: member for name, member in members.items() if name not in model_state.SAMPLING_ATTRIBUTES}
+
+
+def _list_function(function: types.FunctionType) -> list[Any]:
+    code = function.__code__
+    members: list[Any] = [os.path.basename(code.co_filename), code.co_name, code.co_firstlineno]
+    if provenance.find_origin(function) not in OPEN_ORIGINS:
+        return [*members, vars(function).get("__wrapped__")]
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable has no value yet.
+            members.append(cell.cell_contents)
+    return [*members, function.__defaults__, function.__kwdefaults__, vars(function)]
+
+
+def _list_loaded_files(patcher: Any) -> Any:
+    """Returns the paths from which ComfyUI's own functions have loaded a model, or None."""
+    call = vars(patcher).get("cached_patcher_init")
+    return call[1][0] if call and call[1] and isinstance(call[1][0], (str, list)) else None

@@ -1,0 +1,26 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Tells whether the files that a child's node has read are still the same."""
+
+from __future__ import annotations
+
+import os
+import stat
+
+Stamps = dict[str, tuple[int, ...]]  # By path.
+
+
+def stamp(path: str) -> tuple[int, ...]:
+    """Returns the size, times and inode of a regular file, and otherwise ()."""
+    try:
+        status = os.stat(path)
+    except (OSError, ValueError):
+        return ()
+    is_file = stat.S_ISREG(status.st_mode)
+    return (status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino) if is_file else ()
+
+
+def find_changed(stamps: Stamps) -> str:
+    """Returns the path of a file that has changed, appeared or disappeared, or ""."""
+    return next((path for path, known in stamps.items() if stamp(path) != known), "")

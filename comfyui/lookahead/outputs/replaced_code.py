@@ -1,0 +1,89 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Lists the functions of ComfyUI and PyTorch that node packs have replaced in this process."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import operator
+import sys
+import types
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from ...host import provenance
+from ..calls import model_state, reviews
+
+SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
+# These choose devices or report progress. Packs that a child never imports replace them too.
+IGNORED = ("comfy.model_management.", "comfy.utils.PROGRESS_BAR_HOOK", "comfy.utils.ProgressBar", "torch.load")
+MATMUL_SETTINGS = ("allow_fp16_accumulation", "allow_fp16_reduced_precision_reduction")
+CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
+
+
+class _Search(NamedTuple):
+    values: list[Any]
+    replaced: dict[str, str]
+    classes: dict[str, type]  # Those that the namespace defines, by their labels.
+
+
+class ReplacedCode:
+    """It searches a namespace again only if one of its values has changed."""
+
+    def __init__(self) -> None:
+        self._searches: dict[str, _Search] = {}
+
+    def describe(self) -> dict[str, str]:
+        """Returns a description of each replacement, by the name of the replaced function or setting."""
+        found = dict.fromkeys(provenance.find_global_hooks(), "")
+        found.update({name: repr(getattr(torch.backends.cuda.matmul, name, None)) for name in MATMUL_SETTINGS})
+        for name, module in list(sys.modules.items()):
+            if name in ("nodes", "torch") or name.startswith(SEARCHED_MODULES):
+                search = self._search(name, getattr(module, "__dict__", {}))
+                found.update(search.replaced)
+                for label, cls in search.classes.items():
+                    found.update(self._search(label, vars(cls)).replaced)
+        return found
+
+    def _search(self, owner: str, members: Mapping[str, Any]) -> _Search:
+        values = list(members.values())
+        known = self._searches.get(owner)
+        if known is not None and len(values) == len(known.values) and all(map(operator.is_, values, known.values)):
+            return known
+        search = self._searches[owner] = _Search(values, {}, {})
+        for name, value in list(members.items()):
+            label = f"{owner}.{name}"
+            if not issubclass(type(value), CODE_TYPES) or label.startswith(IGNORED):
+                continue
+            if isinstance(value, type) and value.__module__ == owner:
+                search.classes[label] = value
+            elif description := _describe(value):
+                search.replaced[label] = description
+        return search
+
+
+def find_difference(own: Mapping[str, str], other: Mapping[str, str]) -> str:
+    """Returns the name of a replacement that differs between two processes, or ""."""
+    return min((label for label, _ in own.items() ^ other.items()), default="")
+
+
+def _describe(code: Any) -> str:
+    """Returns the names and the plain values of the packs' layers of a function, or "" if it has none."""
+    described = []
+    for layer in provenance.unwrap(code.__func__ if isinstance(code, (staticmethod, classmethod)) else code):
+        if not reviews.is_of_pack(layer) or provenance.find_file(layer).startswith("<"):  # A dataclass generates methods.
+            continue
+        if not isinstance(layer, types.FunctionType):
+            described.append(getattr(layer, "__qualname__", type(layer).__qualname__))
+            continue
+        values = list(layer.__defaults__ or ())
+        for cell in layer.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable has no value yet.
+                values.append(cell.cell_contents)
+        plain = [value for value in values if type(value) in model_state.SCALARS]
+        described.append(f"{layer.__code__.co_name} {layer.__code__.co_firstlineno} {plain}")
+    return " ".join(described)

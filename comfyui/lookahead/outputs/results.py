@@ -1,0 +1,69 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What a child reports about a node. Both reports hold only the types that host/values.py can encode."""
+
+from __future__ import annotations
+
+import random
+from typing import Any, TypedDict
+
+import numpy as np
+import torch
+
+from ..calls import results as call_results
+from ..core.queued import Inputs
+from . import lineage, tracer
+from .file_stamps import Stamps
+
+Generators = dict[str, Any]  # The states of the global random generators, by name.
+
+
+class Conditions(TypedDict):
+    """All that decides a node's outputs. A child sends it before the node runs, so that no prompt awaits a wrong job."""
+
+    key: lineage.Key
+    changes: dict[str, str]  # See Tracer.describe_changes.
+    code: dict[str, str]  # See ReplacedCode.describe.
+
+
+class Result(TypedDict):
+    outputs: list[list[Any] | None]  # It has None for each output that holds objects.
+    files: Stamps  # Those that the node and its ancestors have read.
+    generators_before: Generators  # Those from which it has drawn with an earlier node's seed.
+    generators_after: Generators  # Those that it has used.
+    leaves_state: bool  # It has changed an object or replaced a function, which a later node may notice.
+    last_step: list[Any]  # The index, the denoised latent and the step count of its last sampling, if it has one.
+
+
+def name_conditions(node: str) -> str:
+    return f"conditions {node}"
+
+
+def name_result(node: str) -> str:
+    return f"result {node}"
+
+
+def read_conditions(nodes: tracer.Tracer, cls: Any, inputs: Inputs) -> Conditions:
+    """It raises NoKey, or any error for an object that cannot be searched."""
+    return {
+        "key": nodes.describe_inputs(cls, inputs).make_key(),
+        "changes": nodes.describe_changes(tracer.list_patchers(inputs)),
+        "code": nodes.code.describe(),
+    }
+
+
+def read_generators() -> Generators:
+    kind, words, *rest = np.random.get_state()
+    states = {name: state.numpy().tobytes() for name, state in call_results.read_generators().items()}
+    return {**states, "python": random.getstate(), "numpy": (kind, np.asarray(words).tolist(), *rest)}
+
+
+def set_generators(states: Generators) -> None:
+    for name, state in states.items():
+        if name == "python":
+            random.setstate(state)
+        elif name == "numpy":
+            np.random.set_state(state)
+        else:
+            call_results.list_generators()[name].set_rng_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))

@@ -1,0 +1,209 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Gives a lineage to each object that a node returns, in ComfyUI and in a child.
+
+An object is described when it is new, because only one of the two processes then uses it, which may change its state.
+ComfyUI's cache keeps objects for later prompts, so all prompts are traced.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import operator
+import weakref
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import execution
+import torch
+
+from ...host import provenance, values
+from ...prompts import graph
+from ..calls import model_state, reviews, tracking
+from ..core.queued import Inputs, Outputs
+from . import absent, description, lineage, model_changes
+from .description import Describer
+from .lineage import Lineage, Traced
+from .model_changes import Change, Place, Snapshot
+from .replaced_code import ReplacedCode
+
+log = logging.getLogger("distorch")
+
+IS_ANNOUNCED = "distorch_is_announced"  # An attribute of a node's instance whose function returns known outputs.
+
+
+class _Received(NamedTuple):
+    """The objects that a pack's node gets."""
+
+    by_id: dict[int, Any]
+    snapshots: dict[torch.nn.Module, Snapshot]
+
+
+class Tracer:
+    """Only the thread that executes nodes uses it."""
+
+    def __init__(self, stamp_files: Callable[[graph.Node], Any]) -> None:
+        self.code = ReplacedCode()
+        self._stamp_files = stamp_files
+        self._changes: weakref.WeakKeyDictionary[torch.nn.Module, dict[Place, Change]] = weakref.WeakKeyDictionary()
+        self._weights: weakref.WeakKeyDictionary[torch.nn.Module, list[list[float]]] = weakref.WeakKeyDictionary()
+
+    def install(self) -> None:
+        """Call it before the hooks of get_output_data that run further nodes."""
+        original = execution.get_output_data
+
+        @functools.wraps(original)
+        async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
+            if IS_ANNOUNCED in getattr(obj, "__dict__", ()):
+                return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
+            inputs = await absent.complete(input_data_all)
+            received = self._receive(obj, inputs)
+            outputs: Outputs = []
+            try:
+                result = await original(prompt_id, unique_id, obj, inputs, *args, **kwargs)
+                outputs = [] if any(result[2:]) else result[0]  # A node that expands or is pending has no outputs yet.
+                return result
+            finally:
+                self._follow(obj, inputs, outputs, received)
+
+        execution.get_output_data = get_output_data
+
+    def describe_inputs(self, cls: Any, inputs: Inputs) -> Lineage:
+        """Describes a node's inputs and the files that they name."""
+        described = Lineage(cls.__name__)
+        data = {}
+        for name, listed in sorted(list_visible(cls, inputs).items()):
+            if isinstance(listed, Traced):
+                described.items.append(name)
+                described.sources.append(listed.lineage)
+                described.has_pack_code |= listed.lineage.has_pack_code
+            elif values.is_data(listed):
+                data[name] = listed
+            else:
+                described.obstacle = f"the input {name} of {cls.__name__}, which cannot be compared"
+        Describer(described).add_data([data, self._stamp_files({"inputs": data})])
+        return described
+
+    def describe_changes(self, patchers: list[Any]) -> dict[str, str]:
+        """Returns a digest of what each class of nodes has changed in some models since they were loaded."""
+        by_node: dict[str, list[Any]] = {}
+        for patcher in patchers:
+            for place, change in self._changes.get(patcher.model, {}).items():
+                by_node.setdefault(change.node, []).append([*place, change.value])
+        return {node: graph.digest(sorted(changes)) for node, changes in by_node.items()}
+
+    def _receive(self, instance: Any, inputs: Inputs) -> _Received | None:
+        """Returns None if the inputs cannot be searched."""
+        received = _Received({}, {})
+        try:
+            if not may_run_pack_code(type(instance), inputs):
+                return received
+            for value in list_objects(inputs):
+                received.by_id[id(value)] = value
+                if (patcher := _find_patcher(value)) is None:
+                    continue
+                received.by_id.update((id(each), each) for listed in patcher.patches.values() for each in listed)
+                if patcher.model not in received.snapshots and model_changes.is_watched(patcher):
+                    snapshot = received.snapshots[patcher.model] = Snapshot(patcher)
+                    received.by_id.update((id(module), module) for module in snapshot.list_modules())
+        except Exception as error:  # Another pack's value may be any object, and must not fail its node.
+            log.debug("distorch: cannot search the inputs of %s: %r", type(instance).__name__, error)
+            return None
+        return received
+
+    def _follow(self, instance: Any, inputs: Inputs, outputs: Outputs, received: _Received | None) -> None:
+        """Replaces the lists of objects in outputs. After an error, those lists have no lineage and so no key."""
+        if received is None:
+            return
+        try:
+            self._note_changes(type(instance), outputs, received)
+            sockets = [socket for socket, listed in enumerate(outputs) if not values.is_data(listed)]
+            given = self.describe_inputs(type(instance), inputs) if sockets else None
+            for socket in sockets:
+                assert given is not None
+                made = self._describe_output(instance, inputs, outputs[socket], given, received)
+                made.items.append(socket)
+                outputs[socket] = lineage.trace(outputs[socket], made)
+        except Exception as error:
+            log.debug("distorch: cannot describe the outputs of %s: %r", type(instance).__name__, error)
+
+    def _describe_output(self, instance: Any, inputs: Inputs, listed: list[Any], given: Lineage, received: _Received) -> Lineage:
+        cls: Any = type(instance)
+        if _is_lazy(cls):  # Its other inputs have values only if ComfyUI's cache happens to hold them.
+            chosen = (each for each in inputs.values() if len(each) == len(listed) and all(map(operator.is_, each, listed)))
+            given = next((each.lineage for each in chosen if isinstance(each, Traced)), given)
+        made = Lineage(cls.__name__, [given])
+        if not is_builtin(cls):
+            hidden = (value for name in _list_hidden(cls) for value in inputs.get(name, ()))
+            describer = Describer(made, received.by_id, {id(instance), *map(id, hidden)})
+            describer.add(listed)
+            made.has_pack_code |= describer.has_pack_code
+            made.weights = [sample for model in describer.models for sample in self._sample_weights(model)]
+        return made
+
+    def _sample_weights(self, model: torch.nn.Module) -> list[list[float]]:
+        """The first samples stay, because a pack may return a cached model into which a LoRA has been merged."""
+        if model not in self._weights:
+            matrices = [weight for weight in torch.nn.Module.parameters(model) if weight.dim() > 1]
+            self._weights[model] = list(map(description.sample, matrices[:: len(matrices) // 2 or 1]))
+        return self._weights[model]
+
+    def _note_changes(self, cls: Any, outputs: Outputs, received: _Received) -> None:
+        if not received.snapshots:
+            return
+        may_compute = not tracking.COMPUTED_TYPES.isdisjoint(kind for kind in cls.RETURN_TYPES if type(kind) is str)
+        returned = {patcher.model for listed in outputs for value in listed if (patcher := _find_patcher(value))}
+        for model, snapshot in received.snapshots.items():
+            changes = self._changes.setdefault(model, {})
+            for place, old, new in snapshot.list_changes(is_patching=model in returned and not may_compute):
+                original = changes.pop(place).original if place in changes else old
+                if new != original:
+                    changes[place] = Change(cls.__name__, original, new)
+
+
+def list_visible(cls: Any, inputs: Inputs) -> Inputs:
+    """Omits the hidden inputs, such as the whole prompt. ComfyUI's own cache ignores them too."""
+    hidden = _list_hidden(cls)
+    return {name: listed for name, listed in inputs.items() if name not in hidden}
+
+
+def list_objects(inputs: Inputs) -> list[Any]:
+    """Returns all that is reachable from the inputs that hold objects. It raises TooManyObjects."""
+    given = (value for listed in inputs.values() if isinstance(listed, Traced) for value in listed)
+    return list(model_state.list_reachable(given))
+
+
+def list_patchers(inputs: Inputs) -> list[Any]:
+    """Returns one patcher of each model that a node receives. It raises TooManyObjects."""
+    return list({patcher.model: patcher for patcher in filter(None, map(_find_patcher, list_objects(inputs)))}.values())
+
+
+def is_builtin(cls: Any) -> bool:
+    """Returns whether a node runs only code of ComfyUI or of this pack, so that its inputs decide its outputs."""
+    return reviews.is_known_node("", getattr(cls, tracking.USERS_CLASS, cls))
+
+
+def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:
+    """ComfyUI's own sampler passes its model to a pack's sampling function, guider or patch."""
+    return not is_builtin(cls) or any(each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced))
+
+
+def _find_patcher(value: Any) -> Any:
+    """The patchers of the cluster's models refuse most reads."""
+    patcher = None if issubclass(type(value), model_state.LEAF_TYPES) else model_state.find_patcher(value)
+    if patcher is not None and provenance.find_origin(patcher) == provenance.DISTORCH:
+        raise TypeError("it is a model of the cluster")
+    return patcher
+
+
+@functools.lru_cache(1 << 12)
+def _list_hidden(cls: Any) -> frozenset[str]:
+    """A node with a schema gets its hidden inputs in another way."""
+    return frozenset() if hasattr(cls, "define_schema") else frozenset(cls.INPUT_TYPES().get("hidden", ()))
+
+
+def _is_lazy(cls: Any) -> bool:
+    method = getattr(cls, "check_lazy_status", None)
+    return method is not None and not str(getattr(method, "__module__", "")).startswith("comfy_api.")

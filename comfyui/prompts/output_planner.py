@@ -1,0 +1,204 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Plans a job that returns node outputs. It imports nothing of ComfyUI.
+
+Such a job runs the user's own nodes, so the plan needs no table of loaders. It guesses the costly nodes from their
+sockets and inputs. The child then observes which of them use its GPU.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Collection, Container
+
+from . import graph, moves
+from .call_planner import (
+    DATA_TYPES,
+    FAILS_IN_CHILD,
+    LIGHT_TYPES,
+    LOOP_TYPE,
+    RESULT_TYPES,
+    TENSOR_TYPES,
+    WEIGHT_TYPES,
+    CallPlanner,
+    Catalog,
+    is_bundle,
+)
+from .graph import Node, Prompt, ancestors, links
+from .moves import Move
+from .plan import INPUT_NODE, Mode, Plan, make_stand_in
+
+MODEL_WORD = re.compile("model|ckpt|checkpoint|unet|detector", re.IGNORECASE)  # In the name of an input or a type.
+SAMPLING_INPUT = re.compile("seed|steps")
+CODE_TYPES = {"SAMPLER", "NOISE", *WEIGHT_TYPES}
+ENCODER_TYPES = {"CLIP", "VAE"}
+
+
+def make_plan(prompt: Prompt, outputs: list[str], catalog: Catalog, failing: Container[str]) -> Plan:
+    """prompt has each node after its ancestors. Without a sampler, the costly nodes take the samplers' role."""
+    planner = _OutputPlanner(prompt, outputs, catalog, failing, ())
+    if not planner.samplers:
+        planner = _OutputPlanner(prompt, outputs, catalog, failing, set(filter(planner.justifies_job, planner.order)))
+    planner.keep_shared_models()
+    return planner.plan()
+
+
+class _OutputPlanner(CallPlanner):
+    def __init__(
+        self, prompt: Prompt, outputs: list[str], catalog: Catalog, failing: Container[str], main: Collection[str]
+    ) -> None:
+        """main has further nodes that count as samplers."""
+        self.main = main
+        super().__init__(prompt, outputs, catalog, Mode.OTHER_PCS, {}, failing, {})
+
+    def is_on_cluster(self, loader: str) -> bool:
+        """The loaders are only known after tracing, which measures the files of all nodes."""
+        return loader in self.moves
+
+    def name_model(self, node: str) -> str:
+        """Returns the text of a node's first input that chooses a model, or ""."""
+        inputs = self.prompt[node]["inputs"].items()
+        return next((value for name, value in inputs if isinstance(value, str) and MODEL_WORD.search(name)), "")
+
+    def has_own_model(self, node: str) -> bool:
+        return self.sizes[node] > 0 or bool(self.name_model(node))
+
+    def is_loader(self, node: str) -> bool:
+        objects = set(self.classes[node].outputs) - DATA_TYPES - LIGHT_TYPES
+        if not objects or self.taken[node]:
+            return bool(objects) and self.sizes[node] > 0
+        return self.has_own_model(node) or any(kind in WEIGHT_TYPES or MODEL_WORD.search(kind) for kind in objects)
+
+    def takes_tensor(self, node: str) -> bool:
+        return any(self.type_of(*link) in TENSOR_TYPES for link in links(self.prompt[node]).values())
+
+    def list_used_types(self, node: str) -> set[str]:
+        return {self.type_of(node, socket) for socket in self.sockets[node]}
+
+    def is_sampler(self, node: str) -> bool:
+        """A wrapper's sampler has its own type of model."""
+        kind = self.classes[node]
+        has_other_model = any(model.type not in WEIGHT_TYPES for model in self.taken[node])
+        is_wrapper = has_other_model and "LATENT" in kind.outputs and not is_bundle(self.prompt[node], set(kind.outputs))
+        is_wrapper = is_wrapper and any(map(SAMPLING_INPUT.search, self.prompt[node]["inputs"]))
+        return node in self.main or is_wrapper or super().is_sampler(node)
+
+    def is_likely_costly(self, node: str) -> bool:
+        """Returns whether a node makes data with a model that it receives or loads."""
+        if node in self.samplers:
+            return True
+        if is_bundle(self.prompt[node], set(self.classes[node].outputs)):
+            return False
+        has_model = bool(self.taken[node]) or self.has_own_model(node) and self.takes_tensor(node)
+        return has_model and not self.list_used_types(node).isdisjoint((*TENSOR_TYPES, "STRING"))
+
+    def justifies_job(self, node: str) -> bool:
+        """A lone encoding or decoding takes less time than loading its model on another GPU."""
+        only_encodes = bool(self.taken[node]) and all(model.type in ENCODER_TYPES for model in self.taken[node])
+        results = {"STRING"} if only_encodes else {"STRING", "MASK", *RESULT_TYPES}
+        has_result = not results.isdisjoint(self.list_used_types(node))
+        return has_result and self.is_likely_costly(node) and not self.classes[node].is_output
+
+    def is_adoptable(self, node: str) -> bool:
+        kind = self.classes[node]
+        if node in self.samplers:
+            return True
+        if kind.is_output or not WEIGHT_TYPES.isdisjoint(self.list_used_types(node)):
+            return False
+        may_load = not kind.is_builtin and (self.takes_tensor(node) or self.has_own_model(node))
+        return may_load or bool(self.taken[node])
+
+    def place(self, node: str) -> None:
+        reason = self.find_own_obstacle(node, is_local_loader=False)
+        if reason := f"{graph.describe_node(self.prompt, node)} {reason}" if reason else self.find_blocked_input(node):
+            self.blocked.setdefault(node, reason)
+
+    def find_own_obstacle(self, node: str, is_local_loader: bool) -> str:
+        kind = self.classes[node]
+        if any((node, socket) in self.sampling_links for socket in kind.local_sockets):
+            return "has an output that only ComfyUI can read"
+        if kind.is_output and node in self.samplers:
+            return "shows or saves its result"
+        return kind.obstacle or (FAILS_IN_CHILD if self.prompt[node]["class_type"] in self.failing else "")
+
+    def is_target(self, node: str) -> bool:
+        if node not in self.needed or node in self.blocked or self.classes[node].is_output:
+            return False
+        if self.is_lazy(node) and not set(self.samplers).isdisjoint(set(ancestors(self.prompt, [node])) - self.needed):
+            return True
+        return self.is_likely_costly(node)
+
+    def keep_shared_models(self) -> None:
+        """Leaves a pack's costly node to ComfyUI if a node outside the job gets one of its models.
+
+        The costly node may change that model, and ComfyUI's copy would lack the change.
+        """
+        while True:
+            in_job = set(ancestors(self.prompt, filter(self.is_target, self.order))) - self.blocked.keys()
+            users = {model: node for node in self.order if node not in in_job for model in self.list_used_models(node)}
+            costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
+            shared = sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)
+            if not shared:
+                return
+            for node, user in shared:
+                names = [graph.describe_node(self.prompt, each) for each in (node, user)]
+                self.blocked[node] = f"{names[0]} shares a model with {names[1]}, which runs in ComfyUI"
+            for node in self.order:
+                self.place(node)
+
+    def list_used_models(self, node: str) -> frozenset[tuple[str, str]]:
+        """Returns the models that a node computes with or saves. A value of an unknown type may only be data."""
+        if self.is_likely_costly(node):
+            return self.taken[node]
+        sources = links(self.prompt[node]).values() if self.classes[node].is_output else ()
+        return frozenset().union(*(self.find_models(*link) for link in sources if self.type_of(*link) in WEIGHT_TYPES))
+
+    def find_diffusion_loaders(self, node: str) -> frozenset[str]:
+        """A sampler without a MODEL counts all its loaders, or itself if it loads its own model."""
+        if (found := super().find_diffusion_loaders(node)) or node not in self.samplers:
+            return found
+        return frozenset(model.loader for model in self.taken[node]) or frozenset([node])
+
+    def identify_loader(self, node: str) -> str:
+        """The models of a loader do not depend on its other work, such as encoding a text."""
+        if not TENSOR_TYPES.intersection(self.classes[node].outputs) and not self.takes_tensor(node):
+            return self.digests[node]
+        return graph.digest([self.prompt[node]["class_type"], self.name_model(node)])
+
+    def make_child_node(self, node: str) -> Node:
+        """Only a lazy node can have a blocked input."""
+        if node in self.blocked:
+            return make_stand_in(INPUT_NODE, reason=self.blocked[node])
+        return graph.with_inputs(self.prompt[node], {})
+
+    def resolve_constants(self, node: str) -> Node:
+        return self.make_child_node(node)
+
+    def find_fallback_obstacle(self) -> str:
+        loops = (node for node in self.order if any(map(LOOP_TYPE.search, self.classes[node].outputs)))
+        return next((f"{graph.describe_node(self.prompt, node)} begins a loop" for node in loops), "")
+
+    def has_unkeyed_work(self, node: str) -> bool:
+        """Returns whether a pack's node computes with a model, or makes an object such as a sampler for one."""
+        kind = self.classes[node]
+        is_known = kind.leaves_models_unchanged or moves.has_replacement(self.prompt[node]["class_type"])
+        makes_code = not is_known and not self.list_used_types(node).isdisjoint(CODE_TYPES)
+        return not kind.is_builtin and (makes_code or self.is_likely_costly(node))
+
+    def plan(self) -> Plan:
+        loaders = {loader for node in self.samplers for loader in self.find_diffusion_loaders(node)}
+        self.moves = {node: Move(name=self.name_model(node)) for node in self.order if node in loaders or self.is_loader(node)}
+        planned = super().plan()
+        in_job = [node for node in planned.child_prompt if node not in self.blocked]
+        if planned.loaders.keys().isdisjoint(in_job):
+            return Plan(obstacle=planned.obstacle)
+        staying = (node for node in self.order if node in self.blocked and node in self.needed)
+        return dataclasses.replace(
+            planned,
+            needs_outputs=any(self.has_unkeyed_work(node) for node in in_job),
+            adoptable=frozenset(filter(self.is_adoptable, in_job)),
+            obstacle=next((self.blocked[node] for node in staying if self.is_likely_costly(node)), ""),
+            own_model_bytes=0,  # The child has a GPU of its own.
+        )

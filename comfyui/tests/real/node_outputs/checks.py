@@ -1,0 +1,227 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The checks of adopted node outputs. They share one ComfyUI."""
+
+import numpy
+from report import row
+
+from . import workflows
+from .pc import Case
+from .workflows import BY_PROCESS
+
+MIN_SERVED = 0.6  # Of the seeded prompts. The impure nodes make the others differ from their jobs.
+
+
+def plain(g):
+    return g.load().render()
+
+
+def passed(g):
+    return g.load().patch("PassModel").render()
+
+
+def detailed(g):
+    return g.detail(plain(g))
+
+
+def interpolated(g):
+    return g.add("Interpolate", ckpt_name="flow", image=plain(g))
+
+
+def captioned(g):
+    caption = g.add("Caption", model=g.add("LoadOwnModel"), image=g.make_image())
+    g.add("PreviewAny", source=caption)
+    return g.load(caption).render()
+
+
+def upscaled(g):
+    model = g.add("UpscaleModelLoader", model_name="twice.safetensors")
+    return g.add("ImageUpscaleWithModel", upscale_model=model, image=g.make_image())
+
+
+def chained(g):
+    return g.load().decode(g.add("ContinueChain", samples=g.sample("ChainSampler"), seed=g.seed))
+
+
+def controlled(g):
+    controlnet = g.load().add("ControlNetLoader", control_net_name="edges.safetensors")
+    g.texts["positive"] = g.add("ControlNetApply", conditioning=g.texts["positive"], control_net=controlnet, image=g.make_image())
+    return g.patch("PassModel").render()
+
+
+def switched(g):
+    with_lora = g.load().add("PickLora", model=g.model)
+    g.model = g.add("ComfySwitchNode", switch=True, on_true=with_lora, on_false=g.model)
+    return g.render()
+
+
+class NodeOutputs(Case):
+    def assert_stays(self, build, reason):
+        """The prompt must have ComfyUI's own values, and the tab must name the cause."""
+        self.setUp()
+        result = self.serve(build)
+        self.assertRegex(result.log, reason)
+        self.assert_like_fresh(result, build)
+        return result
+
+    def test_costly_nodes_of_any_pack_are_adopted(self):
+        def own_loader(g):
+            return g.load(loader="PickCheckpoint", choice=0).render()
+
+        for build in (detailed, interpolated, captioned, upscaled, chained, controlled, switched, own_loader):
+            with self.subTest(build.__name__):
+                self.assert_served(build, build)
+
+    def test_a_plain_workflow_is_served_after_an_unknown_node(self):
+        self.assert_served(passed, plain)
+
+    def test_queue_without_a_progress_bar(self):
+        self.assert_queue_is_served(lambda g: g.add("OwnSampler", model=g.add("LoadOwnModel"), seed=g.seed, seconds=2.0))
+
+    def test_queue_with_interpolation(self):
+        self.assert_queue_is_served(lambda g: g.add("Interpolate", ckpt_name="flow", image=detailed(g), seconds=2.0))
+
+    def test_an_unequal_gpu_matches(self):
+        unequal = self.pc.gpus.folder / "unequal"
+        unequal.touch()
+        self.addCleanup(unequal.unlink)
+        local = self.pc.compute(self.pc.make(detailed, self.tag))  # ComfyUI now has its own encoded texts.
+        served = self.serve(detailed)
+        self.assertEqual((served.engine, served.products), ("comfyui", 0), served.log)
+        self.assertFalse(numpy.array_equal(served.values, local.values))
+        self.assert_like_fresh(self.pc.compute(self.pc.make(detailed, self.tag, 2)), detailed, 2)
+
+    def test_an_impure_node_has_comfyuis_result(self):
+        impure = {"choice": BY_PROCESS}
+        builds = {
+            "PickLora": lambda g: g.load().patch("PickLora", **impure).render(),
+            "PickScale": lambda g: g.load().patch("PickScale", **impure).render(),
+            "PickPadding": lambda g: g.load().patch("PickPadding", **impure).render(),
+            "PickCheckpoint": lambda g: g.load(loader="PickCheckpoint", **impure).render(),
+            "PickCFG": lambda g: g.load().sample_custom(g.add("PickCFG", model=g.model, **g.texts, **impure)),
+            "LoadOwnModel": lambda g: g.add("OwnSampler", model=g.add("LoadOwnModel", **impure)),
+            "CLIPTextEncode": lambda g: g.load(g.add("PickWord", **impure)).patch("PassModel").render(),
+            "Restore": lambda g: g.restore(g.add("PickPixel", image=plain(g), **impure)),
+        }
+        for name, build in builds.items():
+            with self.subTest(name):
+                self.assert_stays(build, f"sampled again.*{name}")
+
+    def test_replaced_functions_are_compared(self):
+        def make(choice):
+            def build(g):
+                g.load(g.add("PickFormula", choice=choice))
+                return g.patch("PassModel").render(negative=g.texts["positive"])
+
+            return build
+
+        self.assert_served(make(1))
+        self.assert_stays(make(BY_PROCESS), "sampled again.*cfg_function")
+        self.assert_served(make(0))
+
+    def test_a_cheap_node_runs_once_in_comfyui_with_its_random_numbers(self):
+        def build(g):
+            return g.restore(g.add("PickPixel", image=g.add("AddGrain", image=plain(g))))
+
+        first, second = self.assert_served(build, build)
+        self.assertEqual(second.counts["PickPixel"], first.counts["PickPixel"] + 1)
+
+    def test_an_earlier_job_leaves_no_trace(self):
+        def patched(name, **inputs):
+            return lambda g: g.load().patch("PassModel").patch(name, **inputs).render()
+
+        self.assert_served(patched("Momentum"), patched("Momentum"))
+        self.assert_served(patched("PickPadding"), patched("PickPadding"))
+        self.assert_served(patched("ScaleLatents", scale=0.9), patched("ScaleLatents", scale=0.8), passed)
+
+    def test_a_new_seed_or_text_loads_no_model(self):
+        def count_loads(text, seed, strength=1.0):
+            def build(g):
+                g.load(text).patch("ScaleLatents", scale=strength).patch("PickPadding")
+                return g.add("CountLoads", model=g.model, image=g.detail(g.render()))
+
+            result = self.serve(build, seed)
+            self.assertEqual(result.products, 0, result.log)
+            return int(result.values[0])
+
+        first = count_loads("a fox", 1)
+        self.assertEqual([count_loads("a fox", 2), count_loads("a hen", 3)], [first, first])
+        self.assertEqual(count_loads("a hen", 4, strength=0.9), first + 1)
+
+    def test_comfyui_makes_an_object_when_a_local_node_needs_it(self):
+        def with_latent(g):
+            latent = g.load().sample("ChainSampler")
+            g.add("PreviewImage", images=g.decode(latent))
+            return latent
+
+        self.assert_stays(with_latent, "ComfyUI repeats ChainSampler")
+
+    def test_a_miss_after_a_stateful_sampler_repeats_that_sampler(self):
+        def build(g):
+            return g.detail(g.add("PickPixel", image=g.load().patch("Momentum").render(), choice=BY_PROCESS))
+
+        self.assert_stays(build, "ComfyUI repeats KSampler")
+
+    def test_side_effects_happen_once(self):
+        def sampled_by(name):
+            return lambda g: g.load(loader="PickCheckpoint", choice=0).render(name)
+
+        def downloading(g):
+            return g.add("DownloadAndRestore", model_name=f"http://127.0.0.1:{self.pc.comfy.port}/meter", image=plain(g))
+
+        self.assert_stays(sampled_by("SavingSampler"), r"SavingSampler\) tried to write")
+        self.assertEqual((self.pc.base / "output/diary.txt").read_text().split(), ["1", "1"])  # One is the reference's.
+        shown = self.assert_stays(sampled_by("ShowingSampler"), r"ShowingSampler\) shows or saves")
+        self.assertIn({"text": ["sampled"]}, shown.run.outputs.values())
+        self.assert_stays(sampled_by("TilingSampler"), r"TilingSampler\) changes the modules")
+        downloaded = self.assert_stays(downloading, r"DownloadAndRestore\) tried to connect")
+        self.assertEqual((downloaded.engine, downloaded.counts["downloads"]), ("comfyui", 1))
+
+    def test_a_node_that_writes_into_weights_stays(self):
+        def build(g):
+            return g.load(loader="PickCheckpoint", choice=0).patch("ScaleWeights").render()
+
+        self.assert_stays(build, r"ScaleWeights\) changes the weights")
+
+    def test_a_file_that_changes_after_the_job_voids_it(self):
+        pc = self.pc
+        self.addCleanup(pc.write_wildcard, "a fox")
+        self.addCleanup(pc.comfy.post, "/settings", {"distorch.prepareNext": False, "distorch.useOtherPCs": False})
+        pc.comfy.post("/settings", {"distorch.prepareNext": True})
+        pc.set_switch(True)
+        self.serve(interpolated)
+        g = pc.make(interpolated, self.tag, 2)
+        pc.comfy.post("/distorch/next", {"prompt": g})
+        pc.wait("the next image", lambda: any(each.get("is_next") and each["state"] == "done" for each in pc.read_status()["prompts"]))
+        pc.write_wildcard("a longer text")
+        result = pc.compute(g)
+        pc.comfy.post("/distorch/next", {})
+        pc.set_switch(False)
+        self.assertIn("wildcard.txt, which has changed", result.log)
+        self.assert_like_fresh(result, interpolated, 2)
+
+    def test_previews_arrive(self):
+        result = self.serve(lambda g: g.load().patch("PassModel").render(steps=40), preview_method="latent2rgb")
+        self.assertEqual(result.engine, "comfyui")
+        self.assertGreater(len(result.run.previews), 1)
+
+    def test_seeds(self):
+        """In sequences of edited prompts, each result is that of a fresh ComfyUI, or ComfyUI says why it has computed it."""
+        served = total = 0
+        for seed in self.options.seeds:
+            with self.subTest(seed=seed):
+                self.setUp()
+                edits = workflows.draw_edits(seed)
+                results = [self.serve(edit, number) for number, edit in enumerate(edits)]
+                for number, (edit, result) in enumerate(zip(edits, results)):
+                    total += 1
+                    served += not result.products
+                    result.log += f"\n{edits[: number + 1]}"
+                    if result.products:
+                        self.assertIn("sampled again, because of", result.log)
+                    if not result.products or not number:  # ComfyUI's own models keep the changes of earlier prompts.
+                        self.assert_like_fresh(result, edit, number)
+        print(f"{served} of {total} prompts of {len(self.options.seeds)} seeds were adopted")
+        row("seeded edits with node outputs: adopted", f"{served} of {total}", f"{MIN_SERVED:.0%}", served >= MIN_SERVED * total)
+        self.assertGreaterEqual(served, MIN_SERVED * total)

@@ -1,0 +1,292 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Nodes with the habits of community packs: own models, impure results, side effects, and changes in place."""
+
+import collections
+import os
+import random
+import sys
+import time
+import urllib.request
+
+import comfy.model_management
+import comfy.samplers
+import folder_paths
+import nodes
+import numpy
+import torch
+
+IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
+NODE_CLASS_MAPPINGS = {}
+RANDOM = -1  # These two values of the input "choice" make a node impure.
+BY_PROCESS = -2
+STOCK_GUIDANCE = comfy.samplers.cfg_function
+
+choices = {}  # The latest one of each impure class.
+counts = collections.Counter()
+
+
+def node(*outputs, **members):
+    """Registers a function as a node class. Its annotations are the types of its inputs."""
+
+    def register(function):
+        inputs = {name: (kind, {"multiline": name == "text"}) for name, kind in function.__annotations__.items()}
+        members.update(RETURN_TYPES=outputs, FUNCTION="run", run=staticmethod(function))
+        members.update(INPUT_TYPES=classmethod(lambda _: {"required": inputs}), __module__=__name__)
+        NODE_CLASS_MAPPINGS[function.__name__] = type(function.__name__, (), members)
+        return function
+
+    return register
+
+
+ANY, CLIP, CONDITIONING, FLOAT, IMAGE, INT = "*", "CLIP", "CONDITIONING", "FLOAT", "IMAGE", "INT"
+LATENT, MODEL, OWN_MODEL, STRING, VAE = "LATENT", "MODEL", "OWN_MODEL", "STRING", "VAE"
+
+
+def choose(name, choice):
+    """Returns 0 or 1. A test repeats ComfyUI's choice by passing it."""
+    counts[name] += 1
+    choices[name] = {RANDOM: int(random.SystemRandom().random() < 0.15), BY_PROCESS: int(IS_CHILD)}.get(choice, choice)
+    return choices[name]
+
+
+@node(OUTPUT_NODE=True)
+def Keep(value: ANY, name: STRING):
+    tensor = value["samples"] if isinstance(value, dict) else torch.as_tensor(value)
+    numpy.save(os.path.join(folder_paths.get_output_directory(), name), tensor.float().cpu().numpy())
+    return {"ui": {"choices": [dict(choices)], "counts": [dict(counts)]}}
+
+
+@node(CONDITIONING)
+def SeededText(width: INT, seed: INT):
+    rows = torch.randn(1, 7, width, generator=torch.Generator().manual_seed(seed))
+    return ([[rows, {"pooled_output": rows[:, 0, :64].clone()}]],)
+
+
+@node("WANVIDEOTEXTEMBEDS")
+def WrapperText():
+    rows = SeededText(4096, 1)[0][0][0][0].to(comfy.model_management.get_torch_device())
+    return ({"prompt_embeds": [rows], "negative_prompt_embeds": [-rows]},)
+
+
+class FixedFace:
+    """Stands for a detector of the Impact Pack."""
+
+    def setAux(self, _):
+        pass
+
+    def detect(self, image, *args, **kwargs):
+        mask = numpy.pad(numpy.ones((24, 24), numpy.float32), 12)
+        face = sys.modules["impact.core"].SEG(None, mask, 1.0, [8, 8, 56, 56], [20, 20, 44, 44], "face", None)
+        return tuple(image.shape[1:3]), [face]
+
+
+@node("BBOX_DETECTOR")
+def FaceDetector():
+    return (FixedFace(),)
+
+
+# The following nodes have their own type of model.
+
+
+@node(OWN_MODEL)
+def LoadOwnModel(choice: INT):
+    model = torch.nn.Conv2d(3, 3, 3, padding=1, bias=False)
+    model.weight.copy_(torch.randn(3, 3, 3, 3, generator=torch.Generator().manual_seed(choose("LoadOwnModel", choice))))
+    return (model,)
+
+
+@node(IMAGE)
+def Restore(model: OWN_MODEL, image: IMAGE):
+    device = comfy.model_management.get_torch_device()
+    pixels = image.to(device).movedim(-1, 1)
+    for _ in range(20):
+        pixels = 0.99 * pixels + 0.002 * torch.nn.functional.conv2d(pixels, model.weight.to(device), padding=1)
+    return (pixels.movedim(1, -1).cpu(),)
+
+
+@node(IMAGE)
+def OwnSampler(model: OWN_MODEL, seed: INT, seconds: FLOAT):
+    """Has no progress bar. Like a wrapper, it resets the peak of the GPU's memory at its end."""
+    time.sleep(seconds)
+    result = Restore(model, torch.rand(1, 32, 32, 3, generator=torch.Generator().manual_seed(seed)))
+    torch.cuda.reset_peak_memory_stats()
+    return result
+
+
+@node(IMAGE)
+def Interpolate(ckpt_name: STRING, image: IMAGE, seconds: FLOAT):
+    """Loads its model itself, and reads a file that no input names."""
+    time.sleep(seconds)
+    return Restore(LoadOwnModel(len(ReadWildcard(0)[0]))[0], image)
+
+
+@node(IMAGE)
+def DownloadAndRestore(model_name: STRING, image: IMAGE):
+    """model_name is the address of this ComfyUI."""
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(model_name).close()
+    counts["downloads"] += 1
+    return Restore(LoadOwnModel(0)[0], image)
+
+
+@node(STRING)
+def Caption(model: OWN_MODEL, image: IMAGE):
+    return (f"a fox of size {Restore(model, image)[0].mean():.1f}",)
+
+
+# The following nodes are cheap, and may be impure.
+
+
+@node(MODEL, CLIP, VAE)
+def PickCheckpoint(choice: INT):
+    return nodes.CheckpointLoaderSimple().load_checkpoint(("xl", "other")[choose("PickCheckpoint", choice)] + ".safetensors")
+
+
+@node(MODEL)
+def PickLora(model: MODEL, choice: INT, seed: INT):
+    name = ("xl_lora", "xl_dora")[choose("PickLora", choice)]
+    return nodes.LoraLoaderModelOnly().load_lora_model_only(model, f"{name}.safetensors", 1.0)
+
+
+@node(MODEL)
+def PickScale(model: MODEL, choice: INT, seed: INT):
+    scale = 1 + 0.01 * choose("PickScale", choice)
+    patched = model.clone()
+    patched.set_model_sampler_post_cfg_function(lambda arguments: scale * arguments["denoised"])
+    return (patched,)
+
+
+@node(MODEL)
+def PickPadding(model: MODEL, choice: INT, seed: INT):
+    """Changes the cached model for later prompts too, as the packs for seamless tiles do."""
+    mode = ("circular", "reflect")[choose("PickPadding", choice)]
+    for module in model.model.modules():
+        if isinstance(module, torch.nn.Conv2d):
+            module.padding_mode = mode
+    return (model,)
+
+
+@node(STRING)
+def PickFormula(choice: INT):
+    """Replaces one of ComfyUI's functions, or restores it for the choice 0."""
+    scale = 1 + 0.01 * choose("PickFormula", choice)
+    comfy.samplers.cfg_function = STOCK_GUIDANCE if scale == 1 else lambda *args, **kwargs: scale * STOCK_GUIDANCE(*args, **kwargs)
+    return ("a fox",)
+
+
+@node("GUIDER")
+def PickCFG(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, choice: INT, seed: INT):
+    guider = comfy.samplers.CFGGuider(model)
+    guider.set_conds(positive, negative)
+    guider.set_cfg(3.0 + choose("PickCFG", choice))
+    return (guider,)
+
+
+@node(STRING)
+def PickWord(text: STRING, choice: INT, seed: INT):
+    return (f"{text} {('red', 'blue')[choose('PickWord', choice)]}",)
+
+
+@node(IMAGE)
+def PickPixel(image: IMAGE, choice: INT):
+    changed = image.clone()
+    changed[0, 3, 5, 1] = choose("PickPixel", choice)
+    return (changed,)
+
+
+@node(STRING)
+def ReadWildcard(seed: INT):
+    with open(os.path.join(folder_paths.get_input_directory(), "wildcard.txt"), encoding="utf-8") as file:
+        return (file.read(),)
+
+
+@node(IMAGE)
+def AddGrain(image: IMAGE):
+    """Continues the generator that the sampler has seeded."""
+    return (image + 0.1 * torch.randn(image.shape),)
+
+
+@node(MODEL)
+def PassModel(model: MODEL):
+    return (model,)
+
+
+@node(MODEL)
+def Momentum(model: MODEL):
+    """Its patch keeps state from one sampling to the next."""
+    state = {"calls": 0}
+
+    def scale(arguments):
+        state["calls"] += 1
+        return (1 + 0.01 * state["calls"]) * arguments["denoised"]
+
+    patched = model.clone()
+    patched.set_model_sampler_post_cfg_function(scale)
+    return (patched,)
+
+
+@node(MODEL)
+def ScaleLatents(model: MODEL, scale: FLOAT):
+    """Changes a model in a way that no snapshot shows."""
+    model.model.latent_format.scale_factor *= scale
+    return (model,)
+
+
+@node(MODEL)
+def ScaleWeights(model: MODEL, seed: INT):
+    for layer in model.model.diffusion_model.out:
+        if getattr(layer, "weight", None) is not None:
+            layer.weight = torch.nn.Parameter(1.1 * layer.weight)
+            layer.bias = torch.nn.Parameter(1.1 * layer.bias)
+    return (model,)
+
+
+# The following nodes sample.
+
+
+def sample(model, positive, negative, latent, seed):
+    return nodes.common_ksampler(model, seed, 2, 3.0, "euler_ancestral", "simple", positive, negative, latent, denoise=0.8)[0]
+
+
+@node(IMAGE, MODEL)
+def Detail(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, image: IMAGE, vae: VAE, seed: INT):
+    return vae.decode(sample(model, positive, negative, {"samples": vae.encode(image)}, seed)["samples"]), model
+
+
+@node(LATENT)
+def ChainSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    return ({**sample(model, positive, negative, latent_image, seed), "chain": (model.clone(), positive, negative)},)
+
+
+@node(LATENT)
+def ContinueChain(samples: LATENT, seed: INT):
+    return (sample(*samples["chain"], samples, seed),)
+
+
+@node(LATENT)
+def SavingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    with open(os.path.join(folder_paths.get_output_directory(), "diary.txt"), "a", encoding="utf-8") as file:
+        file.write(f"{seed}\n")
+    return (sample(model, positive, negative, latent_image, seed),)
+
+
+@node(LATENT)
+def ShowingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    return {"ui": {"text": ["sampled"]}, "result": (sample(model, positive, negative, latent_image, seed),)}
+
+
+@node(LATENT)
+def TilingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    latent = sample(model, positive, negative, latent_image, seed)
+    PickPadding(model, 0, seed)
+    return (latent,)
+
+
+@node(IMAGE)
+def CountLoads(model: MODEL, image: IMAGE):
+    """Returns how many models this process has passed to this node, as the value of an image."""
+    if "_number" not in vars(model.model):
+        counts["loads"] += 1
+        model.model._number = counts["loads"]
+    return (torch.full((1,), model.model._number, device=comfy.model_management.get_torch_device()).cpu(),)

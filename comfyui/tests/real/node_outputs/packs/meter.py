@@ -1,0 +1,90 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Counts the matrix products on this process's simulated GPU, and writes the model files.
+
+While the file "unequal" exists, a child's products differ by rounding, as those of another model of GPU do.
+"""
+
+import gc
+import os
+import sys
+from unittest import mock
+
+import comfy.clip_vision
+import comfy.ldm.wan.model
+import comfy.ops
+import folder_paths
+import nodes
+import server
+import torch
+from aiohttp import web
+from safetensors.torch import save_file
+
+IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
+UNEQUAL_FILE = os.path.join(os.environ["SIMULATED_GPU"], "unequal")
+
+counts = {"products": 0}
+
+
+def count(product):
+    counts["products"] += 1
+    if IS_CHILD and os.path.exists(UNEQUAL_FILE):
+        product.mul_(1 + torch.finfo(product.dtype).eps)
+
+
+sys.modules["simulated_device_kernels"].product_hooks.append(count)
+
+
+@server.PromptServer.instance.routes.get("/meter")
+async def read_counts(_):
+    if not gc.get_freeze_count():  # ComfyUI's collection after each prompt would visit all modules.
+        gc.freeze()
+    return web.json_response(counts)
+
+
+def draw_further_files(small, files):
+    def draw_wan(**sizes):
+        return small.draw_weights(comfy.ldm.wan.model.WanModel(**sizes, operations=comfy.ops.disable_weight_init))
+
+    wan = draw_wan(dim=128, ffn_dim=128, num_heads=1, num_layers=2)
+    projection = torch.nn.ModuleDict({"proj": torch.nn.Linear(1024, 4 * 128), "norm": torch.nn.LayerNorm(128)})
+    adapter = {f"ip_adapter.{i}.to_{kind}_ip.weight": torch.randn(64, 128) / 6 for i in range(1, 140, 2) for kind in "kv"}
+    return {
+        "checkpoints/other": {name: 0.9 * weight for name, weight in files["checkpoints/xl"].items()},
+        "diffusion_models/wan": {name: weight.half() for name, weight in wan.items()},
+        "diffusion_models/wrapped_wan": draw_wan(dim=144, ffn_dim=32, num_heads=12, num_layers=30),
+        "clip_vision/vit": comfy.clip_vision.convert_to_transformers(small.draw_image_encoder(), ""),
+        "ipadapter/adapter": {**small.add_prefix("image_proj.", small.draw_weights(projection)), **adapter},
+    }
+
+
+class WriteModels:
+    RETURN_TYPES = ()
+    FUNCTION = "run"
+    OUTPUT_NODE = True
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"demo": ("STRING", {})}}
+
+    def run(self, demo):
+        small = sys.modules[nodes.NODE_CLASS_MAPPINGS["WriteSmallModels"].__module__]
+        torch.manual_seed(1)
+        with mock.patch("comfy.memory_management.aimdo_enabled", False):  # With dynamic VRAM, a new layer has no weights.
+            files = small.draw_files(demo)
+            files.update(draw_further_files(small, files))
+        for name, tensors in files.items():
+            path = os.path.join(folder_paths.models_dir, name + ".safetensors")
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            save_file({key: tensor.contiguous().clone() for key, tensor in tensors.items()}, path)
+            os.utime(path, (0, 0))  # An agent waits for a new file to be complete.
+        if interpolator := nodes.NODE_CLASS_MAPPINGS.get("RIFE VFI"):
+            folder = os.path.dirname(sys.modules[interpolator.__module__].__file__)
+            network = __import__(f"{interpolator.__module__}.rife_arch", fromlist=["IFNet"]).IFNet(arch_ver="4.7")
+            os.makedirs(f"{folder}/../../ckpts/rife", exist_ok=True)
+            torch.save(network.state_dict(), f"{folder}/../../ckpts/rife/rife49.pth")
+        return {}
+
+
+NODE_CLASS_MAPPINGS = {"WriteModels": WriteModels}

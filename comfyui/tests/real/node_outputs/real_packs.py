@@ -1,0 +1,109 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Workflows of third-party node packs. The repository does not contain those, so only served_seeds.py runs them."""
+
+import numpy
+
+from .checks import passed, plain, upscaled
+from .pc import Case
+
+PACKS = (
+    "ComfyUI-Custom-Scripts",
+    "ComfyUI-Frame-Interpolation",
+    "ComfyUI-Impact-Pack",
+    "ComfyUI-KJNodes",
+    "ComfyUI-WanVideoWrapper",
+    "ComfyUI_IPAdapter_plus",
+    "ComfyUI_UltimateSDUpscale",
+    "RES4LYF",
+    "rgthree-comfy",
+)
+
+
+def load_without_encoder(g, name, width, **inputs):
+    g.model = g.add("UNETLoader", unet_name=f"{name}.safetensors", **inputs)
+    g.texts = {key: g.add("SeededText", width=width, seed=seed) for seed, key in enumerate(("positive", "negative"))}
+    g.vae = g.add("VAELoader", vae_name="ae.safetensors")
+    return g
+
+
+def face_detailer(g):
+    parts = {"image": plain(g), "clip": g.clip, "vae": g.vae, "bbox_detector": g.add("FaceDetector")}
+    return g.add("FaceDetailer", **g.list_settings(**parts), guide_size=64, max_size=64, noise_mask_feather=0)
+
+
+def ip_adapter(g):
+    adapter = g.add("IPAdapterModelLoader", ipadapter_file="adapter.safetensors")
+    vision = g.add("CLIPVisionLoader", clip_name="vit.safetensors")
+    image = g.add("EmptyImage", width=64, height=64, color=255)
+    return g.load().patch("IPAdapterAdvanced", ipadapter=adapter, clip_vision=vision, image=image).render(steps=20)
+
+
+def clown_sampler(g):
+    sampler = g.add("ClownSampler_Beta", seed=g.seed, sampler_name="exponential/res_2s")
+    return g.decode(load_without_encoder(g, "flux", 64).sample_custom(sampler=sampler))
+
+
+def clownshark_sampler(g):
+    return load_without_encoder(g, "flux", 64).render("ClownsharKSampler_Beta", sampler_name="exponential/res_2s")
+
+
+def wan_nag(g):
+    load_without_encoder(g, "wan", 4096).patch("WanVideoNAG", conditioning=g.texts["negative"])
+    return g.sample(latent=g.add("EmptyHunyuanLatentVideo", width=64, height=64, length=5), cfg=1.0, steps=8)
+
+
+def scheduled_cfg(g):
+    return g.load().decode(g.sample_custom(g.add("ScheduledCFGGuidance", model=g.model, **g.texts, cfg=3.0)))
+
+
+def fp8_with_lora(g):
+    lora = {"on": True, "lora": "flux_lora.safetensors", "strength": 0.8}
+    return load_without_encoder(g, "flux", 64, weight_dtype="fp8_e4m3fn").patch("Power Lora Loader (rgthree)", lora_1=lora).render()
+
+
+def packs_loader(g):
+    return g.load(loader="CheckpointLoader|pysssss").render()
+
+
+def wrapper(g):
+    model = g.add("WanVideoModelLoader", model="wrapped_wan.safetensors", base_precision="fp32", load_device="offload_device")
+    empty = g.add("WanVideoEmptyEmbeds", width=64, height=64, num_frames=5)
+    settings = {"steps": 2, "cfg": 1.0, "seed": g.seed, "scheduler": "euler"}
+    return g.add("WanVideoSampler", model=model, text_embeds=g.add("WrapperText"), image_embeds=empty, **settings)
+
+
+def interpolation(g):
+    return g.add("RIFE VFI", frames=g.load().render(latent=g.make_latent(2)), ckpt_name="rife49.pth", ensemble=False)
+
+
+def ultimate_upscale(g):
+    parts = {"image": plain(g), "vae": g.vae, "upscale_model": g.add("UpscaleModelLoader", model_name="twice.safetensors")}
+    return g.add("UltimateSDUpscale", **g.list_settings(**parts), upscale_by=2.0, tile_width=128, tile_height=64, tile_padding=8)
+
+
+QUEUED = (face_detailer, ip_adapter, clown_sampler, clownshark_sampler, wan_nag, scheduled_cfg, wrapper, interpolation)
+WORKFLOWS = (*QUEUED, passed, packs_loader, upscaled, ultimate_upscale)
+
+
+class RealPacks(Case):
+    """Each Python file of the packs gets a comment, so no review of their source applies."""
+
+    @classmethod
+    def list_real_packs(cls):
+        return [cls.options.packs / name for name in PACKS]
+
+    def test_pixels_fp8_with_lora(self):
+        """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""
+        served = [self.serve(fp8_with_lora, seed) for seed in range(2)]
+        tag = self.pc.make_tag()
+        for seed, result in enumerate(served):
+            self.assertEqual((result.engine, result.products), ("comfyui", 0), result.log)
+            numpy.testing.assert_array_equal(result.values, self.pc.compute(self.pc.make(fp8_with_lora, tag, seed)).values)
+
+
+for workflow in WORKFLOWS:
+    setattr(RealPacks, f"test_pixels_{workflow.__name__}", lambda self, build=workflow: self.assert_served(build, build) and None)
+for workflow in QUEUED:
+    setattr(RealPacks, f"test_queue_{workflow.__name__}", lambda self, build=workflow: self.assert_queue_is_served(build))
