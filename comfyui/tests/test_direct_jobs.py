@@ -390,8 +390,9 @@ class RunOn(SecondGPU):
         self.step(STEPS[:1], here=False, there=True)
         self.assertIs(self.ask_again(), actions.Choice.USE_JOB)
         self.post(events.TurnPlaced(self.job, is_delegated=True))
-        self.wait(600)
-        self.assertIs(self.ask(events.AnswerMissing(600), actions.Decision).choice, actions.Choice.WAIT)
+        for choice in (actions.Choice.WAIT, actions.Choice.COMPUTE):
+            self.wait(30)
+            self.assertIs(self.ask(events.AnswerMissing(30), actions.Decision).choice, choice)
 
     def test_a_check_waits_for_the_end(self):
         self.warm_up()

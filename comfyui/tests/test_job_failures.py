@@ -82,10 +82,14 @@ class Jobs(Script):
     def test_silent_child_is_not_described_as_a_copy(self):
         self.run_alone()
         self.report(events.JobActive(self.job.id))
-        for awaits_cluster, note in ((False, "child process hangs"), (True, "attic is copying")):
-            self.child_status = events.ChildStatus(awaits_cluster)
-            self.wait(60)
-            self.assertIn(note, self.read_tab()["note"])
+        self.child_status = events.ChildStatus(awaits_cluster=True, cpu_seconds=1.0)
+        for _ in range(20):
+            self.wait(5)
+        self.assertIn("attic is copying", self.read_tab()["note"])
+        self.child_status = events.ChildStatus(cpu_seconds=1.0)
+        for _ in range(12):
+            self.wait(5)
+        self.assertIn("child process hangs", self.read_tab()["note"])
 
     def test_outage_is_always_retried(self):
         self.fail_queues(dataclasses.replace(KERNEL_ERROR, stage="connection"), 5)

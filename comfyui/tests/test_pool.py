@@ -102,7 +102,7 @@ class Overload(Script):
     SETTINGS = SWITCH_OFF
 
     def run_child(self, seconds, cpu_share):
-        cpu_seconds = self.child_status.cpu_seconds + cpu_share * seconds
+        cpu_seconds = (self.child_status.cpu_seconds or 0.0) + cpu_share * seconds
         self.child_status = events.ChildStatus(cpu_seconds=cpu_seconds)
         self.wait(seconds)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ...prompts.plan import Plan
-from . import outlook
+from . import outlook, stalls
 from .estimates import TOGETHER
 from .forecast import HERE
 from .job import Job, Purpose
@@ -74,7 +74,8 @@ def find_activities(state: State, find_label: Callable[[Queued], str]) -> dict[s
         activities |= _describe_running(state, state.running, find_label(state.running.item))
     elif state.is_executing:
         activities[HERE] = Activity(Kind.CURRENT)
-    return activities
+    stalled = stalls.list_stalled_gpus(state)  # Their rows show that failure instead.
+    return {gpu: activity for gpu, activity in activities.items() if gpu not in stalled}
 
 
 def _classify(state: State, job: Job) -> Kind | None:
@@ -103,7 +104,7 @@ def _describe_job(state: State, job: Job, kind: Kind, label: str) -> Activity:
 def _has_forecast(state: State, plan: Plan, gpu: str, pace: Pace) -> bool:
     """Returns False before the GPU has been timed with this model, and while a step is overdue."""
     is_timed = pace.is_timed or state.forecast.is_measured(plan, gpu)
-    return is_timed and not state.forecast.is_stalled(state.now, plan, gpu, pace)
+    return is_timed and state.now - pace.last_report <= stalls.find_limit(state, plan, gpu, pace, stalls.Grace.AHEAD)
 
 
 def _describe_running(state: State, running: Running, label: str) -> dict[str, Activity]:

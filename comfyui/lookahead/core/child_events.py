@@ -124,6 +124,8 @@ def note_activity(state: State, event: events.JobActive) -> None:
 
 def note_step(state: State, event: events.JobStepped) -> None:
     job = _note_progress(state, event.job)
+    if job is not None:
+        job.pace.last_advance = state.now
     if job is None or not job.purpose.is_for_prompt or event.node not in job.plan.loaders:
         return
     job.pace.record_step(state.now, event.node, event.value, event.total, job.plan.steps_at_once)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from ...prompts.graph import Link
-from . import events, jobs, ownership
+from . import events, jobs, ownership, stalls
 from .actions import Choice, Decision
 from .job import Phase, Purpose
 from .pool import CHILD, Child
@@ -33,6 +33,9 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
     if is_awaited and state.now - running.chosen_since < LISTING_SECONDS:
         state.outbox.add(Decision(Choice.WAIT, f"{name} is not listed yet"))
         return
+    job = state.jobs.get(running.item.plan.key)
+    if not running.chosen_obstacle and stalls.should_stop_waiting(state, running, name, job):
+        _leave_to_agent(state, running, Purpose.CHOSEN, stalls.describe(name))
     ownership.update(state)
     state.outbox.add(decide_job(state, running, Purpose.CHOSEN, event.returned))
 
@@ -52,9 +55,7 @@ def decide_job(
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
     child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
     if obstacle := _find_obstacle(state, running, child):
-        running.chosen_obstacle = obstacle  # The next question leaves the GPU to the agent.
-        if not plan.agent_obstacle and (purpose is Purpose.CHOSEN or running.route.cause is not Cause.SPEED):
-            state.notes.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
+        _leave_to_agent(state, running, purpose, obstacle)
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True
         if not running.is_warm or purpose is Purpose.CHOSEN:
@@ -64,6 +65,12 @@ def decide_job(
     elif child is not None and child.job is not None and not child.job.is_done:
         jobs.drop(state, child.job, "the running prompt needs its GPU")
     return Decision(Choice.WAIT, f"{gpu} has yet to begin it")
+
+
+def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:
+    running.chosen_obstacle = obstacle  # The GPU changes its owner at the next update.
+    if not running.item.plan.agent_obstacle and (purpose is Purpose.CHOSEN or running.route.cause is not Cause.SPEED):
+        state.notes.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
 
 
 def _find_obstacle(state: State, running: Running, child: Child | None) -> str:

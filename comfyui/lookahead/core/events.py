@@ -84,7 +84,8 @@ class ExclusionsRead(Event):
 class ChildStatus(NamedTuple):
     awaits_cluster: bool = False
     output: tuple[str, ...] = ()  # The last lines that it has printed since the end of its latest job.
-    cpu_seconds: float = 0.0
+    cpu_seconds: float | None = None  # It includes its compilers, and is None if it is not known.
+    awaits_noise: bool = False  # ComfyUI may draw it only after its own present step.
 
 
 class Check(NamedTuple):

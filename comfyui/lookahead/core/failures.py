@@ -22,6 +22,7 @@ START = "start"  # of ComfyUI in a child
 GPU = "gpu"  # a child opens ComfyUI's GPU
 PACK = "pack"  # a child imports a node pack
 PROCESS = "process"  # a child crashes or hangs
+STALL = "stall"  # A job is silent for much longer than forecast, and its child has not been ended.
 CHILD_MEMORY = "child_memory"  # a job allocates memory on ComfyUI's GPU
 TEST = "test"  # a node of the readiness job runs in a child
 PREPARE = "prepare"  # ComfyUI prepares a job

@@ -24,7 +24,6 @@ MAX_KINDS = 64
 SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, and as faster at once.
 PHASE_SAMPLES = 3
 TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured again.
-GRACE_SECONDS = 0.5  # It is added to twice the expected time between two reports before a job counts as stalled.
 
 # These quantities are kept for a model with a size.
 STEP = "step"
@@ -197,6 +196,12 @@ class Forecast:
         known = self.times.find(gpu, plan.kind, STEP)
         return known is not None and len(known.values) >= SPEED_SAMPLES and now - known.time < TRUST_SECONDS
 
+    def is_phase_timed(self, plan: Plan, gpu: str, pace: Pace) -> bool:
+        """Returns whether the time to a prompt's next report rests on measurements, and includes no loading."""
+        if not pace.is_between_samplers:
+            return pace.done > 0
+        return pace.change is Change.NONE and self._find(gpu, plan.kind, TAIL) is not None
+
     # The following methods forecast.
 
     def seconds(self, plan: Plan, gpu: str, change: Change = Change.NONE) -> float:
@@ -217,12 +222,12 @@ class Forecast:
         later_steps = max(0.0, steps - pace.done - 1 + kind.weigh_remaining_steps(gpu, pace)[1])
         return until_report + later_steps * self._step(plan, gpu, pace) + self._phase(plan, gpu, TAIL)
 
-    def is_stalled(self, now: float, plan: Plan, gpu: str, pace: Pace) -> bool:
-        """Returns whether the next report of a prompt is overdue."""
+    def report_seconds(self, plan: Plan, gpu: str, pace: Pace) -> float:
+        """Returns the longest time that is expected between a prompt's latest report and its next one."""
         gap = max(self._gap(plan, gpu, pace), plan.steps_at_once * self._next_step(plan, gpu, pace))
         if pace.done and not self.is_measured(plan, gpu):
             gap = max(gap, pace.max_step_seconds)
-        return now - pace.last_report > 2 * gap + GRACE_SECONDS
+        return gap
 
     def _gap(self, plan: Plan, gpu: str, pace: Pace) -> float:
         """Returns the time from the latest step to the next one, or to the end."""

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...sentences import capitalise
-from . import backoffs, failures, idle_jobs, proofs
-from .backoffs import Scope
+from . import backoffs, failures, idle_jobs, proofs, stalls
+from .backoffs import Attempt, Scope
 from .failures import Failure
 from .gpus import GPU, find_node
 from .job import Purpose
@@ -29,6 +29,7 @@ FIXES = {
     failures.PREPARE: "ComfyUI computes this workflow itself until that is fixed.",
     failures.GPU: f"Close other programs that use this PC's GPU, or update its driver. {REPORT}",
     failures.PROCESS: f"Check that this PC has free RAM. {REPORT}",
+    failures.STALL: "ComfyUI computes its prompts meanwhile if it can. A process that hangs restarts by itself.",
     failures.CHILD_MEMORY: "Close other programs that use this PC's GPU, or choose a smaller size.",
     failures.NODE: "Change or remove that node to let other GPUs help with this workflow.",
     failures.RAM: "The GPUs of one PC share its RAM. Close other programs there, or switch that GPU off.",
@@ -49,8 +50,11 @@ def _list_current_works(state: State) -> list[Scope]:
 
 
 def _find_current_failures(state: State) -> dict[Scope, Failure]:
-    """Returns the unresolved failures of the child, of the readiness jobs and of the latest workflow."""
-    return {scope: cause for scope in _list_current_works(state) if (cause := state.backoffs.find_cause(scope))}
+    """Returns the stalls, and the unresolved failures of the child, the readiness jobs and the latest workflow."""
+    causes = {scope: cause for scope in _list_current_works(state) if (cause := state.backoffs.find_cause(scope))}
+    for gpu in stalls.list_stalled_gpus(state):
+        causes[Scope(Attempt.WORK, gpu)] = Failure(failures.STALL, stalls.describe(gpu), "")
+    return causes
 
 
 def describe_failures(state: State) -> list[dict[str, Any]]:

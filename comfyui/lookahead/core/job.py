@@ -23,7 +23,7 @@ class Purpose(enum.Enum):
     WARM_UP = enum.auto()  # Its GPU may first have to copy and load the files, so it continues without its prompt.
     GUESS = enum.auto()  # Its prompt is the one that Run would queue next.
     TRIAL = enum.auto()  # It is forecast to be late, and measures its GPU again.
-    CHOSEN = enum.auto()  # The user has chosen its GPU for the running prompt, which waits however long it takes.
+    CHOSEN = enum.auto()  # The user has chosen its GPU for the running prompt.
     ROUTED = enum.auto()  # The running prompt's route leads to its GPU.
     LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
     READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.

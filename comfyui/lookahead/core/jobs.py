@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from ...prompts import graph
 from ...prompts.plan import Cut, Mode, Plan
-from . import backoffs, failures
+from . import backoffs, failures, stalls
 from .actions import DiscardJob, PrepareJob, Topic
 from .backoffs import Attempt, Scope
 from .job import ClusterFault, Job, Phase, Purpose
@@ -145,7 +145,7 @@ def could_agent_succeed(job: Job) -> bool:
 
 def give_up(state: State, job: Job, reason: str) -> None:
     """Drops the running prompt's job. It counts as a failure if that job has stalled."""
-    if job.is_sent and state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
+    if job.is_sent and stalls.has_stalled(state, job):
         fail(state, job, "is slower than forecast")
     drop(state, job, reason)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ...prompts.plan import Plan
-from . import schedule
+from . import schedule, stalls
 from .backoffs import Attempt, Scope
 from .forecast import HERE, Cost
 from .job import Job
@@ -84,7 +84,7 @@ def _route_entry(state: State, item: Queued, entry: Entry) -> Entry:
 
 def _describe_job(state: State, job: Job | None) -> Underway | None:
     """A job is not stopped for lateness before it is timed, because its first steps may be slow only once."""
-    if job is None or job.is_loading and state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
+    if job is None or job.is_loading and stalls.has_stalled(state, job):
         return None
     can_stop = job.pace.is_timed and not job.is_done and not job.is_delivering
     return Underway(job.gpu, state.ready_in(job), can_stop)

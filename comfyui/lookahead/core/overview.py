@@ -9,18 +9,14 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ...prompts.plan import Mode, Plan
-from . import activities, backoffs, health, options, outlook, pins, reasons, route_view
+from . import activities, backoffs, health, options, outlook, pins, reasons, route_view, stalls
 from .forecast import HERE
 from .gpus import GPU, SWITCHED_OFF
 from .queued import Queued
 from .state import State
 
 MAX_RECORDS = 10  # The tab shows so many.
-SILENT_SECONDS = 30.0  # After so long without a message or a request, a child is not loading a model on the cluster.
 DIRECT = "It computes with ComfyUI's own code."
-SILENT_CHILD = (
-    "The child process hangs, or runs a slow node. It restarts after five minutes without progress."
-)
 
 
 class Texts(NamedTuple):
@@ -87,11 +83,11 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
 
 def _explain(state: State, texts: Texts) -> str:
     """Returns why no GPU works on a queued prompt, or "" if there is no queue or a GPU does."""
+    if stalled := stalls.list_stalled_gpus(state):
+        return f"{stalls.describe(stalled[0])}."
     if texts.copies:
         return " ".join(f"{copy.describe()}." for copy in texts.copies)
     if loading := next((job for job in state.jobs.values() if job.is_loading), None):
-        if state.now - loading.pace.last_report > SILENT_SECONDS and not state.pool.awaits_cluster(loading):
-            return SILENT_CHILD
         return f"{loading.gpu} is copying and loading the models of this workflow."
     if state.jobs or not state.queue_length:
         return ""

@@ -50,6 +50,7 @@ class Pace:
         self.start = now
         self.change = change
         self.last_report = now
+        self.last_advance = now  # Any node's progress bar counts, such as that of an upscaler.
         self.first_step = now
         self.last_step = now
         self.longest_pause = 0.0  # Between the last step of one sampler and the first of the next.

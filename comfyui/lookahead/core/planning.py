@@ -19,6 +19,7 @@ from . import (
     jobs,
     ownership,
     route_events,
+    stalls,
     standby,
 )
 from .actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
@@ -39,8 +40,11 @@ def plan(state: State, tick: events.Tick) -> None:
     if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
         state.outbox.add(TickAfter(BUSY_SECONDS))
         return
-    for loss in state.pool.kill_overdue(state.now, tick.children):
-        child_events.apply_loss(state, loss)
+    for child in list(state.pool.children.values()):
+        child.note_status(state.now, tick.children.get(child.id, events.ChildStatus()))
+        if stalls.is_hanging(state, child):
+            child_events.apply_loss(state, state.pool.kill_hanging(state.now, child))
+    stalls.leave_stalled_agent(state)
     idle_jobs.cancel_unwanted(state)
     route_events.prepare(state)
     inputs.give_up_impossible(state)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import NamedTuple
 
 from . import backoffs, failures
@@ -33,6 +33,8 @@ IDLE_SECONDS = 600.0  # After this time without a job, a child ends.
 MIN_STARVED_SHARE = 0.02
 MAX_STARVED_SHARE = 0.5
 MAX_EXTENSIONS = 3
+MIN_CPU_SECONDS = 0.1  # A child counts as inactive until it has used this much further CPU time.
+MAX_READING_SECONDS = 5.0  # A longer time between two readings of the CPU time may be a sleep of this PC.
 CHILD = "the child process"
 START_SUMMARIES = {failures.START: f"{CHILD} cannot start", failures.GPU: f"{CHILD} cannot open this PC's GPU"}
 
@@ -61,6 +63,9 @@ class Child:
     has_had_job: bool = False
     has_seen_prompt: bool = False  # If it has, its output may quote a user's prompt.
     status: ChildStatus = ChildStatus()
+    inactive_seconds: float = 0.0  # It has had work for so long without using CPU time.
+    _active_cpu_seconds: float = 0.0  # This was its CPU time before that.
+    _status_time: float = 0.0
 
     @property
     def is_idle(self) -> bool:
@@ -74,16 +79,35 @@ class Child:
     def is_working(self) -> bool:
         return self.job is not None and self.job.is_sent
 
+    @property
+    def cpu_seconds(self) -> float:
+        return self.status.cpu_seconds or 0.0
+
+    def note_status(self, now: float, status: ChildStatus) -> None:
+        """The CPU time of a guest is not known, and its child on this PC has nothing to compute."""
+        self.status = status
+        has_work = self.job is not None and self.job.phase is not Phase.PREPARING and not self.job.is_guest
+        is_unchanged = abs(self.cpu_seconds - self._active_cpu_seconds) < MIN_CPU_SECONDS
+        is_excused = status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
+        if has_work and is_unchanged and not is_excused:
+            self.inactive_seconds += min(now - self._status_time, MAX_READING_SECONDS)
+        else:
+            self.inactive_seconds = 0.0
+            self._active_cpu_seconds = self.cpu_seconds
+        self._status_time = now
+        if self.is_working and status.awaits_cluster:
+            self.expect_message(now, START_SECONDS)
+
     def expect_message(self, now: float, seconds: float) -> None:
-        self.deadline = Deadline(now, seconds, self.status.cpu_seconds)
+        self.deadline = Deadline(now, seconds, self.cpu_seconds)
 
     def check_deadline(self, now: float) -> bool:
         """Returns False if it hangs."""
         deadline = self.deadline
         if deadline is None or now <= deadline.start + deadline.seconds:
             return True
-        cpu_share = (self.status.cpu_seconds - deadline.cpu_seconds) / (now - deadline.start)
-        self.deadline = Deadline(now, deadline.seconds, self.status.cpu_seconds, deadline.extensions + 1)
+        cpu_share = (self.cpu_seconds - deadline.cpu_seconds) / (now - deadline.start)
+        self.deadline = Deadline(now, deadline.seconds, self.cpu_seconds, deadline.extensions + 1)
         return MIN_STARVED_SHARE <= cpu_share <= MAX_STARVED_SHARE and deadline.extensions < MAX_EXTENSIONS
 
 
@@ -93,7 +117,7 @@ class Loss(NamedTuple):
     job: Job | None = None  # It has failed with that child.
     broken_pack: str = ""  # Its import has ended the child.
     pack_reason: str = ""  # The rest of a sentence about that pack.
-    direct_gpu: str = ""  # It is set with failure, if a direct child has failed at its start.
+    direct_gpu: str = ""  # It is set with failure, if a direct child has failed without a running job.
     failure: Failure | None = None
 
 
@@ -188,15 +212,8 @@ class Pool:
 
     # The following methods start and end children.
 
-    def kill_overdue(self, now: float, statuses: Mapping[int, ChildStatus]) -> list[Loss]:
-        losses = []
-        for child in list(self.children.values()):
-            child.status = statuses.get(child.id, ChildStatus())
-            if child.is_working and child.status.awaits_cluster:
-                child.expect_message(now, START_SECONDS)
-            if not child.check_deadline(now):
-                losses.append(self._lose(now, child, "hangs", "it does not answer", ()))
-        return losses
+    def kill_hanging(self, now: float, child: Child) -> Loss:
+        return self._lose(now, child, "hangs", "it does not answer", ())
 
     def shrink(self, now: float, max_children: int, keeps_idle: bool) -> list[Loss]:
         """Ends the children beyond a number, and those that have been idle for long unless keeps_idle."""
@@ -286,6 +303,7 @@ class Pool:
 
     def note_progress(self, now: float, child: Child) -> None:
         if child.job is not None and child.is_working:
+            child.inactive_seconds = 0.0
             child.expect_message(now, DIRECT_PROGRESS_SECONDS if child.job.is_direct else START_SECONDS)
 
     def cancel(self, now: float, job: Job, reason: str) -> None:
@@ -328,6 +346,8 @@ class Pool:
             return Loss(None, child.importing, pack_reason)
         if failed_job is not None and failed_job.is_direct:  # It counts against that GPU's direct jobs.
             failed_job.failure = failure
+        elif child.job is not None and child.job.is_direct:  # Its prompt has given up that job already.
+            return Loss(direct_gpu=child.gpu, failure=failure)
         else:
             self._count_failure(now, None if child.is_direct else _identify_work(child.job), failure)
         return Loss(failed_job)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 
 from ...prompts.plan import Mode
@@ -172,10 +173,18 @@ def note_placement(state: State, running: Running) -> None:
         state.routing.loaded.pop(TOGETHER, None)
 
 
+def warn_of_fallback(running: Running, gpu: str, reason: str) -> None:
+    """Adds a warning to the history if the user has chosen the GPU. A picked image gets one when it is sampled."""
+    if running.route.cause is Cause.CHOICE or running.item.run_on:
+        warning = f"this image may differ from those of {gpu}, because {reason}"
+        running.route = dataclasses.replace(running.route, warning=warning)
+
+
 def give_up(state: State, running: Running, reason: str) -> Decision:
     """Returns the running prompt to ComfyUI before it has begun."""
     state.backoffs.count(backoffs.identify_route(running.item.plan, running.route.place), reason)
     state.notes.report(f"ComfyUI computes this prompt itself, because {reason}")
+    warn_of_fallback(running, running.route.gpu, reason)
     running.route = Route(HERE, reason, warning=running.route.warning)
     running.chosen_gpu = ""
     return Decision(Choice.COMPUTE, reason)

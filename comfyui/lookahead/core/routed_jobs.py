@@ -5,15 +5,13 @@
 
 from __future__ import annotations
 
-from . import chosen, jobs, ownership, route_events, schedule
+from . import backoffs, chosen, jobs, ownership, route_events, schedule, stalls
 from .actions import Choice, Decision
 from .forecast import HERE
 from .job import Job, Phase, Purpose
 from .queued import Running
 from .routes import Cause, Engine, Route
 from .state import State
-
-SLACK_SECONDS = 30.0  # A setup may take this much longer than twice its forecast.
 
 
 def decide_turn(state: State, running: Running) -> Decision:
@@ -33,6 +31,8 @@ def decide_turn(state: State, running: Running) -> Decision:
         may_overlap = job.is_direct and job.phase is Phase.STARTING and route.cause is Cause.SPEED
         can_begin = job.has_sampled or job.phase is Phase.SAMPLING or may_overlap
         return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, route.reason, job)
+    if _has_lost_child(state, running) and stalls.can_fall_back(running):
+        return route_events.give_up(state, running, f"its job on {route.gpu} has ended with its process")
     if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
         return Decision(Choice.COMPUTE, route.reason)
     cut = running.item.cut(state.held)
@@ -65,19 +65,21 @@ def _start_job(state: State, running: Running) -> Decision:
     return decision
 
 
+def _has_lost_child(state: State, running: Running) -> bool:
+    """Returns whether the job's child has crashed or hung, and will restart. The agent must not take its GPU then."""
+    scope = backoffs.identify_direct(running.item.plan, running.route.gpu)
+    will_restart = state.backoffs.find_cause(scope) is not None and not state.backoffs.is_suspended(scope)
+    return running.has_had_chosen_job and will_restart
+
+
 def find_delay(state: State, running: Running, job: Job | None) -> str:
-    """Returns why ComfyUI should stop waiting for a GPU that was chosen only for its speed, or ""."""
+    """Returns why ComfyUI should stop waiting for the GPU of its route or of Run on, or ""."""
     route = running.route
-    if route.cause is not Cause.SPEED or job is not None and job.is_done:
+    gpu = job.gpu if job else route.gpu
+    if stalls.should_stop_waiting(state, running, gpu, job):
+        return stalls.describe(gpu)
+    if not route.gpu or route.cause is not Cause.SPEED or job is None or not job.pace.is_timed:
         return ""
     here = route.times[HERE]
-    there = route.times[route.gpu]
-    local_seconds = here.seconds + here.setup_seconds
-    is_timed = job is not None and job.pace.is_timed
-    if job is not None and is_timed and state.ready_in(job) > schedule.SLOW * local_seconds:
-        return f"{route.gpu} is much slower than expected"
-    silent_seconds = state.now - max(running.began, job.pace.last_step if job else 0.0)
-    setup_seconds = 0.0 if job is not None and job.pace.done else there.setup_seconds + there.copy_seconds
-    if silent_seconds > local_seconds + 2 * setup_seconds + SLACK_SECONDS:
-        return f"{route.gpu} has stopped making progress"
-    return ""
+    is_slow = state.ready_in(job) > schedule.SLOW * (here.seconds + here.setup_seconds)
+    return f"{gpu} is much slower than expected" if is_slow else ""

@@ -99,6 +99,7 @@ class Route:
     cause: Cause = Cause.SPEED
     engine: Engine = Engine.COMFYUI
     is_required: bool = False  # It has no fallback to ComfyUI's models, and waits for an absent PC.
+    is_needed: bool = False  # ComfyUI lacks a file or the memory, whatever has caused this route.
     warning: str = ""  # A clause.
     times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
 
@@ -121,6 +122,7 @@ def choose_route(situation: Situation) -> Route:
     return dataclasses.replace(
         route,
         is_required=situation.is_required and route.place != HERE,
+        is_needed=bool(situation.need),
         warning=route.warning or situation.warning,
         times={place: timings[place] for place in shown if place in timings},
     )

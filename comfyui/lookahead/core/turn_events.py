@@ -18,6 +18,7 @@ from . import (
     placements,
     route_events,
     route_learning,
+    stalls,
     standby,
     waiting,
 )
@@ -126,7 +127,7 @@ def _continue_if_loading(state: State, job: Job) -> None:
     """Lets a job that has made no step by its turn continue as a warm-up, if its GPU probably loads a model."""
     if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
         return
-    is_overdue = state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace)
+    is_overdue = stalls.has_stalled(state, job)
     if is_overdue or job.pace.change is Change.FILES:
         job.purpose = Purpose.WARM_UP
     if is_overdue:

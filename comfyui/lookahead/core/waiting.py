@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import jobs, outlook, routed_jobs, schedule
+from . import jobs, outlook, route_events, routed_jobs, schedule, stalls
 from .actions import Choice, Decision
 from .forecast import HERE
 from .job import Job, Phase, Purpose
@@ -77,21 +77,20 @@ def decide_wait(state: State, running: Running) -> Decision:
     job = running.job
     if job is None or job.is_done:
         return Decision(Choice.COMPUTE, "its job has ended")
-    if job.purpose is Purpose.CHOSEN:
-        return Decision(Choice.WAIT, f"you chose {job.gpu}", job)
-    if job.gpu == running.route.gpu or running.route.cause is Cause.NEED:
+    if job.purpose is Purpose.CHOSEN or job.gpu == running.route.gpu or running.route.cause is Cause.NEED:
         obstacle = routed_jobs.find_delay(state, running, job)
     else:
         obstacle = _find_wait_obstacle(state, running, job, schedule.MAX_WAIT)
     if obstacle:
+        route_events.warn_of_fallback(running, job.gpu, obstacle)
         return Decision(Choice.COMPUTE, obstacle)
     return Decision(Choice.WAIT, f"{job.gpu} is expected to finish it sooner than ComfyUI", job)
 
 
 def _find_wait_obstacle(state: State, running: Running, job: Job, max_wait: float) -> str:
     """Returns why the running prompt would not end sooner by waiting for its job, or ""."""
-    if state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace):
-        return f"{job.gpu} had stopped making progress"
+    if stalls.has_stalled(state, job):
+        return stalls.describe(job.gpu)
     saved_seconds = _count_saved_seconds(state, running)
     if not schedule.is_worth_waiting(saved_seconds, _forecast_wait(state, job), max_wait):
         return f"ComfyUI was expected to finish it sooner than {job.gpu}"

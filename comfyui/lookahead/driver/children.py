@@ -64,7 +64,9 @@ class Children:
     def read_statuses(self) -> dict[int, events.ChildStatus]:
         running = dict(self._running).items()
         return {
-            child_id: events.ChildStatus(child.awaits_cluster, tuple(child.output), child.read_cpu_seconds())
+            child_id: events.ChildStatus(
+                child.awaits_cluster, tuple(child.output), child.read_cpu_seconds(), child.awaits_noise
+            )
             for child_id, child in running
         }
 

@@ -44,6 +44,7 @@ NO_COMPILERS = {"TORCH_DISABLE_NATIVE_JIT": "1"}  # PyTorch would start one for 
 MAX_OUTPUT_LINES = 200
 MAX_LINE_BYTES = 1000
 POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
+LISTING_SECONDS = 10.0  # Finding a child's compilers reads all processes of the PC, so it is done only this often.
 COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -73,6 +74,9 @@ class Child:
         self._close_job = job_object.add_process(self._process)
         self.start_time = time.monotonic()
         self.has_job = False  # The receiver of its messages clears it.
+        self.awaits_noise = False
+        self._compiler_seconds = 0.0
+        self._next_listing = 0.0
         self._on_message = on_message
         self._on_exit = on_exit
         self._inputs: frozenset[str] = frozenset()  # the digests of the data that it has kept from its latest job
@@ -99,14 +103,20 @@ class Child:
     def awaits_cluster(self) -> bool:
         return bool(self._open_requests) or time.monotonic() - self._last_reply < POLL_SECONDS
 
-    def read_cpu_seconds(self) -> float:
+    def read_cpu_seconds(self) -> float | None:
+        """Returns the CPU time of the child and of its compilers, or None if it cannot be read."""
         try:
-            times = psutil.Process(self.pid).cpu_times()
-        except psutil.Error:  # It has ended.
-            return 0.0
-        return float(times.user + times.system)
+            process = psutil.Process(self.pid)
+            if self.has_job and time.monotonic() >= self._next_listing:
+                self._next_listing = time.monotonic() + LISTING_SECONDS
+                self._compiler_seconds = sum(map(_read_cpu_seconds, process.children(recursive=True)))
+            return _read_cpu_seconds(process) + self._compiler_seconds
+        except psutil.Error:  # One of them has ended.
+            return None
 
     def send(self, message: messages.ToChild, payload: bytes = b"") -> None:
+        if message["type"] == "reply":
+            self.awaits_noise = False
         self._outbox.put((message, payload))
 
     def send_job(self, request: messages.JobRequest, inputs: Mapping[str, bytes]) -> None:
@@ -137,6 +147,8 @@ class Child:
     def _pass_on(self, message: messages.FromChild, payload: bytes) -> None:
         if message["type"] == "request":
             self._open_requests.add(message["call"])
+        elif message["type"] == "draw":
+            self.awaits_noise = True
         elif message["type"] == "end":
             self._output.clear()  # a later crash must not get the traceback of this job
         self._on_message(self, message, payload)
@@ -169,6 +181,11 @@ class Child:
             shutil.rmtree(self._scratch, ignore_errors=True)
             self._log_reader.join(1)
             self._on_exit(self, code)
+
+
+def _read_cpu_seconds(process: psutil.Process) -> float:
+    times = process.cpu_times()
+    return float(times.user + times.system)
 
 
 def _select_gpu(uuid: str) -> dict[str, str]:

@@ -22,6 +22,9 @@ class Process:
     def __init__(self, pid=None):
         self.pid = pid
 
+    def children(self, recursive):
+        return []
+
     def cpu_times(self):
         return types.SimpleNamespace(user=0.0, system=0.0)
 

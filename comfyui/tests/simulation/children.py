@@ -44,10 +44,12 @@ class Children:
         self._ended = set()
 
     def read_statuses(self):
-        def awaits_cluster(child, job):
-            return job is not None and not job.is_direct and child not in self._hanging
+        def describe(child, job):
+            is_working = job is not None and child not in self._hanging
+            cpu_seconds = self._world.now if is_working and not job.is_guest else 0.0
+            return events.ChildStatus(is_working and not job.is_direct, cpu_seconds=cpu_seconds)
 
-        return {child: events.ChildStatus(awaits_cluster(child, job)) for child, job in self._running.items()}
+        return {child: describe(child, job) for child, job in self._running.items()}
 
     def carry_out(self, action):
         world = self._world

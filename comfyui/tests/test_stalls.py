@@ -1,0 +1,150 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""No prompt waits long for a frozen process, and no child is ended for a long step."""
+
+import types
+import unittest
+from unittest import mock
+
+from test_routes import ATTIC, Routes
+
+from comfyui.lookahead.core import actions, events, pool
+from comfyui.lookahead.core.actions import Choice
+from comfyui.lookahead.core.forecast import HERE
+from comfyui.lookahead.core.queued import RUN_ON_KEY
+from comfyui.lookahead.driver import process
+
+LOCAL_SECONDS = 8
+MAX_WAIT_SECONDS = 60 + LOCAL_SECONDS  # ComfyUI then needs its own time once more.
+STALL = "attic has stopped making progress"
+
+
+class Stalls(Routes):
+    """Both GPUs are timed, and the menu chooses attic. Its child never confirms a cancellation."""
+
+    def setUp(self):
+        super().setUp()
+        for route in ("here", ATTIC):
+            self.configure(route=route)
+            self.run_images(2)
+
+    def carry_out(self, action):
+        if not isinstance(action, actions.CancelJob):
+            super().carry_out(action)
+
+    def pass_time(self, seconds, cpu_share=0.0, **status):
+        for _ in range(seconds // 2):
+            cpu_seconds = (self.child_status.cpu_seconds or 0.0) + 2 * cpu_share
+            self.child_status = events.ChildStatus(cpu_seconds=cpu_seconds, **status)
+            self.wait(2)
+
+    def wait_for_decision(self, question, max_seconds=MAX_WAIT_SECONDS):
+        end = self.now + max_seconds
+        while (decision := self.ask(question, actions.Decision)).choice is Choice.WAIT and self.now < end:
+            self.pass_time(2)
+        return decision.choice, decision.reason
+
+    def begin_cold_job(self):
+        self.post(events.FreeRequested({"unload_models": True}))
+        self.take_prompt(self.prompt(1))
+        self.post(events.TurnReached())
+        self.post(events.JobActive(self.job.id))
+
+    def count_stops(self):
+        return len(self.list_actions(actions.StopChild))
+
+
+class Guest(Stalls):
+    GPU_FIELDS = {"accepts_guests": True}
+
+    def test_comfyui_takes_over_from_a_chosen_gpu_and_the_tab_names_the_stall(self):
+        self.reach_turn()
+        self.assertEqual(self.wait_for_decision(events.AnswerMissing(0)), (Choice.COMPUTE, STALL))
+        self.assertIn("may differ", self.state.running.route.warning)
+        self.assertEqual(self.read_readiness(), f"failed: {STALL}.")
+        self.assertNotIn(ATTIC, self.read_tab()["activities"])
+        self.post(events.JobAbandoned(is_wrong=False))
+        self.end(fallback_reason="attic did not answer in time")
+        self.take_prompt(self.prompt(1))
+        self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))
+        self.pass_time(int(pool.DIRECT_CANCEL_SECONDS) + 2)
+        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest(ATTIC)])
+        self.finish()
+        self.assertEqual((self.run_image(), self.list_sent()[-1].is_guest), (ATTIC, True))
+
+    def test_a_picked_image_does_not_wait_for_a_job_that_is_never_prepared(self):
+        self.run_image(self.prompt(1))
+        self.run_image()
+        self.configure()
+        self.prepare = lambda action: events.JobActive(0)
+        self.take_prompt(self.prompt(1))
+        self.assertEqual(self.wait_for_decision(events.TurnReached()), (Choice.COMPUTE, STALL))
+        self.assertEqual(self.finish(), HERE)
+        self.assertIn("may differ from the earlier one", self.history["warning"])
+
+    def test_run_on_does_not_wait_for_a_frozen_first_step(self):
+        self.take_prompt(self.prompt(1), extra_data={RUN_ON_KEY: ATTIC})
+        question = events.GPUChosen(self.household.gpus[0])
+        self.post(question)
+        self.post(events.JobActive(self.job.id))
+        self.assertEqual(self.wait_for_decision(question), (Choice.COMPUTE, STALL))
+
+    def test_a_first_step_of_ten_minutes_keeps_its_prompt_and_its_guest(self):
+        self.begin_cold_job()
+        self.assertEqual((self.wait_for_decision(events.TurnReached(), 600)[0], self.count_stops()), (Choice.WAIT, 0))
+
+    def test_a_prompt_that_does_not_fit_comfyui_keeps_waiting(self):
+        self.configure(route="automatic")
+        self.reach_turn()
+        self.await_route(lambda waited: events.MemoryExhausted("it passes its model on", waited))
+        self.end(is_success=False)
+        for route in ("automatic", ATTIC):
+            self.configure(route=route)
+            self.reach_turn()
+            self.assertIs(self.wait_for_decision(events.AnswerMissing(0), 200)[0], Choice.WAIT)
+            self.finish()
+
+
+class DirectChild(Stalls):
+    GPU_FIELDS = {"is_local": True, "uuid": "second"}
+
+    def test_a_child_without_cpu_time_is_replaced_after_a_minute(self):
+        self.begin_cold_job()
+        self.assertIs(self.wait_for_decision(events.TurnReached())[0], Choice.COMPUTE)
+        self.assertEqual((self.finish(), self.count_stops()), (HERE, 1))
+        self.assertIn("may differ", self.history["warning"])
+        self.assertEqual((self.run_image(), self.list_sent()[-1].is_direct), (ATTIC, True))
+
+    def test_a_compilation_outlasts_its_cancelled_prompt_until_the_limit(self):
+        self.begin_cold_job()
+        self.end(is_success=False)
+        self.pass_time(int(pool.DIRECT_PROGRESS_SECONDS), cpu_share=1.0)
+        self.assertEqual((len(self.list_cancelled()), self.count_stops()), (1, 0))
+        self.pass_time(2, cpu_share=1.0)
+        self.assertEqual(self.count_stops(), 1)
+
+    def test_neither_a_sleep_of_this_pc_nor_a_wait_for_noise_ends_a_child(self):
+        self.begin_cold_job()
+        self.pass_time(2)
+        self.wait(900)
+        self.pass_time(120, awaits_noise=True)
+        self.assertEqual(self.count_stops(), 0)
+
+
+class Agent(Stalls):
+    def test_a_sampler_leaves_a_silent_agent(self):
+        self.reach_turn()
+        self.step([1])
+        self.pass_time(30)
+        self.assertEqual(self.list_actions(actions.FailForwards), [])
+        self.pass_time(MAX_WAIT_SECONDS - 30)
+        self.assertIn(actions.FailForwards(ATTIC, STALL), self.actions)
+
+
+class CPUTime(unittest.TestCase):
+    def test_a_child_that_waits_for_its_compiler_is_active(self):
+        compiler = types.SimpleNamespace(cpu_times=lambda: types.SimpleNamespace(user=3.0, system=1.0))
+        child = types.SimpleNamespace(pid=1, has_job=True, _next_listing=0.0)
+        with mock.patch("psutil.Process.children", return_value=[compiler]):
+            self.assertEqual(process.Child.read_cpu_seconds(child), 4.0)
