@@ -71,6 +71,11 @@ class LowRAM(SecondGPU):
         self.step()
         self.assertEqual(self.list_actions(actions.StopChild), [])
 
+    def test_an_idle_child_ends_after_ten_minutes_and_does_not_return(self):
+        self.wait(601)
+        self.report(events.UserPresent())
+        self.assertEqual(len(self.state.pool), 0)
+
     def test_it_stays_where_ram_is_ample(self):
         self.facts["is_ram_low"] = False
         self.run_alone(1)

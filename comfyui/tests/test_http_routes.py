@@ -42,6 +42,7 @@ ADMITTED = {
     "POST /distorch/dashboard": {"local"},
     "POST /distorch/next": ANYONE,
     "POST /distorch/owner": ANYONE,
+    "POST /distorch/presence": ANYONE,
     "POST /distorch/quality": ANYONE,
     "POST /distorch/queueing": ANYONE,
     "POST /distorch/retry": ANYONE,

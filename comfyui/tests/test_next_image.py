@@ -35,7 +35,7 @@ class NextImage(Script):
         self.expect(1)
         self.step(here=False, there=True)
         self.end_job()
-        self.assertEqual((self.wait(3600), len(self.state.pool)), (planning.IDLE_SECONDS, 0))
+        self.assertEqual((self.wait(3601), len(self.state.pool)), (planning.IDLE_SECONDS, 0))
         self.assertIsNotNone(self.begin(self.prompt(1)))
 
     def test_presses_without_pauses_alternate_between_the_gpus(self):

@@ -6,7 +6,7 @@
 from prompts import node
 from scripted import SWITCH_OFF, SWITCH_ON, Script, make_household
 
-from comfyui.lookahead.core import actions, events, failures, planning, pool
+from comfyui.lookahead.core import actions, events, failures, lifetimes, planning, pool
 from comfyui.lookahead.core.gpus import Candidates
 from comfyui.lookahead.core.job import Purpose
 
@@ -64,7 +64,7 @@ class FirstChild(Script):
     def test_unused_one_ends_and_is_not_replaced(self):
         self.tick()
         self.make_ready()
-        self.assertEqual([self.wait(3600), self.tick()], [planning.IDLE_SECONDS] * 2)
+        self.assertEqual([self.wait(pool.IDLE_SECONDS + 1), self.tick()], [planning.IDLE_SECONDS] * 2)
         self.assertEqual((len(self.state.pool), len(self.list_actions(actions.StopChild))), (0, 1))
 
     def test_it_outlasts_a_short_pause_of_its_gpu(self):
@@ -72,7 +72,7 @@ class FirstChild(Script):
         self.make_ready()
         self.household = make_household()
         self.assertEqual((self.tick(), len(self.state.pool)), (planning.IDLE_SECONDS, 1))
-        self.wait(3600)
+        self.wait(pool.IDLE_SECONDS + 1)
         self.assertEqual(len(self.state.pool), 0)
 
     def test_none_starts_without_another_gpu(self):
@@ -167,7 +167,7 @@ class Deadlines(Script):
         self.wait(2 * pool.IDLE_SECONDS)
         self.enqueue([])
         self.end_job()
-        for seconds, count in ((pool.IDLE_SECONDS, 1), (1, 0)):
+        for seconds, count in ((lifetimes.MIN_IDLE_SECONDS, 1), (1, 0)):
             self.wait(seconds)
             self.assertEqual(len(self.state.pool), count)
 

@@ -69,6 +69,9 @@ class Routes(Scene):
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertTrue(self.comfyui.run(prompts[0]).values.equal(results[0].values))
 
+    def test_the_page_reports_its_use(self):
+        self.assertEqual(self.comfyui.request("/distorch/presence", {}), {})
+
     def test_an_announcement_needs_a_count(self):
         self.assertEqual(self.comfyui.request("/distorch/queueing", {"count": 1}), {})
         for body in ({}, [], "8", {"count": "8"}, {"count": 0}, {"count": True}, {"count": 10**400}):

@@ -14,7 +14,7 @@ from unittest import mock
 from prompts import node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, origins, route_view, routing
+from comfyui.lookahead.core import actions, events, forecast, origins, route_view, routing
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates, Work
 from comfyui.lookahead.core.forecast import HERE
 from comfyui.lookahead.core.gpus import Household
@@ -23,7 +23,7 @@ from comfyui.lookahead.core.options import Settings
 from comfyui.lookahead.core.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.routes import Engine
-from comfyui.lookahead.core.times import StoredTimes
+from comfyui.lookahead.core.times import Key, StoredTimes
 from comfyui.lookahead.driver import input_files, stored_origins
 from comfyui.lookahead.driver.plans import Entry
 
@@ -64,6 +64,12 @@ class Routes(Script):
         """Makes the estimates true."""
         self.estimates = estimate(here, attic, together)
         self.seconds = {HERE: here, ATTIC: attic, TOGETHER: together}
+
+    def restore_local_time(self, **changes):
+        """Has ComfyUI timed with a model at another size, before its last restart."""
+        plan = self.find_item(Entry(0, "", self.prompt(0, **changes), {}, ["save"])).plan
+        key = Key(HERE, forecast.name_models(plan.models), forecast.FORWARD)
+        self.post(events.TimesRead(StoredTimes({HERE: "RTX 4060"}, {key: (1.0,)}), "RTX 4060"))
 
     def restart(self):
         """Keeps what the core has stored."""
@@ -163,6 +169,11 @@ class Speed(Routes):
         self.assertIn("clearly faster", self.preview()["reason"])
         self.assertIn("clearly faster", self.read_tab()["records"][-1]["reason"])
 
+    def test_comfyui_is_timed_before_the_gpus_share_an_image(self):
+        self.expect_times(8, 8, 4)
+        self.assertIn("timed alone", self.preview()["reason"])
+        self.assertEqual(self.run_images(2), [HERE, TOGETHER])
+
     def test_a_small_gain_moves_nothing(self):
         for times in ((10, 8.5, 8), (1.5, 0.6, 0.6)):
             self.setUp()
@@ -202,6 +213,7 @@ class Speed(Routes):
         self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
 
     def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
+        self.restore_local_time()
         self.estimates = estimate(8, 8, 3)
         self.seconds[TOGETHER] = 9
         self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
@@ -211,12 +223,15 @@ class Speed(Routes):
         self.assertEqual(self.run_image(), HERE)
 
     def test_prompts_that_always_load_their_models_correct_a_forecast_too(self):
+        self.restore_local_time()
+        self.restore_local_time(**OTHER_MODEL)
         self.estimates = estimate(30, 30, 16)
         self.seconds = {HERE: 30, ATTIC: 30, TOGETHER: 48}
         places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
         self.assertEqual(places[4:], [HERE] * 4)
 
     def test_sharing_ends_if_every_other_image_loses_more_than_the_rest_gain(self):
+        self.restore_local_time()
         self.expect_times(11, 11, 7)
         places = []
         for seconds in (7, 25, 7, 25):
@@ -302,6 +317,7 @@ class Speed(Routes):
         self.assertEqual(self.run_images(4)[-1], TOGETHER)
 
     def test_a_queue_gives_each_gpu_its_own_prompt_instead_of_sharing(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4.5)
         self.assertEqual(self.run_images(2), [TOGETHER] * 2)
         self.enqueue(self.prompts(7))
@@ -315,6 +331,7 @@ class Speed(Routes):
         self.assertEqual(self.reach_turn().place, TOGETHER)
 
     def test_sharing_waits_briefly_for_the_rest_of_a_queue(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4)
         item = self.find_item(Entry(0, "0", self.prompt(0), {}, ["save"]))
         self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.0), actions.RouteChosen).is_final)
@@ -326,11 +343,13 @@ class Speed(Routes):
             for seconds, expected in ((1, HERE), (routing.ANNOUNCEMENT_SECONDS + 1, place)):
                 self.setUp()
                 self.expect_times(*times)
+                self.restore_local_time()
                 self.post(events.QueueAnnounced(8))
                 self.wait(seconds)
                 self.assertEqual(self.reach_turn().place, expected, (times, seconds))
 
     def test_an_announcement_counts_once(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4)
         self.post(events.QueueAnnounced(8))
         self.assertEqual(self.reach_turn().place, HERE)
@@ -348,6 +367,7 @@ class Speed(Routes):
             self.assertEqual(self.list_actions(actions.ReadEstimates)[-1].subject.forwards_per_step, work[0])
 
     def test_automatic_never_mixes_numerics(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4)
         self.assertIs(self.reach_turn().engine, Engine.AGENT)
         self.assertFalse(any(read.subject.mixes_numerics for read in self.list_actions(actions.ReadEstimates)))

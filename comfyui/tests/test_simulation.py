@@ -136,6 +136,7 @@ class Defaults(Simulated):
 
 
 class NoIdleGPU(Simulated):
+    UNEQUAL_GPUS = (((3.0, 0.8), "b"), ((3.0, 3.0, 0.8), "c"), ((0.8, 3.0), "a"))
     SERVED_BY_FAST_GPU = 8
     SERVED_AFTER_PAUSE = 2
 
@@ -203,6 +204,13 @@ class NoIdleGPU(Simulated):
         run(world, "second", [MODEL] * 24)
         self.assertEqual(len({(sent.child, sent.job.gpu) for sent in list_actions(world, actions.SendJob)}), 3)
 
+    def test_only_child_goes_to_the_faster_gpu(self):
+        for slowdowns, fastest in self.UNEQUAL_GPUS:
+            world = self.make_world(*slowdowns, max_children=1)
+            run(world, "first", [MODEL] * 8)
+            self.assertEqual(set(run(world, "second", [MODEL] * 12)[1]), {"-", fastest})
+            self.assertLessEqual(len(list_actions(world, actions.StartChild)), 2)
+
     def test_client_with_one_waiting_prompt_gains(self):
         for slowdown, served in ((1.0, 4), (1 / 6, self.SERVED_BY_FAST_GPU)):
             with self.subTest(slowdown=slowdown):
@@ -217,6 +225,41 @@ class NoIdleGPU(Simulated):
         _, places = run(world, "second", [MODEL] * 10)
         self.assertEqual(places[:3], "---")
         self.assertGreaterEqual(places.count("a"), self.SERVED_AFTER_PAUSE)
+
+
+class Breaks(Simulated):
+    """A laptop sends its single images to a much faster PC."""
+
+    def setUp(self):
+        self.world = World(Household([GPU(OWN_GPU, 3.0), GPU("a", 0.5, is_local=False)], settings=VARIANTS["default"]))
+        self.usual_seconds = [run(self.world, name, [MODEL])[0] for name in ("first", "second", "third")][-1]
+
+    def assert_as_fast_as_before(self):
+        self.assertLessEqual(run(self.world, "last", [MODEL])[0], 1.2 * self.usual_seconds)
+
+    def test_the_models_outlast_a_break_of_fifty_minutes(self):
+        self.world.wait(50 * 60)
+        self.assert_as_fast_as_before()
+
+    def test_the_models_return_with_the_user(self):
+        self.world.rest()
+        self.world.post(events.UserPresent())
+        self.world.wait(60)
+        self.assert_as_fast_as_before()
+
+    def test_unloaded_models_do_not_return_with_the_user(self):
+        self.world.post(events.FreeRequested({"unload_models": True}))
+        self.world.rest()
+        self.world.post(events.UserPresent())
+        self.world.wait(60)
+        self.assertNotIn("a", self.world.loaded)
+
+    def test_comfyui_computes_while_a_cold_gpu_gets_ready(self):
+        self.world.rest()
+        self.world.run_queue([Prompt("cold", MODEL)])
+        self.assertEqual(self.world.places["cold"], "")
+        self.world.wait(15)  # The two children alone need 30 s to start.
+        self.assert_as_fast_as_before()
 
 
 class Restart(Simulated):
@@ -252,12 +295,6 @@ class AsBeforeWithAgents(Households, NoIdleGPU):
 
     VARIANT = "as-before-agent"
     MAX_95TH_PERCENTILE = 1.1
+    UNEQUAL_GPUS = NoIdleGPU.UNEQUAL_GPUS[:1]
     SERVED_BY_FAST_GPU = 7  # A queue's first prompt stays in ComfyUI.
     SERVED_AFTER_PAUSE = 3  # No child has to restart.
-
-    def test_only_child_goes_to_the_faster_gpu(self):
-        """A direct child cannot change its GPU, so this holds only for the agents."""
-        world = self.make_world(3.0, 0.8, max_children=1)
-        run(world, "first", [MODEL] * 8)
-        _, places = run(world, "second", [MODEL] * 12)
-        self.assertEqual(set(places), {"-", "b"})

@@ -25,6 +25,7 @@ class AfterSharing(test_routes.Routes):
         super().setUp()
         self.estimates = estimate(Estimate(8, load_seconds=3), Estimate(8, load_seconds=3), 5.6)
         self.seconds[TOGETHER] = 5.6
+        self.restore_local_time()
 
     def change_gpu(self, **fields):
         self.household = dataclasses.replace(self.household, gpus=(dataclasses.replace(self.household.gpus[0], **fields),))
@@ -107,6 +108,7 @@ class OnePC(AfterSharing):
     def test_single_images_keep_the_child_and_a_long_pause_ends_it(self):
         for _ in range(3):
             self.share_image()
+            self.make_ready()
             self.wait(pool.IDLE_SECONDS / 2)
         self.assertEqual(self.count_stops(), 0)
         self.end_child()
@@ -169,6 +171,7 @@ class TwoPCs(AfterSharing):
         self.assertEqual(len(self.state.pool), 0)
         for _ in range(3):
             self.share_image()
+            self.make_ready()
             self.make_ready()
             self.wait(pool.IDLE_SECONDS / 2)
         self.assertEqual((len(self.state.pool), self.count(actions.StartChild)), (1, 2))

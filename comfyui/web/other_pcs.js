@@ -22,6 +22,7 @@ const PREPARE_NEXT = "distorch.prepareNext";
 const ALLOWED_PACKS = "distorch.allowedPacks";
 const DECLINED_PACKS = "distorch.declinedPacks";
 const EDIT_MILLISECONDS = 500; // without a further edit, before the next prompt is reported
+const PRESENCE_MILLISECONDS = 60_000; // The page reports its use at most this often.
 // These nodes take a picture or upload a file when the page builds a prompt, which must wait for Run.
 const CAPTURING_NODES = /Webcam|Load3D|Painter|RecordAudio/;
 
@@ -184,6 +185,15 @@ export function reportNextIfDue() {
   if (isReportDue && isRouteVisible()) reportNext();
 }
 
+let nextPresence = 0;
+
+/** Tells ComfyUI that the user is here, so that the other GPUs keep their models or load them again. */
+function reportPresence() {
+  if (Date.now() < nextPresence || readSetting(USE_OTHER_PCS) !== true) return;
+  nextPresence = Date.now() + PRESENCE_MILLISECONDS;
+  post("/distorch/presence", {}).catch((error) => console.warn("distorch: cannot report the page's use:", error));
+}
+
 app.registerExtension({
   name: "distorch.otherPCs",
   settings: [
@@ -260,6 +270,7 @@ app.registerExtension({
     /** @type {number | undefined} */
     let timer;
     document.addEventListener("visibilitychange", expireReport); // Another page may have reported its workflow.
+    for (const type of ["pointermove", "pointerdown", "keydown"]) document.addEventListener(type, reportPresence, true);
     api.addEventListener("reconnected", expireReport);
     api.addEventListener("promptQueueing", announceQueue);
     api.addEventListener("promptQueued", () => {

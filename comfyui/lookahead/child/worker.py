@@ -43,7 +43,7 @@ from .sender import Sender
 from .start_ups import StartUps
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
-GUEST_IDLE_SECONDS = 900.0  # Its sender usually ends it sooner.
+GUEST_IDLE_SECONDS = 3900.0  # Its sender usually ends it sooner.
 MAX_WAITING_JOBS = 2  # An honest sender has one, and perhaps an Unload.
 
 Inbox = queue.SimpleQueue[tuple[Any, bytes]]  # It has a messages.ToChild, or a guest's message from its agent.

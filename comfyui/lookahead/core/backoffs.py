@@ -139,7 +139,7 @@ class Backoff(NamedTuple):
 
 class Backoffs:
     def __init__(self, read_now: Callable[[], float]) -> None:
-        """read_now returns the time of the core's present event."""
+        """read_now returns the time by which backoffs expire."""
         self._read_now = read_now
         self._table: dict[Attempt, dict[Scope, Backoff]] = {attempt: {} for attempt in Attempt}
 

@@ -138,7 +138,7 @@ def _needs_trial(state: State, plan: Plan, gpu: str) -> bool:
 
 
 def _repeat_latest(state: State) -> None:
-    """Has one GPU after another repeat the last prompt while ComfyUI is idle."""
+    """Has one GPU after another repeat the latest prompt while no other one waits."""
     if state.latest is None or state.has_job(state.latest):
         return
     for gpu in filter(state.needs_idle_warm_up, state.household.others):

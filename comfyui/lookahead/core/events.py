@@ -104,6 +104,7 @@ class Tick(Event):
     checks: Sequence[Check] = ()
     ram_shortage: str = ""  # A clause on why no further child fits into this PC's RAM.
     is_ram_low: bool = False  # ComfyUI is about to evict weights from RAM, or has done so.
+    is_ram_exhausted: bool = False  # No child would fit even in the place of another one.
     is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
 
@@ -116,6 +117,11 @@ class QueueAnnounced(Event):
     """A client is about to post so many prompts, one after another."""
 
     count: int
+
+
+@dataclass(frozen=True)
+class UserPresent(Event):
+    """The user is working in ComfyUI's page."""
 
 
 @dataclass(frozen=True)

@@ -191,6 +191,10 @@ class Forecast:
         known = self.times.find(gpu, plan.kind, STEP) or self.times.find(gpu, name_models(plan.models), SLOWDOWN)
         return known is not None and not known.is_stored
 
+    def has_timed_comfyui(self, plan: Plan) -> bool:
+        """Returns whether ComfyUI has been timed with these models, at any size."""
+        return self._find(HERE, name_models(plan.models), FORWARD) is not None
+
     def is_certain(self, now: float, plan: Plan, gpu: str) -> bool:
         """Returns whether a GPU's speed rests on several recent prompts."""
         known = self.times.find(gpu, plan.kind, STEP)
@@ -257,7 +261,7 @@ class Forecast:
 
     def _step(self, plan: Plan, gpu: str, pace: Pace) -> float:
         own_seconds = self._find_kind(plan).measure_step(gpu, pace) if pace.is_timed else None
-        return own_seconds or self._find(gpu, plan.kind, STEP) or self._local_step(plan) * self._slowdown(plan, gpu)
+        return own_seconds or self._find(gpu, plan.kind, STEP) or self._local_step(plan) * self.slowdown(plan, gpu)
 
     def _local_step(self, plan: Plan) -> float:
         """Returns ComfyUI's step from the closest evidence, or 0 if there is none."""
@@ -265,11 +269,11 @@ class Forecast:
             return measured
         gpu = self._find_kind(plan).first_gpu
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
-            return other_seconds / self._slowdown(plan, gpu)
+            return other_seconds / self.slowdown(plan, gpu)
         forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
         return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
 
-    def _slowdown(self, plan: Plan, gpu: str) -> float:
+    def slowdown(self, plan: Plan, gpu: str) -> float:
         if gpu == HERE:
             return 1.0
         if measured := self.find_slowdown(plan, gpu):

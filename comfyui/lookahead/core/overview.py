@@ -165,6 +165,8 @@ def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
 def _describe_prompt(state: State, item: Queued, label: str) -> dict[str, Any]:
     job = state.jobs.get(item.plan.key)
     running = state.running if state.running and state.running.item is item else None
+    if running is not None and running.is_placed and job is not running.job:  # That job only warms its GPU up.
+        job = None
     entry = {"id": item.id, "number": None if item is state.guess else item.number, "label": label}
     if job is not None and not job.is_loading and (job.has_sampled or not job.is_done):
         step = job.pace.done

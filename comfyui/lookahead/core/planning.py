@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import math
+
 from ...prompts import plan as plans
 from ...prompts.plan import Cut, Mode
 from . import (
@@ -17,6 +19,7 @@ from . import (
     idle_jobs,
     inputs,
     jobs,
+    lifetimes,
     ownership,
     route_events,
     stalls,
@@ -114,9 +117,9 @@ def _report_obstacle(state: State) -> None:
 def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
     """Returns how many children are wanted now, and how many may stay.
 
-    A child needs seconds of CPU time to start, so a single prompt starts none while it runs. With the switch, the first
-    one starts with ComfyUI, so that the first queue need not wait for it. A child does not wait for a replica. The
-    child of a lost GPU stays until its idle timeout, because that GPU may return.
+    A child needs seconds of CPU time to start, so a single prompt starts one only for a faster GPU. With the
+    switch, the first one starts with ComfyUI, so that the first queue need not wait for it. A child does not wait for a
+    replica. The child of a lost GPU stays until its idle timeout, because that GPU may return.
     """
     is_before_first = state.latest is None and state.settings.uses_other_gpus
     due_proofs = idle_jobs.list_due_proofs(state)
@@ -138,21 +141,27 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
     """Starts at most one child, so that the next tick sees the memory that remains."""
     pool = state.pool
     wanted, allowed = _count_children(state, tick)
-    for loss in pool.shrink(state.now, allowed, keeps_idle=wanted > 0):
+    if not wanted or state.is_user_away and not pool.may_start():
+        lifetimes.stop_idle(state, tick)
+    for loss in pool.shrink(allowed):
         child_events.apply_loss(state, loss)
-    _yield_ram(state, tick)
+    lifetimes.yield_ram(state, tick)
     direct_gpus = _list_wanted_direct(state, wanted)
     standby.hand_over(state, direct_gpus)
     with_child = {child.gpu for child in pool.list_direct()}
     without_child = [gpu for gpu in direct_gpus if gpu.name not in with_child and not state.has_yielded_ram]
     wanted_relaying = max(int(_awaits_relaying_child(state)), wanted - len(direct_gpus))
+    if without_child and wanted_relaying > len(pool.list_relaying()) and _is_relaying_first(state, tick):
+        without_child = []
     if without_child:
         state.shortage = tick.ram_shortage
     elif wanted_relaying > len(pool.list_relaying()):
         state.shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
     else:
         state.shortage = ""
-    if not state.shortage and pool.may_start():
+    if state.shortage:
+        lifetimes.yield_to_faster_gpu(state, tick)
+    elif pool.may_start():
         if without_child:
             _start_direct_child(state, without_child[0])
         elif wanted_relaying > len(pool.list_relaying()):
@@ -168,20 +177,11 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         state.outbox.add(EvictWeights())
 
 
-def _yield_ram(state: State, tick: events.Tick) -> None:
-    """Ends the idle direct children if a single prompt lacks RAM. No warm-up or check starts them again.
-
-    It waits for that prompt's first step, because the first prompt of a queue also begins with none behind it.
-    """
-    running = state.running
-    is_queued = any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
-    if is_queued or running and running.chosen_gpu or idle_jobs.list_due_proofs(state):
-        state.has_yielded_ram = False
-    elif tick.is_ram_low and running and running.is_single and running.pace.done and not running.is_delegated:
-        for child in state.pool.list_direct():
-            if child.job is None:
-                state.pool.stop(child, "ComfyUI needs its RAM")
-                state.has_yielded_ram = True
+def _is_relaying_first(state: State, tick: events.Tick) -> bool:
+    """Returns whether the most urgent GPU without a child needs a relaying one. The RAM may hold only one child."""
+    chosen = state.running.chosen_gpu if state.running else ""
+    first = chosen or next(iter(lifetimes.list_without_child(state)), "")
+    return bool(first) and first not in state.pool.local_direct_gpus and not tick.is_gpu_full
 
 
 def _awaits_relaying_child(state: State) -> bool:
@@ -196,7 +196,8 @@ def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
     """Returns the GPUs that need a direct child now. One that the running prompt waits for always does."""
     chosen = state.running.chosen_gpu if state.running else ""
     listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.local_direct_gpus]
-    listed.sort(key=lambda gpu: gpu.name != chosen)
+    slowdowns = lifetimes.list_fastest_first(state) if len(listed) > 1 else {}
+    listed.sort(key=lambda gpu: (gpu.name != chosen, slowdowns.get(gpu.name, math.inf)))
     return listed[: max(max_count, int(chosen in state.pool.local_direct_gpus))]
 
 

@@ -27,7 +27,7 @@ CANCEL_SECONDS = 10.0  # For a child to end a cancelled job.
 # A direct child reports nothing during a step of a video, and cannot cancel a job while it loads a model.
 DIRECT_PROGRESS_SECONDS = 1800.0
 DIRECT_CANCEL_SECONDS = 120.0
-IDLE_SECONDS = 600.0  # After this time without a job, a child ends.
+IDLE_SECONDS = 3600.0  # The children stay this long after the last prompt or use of the page.
 # A child that has used this share of a CPU since its last message is slowed by other programs, and gets more time.
 # A waiting child uses less, and one in an endless loop more.
 MIN_STARVED_SHARE = 0.02
@@ -215,11 +215,8 @@ class Pool:
     def kill_hanging(self, now: float, child: Child) -> Loss:
         return self._lose(now, child, "hangs", "it does not answer", ())
 
-    def shrink(self, now: float, max_children: int, keeps_idle: bool) -> list[Loss]:
-        """Ends the children beyond a number, and those that have been idle for long unless keeps_idle."""
-        for child in self.list_idle():
-            if now - child.idle_since > IDLE_SECONDS and not keeps_idle:
-                self._remove(child, "it has had no job for ten minutes")
+    def shrink(self, max_children: int) -> list[Loss]:
+        """Ends the children beyond a number."""
         idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
         return [Loss(self._remove(child, "its child process was stopped")) for child in idle_last[max_children:]]
 

@@ -22,7 +22,7 @@ def configure(state: State, event: events.SettingsRead) -> None:
     if settings == state.settings:
         return
     if settings.permissions != state.settings.permissions and state.imports.skipped:
-        for loss in state.pool.shrink(state.now, 0, keeps_idle=False):  # A new child imports the packs in order.
+        for loss in state.pool.shrink(0):  # A new child imports the packs in order.
             child_events.apply_loss(state, loss)
         state.imports = dataclasses.replace(state.imports, skipped=())
     if not settings.shares_images or settings.route != state.settings.route:

@@ -127,6 +127,8 @@ def begin(state: State, running: Running, route: Route) -> None:
         return
     if route.place != HERE:
         state.outbox.log(f"this prompt runs on {routes.name_place(route.place)}, because {route.reason}")
+    if route.cold_gpu in state.list_idle_others():
+        state.switch.request_warm_up(plan, route.cold_gpu)
     running.wanted = pins.list_wanted(item, state.origins)
     if _may_sample_again(state, running):  # Its job must not skip a sampler.
         results = {plan.digests[node] for node in plan.sampled}

@@ -271,7 +271,7 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
         timing = Timing(expected) if expected else None
     if timing is None:
         return None
-    setup_seconds = CHILD_START_SECONDS if _needs_child(state, plan, place, engine) else 0.0
+    setup_seconds = CHILD_START_SECONDS * _count_child_starts(state, plan, place, engine)
     if estimate is None or find_change(state, plan, place, engine) is not Change.FILES:
         return timing._replace(setup_seconds=setup_seconds)
     gpus = state.household.others if place == TOGETHER else [place]
@@ -280,15 +280,16 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
     return timing._replace(setup_seconds=setup_seconds + estimate.load_seconds, copy_seconds=copy_seconds)
 
 
-def _needs_child(state: State, plan: Plan, place: str, engine: Engine) -> bool:
+def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) -> int:
     gpu = state.household.find(place)
     if gpu is None:
-        return False
+        return 0
     if engine is not Engine.COMFYUI:
-        return not state.pool.ready_count and bool(state.switch.find_untried_node(plan))
-    if gpu.accepts_guests:
-        return place not in state.pool.open_guests | state.pool.standby_guests
-    return not any(child.gpu == place and child.is_ready for child in state.pool.list_direct())
+        return int(not state.pool.ready_count and bool(state.switch.find_untried_node(plan)))
+    if gpu.accepts_guests:  # A guest starts after its child on this PC.
+        lacks_guest = place not in state.pool.open_guests | state.pool.standby_guests
+        return int(lacks_guest) + int(not state.pool.list_relaying())
+    return int(not any(child.gpu == place and child.is_ready for child in state.pool.list_direct()))
 
 
 def find_change(state: State, plan: Plan, place: str, engine: Engine) -> Change:

@@ -21,7 +21,7 @@ MIN_SPEEDUP = 1.25  # Of another GPU.
 MIN_SHARED_SPEEDUP = 1.3  # Of all GPUs together.
 MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
 MIN_SAVED_SECONDS = 1.0
-MAX_REPAYING_PROMPTS = 3  # Starting a child and loading models must be repaid within so many prompts.
+MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within so many prompts.
 SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
 
 
@@ -101,6 +101,7 @@ class Route:
     is_required: bool = False  # It has no fallback to ComfyUI's models, and waits for an absent PC.
     is_needed: bool = False  # ComfyUI lacks a file or the memory, whatever has caused this route.
     warning: str = ""  # A clause.
+    cold_gpu: str = ""  # This GPU would be faster with loaded models, so it loads them meanwhile.
     times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
 
     @property
@@ -148,7 +149,21 @@ def _choose(situation: Situation) -> Route:
         return _make_route(situation, place, "ComfyUI has its result already", Cause.CACHE, repeats.engine)
     if not situation.allows_single_images:
         return Route(HERE, "" if situation.has_waited else SINGLE_IMAGES_OFF)
-    return _choose_fastest(situation)
+    route = _choose_fastest(situation)
+    return dataclasses.replace(route, cold_gpu=_find_cold_gpu(situation, route))
+
+
+def _find_cold_gpu(situation: Situation, route: Route) -> str:
+    """Returns the GPU that a single prompt would take instead of its route if every GPU had the models, or ""."""
+    if route.place == TOGETHER or situation.waiting or situation.has_waited:
+        return ""
+    warm = {
+        place: dataclasses.replace(option, timing=option.timing and Timing(option.timing.seconds))
+        for place, option in situation.options.items()
+        if place != TOGETHER
+    }
+    gpu = _choose_fastest(dataclasses.replace(situation, options=warm)).gpu
+    return "" if gpu == route.gpu else gpu
 
 
 def _make_route(situation: Situation, place: str, reason: str, cause: Cause, engine: Engine | None = None) -> Route:
@@ -161,13 +176,12 @@ def _choose_without_automatic(situation: Situation) -> Route:
     return Route()
 
 
-def _cost(situation: Situation, place: str) -> float:
-    """Returns a prompt's seconds with its share of the setup. A copy counts in full, because it can run unnoticed."""
+def _cost(situation: Situation, place: str, prompts: float = 1.0) -> float:
+    """Returns a prompt's seconds if so many prompts share the setup. A copy always counts in full."""
     option = situation.options[place]
     timing = option.timing
     if timing is None:
         return math.inf
-    prompts = min(MAX_REPAYING_PROMPTS, situation.run_length)
     return timing.seconds + timing.setup_seconds / prompts + timing.copy_seconds + option.busy_seconds
 
 
@@ -232,8 +246,10 @@ def _find_min_speedup(situation: Situation) -> float:
 
 def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:
     """The current place of a single prompt only has to be faster at all, so that the route does not alternate."""
-    cost = _cost(situation, place)
-    other_cost = _cost(situation, other)
+    # One GPU can get ready in the background, but all together need ComfyUI's GPU for that.
+    prompts = min(MAX_REPAYING_PROMPTS, situation.run_length) if place == TOGETHER else 1.0
+    cost = _cost(situation, place, prompts)
+    other_cost = _cost(situation, other, prompts)
     if _seconds(situation, place) >= _seconds(situation, other):  # A setup alone is no reason to move.
         return False
     if place == situation.current and (place == TOGETHER or not situation.waiting):

@@ -145,6 +145,8 @@ def _find_doubt(state: State, plan: Plan, place: str, engine: Engine) -> str:
     can_have_job = place != TOGETHER and state.settings.samples_ahead
     if engine is not Engine.COMFYUI and not can_have_job and (node := state.switch.find_untried_node(plan)):
         return f"{node} must first run once in the background, to show that it has no side effects"
+    if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
+        return "this GPU is timed alone before all GPUs share an image"
     return ""
 
 

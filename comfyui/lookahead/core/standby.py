@@ -34,9 +34,6 @@ def begin_prompt(state: State, running: Running) -> None:
     state.due_standby_gpus = set(state.standby_gpus)
     for child in state.pool.list_standby():
         state.pool.put_on_standby(state.now, child)
-    if state.pool.standby_guests:  # A guest's jobs also need a relaying child, so restart its idle timeout.
-        for child in state.pool.list_relaying():
-            child.idle_since = state.now
 
 
 def is_allowed(state: State, gpu: str) -> bool:

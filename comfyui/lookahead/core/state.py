@@ -21,7 +21,7 @@ from .notes import Notes
 from .options import Imports, PlanRules, Settings
 from .origins import Origins
 from .pace import Loaded
-from .pool import Pool
+from .pool import IDLE_SECONDS, Pool
 from .proofs import Proofs
 from .queued import Held, Queued, Running
 from .records import Records
@@ -39,7 +39,8 @@ class State:
     def __init__(self) -> None:
         self.now = 0.0
         self.outbox = Outbox()
-        self.backoffs = Backoffs(lambda: self.now)
+        # No backoff expires while the user is away, because a retry would start children that no prompt needs.
+        self.backoffs = Backoffs(lambda: self.last_use + IDLE_SECONDS if self.is_user_away else self.now)
 
         # The plans of prompts depend on these.
         self.settings = Settings()
@@ -55,6 +56,7 @@ class State:
         self.running: Running | None = None
         self.latest: Queued | None = None  # The running prompt, or the last one, of those with a plan.
         self.last_prompt_end = 0.0
+        self.last_use = 0.0  # This is the time of the latest prompt's end, or of the latest use of the page.
         self.has_succeeded = False  # The last prompt has succeeded.
         self.items: list[Queued] = []  # The prompts of the latest reading, with the running one and the guess.
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
@@ -131,6 +133,10 @@ class State:
     @property
     def is_comfyui_idle(self) -> bool:
         return self.running is None and not self.queue_length and not self.is_executing
+
+    @property
+    def is_user_away(self) -> bool:
+        return self.running is None and self.now - self.last_use > IDLE_SECONDS
 
     def list_waiting(self) -> list[Queued]:
         """Returns the window without the prompt that an idle ComfyUI is about to begin."""
@@ -322,9 +328,13 @@ class State:
         return [gpu for gpu in self.household.others if gpu not in busy]
 
     def needs_idle_warm_up(self, gpu: str) -> bool:
-        """Returns whether a GPU should repeat the last prompt, so that it has all files for the first queue."""
+        """Returns whether a GPU should repeat the latest prompt, so that it has the models for the next ones."""
         latest = self.latest
-        if latest is None or not self.is_comfyui_idle or not self.settings.samples_ahead or not self.has_succeeded:
+        if (running := self.running) is not None:  # ComfyUI loads its own models first.
+            is_due = running.route.cold_gpu == gpu and running.pace.done > 0 and not self.queue_length
+        else:
+            is_due = self.is_comfyui_idle and self.has_succeeded and not self.is_user_away
+        if latest is None or not is_due or not self.settings.samples_ahead:
             return False
         if not self.is_eligible(latest) or not self.may_serve(latest, gpu):
             return False

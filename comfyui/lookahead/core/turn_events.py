@@ -217,6 +217,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.turn_changes += 1
     state.running = None
     state.last_prompt_end = state.now
+    state.last_use = state.now
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
     _learn_times(state, running, event)

@@ -131,6 +131,7 @@ class Poller:
             checks=dispatcher.checks.list_due(household, files, direct_gpus),
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,
+            is_ram_exhausted=may_need_child and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
             is_gpu_full=may_need_child and memory.is_gpu_full(),
             has_cache=settings.has_cache(),
         )

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The routes by which the page reports the prompt that Run would queue now, announces a queue, and asks to retry."""
+"""The routes by which the page reports its use and the next prompt, announces a queue, and asks to retry."""
 
 from __future__ import annotations
 
@@ -55,11 +55,16 @@ def serve(server: Any, dispatcher: Dispatcher) -> None:
         await asyncio.to_thread(dispatcher.post, events.QueueAnnounced(count))
         return web.json_response({})
 
+    async def note_presence(_: web.Request) -> web.Response:
+        await asyncio.to_thread(dispatcher.post, events.UserPresent())
+        return web.json_response({})
+
     async def retry(_: web.Request) -> web.Response:
         await asyncio.to_thread(dispatcher.post, events.RetryRequested())
         return web.json_response({})
 
     add_route(server, "POST /distorch/next", expect)
+    add_route(server, "POST /distorch/presence", note_presence)
     add_route(server, "POST /distorch/queueing", announce)
     add_route(server, "POST /distorch/retry", retry)
 

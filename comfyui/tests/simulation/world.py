@@ -87,6 +87,7 @@ class World:
         """Returns the queue's seconds. With stop_seconds, it returns then and leaves the rest of the queue."""
         self._queue_start = self.now
         self._unsent.extend(prompts)
+        self.post(events.UserPresent())
         if len(prompts) <= self.household.max_waiting:
             self.post(events.QueueAnnounced(len(prompts)))
         self.guess = prompts[-1]._replace(id="", seed=f"after {prompts[-1].id}", run_on="")
