@@ -481,6 +481,15 @@ class Menu(Routes):
         self.configure(route="together")
         self.assertIs(self.reach_turn().engine, Engine.MIXED)
 
+    def test_the_menu_and_run_on_accept_the_same_spellings(self):
+        second = make_gpu("attic/cuda:1", key="attic/GPU-2", device="cuda:1", memory_bytes=2)
+        loft = make_gpu("loft", device="cuda:0")
+        self.household = Household((make_gpu("attic/cuda:0", device="cuda:0", memory_bytes=1), second, loft))
+        for name, gpu in {"attic": second, "attic/cuda:1": second, "attic/GPU-2": second, "loft/cuda:0": loft}.items():
+            self.configure(route=name)
+            self.assertEqual((self.preview()["gpu"], self.household.resolve(name)), (gpu.name, gpu))
+        self.assertEqual(set(map(self.household.resolve, ("", "attic/", "attic/cuda:2"))), {None})
+
     def test_a_choice_for_one_model_leaves_the_others_automatic(self):
         self.configure(model_routes=(("large_other.safetensors", "attic/GPU-1"),))
         self.assertEqual([self.run_image(), self.run_image(**OTHER_MODEL)], [HERE, ATTIC])

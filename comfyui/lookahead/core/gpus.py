@@ -70,6 +70,11 @@ class GPU:
     def node(self) -> str:
         return find_node(self.name)
 
+    @property
+    def path(self) -> str:
+        """Its name in the form node/device, even if its PC has no other GPU."""
+        return f"{self.node}/{self.device}"
+
 
 def find_node(gpu: str) -> str:
     return gpu.partition("/")[0]
@@ -140,24 +145,32 @@ class Household:
         gpu = self.find(name)
         return gpu.excludes if gpu else tuple(node for node in self.nodes if node != find_node(name))
 
+    def look_up(self, name: str) -> GPU | None:
+        """Returns the listed GPU for any spelling: its key, its name, "attic/cuda:0", or the name of its PC.
+
+        The name of a PC means its usable GPU with the most memory.
+        """
+        matching = [gpu for gpu in self.gpus if name and name in (gpu.key, gpu.name, gpu.node, gpu.path)]
+        return max(matching, key=lambda gpu: (gpu.name in self.others, gpu.memory_bytes), default=None)
+
     def resolve(self, name: str) -> GPU | None:
-        """Returns the usable GPU that a user's name means. The name of a PC means its GPU with the most memory."""
-        matching = [gpu for gpu in self.usable if name in (gpu.node, f"{gpu.node}/{gpu.device}")]
-        return max(matching, key=lambda gpu: gpu.memory_bytes, default=None)
+        """Returns the GPU that a name means, if that GPU is usable."""
+        gpu = self.look_up(name)
+        return gpu if gpu is not None and gpu.name in self.others else None
 
     def withholds_replica(self, name: str) -> bool:
         """Returns whether a replica may be on a GPU that must get no job. A first replica has only its PC's name."""
         return any(
-            gpu.is_withheld and name in (gpu.name, f"{gpu.node}/{gpu.device}") or gpu.is_claimed and name == gpu.node
+            gpu.is_withheld and name in (gpu.name, gpu.path) or gpu.is_claimed and name == gpu.node
             for gpu in self.gpus
         )
 
     def explain_absence(self, name: str) -> str:
         """Returns a clause on why resolve finds no GPU for a name."""
-        gpu = self.find(name)
+        gpu = self.look_up(name)
         if gpu is None:
             return f"{name} is unknown, paused, excluded or unreachable"
-        return f"{name} is left out, because {gpu.absence or 'it has failed a check'}"
+        return f"{gpu.name} is left out, because {gpu.absence or 'it has failed a check'}"
 
     def has_excluded_on_pc(self, name: str) -> bool:
         """Returns whether a GPU of the same PC is excluded. A replica's name does not always tell its device."""

@@ -13,7 +13,7 @@ from ...prompts.plan import Plan
 from . import options, origins
 from .estimates import TOGETHER
 from .forecast import HERE
-from .gpus import GPU, Household
+from .gpus import Household
 from .options import Settings
 from .origins import Origin, Origins
 from .queued import Queued
@@ -40,19 +40,14 @@ def find_choice(settings: Settings, plan: Plan) -> str:
     return settings.model_routes and dict(settings.model_routes).get(name_model(plan)) or settings.route
 
 
-def find_gpu(household: Household, key: str) -> GPU | None:
-    """Returns the listed GPU with a key. A client of the API may give a name instead."""
-    return next((gpu for gpu in household.gpus if key in (gpu.key, gpu.name)), None)
-
-
 def find_place(household: Household, origin: Origin) -> str | None:
     """Returns the place that an origin means now, or None if it cannot compute."""
     if origin.key == HERE:
         return HERE
     if origin.key.startswith(TOGETHER):
         return TOGETHER if household.others else None
-    gpu = find_gpu(household, origin.key)
-    return gpu.name if gpu is not None and gpu.name in household.others else None
+    gpu = household.resolve(origin.key)
+    return gpu.name if gpu else None
 
 
 def follow_choice(choice: str, household: Household) -> Finding:
@@ -64,7 +59,7 @@ def follow_choice(choice: str, household: Household) -> Finding:
         return Finding(Pin(TOGETHER, Cause.CHOICE, Engine.MIXED))
     if choice == options.ALL_TOGETHER:
         return Finding(warning="you chose All together, but no other GPU is ready")
-    gpu = find_gpu(household, choice)
+    gpu = household.look_up(choice)
     if gpu is not None and gpu.name in household.others:
         return Finding(Pin(gpu.name, Cause.CHOICE))
     name = gpu.name if gpu else choice.partition("/")[0][:MAX_NAME_CHARACTERS]
@@ -106,7 +101,7 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
     place = find_place(household, origin)
     differs = f"this image may differ from the earlier one, which {origin.name} made"
     if place is None:
-        gpu = find_gpu(household, origin.key)
+        gpu = household.look_up(origin.key)
         is_shared = origin.key.startswith(TOGETHER)
         absence = "no other GPU is ready" if is_shared else household.explain_absence(gpu.name if gpu else origin.name)
         return Finding(warning=f"{differs}: {absence}")

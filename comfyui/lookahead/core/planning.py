@@ -73,7 +73,7 @@ def _free_unused_gpus(state: State) -> None:
     for gpu in sorted(state.gpus_to_free - in_use):
         state.gpus_to_free.remove(gpu)
         if (listed := state.household.find(gpu)) is not None:
-            state.outbox.add(FreeGPU(f"{listed.node}/{listed.device}", "it is switched off"))
+            state.outbox.add(FreeGPU(listed.path, "it is switched off"))
         if child := state.pool.find_own(gpu):
             child.loaded = Loaded()
 

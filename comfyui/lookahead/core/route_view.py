@@ -44,7 +44,7 @@ def _list_choices(state: State, choice: str) -> list[dict[str, str]]:
     labels = {options.AUTOMATIC: "Automatic", options.THIS_GPU: "This GPU only", **gpus}
     if choice not in (*labels, options.UNCHOSEN, options.ALL_TOGETHER):
         name = choice.partition("/")[0][: pins.MAX_NAME_CHARACTERS]
-        labels[choice] = name if pins.find_gpu(state.household, choice) else f"{name} (not connected)"
+        labels[choice] = name if state.household.look_up(choice) else f"{name} (not connected)"
     labels[options.ALL_TOGETHER] = "All together"
     return [{"value": value, "label": label} for value, label in labels.items()]
 
