@@ -136,7 +136,7 @@ class Speed(Routes):
     def test_a_laptop_never_computes_a_step_even_after_a_restart(self):
         self.expect_times(26, 4)
         self.assertEqual(self.run_images(3), [ATTIC] * 3)
-        self.assertEqual(self.read_tab()["records"][-1]["reason"], "attic is about 6.5 times as fast")
+        self.assertEqual(self.read_tab()["records"][-1]["reason"], "attic is expected to be faster")
         self.assertEqual(self.list_sent(Purpose.WARM_UP), [], "attic has the models, and repeats nothing")
         self.restart()
         question = events.RouteAsked(self.find_item(Entry(0, "1", self.prompt(1), {}, ["save"])), 0, 5.0)
@@ -173,6 +173,23 @@ class Speed(Routes):
         self.expect_times(8, 8, 4)
         self.assertIn("timed alone", self.preview()["reason"])
         self.assertEqual(self.run_images(2), [HERE, TOGETHER])
+
+    def test_only_two_measurements_give_a_ratio(self):
+        self.expect_times(24, 4)
+        self.configure(route="here")
+        self.run_images(2)
+        self.configure()
+        self.assertEqual(self.preview()["reason"], "attic is expected to be faster.")
+        self.run_images(2)
+        self.assertEqual(self.preview()["reason"], "attic is about 6.0 times as fast.")
+
+    def test_the_tab_and_the_queue_expect_the_same_time_after_a_change_of_model(self):
+        self.run_image()
+        self.finish_idle_job()
+        self.expect_times(20, 80)
+        self.run_image(**OTHER_MODEL)
+        shown = self.read_tab()["route"]["next"]["times"][1]["seconds"]
+        self.assertEqual((round(shown), round(self.state.forecast.seconds(self.state.latest.plan, ATTIC))), (80, 80))
 
     def test_a_small_gain_moves_nothing(self):
         for times in ((10, 8.5, 8), (1.5, 0.6, 0.6)):
@@ -246,7 +263,7 @@ class Speed(Routes):
         self.run_image()
         self.configure()
         self.assertEqual(self.run_image(), TOGETHER)
-        self.assertIn("2.0 times", self.preview()["reason"])
+        self.assertEqual([round(row["seconds"]) for row in self.preview()["times"]], [4, 8])
 
     def test_slow_steps_outweigh_an_earlier_fast_prompt(self):
         self.run_images(3)

@@ -31,8 +31,9 @@ HEAD = "head"
 PAUSE = "pause"  # Between two samplers.
 TAIL = "tail"
 REPLAY = "replay"  # ComfyUI's time for a prompt with a finished job.
-# These are kept for a model, and the first one also for ANY_WORK.
+# These are kept for a model, and the first two also for ANY_WORK.
 SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
+CORRECTION = "correction"  # A measured prompt divided by the coordinator's estimate.
 FORWARD = "forward"  # ComfyUI's time for a forward of the latest size.
 LOADING_HEADS = {Change.WEIGHTS: "head with other weights", Change.FILES: "head with other files"}
 ANY_WORK = ""
@@ -88,7 +89,7 @@ class Forecast:
         self.times = Times()
         self._kinds: dict[str, _Kind] = {}  # The most recently measured one is last.
         self._cluster_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
-        self._estimated_slowdowns: dict[str, Mapping[str, float]] = {}  # By Plan.shape and GPU.
+        self._estimated_seconds: dict[str, Mapping[str, float]] = {}  # By Plan.shape and place.
         self._latest_local_seconds = 0.0  # Of all steps of ComfyUI's latest prompt.
 
     # The following methods learn.
@@ -102,10 +103,10 @@ class Forecast:
         """Sets the cluster's forecast of a forward for HERE and for each replica, by Plan.models."""
         self._cluster_seconds = forward_seconds
 
-    def set_estimated_slowdowns(self, shape: str, slowdowns: Mapping[str, float]) -> None:
-        """Sets the coordinator's ratios, which apply until a GPU is measured with these models."""
-        self._estimated_slowdowns[shape] = slowdowns
-        self._estimated_slowdowns = dict(list(self._estimated_slowdowns.items())[-MAX_KINDS:])
+    def set_estimated_seconds(self, shape: str, seconds: Mapping[str, float]) -> None:
+        """Sets the coordinator's estimate of a prompt at each place that it fits."""
+        self._estimated_seconds[shape] = seconds
+        self._estimated_seconds = dict(list(self._estimated_seconds.items())[-MAX_KINDS:])
 
     def forget_replica(self, models: frozenset[str], gpu: str) -> None:
         """Forgets the speed of a lost replica, because it may return on other terms."""
@@ -274,15 +275,34 @@ class Forecast:
         return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
 
     def slowdown(self, plan: Plan, gpu: str) -> float:
+        """Returns a place's time divided by ComfyUI's, from the closest evidence. Queues and routes both use it."""
         if gpu == HERE:
             return 1.0
         if measured := self.find_slowdown(plan, gpu):
             return measured
         if plan.mode is Mode.OTHER_PCS:
-            return self._find(gpu, ANY_WORK, SLOWDOWN) or self._estimated_slowdowns.get(plan.shape, {}).get(gpu, 1.0)
+            there = self.correct_estimate(plan, gpu)
+            here = there and self.correct_estimate(plan, HERE)
+            return there / here if here else self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
         local_seconds = self._cluster_forward(plan, HERE)
         own_seconds = self._cluster_forward(plan, gpu)
         return own_seconds / local_seconds if local_seconds and own_seconds else 1.0
+
+    def correct_estimate(self, plan: Plan, place: str) -> float:
+        """Returns the coordinator's seconds for a prompt, corrected by measurements, or 0 without an estimate."""
+        estimated = self._estimated_seconds.get(plan.shape, {}).get(place, 0.0)
+        return estimated and estimated * self.find_correction(plan, place)
+
+    def find_correction(self, plan: Plan, place: str) -> float:
+        """An estimate is assumed to be as wrong as that of ComfyUI's GPU, until its place has shown otherwise."""
+        with_models = self._find(place, name_models(plan.models), CORRECTION)
+        with_any = self._find(place, ANY_WORK, CORRECTION)
+        if place != HERE:
+            return with_models or max(self.find_correction(plan, HERE), with_any or 0.0)
+        estimated = self._estimated_seconds.get(plan.shape, {}).get(HERE)
+        if estimated and self.step_seconds(plan):
+            return self.seconds(plan, HERE) / estimated
+        return with_models or with_any or 1.0
 
     def _cluster_forward(self, plan: Plan, gpu: str) -> float:
         return self._cluster_seconds.get(plan.models, {}).get(gpu, 0.0)

@@ -39,8 +39,8 @@ def announce_queue(state: State, event: events.QueueAnnounced) -> None:
 
 def read_estimates(state: State, event: events.EstimatesRead) -> None:
     state.routing.answer(state.now, event.subject, event.estimates)
-    if slowdowns := route_times.list_slowdowns(event.estimates):
-        state.forecast.set_estimated_slowdowns(event.subject.shape, slowdowns)
+    if seconds := route_times.list_estimated_seconds(event.estimates):
+        state.forecast.set_estimated_seconds(event.subject.shape, seconds)
     state.outbox.tick_soon()
 
 

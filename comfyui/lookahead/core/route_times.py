@@ -16,7 +16,7 @@ from ...prompts.plan import Mode, Plan
 from . import schedule
 from .actions import ReadEstimates
 from .estimates import TOGETHER, Estimates, Subject, Work
-from .forecast import ANY_WORK, HERE, STEP, name_models
+from .forecast import ANY_WORK, CORRECTION, HERE, STEP, name_models
 from .pace import Change, Loaded
 from .queued import Queued
 from .routes import MIN_SAVED_SECONDS, MIN_SPEEDUP, Engine, Timing
@@ -41,8 +41,6 @@ MEMORY_COUNT = "prompts out of memory"  # The same.
 FORWARDS = "forwards per step"
 TILES = "tiles"
 TILE_SECONDS = "tile seconds"
-# This one is kept for a model, and for ANY_WORK.
-CORRECTION = "correction"  # A measured total divided by its estimate.
 
 
 def unshare(plan: Plan) -> Plan:
@@ -107,11 +105,8 @@ def _estimate_seconds(estimates: Estimates, place: str) -> float | None:
     return estimate.seconds if estimate and not estimate.obstacle and estimate.seconds > 0 else None
 
 
-def list_slowdowns(estimates: Estimates) -> dict[str, float]:
-    """Returns each other GPU's estimate, divided by that of ComfyUI's."""
-    local_seconds = _estimate_seconds(estimates, HERE)
-    others = {gpu: _estimate_seconds(estimates, gpu) for gpu in estimates.by_place if gpu not in (HERE, TOGETHER)}
-    return {gpu: seconds / local_seconds for gpu, seconds in others.items() if seconds and local_seconds}
+def list_estimated_seconds(estimates: Estimates) -> dict[str, float]:
+    return {place: seconds for place in estimates.by_place if (seconds := _estimate_seconds(estimates, place))}
 
 
 # The following functions learn from prompts.
@@ -164,7 +159,7 @@ def has_disappointed_together(state: State, plan: Plan) -> bool:
     """Returns whether all GPUs together were measured to be much slower than estimated."""
     estimates = find_estimates(state, make_subject(state, plan))
     timing = _time_together(state, plan, estimates)
-    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * _find_local_correction(state, plan, estimates)
+    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
     return timing is not None and timing.is_measured and timing.seconds > schedule.SLOW * expected
 
 
@@ -191,38 +186,30 @@ def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
         return Timing(estimated)
     if measured:
         return Timing(measured, is_measured=True)
-    works = (name_models(plan.models), ANY_WORK)
-    correction = next(filter(None, (_find(state, HERE, work, CORRECTION) for work in works)), 1.0)
-    return Timing(estimated * correction) if estimated else None
+    expected = state.forecast.correct_estimate(plan, HERE)
+    return Timing(expected) if estimated and expected else None
 
 
 def _expect_elsewhere(state: State, plan: Plan, place: str, estimates: Estimates) -> float | None:
-    """An estimate is assumed to be as wrong as that of ComfyUI's GPU, until this place has shown otherwise."""
+    """A GPU's speed with other models is enough for a queue, but not for moving a single prompt."""
     here = _time_here(state, plan, estimates)
-    estimated = _estimate_seconds(estimates, place)
-    if estimated and (correction := _find(state, place, name_models(plan.models), CORRECTION)):
-        return estimated * correction
-    if here and (slowdown := state.forecast.find_slowdown(plan, place)):
-        return here.seconds * slowdown
-    correction = max(_find_local_correction(state, plan, estimates), _find(state, place, ANY_WORK, CORRECTION) or 0.0)
-    return estimated and estimated * correction
-
-
-def _find_local_correction(state: State, plan: Plan, estimates: Estimates) -> float:
-    here = _time_here(state, plan, estimates)
-    local_estimate = _estimate_seconds(estimates, HERE)
-    return here.seconds / local_estimate if here and local_estimate else 1.0
+    has_estimate = _estimate_seconds(estimates, place) is not None
+    if here and (has_estimate and _estimate_seconds(estimates, HERE) or state.forecast.find_slowdown(plan, place)):
+        return here.seconds * state.forecast.slowdown(plan, place)
+    return state.forecast.correct_estimate(plan, place) if has_estimate else None
 
 
 def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | None:
     """The estimates know no tiles, which the GPUs divide like the forwards of a step."""
-    seconds = _expect_elsewhere(state, plan, TOGETHER, estimates)
+    estimated = _estimate_seconds(estimates, TOGETHER)  # It also depends on the counted forwards.
+    seconds = estimated and estimated * state.forecast.find_correction(plan, TOGETHER)
     here = _time_here(state, plan, estimates)
     work = find_work(state, plan)
     if seconds is None or here is None or _find(state, TOGETHER, name_models(plan.models), CORRECTION):
         return seconds
     tile_seconds = min(work.tile_seconds, here.seconds)
-    speedup = schedule.forecast_shared_speedup(work.tiles, list(list_slowdowns(estimates).values()))
+    fitting = (gpu for gpu in state.household.others if _estimate_seconds(estimates, gpu))
+    speedup = schedule.forecast_shared_speedup(work.tiles, [state.forecast.slowdown(plan, gpu) for gpu in fitting])
     return seconds * (1 - tile_seconds / here.seconds) + tile_seconds / speedup
 
 
@@ -248,7 +235,7 @@ def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | N
     if total is None:
         expected = _expect_together(state, plan, estimates)
         return Timing(max(expected, _scale_to_measurements(state, plan, estimates))) if expected else None
-    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * _find_local_correction(state, plan, estimates)
+    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
     if len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
         return Timing(expected)
     return Timing(statistics.mean(total.values), is_measured=True)

@@ -227,9 +227,17 @@ def _choose_fastest(situation: Situation) -> Route:
         best = TOGETHER
     if best == HERE:
         return Route(HERE, _explain_staying(situation))
-    speedup = _seconds(situation, HERE) / _seconds(situation, best)
-    verb = "are" if best == TOGETHER else "is"
-    return _make_route(situation, best, f"{name_place(best)} {verb} about {speedup:.1f} times as fast", Cause.SPEED)
+    return _make_route(situation, best, _describe_gain(situation, best), Cause.SPEED)
+
+
+def _describe_gain(situation: Situation, place: str) -> str:
+    """Only two measurements give a ratio."""
+    here = situation.options[HERE].timing
+    there = situation.options[place].timing
+    subject = f"{name_place(place)} {'are' if place == TOGETHER else 'is'}"
+    if here and there and here.is_measured and there.is_measured:
+        return f"{subject} about {here.seconds / there.seconds:.1f} times as fast"
+    return f"{subject} expected to be faster"
 
 
 def _seconds(situation: Situation, place: str) -> float:
