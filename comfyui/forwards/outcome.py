@@ -71,6 +71,7 @@ class Outcome:
         self._start, self._end = math.inf, 0.0  # of the forwards
         self._place = ""  # names another PC that computed in ComfyUI's place
         self._ahead_start, self._ahead_end = math.inf, 0.0  # of the forwards that were computed ahead
+        timing.follow_gpus(self.list_pcs)
 
     def note_place(self, text: str) -> None:
         """Names the PC that computed the whole image."""

@@ -35,6 +35,7 @@ class NodeTime:
     seconds: float = 0.0
     steps: StepTimer = dataclasses.field(default_factory=StepTimer)
     shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
+    list_gpus: Callable[[], list[str]] = list  # See follow_gpus.
 
     @property
     def key(self) -> str:
@@ -47,6 +48,12 @@ class NodeTime:
     @property
     def only_loads(self) -> bool:
         return (self.work.is_loader or self.work.names_file) and not self.is_sampler
+
+
+def follow_gpus(list_gpus: Callable[[], list[str]]) -> None:
+    """Gives the running node a function that names the GPUs that have answered its present run on the cluster."""
+    if (running := _RUNNING.get()) is not None:
+        running[0].list_gpus = list_gpus
 
 
 def record_sampling(shares: Mapping[str, float]) -> float | None:
@@ -95,6 +102,9 @@ class PromptTime:
         node = self.nodes.get(name)
         if node is not None and node.takes_model and done > 0:
             node.steps.record(self._clock(), done, total)
+
+    def list_gpus(self, name: str) -> list[str]:
+        return self.nodes[name].list_gpus() if name in self.nodes else []
 
     def add_baselines(self) -> None:
         """Stores the times of the nodes that ComfyUI computed alone. Call it only for a prompt that has succeeded."""

@@ -17,6 +17,7 @@ import server
 from comfyui import nodes
 from comfyui.endpoint import state as endpoint_state
 from comfyui.forwards import outcome
+from comfyui.gain import keys, timing
 
 BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.63}]
 DEN = [{"node_name": "den", "share": 1.0}]
@@ -144,3 +145,11 @@ class Sampling(case.Connected):
         ]
         with mock.patch.object(self.server, "deployment", lambda name: {"name": name, "state": "ready", "plan": plan}):
             self.assertIn("  there: ready\n    on den (cuda:0, cuda:1), attic (cuda:0)", nodes.status_text())
+
+
+class RunningNode(unittest.TestCase):
+    def test_it_knows_the_gpus_that_have_answered(self):
+        times = timing.PromptTime({"sampler": mock.Mock(keys.Work)}, None, float)
+        with times.timing("sampler", {}, uses_model=True, is_precomputed=False):
+            outcome.Outcome().record({"shares": '[{"node_name": "attic", "share": 1.0}]'})
+        self.assertEqual((times.list_gpus("sampler"), times.list_gpus("other")), (["attic"], []))

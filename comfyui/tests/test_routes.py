@@ -191,6 +191,18 @@ class Speed(Routes):
         shown = self.read_tab()["route"]["next"]["times"][1]["seconds"]
         self.assertEqual((round(shown), round(self.state.forecast.seconds(self.state.latest.plan, ATTIC))), (80, 80))
 
+    def test_a_gpu_that_computes_nothing_is_not_named_and_no_shared_time_is_stored(self):
+        self.restore_local_time()
+        self.expect_times(8, 8, 4)
+        for _ in range(3):
+            self.assertEqual(self.reach_turn().place, TOGETHER)
+            self.post(events.StepMade("sampler", 1, 4, gpus=["den"]))
+            self.assertEqual(list(self.read_tab()["activities"]), [HERE])
+            self.finish()
+            self.assertEqual(self.history["samplers"]["sampler"]["gpus"], ["this GPU"])
+        self.assertNotIn(TOGETHER, [key.gpu for key in self.state.forecast.times.export().values])
+        self.assertIn("only this GPU computed", self.preview()["reason"])
+
     def test_a_small_gain_moves_nothing(self):
         for times in ((10, 8.5, 8), (1.5, 0.6, 0.6)):
             self.setUp()

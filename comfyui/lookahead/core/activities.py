@@ -121,7 +121,9 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     if job is not None:  # ComfyUI only takes over the finished steps.
         return {HERE: activity}
     if place == TOGETHER:
-        return dict.fromkeys((HERE, *state.household.others), activity._replace(kind=Kind.TOGETHER))
+        members = sorted(running.list_members()) or [HERE, *state.household.others]
+        shared = activity._replace(kind=Kind.TOGETHER if len(members) > 1 else Kind.CURRENT)
+        return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(members, shared)}
     if place != HERE:
         return {HERE: Activity(Kind.WAITING, label), place: activity}
     # distorch's loaders compute on the GPUs of their first replica.

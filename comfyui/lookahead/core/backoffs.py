@@ -81,6 +81,7 @@ TRANSIENT_POLICIES = {
     (Attempt.DIRECT, failures.GPU): Policy(2, 2, 10 * MINUTE, DAY),  # Windows' second child has normal integrity.
     (Attempt.DIRECT, failures.CHILD_MEMORY): Policy(1, 1, 10 * MINUTE, DAY),
     (Attempt.DIRECT, failures.COPY): Policy(1, 1, 10 * MINUTE, DAY),
+    (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
     (Attempt.READINESS, failures.PLAN): Policy(1, 1, 5.0, 5.0),
 }
 # These backoffs describe a workflow instead of a GPU or a child, so a change of the settings keeps them.

@@ -348,6 +348,7 @@ class StepMade(Event):
     total: float
     targets: Sequence[Any] = ()  # The cluster.Target of each of the sampler's models. The core only compares them.
     is_recorded: bool = False  # One of them is a recorded model.
+    gpus: Sequence[str] = ()  # The answers so far have named these. See Household.helper_names.
 
 
 @dataclass(frozen=True)

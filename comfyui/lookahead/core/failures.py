@@ -31,6 +31,7 @@ NODE = "node"  # a node runs in a child
 WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.
 OUTAGE_STAGES = ("connection", "paused")
+UNSHARED = "unshared"  # One GPU has computed all steps of a prompt that all should share.
 COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 PLAN = "plan"  # A model does not fit its GPU.
 # These may pass when a PC has more free memory.

@@ -74,6 +74,7 @@ class Origins:
         self.is_restored = False
         self.has_changed = False  # Since the last call of export.
         self.cached: dict[str, Origin] = {}  # By digest: the origins of the results that ComfyUI's cache may have.
+        self.cached_members: dict[str, set[str]] = {}  # The same digests have the GPUs that have answered.
         self._salt = ""
         self._by_sampling: dict[str, Origin] = {}
         self._known: set[Origin] = set()
@@ -99,11 +100,13 @@ class Origins:
         if len(self._by_sampling) > MAX_ORIGINS:
             del self._by_sampling[next(iter(self._by_sampling))]
 
-    def note_cached(self, digest: str, origin: Origin) -> None:
+    def note_cached(self, digest: str, origin: Origin, members: set[str]) -> None:
         self.cached.pop(digest, None)
         self.cached[digest] = origin
         if len(self.cached) > MAX_CACHED:
             del self.cached[next(iter(self.cached))]
+        self.cached_members = {key: gpus for key, gpus in self.cached_members.items() if key in self.cached}
+        self.cached_members[digest] = members
 
     def find_current(self, plan: Plan) -> Origin:
         """Returns the place that the latest single prompt with a plan's diffusion models was given."""

@@ -127,6 +127,7 @@ class Running:
     is_rescued: bool = False  # It has continued on other GPUs after that.
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
+    members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.
     job: Job | None = None  # The job that answers its forwards, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its replaced loaders may use.
@@ -141,6 +142,10 @@ class Running:
     has_declined_job: bool = False
     waited_seconds: float = 0.0  # For answers that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
+
+    def list_members(self) -> set[str]:
+        """Returns the GPUs that have computed its steps on the cluster. It is empty until an answer names one."""
+        return {gpu for gpus in self.members.values() for gpu in gpus}
 
 
 def is_check(extra_data: dict[str, Any]) -> bool:

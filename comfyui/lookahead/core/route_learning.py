@@ -8,13 +8,13 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode
-from . import backoffs, events, origins, route_times, situations
+from . import backoffs, events, failures, origins, route_times, situations
 from .backoffs import Attempt, Scope
 from .estimates import TOGETHER
 from .forecast import HERE
 from .pace import Loaded
 from .queued import Running
-from .routes import Cause, Engine
+from .routes import Cause, Engine, name_place
 from .state import State
 
 
@@ -39,7 +39,7 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
         running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
         state.notes.report(running.route.warning)
     if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
-        state.origins.note_cached(digest, origin)
+        state.origins.note_cached(digest, origin, running.members.get(event.node, set()))
 
 
 def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
@@ -61,6 +61,9 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         return
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
+    if route.place == TOGETHER and len(running.list_members()) == 1 and route_times.find_work(state, plan).tiles == 1:
+        _note_unshared(state, running)
+        return
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
     is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
     if is_typical and route.engine is not Engine.MIXED:
@@ -78,6 +81,15 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.routing.loaded[route.place] = Loaded.of(plan)
     if running.taken_job is None and route.gpu:
         state.switch.note_computed(plan, route.gpu)
+
+
+def _note_unshared(state: State, running: Running) -> None:
+    """The time of one GPU says nothing about all together, so a backoff ends that route instead of a measurement."""
+    plan = running.item.plan
+    state.routing.loaded[TOGETHER] = Loaded.of(plan)
+    if running.route.cause is Cause.SPEED:
+        failure = failures.Failure(failures.UNSHARED, f"only {name_place(min(running.list_members()))} computed", "")
+        state.backoffs.count(backoffs.identify_route(plan, TOGETHER), failure)
 
 
 def _plan_trials(state: State, running: Running) -> None:

@@ -119,9 +119,10 @@ def describe_history(state: State) -> dict[str, Any]:
     samplers = {}
     for node, origin in origins.items():
         is_shared = origin.key.startswith(TOGETHER)
+        members = state.origins.cached_members.get(running.item.name_sampling(node)) or {HERE, *state.household.others}
         samplers[node] = {
             "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
-            "gpus": [routes.name_place(HERE), *state.household.others] if is_shared else [origin.name],
+            "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],
             "engine": Engine.COMFYUI.value if origin.key == HERE else origin.engine.value,
         }
     return {"samplers": samplers, "warning": running.route.warning}

@@ -24,6 +24,7 @@ from . import (
 )
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .backoffs import Attempt
+from .forecast import HERE
 from .job import Job, Phase, Purpose
 from .pace import Change, Loaded, Pace
 from .queued import EVERY_GPU, Queued, Running
@@ -159,6 +160,10 @@ def note_step(state: State, running: Running, event: events.StepMade) -> None:
     plan = running.item.plan
     if plan.mode is not Mode.OTHER_PCS:
         state.workflows.latest.set_sampler(plan.loaders[event.sampler], event.targets, event.is_recorded)
+    for name in event.gpus:
+        gpu = state.household.look_up(name)
+        member = HERE if gpu is None or gpu.is_local and name == gpu.node != gpu.name else gpu.name
+        running.members.setdefault(event.sampler, set()).add(member)
     running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
     if not running.is_rescued:
         state.forecast.record_pace(plan, running.gpu, running.pace)

@@ -335,7 +335,8 @@ class Turn(progress.ProgressHandler):
         if not self.is_evaluating and node_id in self._plan.loaders and has_own_steps:
             targets = replicas.last_sampling_targets()
             is_recorded = any(isinstance(target, RecordedTarget) for target in targets)
-            self._dispatcher.post(events.StepMade(node_id, value, max_value, targets, is_recorded))
+            gpus = self._running.times.list_gpus(node_id)
+            self._dispatcher.post(events.StepMade(node_id, value, max_value, targets, is_recorded, gpus))
 
     def _find_local(self, node: str) -> Outputs | None:
         """Returns the cached outputs of a running prompt's node, under the key that it has in the user's prompt."""
