@@ -203,6 +203,15 @@ class Speed(Routes):
         self.assertNotIn(TOGETHER, [key.gpu for key in self.state.forecast.times.export().values])
         self.assertIn("only this GPU computed", self.preview()["reason"])
 
+    def test_an_agent_is_cold_again_after_its_idle_timeout(self):
+        self.estimates = estimate(8, Estimate(2, load_seconds=12))
+        self.seconds[ATTIC] = 2
+        for _ in range(2):
+            self.assertEqual(self.run_image(), HERE)
+            self.finish_idle_job()
+            self.assertEqual(self.run_image(), ATTIC)
+            self.wait(601)
+
     def test_a_small_gain_moves_nothing(self):
         for times in ((10, 8.5, 8), (1.5, 0.6, 0.6)):
             self.setUp()

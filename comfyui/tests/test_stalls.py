@@ -7,7 +7,8 @@ import types
 import unittest
 from unittest import mock
 
-from test_routes import ATTIC, Routes
+from prompts import sampler
+from test_routes import ATTIC, OTHER_MODEL, Routes
 
 from comfyui.lookahead.core import actions, events, pool
 from comfyui.lookahead.core.actions import Choice
@@ -93,6 +94,20 @@ class Guest(Stalls):
     def test_a_first_step_of_ten_minutes_keeps_its_prompt_and_its_guest(self):
         self.begin_cold_job()
         self.assertEqual((self.wait_for_decision(events.TurnReached(), 600)[0], self.count_stops()), (Choice.WAIT, 0))
+
+    def test_the_first_video_on_a_faster_gpu_has_as_long_as_comfyui_is_estimated_to_need(self):
+        self.configure()
+        self.expect_times(3000, 400)
+        self.reach_turn(**OTHER_MODEL)
+        self.post(events.JobActive(self.job.id))
+        self.assertIs(self.wait_for_decision(events.AnswerMissing(0), 200)[0], Choice.WAIT)
+
+    def test_the_steps_of_an_unknown_size_may_be_as_slow_as_the_first(self):
+        self.take_prompt(self.prompt(1, sampler=sampler(steps=5)))
+        self.post(events.TurnReached())
+        self.step([1], seconds=200, here=False, there=True)
+        self.post(events.TurnPlaced(self.job, is_delegated=True))
+        self.assertIs(self.wait_for_decision(events.AnswerMissing(0), 200)[0], Choice.WAIT)
 
     def test_a_prompt_that_does_not_fit_comfyui_keeps_waiting(self):
         self.configure(route="automatic")

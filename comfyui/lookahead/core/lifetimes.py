@@ -6,10 +6,12 @@
 from __future__ import annotations
 
 from . import events, idle_jobs, options, schedule
+from .pace import Loaded
 from .pool import Child
 from .state import State
 
 MIN_IDLE_SECONDS = 600.0  # A child stays this long after its last job, even if no further one is expected.
+AGENT_IDLE_SECONDS = 600.0  # This is the default of coordinator.idle_model_timeout.
 
 
 def note_presence(state: State, event: events.UserPresent) -> None:
@@ -33,6 +35,16 @@ def stop_idle(state: State, tick: events.Tick) -> None:
             state.pool.stop(child, "ComfyUI has not been used for an hour")
         elif not _could_serve(state, child):
             state.pool.stop(child, "it is idle, and its GPU is not in use")
+
+
+def forget_agents_models(state: State) -> None:
+    """Counts an agent as cold once the coordinator has probably unloaded its idle models."""
+    if not state.is_comfyui_idle or state.now - state.last_prompt_end <= AGENT_IDLE_SECONDS:
+        return
+    state.routing.loaded = {}
+    for child in state.pool.list_idle():
+        if child.gpu not in state.pool.direct_gpus and state.now - child.idle_since > AGENT_IDLE_SECONDS:
+            child.loaded = Loaded()
 
 
 def _could_serve(state: State, child: Child) -> bool:

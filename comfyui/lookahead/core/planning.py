@@ -49,6 +49,7 @@ def plan(state: State, tick: events.Tick) -> None:
             child_events.apply_loss(state, state.pool.kill_hanging(state.now, child))
     stalls.leave_stalled_agent(state)
     idle_jobs.cancel_unwanted(state)
+    lifetimes.forget_agents_models(state)
     route_events.prepare(state)
     inputs.give_up_impossible(state)
     _report_obstacle(state)

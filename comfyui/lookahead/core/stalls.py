@@ -41,12 +41,21 @@ def describe(gpu: str) -> str:
 
 def find_limit(state: State, plan: Plan, gpu: str, pace: Pace, grace: Grace) -> float:
     """Returns the seconds of silence after which work has stalled."""
-    seconds = 2 * state.forecast.report_seconds(plan, gpu, pace) + grace.value
-    if grace is not Grace.AHEAD:
-        seconds += state.forecast.seconds(plan, HERE)
+    gap = state.forecast.report_seconds(plan, gpu, pace)
+    if grace is Grace.AHEAD:
+        return 2 * gap + grace.value
+    gap = max(gap, pace.max_step_seconds, pace.longest_pause)  # The forecast may be that of a much smaller size.
+    seconds = 2 * gap + grace.value + _find_local_seconds(state, plan)
     if grace is Grace.FIXED and not state.forecast.is_phase_timed(plan, gpu, pace):
         seconds += UNTIMED_SECONDS
     return seconds
+
+
+def _find_local_seconds(state: State, plan: Plan) -> float:
+    """The running prompt's route has a time for ComfyUI even if nothing is measured yet."""
+    running = state.running
+    here = running.route.times.get(HERE) if running and running.item.plan.key == plan.key else None
+    return here.seconds + here.setup_seconds if here else state.forecast.seconds(plan, HERE)
 
 
 def has_stalled(state: State, job: Job, grace: Grace = Grace.AHEAD) -> bool:
