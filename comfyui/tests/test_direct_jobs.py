@@ -71,6 +71,11 @@ class LowRAM(SecondGPU):
         self.step()
         self.assertEqual(self.list_actions(actions.StopChild), [])
 
+    def test_an_idle_child_ends_after_ten_minutes_and_does_not_return(self):
+        self.wait(601)
+        self.report(events.UserPresent())
+        self.assertEqual(len(self.state.pool), 0)
+
     def test_it_stays_where_ram_is_ample(self):
         self.facts["is_ram_low"] = False
         self.run_alone(1)
@@ -390,8 +395,9 @@ class RunOn(SecondGPU):
         self.step(STEPS[:1], here=False, there=True)
         self.assertIs(self.ask_again(), actions.Choice.USE_JOB)
         self.post(events.TurnPlaced(self.job, is_delegated=True))
-        self.wait(600)
-        self.assertIs(self.ask(events.AnswerMissing(600), actions.Decision).choice, actions.Choice.WAIT)
+        for choice in (actions.Choice.WAIT, actions.Choice.COMPUTE):
+            self.wait(30)
+            self.assertIs(self.ask(events.AnswerMissing(30), actions.Decision).choice, choice)
 
     def test_a_check_waits_for_the_end(self):
         self.warm_up()

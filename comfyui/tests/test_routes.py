@@ -14,7 +14,7 @@ from unittest import mock
 from prompts import node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, origins, route_view, routing
+from comfyui.lookahead.core import actions, events, forecast, origins, route_view, routing
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates, Work
 from comfyui.lookahead.core.forecast import HERE
 from comfyui.lookahead.core.gpus import Household
@@ -23,7 +23,7 @@ from comfyui.lookahead.core.options import Settings
 from comfyui.lookahead.core.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.routes import Engine
-from comfyui.lookahead.core.times import StoredTimes
+from comfyui.lookahead.core.times import Key, StoredTimes
 from comfyui.lookahead.driver import input_files, stored_origins
 from comfyui.lookahead.driver.plans import Entry
 
@@ -64,6 +64,12 @@ class Routes(Script):
         """Makes the estimates true."""
         self.estimates = estimate(here, attic, together)
         self.seconds = {HERE: here, ATTIC: attic, TOGETHER: together}
+
+    def restore_local_time(self, **changes):
+        """Has ComfyUI timed with a model at another size, before its last restart."""
+        plan = self.find_item(Entry(0, "", self.prompt(0, **changes), {}, ["save"])).plan
+        key = Key(HERE, forecast.name_models(plan.models), forecast.FORWARD)
+        self.post(events.TimesRead(StoredTimes({HERE: "RTX 4060"}, {key: (1.0,)}), "RTX 4060"))
 
     def restart(self):
         """Keeps what the core has stored."""
@@ -130,7 +136,7 @@ class Speed(Routes):
     def test_a_laptop_never_computes_a_step_even_after_a_restart(self):
         self.expect_times(26, 4)
         self.assertEqual(self.run_images(3), [ATTIC] * 3)
-        self.assertEqual(self.read_tab()["records"][-1]["reason"], "attic is about 6.5 times as fast")
+        self.assertEqual(self.read_tab()["records"][-1]["reason"], "attic is expected to be faster")
         self.assertEqual(self.list_sent(Purpose.WARM_UP), [], "attic has the models, and repeats nothing")
         self.restart()
         question = events.RouteAsked(self.find_item(Entry(0, "1", self.prompt(1), {}, ["save"])), 0, 5.0)
@@ -162,6 +168,49 @@ class Speed(Routes):
         self.assertEqual(self.run_images(3), [HERE] * 3)
         self.assertIn("clearly faster", self.preview()["reason"])
         self.assertIn("clearly faster", self.read_tab()["records"][-1]["reason"])
+
+    def test_comfyui_is_timed_before_the_gpus_share_an_image(self):
+        self.expect_times(8, 8, 4)
+        self.assertIn("timed alone", self.preview()["reason"])
+        self.assertEqual(self.run_images(2), [HERE, TOGETHER])
+
+    def test_only_two_measurements_give_a_ratio(self):
+        self.expect_times(24, 4)
+        self.configure(route="here")
+        self.run_images(2)
+        self.configure()
+        self.assertEqual(self.preview()["reason"], "attic is expected to be faster.")
+        self.run_images(2)
+        self.assertEqual(self.preview()["reason"], "attic is about 6.0 times as fast.")
+
+    def test_the_tab_and_the_queue_expect_the_same_time_after_a_change_of_model(self):
+        self.run_image()
+        self.finish_idle_job()
+        self.expect_times(20, 80)
+        self.run_image(**OTHER_MODEL)
+        shown = self.read_tab()["route"]["next"]["times"][1]["seconds"]
+        self.assertEqual((round(shown), round(self.state.forecast.seconds(self.state.latest.plan, ATTIC))), (80, 80))
+
+    def test_a_gpu_that_computes_nothing_is_not_named_and_no_shared_time_is_stored(self):
+        self.restore_local_time()
+        self.expect_times(8, 8, 4)
+        for _ in range(3):
+            self.assertEqual(self.reach_turn().place, TOGETHER)
+            self.post(events.StepMade("sampler", 1, 4, gpus=["den"]))
+            self.assertEqual(list(self.read_tab()["activities"]), [HERE])
+            self.finish()
+            self.assertEqual(self.history["samplers"]["sampler"]["gpus"], ["this GPU"])
+        self.assertNotIn(TOGETHER, [key.gpu for key in self.state.forecast.times.export().values])
+        self.assertIn("only this GPU computed", self.preview()["reason"])
+
+    def test_an_agent_is_cold_again_after_its_idle_timeout(self):
+        self.estimates = estimate(8, Estimate(2, load_seconds=12))
+        self.seconds[ATTIC] = 2
+        for _ in range(2):
+            self.assertEqual(self.run_image(), HERE)
+            self.finish_idle_job()
+            self.assertEqual(self.run_image(), ATTIC)
+            self.wait(601)
 
     def test_a_small_gain_moves_nothing(self):
         for times in ((10, 8.5, 8), (1.5, 0.6, 0.6)):
@@ -202,6 +251,7 @@ class Speed(Routes):
         self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
 
     def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
+        self.restore_local_time()
         self.estimates = estimate(8, 8, 3)
         self.seconds[TOGETHER] = 9
         self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
@@ -211,12 +261,15 @@ class Speed(Routes):
         self.assertEqual(self.run_image(), HERE)
 
     def test_prompts_that_always_load_their_models_correct_a_forecast_too(self):
+        self.restore_local_time()
+        self.restore_local_time(**OTHER_MODEL)
         self.estimates = estimate(30, 30, 16)
         self.seconds = {HERE: 30, ATTIC: 30, TOGETHER: 48}
         places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
         self.assertEqual(places[4:], [HERE] * 4)
 
     def test_sharing_ends_if_every_other_image_loses_more_than_the_rest_gain(self):
+        self.restore_local_time()
         self.expect_times(11, 11, 7)
         places = []
         for seconds in (7, 25, 7, 25):
@@ -231,7 +284,7 @@ class Speed(Routes):
         self.run_image()
         self.configure()
         self.assertEqual(self.run_image(), TOGETHER)
-        self.assertIn("2.0 times", self.preview()["reason"])
+        self.assertEqual([round(row["seconds"]) for row in self.preview()["times"]], [4, 8])
 
     def test_slow_steps_outweigh_an_earlier_fast_prompt(self):
         self.run_images(3)
@@ -302,6 +355,7 @@ class Speed(Routes):
         self.assertEqual(self.run_images(4)[-1], TOGETHER)
 
     def test_a_queue_gives_each_gpu_its_own_prompt_instead_of_sharing(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4.5)
         self.assertEqual(self.run_images(2), [TOGETHER] * 2)
         self.enqueue(self.prompts(7))
@@ -315,6 +369,7 @@ class Speed(Routes):
         self.assertEqual(self.reach_turn().place, TOGETHER)
 
     def test_sharing_waits_briefly_for_the_rest_of_a_queue(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4)
         item = self.find_item(Entry(0, "0", self.prompt(0), {}, ["save"]))
         self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.0), actions.RouteChosen).is_final)
@@ -326,11 +381,13 @@ class Speed(Routes):
             for seconds, expected in ((1, HERE), (routing.ANNOUNCEMENT_SECONDS + 1, place)):
                 self.setUp()
                 self.expect_times(*times)
+                self.restore_local_time()
                 self.post(events.QueueAnnounced(8))
                 self.wait(seconds)
                 self.assertEqual(self.reach_turn().place, expected, (times, seconds))
 
     def test_an_announcement_counts_once(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4)
         self.post(events.QueueAnnounced(8))
         self.assertEqual(self.reach_turn().place, HERE)
@@ -348,6 +405,7 @@ class Speed(Routes):
             self.assertEqual(self.list_actions(actions.ReadEstimates)[-1].subject.forwards_per_step, work[0])
 
     def test_automatic_never_mixes_numerics(self):
+        self.restore_local_time()
         self.expect_times(8, 8, 4)
         self.assertIs(self.reach_turn().engine, Engine.AGENT)
         self.assertFalse(any(read.subject.mixes_numerics for read in self.list_actions(actions.ReadEstimates)))
@@ -460,6 +518,15 @@ class Menu(Routes):
             self.assertEqual(self.run_image(), place, choice)
         self.configure(route="together")
         self.assertIs(self.reach_turn().engine, Engine.MIXED)
+
+    def test_the_menu_and_run_on_accept_the_same_spellings(self):
+        second = make_gpu("attic/cuda:1", key="attic/GPU-2", device="cuda:1", memory_bytes=2)
+        loft = make_gpu("loft", device="cuda:0")
+        self.household = Household((make_gpu("attic/cuda:0", device="cuda:0", memory_bytes=1), second, loft))
+        for name, gpu in {"attic": second, "attic/cuda:1": second, "attic/GPU-2": second, "loft/cuda:0": loft}.items():
+            self.configure(route=name)
+            self.assertEqual((self.preview()["gpu"], self.household.resolve(name)), (gpu.name, gpu))
+        self.assertEqual(set(map(self.household.resolve, ("", "attic/", "attic/cuda:2"))), {None})
 
     def test_a_choice_for_one_model_leaves_the_others_automatic(self):
         self.configure(model_routes=(("large_other.safetensors", "attic/GPU-1"),))

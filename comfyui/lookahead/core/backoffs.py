@@ -81,6 +81,7 @@ TRANSIENT_POLICIES = {
     (Attempt.DIRECT, failures.GPU): Policy(2, 2, 10 * MINUTE, DAY),  # Windows' second child has normal integrity.
     (Attempt.DIRECT, failures.CHILD_MEMORY): Policy(1, 1, 10 * MINUTE, DAY),
     (Attempt.DIRECT, failures.COPY): Policy(1, 1, 10 * MINUTE, DAY),
+    (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
     (Attempt.READINESS, failures.PLAN): Policy(1, 1, 5.0, 5.0),
 }
 # These backoffs describe a workflow instead of a GPU or a child, so a change of the settings keeps them.
@@ -139,7 +140,7 @@ class Backoff(NamedTuple):
 
 class Backoffs:
     def __init__(self, read_now: Callable[[], float]) -> None:
-        """read_now returns the time of the core's present event."""
+        """read_now returns the time by which backoffs expire."""
         self._read_now = read_now
         self._table: dict[Attempt, dict[Scope, Backoff]] = {attempt: {} for attempt in Attempt}
 

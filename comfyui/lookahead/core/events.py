@@ -84,7 +84,8 @@ class ExclusionsRead(Event):
 class ChildStatus(NamedTuple):
     awaits_cluster: bool = False
     output: tuple[str, ...] = ()  # The last lines that it has printed since the end of its latest job.
-    cpu_seconds: float = 0.0
+    cpu_seconds: float | None = None  # It includes its compilers, and is None if it is not known.
+    awaits_noise: bool = False  # ComfyUI may draw it only after its own present step.
 
 
 class Check(NamedTuple):
@@ -103,6 +104,7 @@ class Tick(Event):
     checks: Sequence[Check] = ()
     ram_shortage: str = ""  # A clause on why no further child fits into this PC's RAM.
     is_ram_low: bool = False  # ComfyUI is about to evict weights from RAM, or has done so.
+    is_ram_exhausted: bool = False  # No child would fit even in the place of another one.
     is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
 
@@ -115,6 +117,11 @@ class QueueAnnounced(Event):
     """A client is about to post so many prompts, one after another."""
 
     count: int
+
+
+@dataclass(frozen=True)
+class UserPresent(Event):
+    """The user is working in ComfyUI's page."""
 
 
 @dataclass(frozen=True)
@@ -341,6 +348,7 @@ class StepMade(Event):
     total: float
     targets: Sequence[Any] = ()  # The cluster.Target of each of the sampler's models. The core only compares them.
     is_recorded: bool = False  # One of them is a recorded model.
+    gpus: Sequence[str] = ()  # The answers so far have named these. See Household.helper_names.
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ START = "start"  # of ComfyUI in a child
 GPU = "gpu"  # a child opens ComfyUI's GPU
 PACK = "pack"  # a child imports a node pack
 PROCESS = "process"  # a child crashes or hangs
+STALL = "stall"  # A job is silent for much longer than forecast, and its child has not been ended.
 CHILD_MEMORY = "child_memory"  # a job allocates memory on ComfyUI's GPU
 TEST = "test"  # a node of the readiness job runs in a child
 PREPARE = "prepare"  # ComfyUI prepares a job
@@ -30,6 +31,7 @@ NODE = "node"  # a node runs in a child
 WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.
 OUTAGE_STAGES = ("connection", "paused")
+UNSHARED = "unshared"  # One GPU has computed all steps of a prompt that all should share.
 COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 PLAN = "plan"  # A model does not fit its GPU.
 # These may pass when a PC has more free memory.

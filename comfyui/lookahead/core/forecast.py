@@ -24,7 +24,6 @@ MAX_KINDS = 64
 SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, and as faster at once.
 PHASE_SAMPLES = 3
 TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured again.
-GRACE_SECONDS = 0.5  # It is added to twice the expected time between two reports before a job counts as stalled.
 
 # These quantities are kept for a model with a size.
 STEP = "step"
@@ -32,8 +31,9 @@ HEAD = "head"
 PAUSE = "pause"  # Between two samplers.
 TAIL = "tail"
 REPLAY = "replay"  # ComfyUI's time for a prompt with a finished job.
-# These are kept for a model, and the first one also for ANY_WORK.
+# These are kept for a model, and the first two also for ANY_WORK.
 SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
+CORRECTION = "correction"  # A measured prompt divided by the coordinator's estimate.
 FORWARD = "forward"  # ComfyUI's time for a forward of the latest size.
 LOADING_HEADS = {Change.WEIGHTS: "head with other weights", Change.FILES: "head with other files"}
 ANY_WORK = ""
@@ -89,7 +89,7 @@ class Forecast:
         self.times = Times()
         self._kinds: dict[str, _Kind] = {}  # The most recently measured one is last.
         self._cluster_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
-        self._estimated_slowdowns: dict[str, Mapping[str, float]] = {}  # By Plan.shape and GPU.
+        self._estimated_seconds: dict[str, Mapping[str, float]] = {}  # By Plan.shape and place.
         self._latest_local_seconds = 0.0  # Of all steps of ComfyUI's latest prompt.
 
     # The following methods learn.
@@ -103,10 +103,10 @@ class Forecast:
         """Sets the cluster's forecast of a forward for HERE and for each replica, by Plan.models."""
         self._cluster_seconds = forward_seconds
 
-    def set_estimated_slowdowns(self, shape: str, slowdowns: Mapping[str, float]) -> None:
-        """Sets the coordinator's ratios, which apply until a GPU is measured with these models."""
-        self._estimated_slowdowns[shape] = slowdowns
-        self._estimated_slowdowns = dict(list(self._estimated_slowdowns.items())[-MAX_KINDS:])
+    def set_estimated_seconds(self, shape: str, seconds: Mapping[str, float]) -> None:
+        """Sets the coordinator's estimate of a prompt at each place that it fits."""
+        self._estimated_seconds[shape] = seconds
+        self._estimated_seconds = dict(list(self._estimated_seconds.items())[-MAX_KINDS:])
 
     def forget_replica(self, models: frozenset[str], gpu: str) -> None:
         """Forgets the speed of a lost replica, because it may return on other terms."""
@@ -192,10 +192,20 @@ class Forecast:
         known = self.times.find(gpu, plan.kind, STEP) or self.times.find(gpu, name_models(plan.models), SLOWDOWN)
         return known is not None and not known.is_stored
 
+    def has_timed_comfyui(self, plan: Plan) -> bool:
+        """Returns whether ComfyUI has been timed with these models, at any size."""
+        return self._find(HERE, name_models(plan.models), FORWARD) is not None
+
     def is_certain(self, now: float, plan: Plan, gpu: str) -> bool:
         """Returns whether a GPU's speed rests on several recent prompts."""
         known = self.times.find(gpu, plan.kind, STEP)
         return known is not None and len(known.values) >= SPEED_SAMPLES and now - known.time < TRUST_SECONDS
+
+    def is_phase_timed(self, plan: Plan, gpu: str, pace: Pace) -> bool:
+        """Returns whether the time to a prompt's next report rests on measurements, and includes no loading."""
+        if not pace.is_between_samplers:
+            return pace.done > 0
+        return pace.change is Change.NONE and self._find(gpu, plan.kind, TAIL) is not None
 
     # The following methods forecast.
 
@@ -217,12 +227,12 @@ class Forecast:
         later_steps = max(0.0, steps - pace.done - 1 + kind.weigh_remaining_steps(gpu, pace)[1])
         return until_report + later_steps * self._step(plan, gpu, pace) + self._phase(plan, gpu, TAIL)
 
-    def is_stalled(self, now: float, plan: Plan, gpu: str, pace: Pace) -> bool:
-        """Returns whether the next report of a prompt is overdue."""
+    def report_seconds(self, plan: Plan, gpu: str, pace: Pace) -> float:
+        """Returns the longest time that is expected between a prompt's latest report and its next one."""
         gap = max(self._gap(plan, gpu, pace), plan.steps_at_once * self._next_step(plan, gpu, pace))
         if pace.done and not self.is_measured(plan, gpu):
             gap = max(gap, pace.max_step_seconds)
-        return now - pace.last_report > 2 * gap + GRACE_SECONDS
+        return gap
 
     def _gap(self, plan: Plan, gpu: str, pace: Pace) -> float:
         """Returns the time from the latest step to the next one, or to the end."""
@@ -252,7 +262,7 @@ class Forecast:
 
     def _step(self, plan: Plan, gpu: str, pace: Pace) -> float:
         own_seconds = self._find_kind(plan).measure_step(gpu, pace) if pace.is_timed else None
-        return own_seconds or self._find(gpu, plan.kind, STEP) or self._local_step(plan) * self._slowdown(plan, gpu)
+        return own_seconds or self._find(gpu, plan.kind, STEP) or self._local_step(plan) * self.slowdown(plan, gpu)
 
     def _local_step(self, plan: Plan) -> float:
         """Returns ComfyUI's step from the closest evidence, or 0 if there is none."""
@@ -260,20 +270,39 @@ class Forecast:
             return measured
         gpu = self._find_kind(plan).first_gpu
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
-            return other_seconds / self._slowdown(plan, gpu)
+            return other_seconds / self.slowdown(plan, gpu)
         forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
         return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
 
-    def _slowdown(self, plan: Plan, gpu: str) -> float:
+    def slowdown(self, plan: Plan, gpu: str) -> float:
+        """Returns a place's time divided by ComfyUI's, from the closest evidence. Queues and routes both use it."""
         if gpu == HERE:
             return 1.0
         if measured := self.find_slowdown(plan, gpu):
             return measured
         if plan.mode is Mode.OTHER_PCS:
-            return self._find(gpu, ANY_WORK, SLOWDOWN) or self._estimated_slowdowns.get(plan.shape, {}).get(gpu, 1.0)
+            there = self.correct_estimate(plan, gpu)
+            here = there and self.correct_estimate(plan, HERE)
+            return there / here if here else self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
         local_seconds = self._cluster_forward(plan, HERE)
         own_seconds = self._cluster_forward(plan, gpu)
         return own_seconds / local_seconds if local_seconds and own_seconds else 1.0
+
+    def correct_estimate(self, plan: Plan, place: str) -> float:
+        """Returns the coordinator's seconds for a prompt, corrected by measurements, or 0 without an estimate."""
+        estimated = self._estimated_seconds.get(plan.shape, {}).get(place, 0.0)
+        return estimated and estimated * self.find_correction(plan, place)
+
+    def find_correction(self, plan: Plan, place: str) -> float:
+        """An estimate is assumed to be as wrong as that of ComfyUI's GPU, until its place has shown otherwise."""
+        with_models = self._find(place, name_models(plan.models), CORRECTION)
+        with_any = self._find(place, ANY_WORK, CORRECTION)
+        if place != HERE:
+            return with_models or max(self.find_correction(plan, HERE), with_any or 0.0)
+        estimated = self._estimated_seconds.get(plan.shape, {}).get(HERE)
+        if estimated and self.step_seconds(plan):
+            return self.seconds(plan, HERE) / estimated
+        return with_models or with_any or 1.0
 
     def _cluster_forward(self, plan: Plan, gpu: str) -> float:
         return self._cluster_seconds.get(plan.models, {}).get(gpu, 0.0)

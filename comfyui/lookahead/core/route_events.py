@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 
 from ...prompts.plan import Mode
@@ -38,8 +39,8 @@ def announce_queue(state: State, event: events.QueueAnnounced) -> None:
 
 def read_estimates(state: State, event: events.EstimatesRead) -> None:
     state.routing.answer(state.now, event.subject, event.estimates)
-    if slowdowns := route_times.list_slowdowns(event.estimates):
-        state.forecast.set_estimated_slowdowns(event.subject.shape, slowdowns)
+    if seconds := route_times.list_estimated_seconds(event.estimates):
+        state.forecast.set_estimated_seconds(event.subject.shape, seconds)
     state.outbox.tick_soon()
 
 
@@ -126,6 +127,8 @@ def begin(state: State, running: Running, route: Route) -> None:
         return
     if route.place != HERE:
         state.outbox.log(f"this prompt runs on {routes.name_place(route.place)}, because {route.reason}")
+    if route.cold_gpu in state.list_idle_others():
+        state.switch.request_warm_up(plan, route.cold_gpu)
     running.wanted = pins.list_wanted(item, state.origins)
     if _may_sample_again(state, running):  # Its job must not skip a sampler.
         results = {plan.digests[node] for node in plan.sampled}
@@ -172,10 +175,18 @@ def note_placement(state: State, running: Running) -> None:
         state.routing.loaded.pop(TOGETHER, None)
 
 
+def warn_of_fallback(running: Running, gpu: str, reason: str) -> None:
+    """Adds a warning to the history if the user has chosen the GPU. A picked image gets one when it is sampled."""
+    if running.route.cause is Cause.CHOICE or running.item.run_on:
+        warning = f"this image may differ from those of {gpu}, because {reason}"
+        running.route = dataclasses.replace(running.route, warning=warning)
+
+
 def give_up(state: State, running: Running, reason: str) -> Decision:
     """Returns the running prompt to ComfyUI before it has begun."""
     state.backoffs.count(backoffs.identify_route(running.item.plan, running.route.place), reason)
     state.notes.report(f"ComfyUI computes this prompt itself, because {reason}")
+    warn_of_fallback(running, running.route.gpu, reason)
     running.route = Route(HERE, reason, warning=running.route.warning)
     running.chosen_gpu = ""
     return Decision(Choice.COMPUTE, reason)

@@ -44,7 +44,7 @@ def _list_choices(state: State, choice: str) -> list[dict[str, str]]:
     labels = {options.AUTOMATIC: "Automatic", options.THIS_GPU: "This GPU only", **gpus}
     if choice not in (*labels, options.UNCHOSEN, options.ALL_TOGETHER):
         name = choice.partition("/")[0][: pins.MAX_NAME_CHARACTERS]
-        labels[choice] = name if pins.find_gpu(state.household, choice) else f"{name} (not connected)"
+        labels[choice] = name if state.household.look_up(choice) else f"{name} (not connected)"
     labels[options.ALL_TOGETHER] = "All together"
     return [{"value": value, "label": label} for value, label in labels.items()]
 
@@ -119,9 +119,10 @@ def describe_history(state: State) -> dict[str, Any]:
     samplers = {}
     for node, origin in origins.items():
         is_shared = origin.key.startswith(TOGETHER)
+        members = state.origins.cached_members.get(running.item.name_sampling(node)) or {HERE, *state.household.others}
         samplers[node] = {
             "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
-            "gpus": [routes.name_place(HERE), *state.household.others] if is_shared else [origin.name],
+            "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],
             "engine": Engine.COMFYUI.value if origin.key == HERE else origin.engine.value,
         }
     return {"samplers": samplers, "warning": running.route.warning}

@@ -18,11 +18,13 @@ from . import (
     placements,
     route_events,
     route_learning,
+    stalls,
     standby,
     waiting,
 )
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .backoffs import Attempt
+from .forecast import HERE
 from .job import Job, Phase, Purpose
 from .pace import Change, Loaded, Pace
 from .queued import EVERY_GPU, Queued, Running
@@ -129,7 +131,7 @@ def _continue_if_loading(state: State, job: Job) -> None:
     """Lets a job that has made no step by its turn continue as a warm-up, if its GPU probably loads a model."""
     if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
         return
-    is_overdue = state.forecast.is_stalled(state.now, job.plan, job.gpu, job.pace)
+    is_overdue = stalls.has_stalled(state, job)
     if is_overdue or job.pace.change is Change.FILES:
         job.purpose = Purpose.WARM_UP
     if is_overdue:
@@ -161,6 +163,10 @@ def note_step(state: State, running: Running, event: events.StepMade) -> None:
     plan = running.item.plan
     if plan.mode is not Mode.OTHER_PCS:
         state.workflows.latest.set_sampler(plan.loaders[event.sampler], event.targets, event.is_recorded)
+    for name in event.gpus:
+        gpu = state.household.look_up(name)
+        member = HERE if gpu is None or gpu.is_local and name == gpu.node != gpu.name else gpu.name
+        running.members.setdefault(event.sampler, set()).add(member)
     running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
     if not running.is_rescued:
         state.forecast.record_pace(plan, running.gpu, running.pace)
@@ -223,6 +229,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.turn_changes += 1
     state.running = None
     state.last_prompt_end = state.now
+    state.last_use = state.now
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
     _learn_times(state, running, event)
