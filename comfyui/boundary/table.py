@@ -345,6 +345,8 @@ _WHOLE_CALLS = [
     *declare(Feature.WHOLE_CALLS, Use.REPLACED, _CACHED_CALL, "comfy.clip_vision:ClipVisionModel", "encode_image(...)"),
     *declare(Feature.WHOLE_CALLS, Use.READ, "it holds an encoded image", "comfy.clip_vision", "Output optional"),
     *declare(Feature.WHOLE_CALLS, Use.READ, "a prompt shows the steps of its job", "comfy.utils", "ProgressBar optional"),
+    *declare(Feature.WHOLE_CALLS, Use.READ, "an adopted sampler shows previews", "latent_preview",
+        "prepare_callback optional"),
     *declare(Feature.WHOLE_CALLS, Use.READ, "a sampler's node calls it after the sampling", "comfy.model_base:BaseModel",
         "process_latent_out optional"),
     *declare(Feature.WHOLE_CALLS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),

@@ -15,6 +15,7 @@ The folders, each of which imports only earlier ones:
     core      makes every decision, without I/O, threads or a clock
     protocol  the messages between ComfyUI and a child
     calls     gives keys to whole samplings, encodings and decodings, in ComfyUI and in a child
+    outputs   the keys and results of adopted nodes
     driver    reads the queue and the cluster for the core, and carries out its actions
     executor  runs on ComfyUI's execution thread
     child     runs in a child process

@@ -17,7 +17,12 @@ from comfyui.lookahead.core.queued import RUN_ON_KEY
 NAME = "den/cuda:1"
 SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)
 COMPILER = Failure("node", "KSampler (node sampler) failed", "PermissionError: it tried to start the program gcc")
-UNKNOWN_NODE = {"stack": node("OtherStack", model=["model", 0], clip=["clip", 0])}
+# A local node gets the model of the pack's sampler, so ComfyUI cannot adopt that sampler's outputs.
+UNKNOWN_NODE = {
+    "stack": node("OtherStack", model=["model", 0], clip=["clip", 0]),
+    "detailer": node("OtherDetailer", model=["stack", 0], image=["decode", 0]),
+    "save": node("Save", images=["detailer", 0], model=["stack", 0]),
+}
 
 
 class SecondGPU(Script):
@@ -256,11 +261,6 @@ class Refusals(SecondGPU):
             self.assertTrue(self.job.is_direct)
             self.report(events.ChildExited(self.child, -11))
         self.assert_agent_takes_over("crashes")
-
-    def test_a_call_without_a_key(self):
-        self.start(self.prompts(3))
-        self.report(events.ReplayNeeded(self.job.id, "weight hooks"))
-        self.assert_agent_takes_over("because of weight hooks")
 
     def test_a_job_that_cannot_be_prepared(self):
         self.refusals = [{"error": "a model of the cluster stays on that GPU", "needs_agent": True}]

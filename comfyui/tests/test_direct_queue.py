@@ -49,6 +49,53 @@ class DirectQueue(unittest.TestCase):
         self.assert_from_second_gpu(served)
         self.assertTrue(served.values.equal(self.rig.alone.run(prompts[2]).values))
 
+    def run_chosen(self, prompt):
+        """A pack's node receives the model, so later tests need it loaded again."""
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.addCleanup(self.comfyui.request, "/free", {"free_memory": True})
+        return self.comfyui.run(prompt, distorch_run_on=SECOND_GPU)
+
+    def assert_like_fresh(self, prompt, result):
+        self.rig.alone.request("/free", {"free_memory": True})
+        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values), self.comfyui.read_log())
+
+    def test_a_packs_sampler_is_served_with_node_outputs(self):
+        prompts = [make_prompt(sampler=make_sampler("SamplerWithModel", sampler_name="euler_ancestral")) for _ in range(3)]
+        self.run_chosen(prompts[0])
+        _, served = self.rig.run_queue(prompts[1:])
+        self.assert_from_second_gpu(served)
+        self.assert_like_fresh(prompts[2], served)
+        self.assertIn("SamplerWithModel", [event["name"] for event in served.select("hooked")])
+
+    def test_node_outputs_of_other_inputs_are_not_used(self):
+        prompt = make_prompt(text=node("FickleText", text="a circle"), sampler=make_sampler("SamplerWithModel"))
+        result = self.run_chosen(prompt)
+        self.assertEqual(result.local_steps, STEPS)
+        self.assert_like_fresh(prompt, result)
+        self.assertIn("(SamplerWithModel), which had other inputs", self.rig.read_status()["note"])
+
+    def test_a_child_reloads_a_model_that_an_earlier_job_has_changed(self):
+        for shift in (0.5, 0.25):
+            patch = node("ShiftInPlace", model=["model", 0], shift=shift)
+            prompt = make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0]))
+            result = self.run_chosen(prompt)
+            self.assert_from_second_gpu(result)
+            self.assert_like_fresh(prompt, result)
+        self.rig.alone.request("/free", {"free_memory": True})
+
+    def test_node_outputs_are_void_after_a_change_of_a_file(self):
+        note = self.comfyui.folder / "output" / "note.txt"
+        note.write_text("a")
+        self.assert_from_second_gpu(self.run_chosen(make_prompt(sampler=make_sampler("NotedSampler"))))
+        prompt = make_prompt(sampler=make_sampler("NotedSampler"))
+        gate = self.comfyui.close_gate("child", find_seed(prompt), 0, script.WAIT)
+        prompt_id = self.comfyui.submit(prompt, distorch_run_on=SECOND_GPU)
+        self.comfyui.wait_at_gate(gate)
+        note.write_text("abc")
+        self.comfyui.open_gate(gate)
+        self.assertEqual(self.comfyui.wait_for_result(prompt_id).local_steps, STEPS)
+        self.assertIn("note.txt, which has changed", self.rig.read_status()["note"])
+
     def test_a_waiting_prompt_shows_its_jobs_previews(self):
         previews.assert_live(self, self.rig, make_prompt())
 

@@ -176,7 +176,7 @@ class Demands(Script):
         self.begin(self.prompt(0))
         running = RunningPrompt(self.state.running.item, None)
         empty_cache = types.SimpleNamespace(get_local=lambda node: None)
-        Turn(self, Substituter(), None, running, empty_cache).start_handler("sampler", None, "0")
+        Turn(self, Substituter(), None, None, running, empty_cache).start_handler("sampler", None, "0")
         self.assertEqual(self.list_actions(actions.ExpectQueue)[-1].demand.prompts, 3)
 
     def test_earlier_queues_count_towards_a_replica(self):

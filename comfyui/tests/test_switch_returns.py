@@ -74,7 +74,7 @@ class WholeTimes(Images):
         times = self.queues.begin(item.id, item.prompt, item.outputs)
         times.is_substituted = is_served
         running = RunningPrompt(item, times, Replay(self, None) if is_served else None)
-        turn = Turn(self, Substituter(), None, running, {})
+        turn = Turn(self, Substituter(), None, None, running, {})
         self.post(events.TurnPlaced(is_delegated=is_served))
 
         async def load(*_):

@@ -81,7 +81,7 @@ def _list_members(value: Any) -> list[Any]:
 
 
 @functools.cache
-def _list_patcher_attributes() -> frozenset[str]:
+def list_patcher_attributes() -> frozenset[str]:
     """Returns those that ComfyUI's constructor sets, so that an attribute of a newer version counts too."""
     module = torch.nn.Identity()
     vars(module)["device"] = None
@@ -92,7 +92,7 @@ def _list_patcher_attributes() -> frozenset[str]:
 def read_state(model: Any) -> dict[Path, Any]:
     """Returns the attributes of a patcher, and of an object that holds one, except for the weight patches."""
     patcher = find_patcher(model)
-    state = {name: value for name, value in vars(patcher).items() if name in _list_patcher_attributes()}
+    state = {name: value for name, value in vars(patcher).items() if name in list_patcher_attributes()}
     if patcher is not model:
         members = [(name, value) for name, value in vars(model).items() if name not in SAMPLING_ATTRIBUTES]
         state[HOLDER] = {name: value for name, value in members if value is not patcher and value is not patcher.model}

@@ -52,8 +52,9 @@ def make_callback(patchers: Sequence[Any]) -> Callback | None:
     return lambda index, denoised, noisy, total: prepare_once(total)(index, denoised, noisy, total)
 
 
-def show_last(callback: Callback, index: int, denoised: Any, total: int) -> None:
+def show_last(callback: Callback, step: Sequence[Any]) -> None:
     try:
+        index, denoised, total = step
         callback(index, denoised, denoised, total)
     except comfy.model_management.InterruptProcessingException:
         raise

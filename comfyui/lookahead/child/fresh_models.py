@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Iterable
 from typing import Any
@@ -13,12 +14,14 @@ import nodes
 import torch
 
 from ...prompts import graph
-from ...prompts.call_planner import COUNTERS, TENSOR_TYPES
+from ...prompts.call_planner import COUNTERS, TENSOR_TYPES, WEIGHT_TYPES
 from ...prompts.graph import Prompt
+from ..calls import model_state
 from ..outputs import description, model_changes
 
 MAX_SAMPLED_WEIGHTS = 256  # Of one model.
 SAMPLED_VALUES = 8
+PATCH_ATTRIBUTES = {"patches", "patches_uuid"}
 
 
 class FreshModels:
@@ -26,39 +29,68 @@ class FreshModels:
 
     def __init__(self) -> None:
         self._settings: dict[str, str] = {}  # By the nodes of the running job. See digest_settings.
-        self._required: set[str] = set()  # The next job must have nodes with these settings and classes.
+        self._wiring = ""  # A digest of that job's classes and links.
+        self._receivers: set[str] = set()  # The next job must have nodes with these settings.
+        self._classes: set[str] = set()  # It must also have nodes of these classes.
+        self._needs_same_wiring = False
         self._is_spoiled = False
 
     def begin_job(self, prompt: Prompt, job_nodes: Iterable[str]) -> bool:
         """Returns whether the models must be loaded again. prompt is the user's."""
+        earlier_wiring = self._wiring
         self._settings = digest_settings(prompt, job_nodes)
-        self._settings[""] = graph.digest(sorted(self._settings.values()))
-        classes = (prompt[node]["class_type"] for node in self._settings if node)
-        return self._is_spoiled or not self._required <= {*self._settings.values(), *classes}
+        self._wiring = graph.digest({node: [prompt[node]["class_type"], graph.links(prompt[node])] for node in self._settings})
+        has_receivers = self._receivers <= set(self._settings.values())
+        has_classes = self._classes <= {prompt[node]["class_type"] for node in self._settings}
+        is_rewired = self._needs_same_wiring and self._wiring != earlier_wiring
+        return self._is_spoiled or is_rewired or not has_receivers or not has_classes
 
     def forget(self) -> None:
         """Is called when the child has dropped its models."""
-        self._required = set()
+        self._receivers = set()
+        self._classes = set()
+        self._needs_same_wiring = False
         self._is_spoiled = False
 
     def note_receiver(self, node: str) -> None:
         """Notes a node that may have changed a model in a way that no snapshot shows."""
-        self._required.add(self._settings.get(node, node))
+        if node in self._settings:
+            self._receivers.add(self._settings[node])
+        else:  # Another node has expanded into it.
+            self.spoil()
 
     def require_class(self, name: str) -> None:
         """Notes a node that has made code, such as a sampler, to which another node passes a model."""
-        self._required.add(name)
+        self._classes.add(name)
 
-    def require_same_workflow(self) -> None:
+    def require_same_wiring(self) -> None:
         """Notes a visible change, which would affect a node that the next job adds."""
-        self.note_receiver("")
+        self._needs_same_wiring = True
 
     def spoil(self) -> None:
         self._is_spoiled = True
 
 
+class LoadedPatcher:
+    """Undoes what nodes have added to a loader's own patcher instead of a clone. That needs no new load."""
+
+    def __init__(self, patcher: Any) -> None:
+        self._patcher = patcher
+        self._original = patcher.clone()
+        self._state = description.describe_state(patcher)
+
+    def restore(self) -> bool:
+        """Returns whether the patcher had changed."""
+        if description.describe_state(self._patcher) == self._state:
+            return False
+        copied = vars(self._original.clone())
+        vars(self._patcher).update({name: copied[name] for name in model_state.list_patcher_attributes() | PATCH_ATTRIBUTES})
+        self._state = description.describe_state(self._patcher)
+        return True
+
+
 def digest_settings(prompt: Prompt, job_nodes: Iterable[str]) -> dict[str, str]:
-    """Returns a digest of each node's class, inputs and sources, without seeds, texts and tensors."""
+    """Returns a digest of each node's class, inputs and sources, without seeds, texts, tensors and models."""
     digests: dict[str, str] = {}
     for node in graph.ancestors(prompt, job_nodes):
         name = prompt[node]["class_type"]
@@ -72,14 +104,15 @@ def digest_settings(prompt: Prompt, job_nodes: Iterable[str]) -> dict[str, str]:
 
 @functools.cache
 def _list_content_inputs(name: str) -> frozenset[str]:
-    """Returns the inputs of a class that take a tensor, a text of several lines or an uploaded file."""
-    declared = nodes.NODE_CLASS_MAPPINGS[name].INPUT_TYPES() if name in nodes.NODE_CLASS_MAPPINGS else {}
+    """Returns the inputs of a class that take a tensor, a model, a text of several lines or an uploaded file."""
     found = set()
-    for key, (kind, *rest) in {**declared.get("required", {}), **declared.get("optional", {})}.items():
-        options = rest[0] if rest and isinstance(rest[0], dict) else {}
-        is_text = kind == "STRING" and (options.get("multiline") or options.get("forceInput"))
-        if is_text or str(kind) in TENSOR_TYPES or options.get("image_upload"):
-            found.add(key)
+    with contextlib.suppress(Exception):  # The class may be missing here, or fail. All its inputs then count.
+        declared = nodes.NODE_CLASS_MAPPINGS[name].INPUT_TYPES()
+        for key, (kind, *rest) in {**declared.get("required", {}), **declared.get("optional", {})}.items():
+            options = rest[0] if rest and isinstance(rest[0], dict) else {}
+            is_text = kind == "STRING" and (options.get("multiline") or options.get("forceInput"))
+            if is_text or str(kind) in TENSOR_TYPES | WEIGHT_TYPES or options.get("image_upload"):
+                found.add(key)
     return frozenset(found)
 
 

@@ -9,10 +9,12 @@ import contextlib
 import dataclasses
 import functools
 import os
+import re
 import sys
 import threading
+import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import comfy.model_management
@@ -25,15 +27,19 @@ from ..outputs import file_stamps
 WRITING_FLAGS = os.O_WRONLY | os.O_RDWR
 SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
 SOURCE_ENDINGS = (".py", ".pyc")  # ComfyUI too keeps running the code that it has imported.
-PROGRESS_EVENTS = ("progress", "progress_state")
+FILE_EVENTS = frozenset(("open", "os.listdir", "os.scandir"))
+LOCAL_PATH = re.compile(r"(?![\\/]{2})[^\n\0]{2,260}")  # A network path would make Windows contact its host.
+MIN_COSTLY_SECONDS = 2.0  # Of CPU time. Runtimes such as ONNX allocate nothing through PyTorch.
 
 
 @dataclasses.dataclass
 class Activity:
     has_used_gpu: bool = False
+    is_costly: bool = False
     has_seeded: bool = False  # It has called torch.manual_seed.
     has_sent_message: bool = False  # To ComfyUI's page.
     read: file_stamps.Stamps = dataclasses.field(default_factory=dict)
+    named: file_stamps.Stamps = dataclasses.field(default_factory=dict)  # Paths in its inputs, and listed folders.
     written: set[str] = dataclasses.field(default_factory=set)  # In the folder that stands for ComfyUI's temp folder.
 
 
@@ -57,8 +63,13 @@ class NodeWatch:
         return vars(self._running).get("activity")
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[Activity]:
+    def watching(self, texts: Iterable[str]) -> Iterator[Activity]:
+        """texts are the node's inputs that may be paths, which native code would open unseen."""
         activity = self._running.activity = Activity()
+        for text in filter(LOCAL_PATH.fullmatch, texts):
+            path = os.path.join(folder_paths.get_input_directory(), text)
+            activity.named.update({path: stamp} if (stamp := file_stamps.stamp(path)) else {})
+        start = time.process_time()
         has_gpu = comfy.model_management.get_torch_device().type == "cuda"
         if has_gpu:
             self._reset_peak()
@@ -68,10 +79,12 @@ class NodeWatch:
         finally:
             self._running.activity = None
             activity.has_used_gpu |= has_gpu and torch.cuda.max_memory_allocated() > before
+            activity.is_costly = activity.has_used_gpu or time.process_time() - start > MIN_COSTLY_SECONDS
 
-    def note_message(self, event: Any) -> None:
+    def note_message(self, event: Any, data: Any) -> None:
         """Previews and the texts of a progress bar have numbers instead of names."""
-        if (activity := self._activity) and isinstance(event, str) and event not in PROGRESS_EVENTS:
+        is_progress = not isinstance(event, str) or "progress" in event or isinstance(data, dict) and "progress" in data
+        if (activity := self._activity) and not is_progress:
             activity.has_sent_message = True
 
     def _follow(self, module: Any, name: str, note: Callable[[Activity, Any], None]) -> None:
@@ -87,25 +100,30 @@ class NodeWatch:
         setattr(module, name, call_and_note)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open" or (activity := self._activity) is None or isinstance(arguments[0], int):
+        if event not in FILE_EVENTS or (activity := self._activity) is None or isinstance(arguments[0], int):
             return
-        path = os.path.abspath(os.fsdecode(arguments[0]))
-        if path.endswith(SOURCE_ENDINGS) or not self._is_called_by_node():
+        path = os.path.abspath(os.fsdecode(arguments[0] or os.curdir))
+        if path.endswith(SOURCE_ENDINGS) or not (caller := self._find_caller()):
             return
-        if not arguments[2] & WRITING_FLAGS:
+        if event != "open":
+            if caller == provenance.PACK and not path.startswith(self._ignored):
+                activity.named.setdefault(path, file_stamps.stamp(path))
+        elif not arguments[2] & WRITING_FLAGS:
             self._note_read(activity, path)
-        elif path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
+        elif caller == provenance.PACK and path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
             activity.written.add(path)
 
     def _note_read(self, activity: Activity, path: str | None) -> None:
         if path and path not in activity.read and not os.path.realpath(path).startswith(self._ignored):
             activity.read[path] = file_stamps.stamp(path)
 
-    def _is_called_by_node(self) -> bool:
-        """Returns whether ComfyUI or another pack opens a file, perhaps through a library."""
+    def _find_caller(self) -> str:
+        """Returns the origin of the node's code that opens a file, perhaps through a library. An import gives ""."""
         for frame, _ in traceback.walk_stack(sys._getframe(2)):
             file = frame.f_code.co_filename
             origin = provenance.find_file_origin(file)
+            if origin == provenance.DISTORCH or file.startswith("<frozen importlib"):
+                break
             if origin not in (provenance.TORCH, provenance.LIBRARY):
-                return file.startswith(self._packs) if origin == provenance.PACK else origin != provenance.DISTORCH
-        return False
+                return origin if origin != provenance.PACK or file.startswith(self._packs) else ""
+        return ""

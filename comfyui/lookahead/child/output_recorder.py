@@ -1,14 +1,15 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Sends the outputs of a job's costly nodes to the parent, and keeps the child's cache as a new ComfyUI would have it."""
+"""Sends the outputs of a job's costly nodes to the parent."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -17,16 +18,17 @@ from ...forwards import call_cache
 from ...forwards.call_cache import Call
 from ...host import speed, values
 from ...prompts import graph
-from ..calls import keys, model_state
+from ..calls import keys, model_state, reviews
 from ..calls import results as call_results
 from ..calls.description import COMPILE_WRAPPER, NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver import memory
-from ..outputs import description, file_stamps, lineage, results, tracer
+from ..outputs import description, lineage, replaced_code, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import messages
 from .call_recorder import Report, send_in_parts
 from .direct_calls import DirectCalls, TiledFallback, check_finite
+from .fresh_cache import Entry, FreshCache, describe_objects
 from .fresh_models import FreshModels, WeightSamples
 from .node_watch import Activity, NodeWatch
 from .pipe_client import Withheld
@@ -38,42 +40,33 @@ class MustStay(Exception):
 
 
 @dataclasses.dataclass
-class _Record:
-    """What is known about a node's entry in the child's cache."""
-
-    files: file_stamps.Stamps
-    state: str = ""  # The result of describe_state for its new objects. It is empty for a loader.
-    conditions: results.Conditions | None = None
-    result: results.Result | None = None
-
-
-@dataclasses.dataclass
 class _Run:
     """One node, with what it may change."""
 
     node: str
     inputs: Inputs
     patchers: list[Any]
-    has_model: bool
     has_pack_code: bool
     conditions: results.Conditions | None = None  # It is None if ComfyUI runs the node in any case.
     activity: Activity = dataclasses.field(default_factory=Activity)
+    has_changed_model: bool = False
     last_step: list[Any] = dataclasses.field(default_factory=list)
 
 
 class OutputRecorder:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, nodes: tracer.Tracer, watch: NodeWatch, direct: DirectCalls, steps: StepSender, report: Report) -> None:
+    def __init__(
+        self, node_tracer: tracer.Tracer, watch: NodeWatch, direct: DirectCalls, steps: StepSender, report: Report
+    ) -> None:
+        self.cache = FreshCache()
         self.models = FreshModels()
         self.watch = watch
-        self._tracer = nodes
+        self._tracer = node_tracer
         self._direct = direct
         self._steps = steps
         self._report = report
-        self._records: dict[Any, _Record] = {}  # By the keys of ComfyUI's cache.
         self._job: messages.JobRequest
-        self._cache: Any
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has placeholders.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
@@ -81,68 +74,58 @@ class OutputRecorder:
     def begin_job(self, job: messages.JobRequest, cache: Any) -> list[str]:
         """Evicts the outdated entries of the cache, and sends the results of the others. Returns the nodes of those."""
         self._job = job
-        self._cache = cache
         self._kept_objects = set()
         self._used_models = set()
         self._is_seeded = False
-        known = self._records
-        self._records = {}
-        cached: list[str] = []
-        evicted: set[str] = set()
-        for node, value in job["prompt"].items():  # Each node follows its ancestors.
-            entry = cache.get_local(node)
-            record = known.get(self._find_key(node))
-            if entry is None:
-                continue
-            is_derived = any(source in evicted for source, _ in graph.links(value).values())
-            if record is None or is_derived or _is_outdated(record, entry.outputs):
-                evicted.add(node)
-                continue
-            cached.append(node)
-            self._records[self._find_key(node)] = record
-            if record.result is not None:
-                self._send(node, results.name_conditions(node), record.conditions)
-                self._send_result(node, record.result)
-        for node in evicted:
-            cache.set_local(node, None)
-        return cached
+        results.seed_generators()
+        cached = self.cache.begin_job(job["prompt"], cache)
+        if not cached:  # Otherwise a cached loader may have chosen the present settings.
+            replaced_code.apply_settings(job["torch_settings"])
+        for node, entry in cached.items():
+            if entry.result is not None:
+                self._send(node, results.name_conditions, entry.conditions)
+                self._send_result(node, entry.result)
+        return list(cached)
 
     def forget(self) -> None:
         """Is called when the child has dropped its cache."""
-        self._records = {}
-        self._cache = None
+        self.cache = FreshCache()
         self.models.forget()
 
     async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Callable[[], Awaitable[Any]]) -> Any:
         """Returns the result of compute, which is get_output_data for that node. It raises MustStay."""
         has_model = any(isinstance(value, torch.nn.Module) for value in tracer.list_objects(inputs))
-        run = _Run(node, inputs, tracer.list_patchers(inputs), has_model, tracer.may_run_pack_code(cls, inputs))
+        run = _Run(node, inputs, tracer.list_patchers(inputs), tracer.may_run_pack_code(cls, inputs))
         if node in (self._job["adoptable"] or ()) or self._takes_kept_object(node):
             try:
                 run.conditions = results.read_conditions(self._tracer, cls, inputs)
             except NoKey as error:
                 raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
-            self._send(node, results.name_conditions(node), run.conditions)
-        if has_model and not tracer.is_builtin(cls):
+            self._send(node, results.name_conditions, run.conditions)
+        name = self._job["prompt"].get(node, {}).get("class_type", "")  # It is empty for a node from an expansion.
+        if has_model and not reviews.is_known_node(name, cls):
             self.models.note_receiver(node)
-        state = _describe_objects(inputs.values()) if run.conditions else ""
+        state = describe_objects(inputs.values()) if run.conditions else ""
         generators = results.read_generators() if run.conditions else {}
         with self._checking_models(run):
             returned = await self._compute(run, compute)
-        if node in self._job["prompt"] and not any(returned[2:]):
-            record = self._records[self._find_key(node)] = _make_record(run, returned[0])
-            if any(isinstance(each, Traced) and each.lineage.has_pack_code for each in returned[0]) and not has_model:
-                self.models.require_class(self._job["prompt"][node]["class_type"])
+        if name and not any(returned[2:]):
+            entry = self.cache.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
+            for made in (listed.lineage for listed in returned[0] if isinstance(listed, Traced)):
+                made.has_used_gpu = run.activity.has_used_gpu
+                if made.has_pack_code and not has_model:
+                    self.models.require_class(name)
             if self._is_adopted(run, returned[0], returned[1]):
-                self._adopt(run, record, returned[0], state, generators)
+                self._adopt(run, entry, returned[0], state, generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
 
     async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
         job = self._job
         guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
+        texts = [value for listed in run.inputs.values() for value in listed if run.conditions and isinstance(value, str)]
         try:
-            with self.watch.watching() as run.activity, guard if run.conditions else contextlib.nullcontext():
+            with self.watch.watching(texts) as run.activity, guard if run.conditions else contextlib.nullcontext():
                 with call_cache.handling(lambda call: self._run_call(run, call)):
                     return await compute()
         except TiledFallback as error:
@@ -159,7 +142,7 @@ class OutputRecorder:
         with self._steps.sending(self._job["id"], run.node, 0) as send_step:
 
             def keep_step(step: Sequence[Any]) -> None:
-                run.last_step = [step[0], step[1], step[3]]
+                run.last_step = [*step[:2], *step[3:4]]
                 send_step(step)
 
             with self._direct.calling(call.method, _describe_traced_options(call.args[0].model_patcher)):
@@ -170,96 +153,87 @@ class OutputRecorder:
         """Raises MustStay after a node whose change of a model ComfyUI could not compare with its own."""
         weights = WeightSamples(run.patchers if run.has_pack_code else ())
         before = {id(patcher.model): self._tracer.describe_changes([patcher]) for patcher in run.patchers}
+        has_ended = False
         try:
             yield
+            has_ended = True
         finally:  # A cancelled node may not have undone a temporary change.
             after = {id(patcher.model): self._tracer.describe_changes([patcher]) for patcher in run.patchers}
             changed = {model for model in before if before[model] != after[model]}
             has_written = weights.have_changed()
-            is_skipped = run.conditions is not None and run.activity.has_used_gpu
-            if has_written or changed and (is_skipped or not changed.isdisjoint(self._used_models)):
+            is_skipped = run.conditions is not None and run.activity.is_costly
+            if has_written or changed and (is_skipped or not has_ended or not changed.isdisjoint(self._used_models)):
                 self.models.spoil()
             elif changed:
-                self.models.require_same_workflow()
+                self.models.require_same_wiring()
+                run.has_changed_model = True
         if has_written or changed and is_skipped:
             raise MustStay(f"changes the {'weights' if has_written else 'modules'} of a loaded model")
         if run.activity.has_used_gpu:
             self._used_models.update(before)
 
     def _is_adopted(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
-        """Returns False for a cheap node, and for one before the samplers that ComfyUI must repeat."""
+        """Returns False for a cheap node, and for one before the samplers that returns only objects or shows something."""
         activity = run.activity
         is_sampled = run.node in self._job["sampled"]
-        if run.conditions is None or not activity.has_used_gpu and not self._takes_kept_object(run.node):
+        if run.conditions is None or not activity.is_costly and not self._takes_kept_object(run.node):
             return False
         if any(shown.values()) or activity.has_sent_message or any(map(os.path.exists, activity.written)):
             if is_sampled:
                 raise MustStay("shows or saves its result")
             return False
-        links = {link for value in self._job["original"].values() for link in graph.links(value).values()}
-        return is_sampled or all(values.is_data(each) for socket, each in enumerate(outputs) if (run.node, socket) in links)
+        return is_sampled or any(map(values.is_data, self._list_connected(run.node, outputs)))
 
-    def _adopt(self, run: _Run, record: _Record, outputs: Outputs, state: str, generators: results.Generators) -> None:
+    def _list_connected(self, node: str, outputs: Outputs) -> Outputs:
+        links = {link for value in self._job["original"].values() for link in graph.links(value).values()}
+        return [listed for socket, listed in enumerate(outputs) if (node, socket) in links]
+
+    def _adopt(self, run: _Run, entry: Entry, outputs: Outputs, state: str, generators: results.Generators) -> None:
         """state and generators are from before the node."""
         assert run.conditions is not None
         data = [listed if values.is_data(listed) else None for listed in outputs]
+        is_sampled = run.node in self._job["sampled"]
+        # Another GPU would round the data differently, so ComfyUI takes that even if it must make the objects itself.
+        is_repeated = not is_sampled and not all(map(values.is_data, self._list_connected(run.node, outputs)))
+        entry.files.update(run.activity.named)
         for socket, listed in enumerate(data):
-            if listed is None:
+            if listed is None and not is_repeated:
                 outputs[socket] = lineage.trace(outputs[socket], lineage.of_adopted(run.conditions["key"], socket))
         after = results.read_generators()
         of_torch = call_results.list_generators()
         used = [name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch]
         continues_seed = self._is_seeded and not run.activity.has_seeded
         has_other_code = self._tracer.code.describe() != run.conditions["code"]
-        sources = (self._records.get(self._find_key(node)) for node in graph.ancestors(self._job["prompt"], [run.node]))
         result: results.Result = {
             "outputs": data,
-            "files": {path: stamp for source in sources if source for path, stamp in source.files.items()},
+            "is_repeated": is_repeated,
+            "files": self.cache.list_files(graph.ancestors(self._job["prompt"], [run.node])),
             "generators_before": {name: generators[name] for name in used if continues_seed and name in of_torch},
             "generators_after": {name: after[name] for name in used},
-            "leaves_state": has_other_code or _describe_objects(run.inputs.values()) != state,
+            "leaves_state": has_other_code or describe_objects(run.inputs.values()) != state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
         }
-        if run.node in self._job["sampled"]:
+        if is_sampled:
             check_finite(data)
         else:  # Only these nodes stay in the cache.
-            record.conditions = run.conditions
-            record.result = result
+            entry.keep(run.conditions, result if run.activity.has_seeded else {**result, "generators_after": {}})
         self._send_result(run.node, result)
 
     def _send_result(self, node: str, result: results.Result) -> None:
-        self._kept_objects.update((node, socket) for socket, listed in enumerate(result["outputs"]) if listed is None)
-        self._send(node, results.name_result(node), result, has_ended=True)
+        sockets = [socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]]
+        self._kept_objects.update(itertools.product(self.cache.list_equal(node), sockets))
+        self._send(node, results.name_result, result, has_ended=True)
 
-    def _send(self, node: str, name: str, value: Any, has_ended: bool = False) -> None:
+    def _send(self, node: str, make_name: Callable[[str], str], value: Any, has_ended: bool = False) -> None:
         job_id = self._job["id"]
-        send_in_parts(self._report, job_id, name, value)
-        state = messages.CallState(type="call", id=job_id, node=node, number=0, key=name, data_key="", has_ended=has_ended)
-        self._report(state, b"")
+        for each in self.cache.list_equal(node):
+            name = make_name(each)
+            send_in_parts(self._report, job_id, name, value)
+            self._report({"type": "call", "id": job_id, "node": each, "number": 0, "key": name, "data_key": "", "has_ended": has_ended}, b"")
 
     def _takes_kept_object(self, node: str) -> bool:
         value = self._job["prompt"].get(node)  # A node that another one has expanded into is not in the job.
         return value is not None and not self._kept_objects.isdisjoint(graph.links(value).values())
-
-    def _find_key(self, node: str) -> Any:
-        return self._cache.cache_key_set.get_data_key(node)
-
-
-def _make_record(run: _Run, outputs: Outputs) -> _Record:
-    for listed in outputs:
-        if isinstance(listed, Traced):
-            listed.lineage.has_used_gpu = run.activity.has_used_gpu
-    made = tracer.list_objects({str(socket): listed for socket, listed in enumerate(outputs)})
-    is_loader = not run.has_model and any(isinstance(value, torch.nn.Module) for value in made)
-    return _Record(run.activity.read, "" if is_loader else _describe_objects(outputs))
-
-
-def _is_outdated(record: _Record, outputs: Outputs) -> bool:
-    return bool(file_stamps.find_changed(record.files) or record.state and record.state != _describe_objects(outputs))
-
-
-def _describe_objects(lists: Iterable[list[Any]]) -> str:
-    return description.describe_state([listed for listed in lists if isinstance(listed, Traced)])
 
 
 def _describe_traced_options(patcher: Any) -> str:

@@ -104,7 +104,7 @@ class Worker:
             tracer.install()
             watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]])
             self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report)
-        self._outputs: OutputRecorder | None = None  # It is set if the job returns node outputs.
+        self._active_recorder: OutputRecorder | None = None  # It is set if the job returns node outputs.
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
         self._wrap_nodes(naming, recorder)
@@ -125,12 +125,12 @@ class Worker:
             try:
                 final = naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext()
                 compute = functools.partial(original, prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
-                if self._outputs is None:
+                if self._active_recorder is None:
                     with recorder.running_node(self._job, unique_id), final:
                         result = await compute()
                 else:
                     with final:
-                        result = await self._outputs.run_node(unique_id, type(obj), input_data_all, compute)
+                        result = await self._active_recorder.run_node(unique_id, type(obj), input_data_all, compute)
                     if self._stepped_node != unique_id:  # A node without a progress bar counts as one step.
                         self._on_progress(1, 1, None)
             except MustStay as error:
@@ -142,7 +142,8 @@ class Worker:
                     self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
                 raise
             self._report_usage(is_working=True)
-            self.report({"type": "active", "id": self._job_id, "passed": [unique_id]})
+            passed = self._active_recorder.cache.list_equal(unique_id) if self._active_recorder else [unique_id]
+            self.report({"type": "active", "id": self._job_id, "passed": passed})
             return result
 
         execution.get_output_data = get_output_data
@@ -198,8 +199,8 @@ class Worker:
                 continue
             job = admitted
             self._report_usage(is_working=True)
-            self._outputs = None if job["adoptable"] is None else self._output_recorder
-            has_stale_models = self._outputs is not None and self._outputs.models.begin_job(job["original"], job["prompt"])
+            self._active_recorder = None if job["adoptable"] is None else self._output_recorder
+            has_stale_models = self._active_recorder is not None and self._active_recorder.models.begin_job(job["original"], job["prompt"])
             if job["epoch"] != self._epoch or has_stale_models:
                 self._unload()
             self._pinned_limit.share(job["direct_children"])
@@ -336,10 +337,10 @@ class Worker:
         comfy.model_management.soft_empty_cache()
 
     def _on_event(self, event: str, data: Any, sid: Any = None) -> None:
-        if self._outputs is not None:
-            self._outputs.watch.note_message(event)
+        if self._active_recorder is not None:
+            self._active_recorder.watch.note_message(event, data)
         if self._job_id and event == "execution_cached":
-            cached = self._outputs.begin_job(self._job, self._executor.caches.outputs) if self._outputs else data["nodes"]
+            cached = self._active_recorder.begin_job(self._job, self._executor.caches.outputs) if self._active_recorder else data["nodes"]
             self.report({"type": "active", "id": self._job_id, "passed": list(cached)})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()

@@ -147,7 +147,8 @@ class Running:
 def list_held(plan: Plan, held: Mapping[str, Held]) -> set[str]:
     """Returns the nodes of a plan whose outputs ComfyUI can send."""
     entries = ((node, held.get(plan.digests[node])) for node in plan.shareable)
-    return {node for node, entry in entries if entry and entry.sockets is not None and plan.shareable[node] <= entry.sockets}
+    sockets = {node: entry.sockets for node, entry in entries if entry is not None}
+    return {node for node, with_data in sockets.items() if with_data is not None and plan.shareable[node] <= with_data}
 
 
 def is_check(extra_data: dict[str, Any]) -> bool:

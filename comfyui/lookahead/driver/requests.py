@@ -12,6 +12,7 @@ from ...prompts.graph import Prompt
 from ...prompts.plan import Mode
 from ..core.job import Job
 from ..core.queued import Outputs
+from ..outputs import replaced_code
 from ..protocol import payload
 from ..protocol.messages import JobRequest
 from . import memory
@@ -49,6 +50,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "caches_calls": False,
         "adoptable": None,
         "gpu_model": "",
+        "torch_settings": {},
         "expects_replay": True,
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
@@ -86,4 +88,5 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     if job.returns_outputs:
         request["adoptable"] = sorted(planned.adoptable)
         request["gpu_model"] = memory.identify_gpu_model()
+        request["torch_settings"] = replaced_code.read_settings()
     return request, payloads

@@ -18,7 +18,7 @@ from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.call_results import CallResults
 from ..driver.dispatcher import Dispatcher
-from ..outputs import absent, file_stamps, lineage, replaced_code, results, tracer
+from ..outputs import absent, file_stamps, lineage, results, tracer
 from . import local
 from .fallback import Call
 from .job_reader import Difference, JobReader, Miss
@@ -30,20 +30,26 @@ log = logging.getLogger("distorch")
 class OutputAdoption(JobReader):
     """After a miss, ComfyUI runs the remaining nodes itself."""
 
-    def __init__(self, dispatcher: Dispatcher, nodes: tracer.Tracer, replay: Replay, calls: CallResults) -> None:
+    def __init__(self, dispatcher: Dispatcher, node_tracer: tracer.Tracer, replay: Replay, calls: CallResults) -> None:
         super().__init__(dispatcher, replay, calls, keeps_loaders=True)
-        self._tracer = nodes
+        self._tracer = node_tracer
         self._plan = self._job.own_plan
         self._nodes = set(self._job.cut.prompt) - set(self._job.cut.sent)
+        self._samplers: dict[absent.SkippedNode, str] = {}  # The name of each adopted one.
         self._stateful: list[absent.SkippedNode] = []  # See results.Result.leaves_state.
 
     async def run(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of get_output_data."""
-        may_be_costly = node in self._plan.adoptable or bool(absent.list_absent(inputs))
-        if may_be_costly and node in self._nodes and not self._replay.has_missed:
+        placeholders = absent.list_absent(inputs).values()
+        if (node in self._plan.adoptable or placeholders) and node in self._nodes and not self._replay.has_missed:
+            found = None
             with self._missing_on_error():
-                if (outputs := self._adopt(node, call, instance, inputs)) is not None:
-                    return outputs, {}, False, False
+                found = self._find(node, type(instance), inputs)
+            if found is not None:
+                return await self._adopt(node, call, instance, inputs, *found)
+        samplers = [self._samplers[each.node] for each in placeholders if each.node in self._samplers]
+        if samplers and not self._replay.has_missed:
+            self._give_up(Difference(f"{samplers[0]}, whose objects {type(instance).__name__} needs in ComfyUI"))
         if self.reason and node in self._plan.loaders:
             late.show(f"computed with ComfyUI's own model: {self.reason}")
         if node in self._plan.samplers:
@@ -51,14 +57,14 @@ class OutputAdoption(JobReader):
                 await self._stateful.pop(0).run_once()
         return await call(instance, inputs)
 
-    def _adopt(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Outputs | None:
+    def _find(self, node: str, cls: Any, inputs: Inputs) -> tuple[lineage.Key, results.Result] | None:
         """Returns None for a node that the job has left to ComfyUI. Raises Miss if the job is of no further use."""
         calls = self._calls
         self._wait(node, lambda: calls.has_reached(node, 0))
         if calls.is_left_out(node):
             return None
         conditions: results.Conditions = self._read(results.name_conditions(node))
-        self._compare_conditions(node, type(instance), inputs, conditions)
+        self._compare_conditions(node, cls, inputs, conditions)
         callback = previews.make_callback(tracer.list_patchers(inputs)) if node in self._plan.samplers else None
         previewed = (0, callback) if callback and previews.are_on() else None
         self._wait(node, lambda: self._has_ended(node, 0) or calls.is_left_out(node), previewed)
@@ -66,19 +72,31 @@ class OutputAdoption(JobReader):
             return None
         result: results.Result = self._read(results.name_result(node))
         self._compare_result(result)
+        if callback and result["last_step"]:
+            previews.show_last(callback, result["last_step"])
+        return conditions["key"], result
+
+    async def _adopt(self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result) -> Any:
+        if result["is_repeated"]:
+            own, *rest = await call(instance, inputs)
+            return [ours if theirs is None else theirs for ours, theirs in zip(own, result["outputs"])], *rest
         skipped = absent.SkippedNode(functools.partial(_run_skipped, call, instance, inputs, results.read_generators()))
         if result["leaves_state"]:
             self._stateful.append(skipped)
-        if callback and result["last_step"]:
-            previews.show_last(callback, *result["last_step"])
         results.set_generators(result["generators_after"])
         if node in self._job.plan.loaders:
+            self._samplers[skipped] = self._name(node)
             self._report_sampling(node, 0, {"deployment": "", "workload": {}, "steps": 0, "notices": []})
 
         def make_placeholder(socket: int) -> list[Any]:
-            return lineage.trace([absent.Absent(skipped, socket)], lineage.of_adopted(conditions["key"], socket))
+            placeholder = absent.Absent([skipped, socket, *tracer.list_patchers(inputs)])
+            return lineage.trace([placeholder], lineage.of_adopted(key, socket))
 
-        return [make_placeholder(socket) if each is None else each for socket, each in enumerate(result["outputs"])]
+        outputs = [make_placeholder(socket) if each is None else each for socket, each in enumerate(result["outputs"])]
+        return outputs, {}, False, False
+
+    def _name(self, node: str) -> str:
+        return graph.describe_node(self._job.item.prompt, node)
 
     def _read(self, name: str) -> Any:
         if (found := self._calls.read(name)) is None:
@@ -90,14 +108,13 @@ class OutputAdoption(JobReader):
             own = results.read_conditions(self._tracer, cls, inputs)
         except NoKey as error:
             raise Difference(str(error)) from None
-        name = graph.describe_node(self._job.item.prompt, node)
         if source := lineage.find_difference(own["key"], of_child["key"]):
             cause = "other inputs" if source == cls.__name__ else f"another result of {source}"
-            raise Difference(f"{name}, which had {cause} on {self._job.gpu}", has_other_data=True)
-        if not absent.list_absent(inputs) and (source := replaced_code.find_difference(own["changes"], of_child["changes"])):
+            raise Difference(f"{self._name(node)}, which had {cause} on {self._job.gpu}", has_other_data=True)
+        if source := results.find_difference(own["changes"], of_child["changes"]):
             advice = 'press "Free model and node cache" to undo that'
             raise Difference(f"{source}, which has changed a loaded model; {advice}", has_other_data=True)
-        if label := replaced_code.find_difference(own["code"], of_child["code"]):
+        if label := results.find_difference(own["code"], of_child["code"]):
             raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
 
     def _compare_result(self, result: results.Result) -> None:

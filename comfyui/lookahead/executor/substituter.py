@@ -27,7 +27,7 @@ class Substituter:
         self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
     def substitute(self, item: Queued, placement: Placement) -> Substitution:
-        plan = item.plan if placement.adopted is None else item.plan.output_plan or item.plan
+        plan = item.plan if placement.adoptable is None else item.plan.output_plan or item.plan
         return substitution.substitute(item.prompt, plan, placement, self._cached, self._generation)
 
     def has_models(self, plan: Plan) -> bool:

@@ -36,7 +36,7 @@ class Placement:
     keeps_loaders: bool = False  # ComfyUI takes the results of whole calls, so it needs no model of the cluster
     is_direct: bool = False  # that GPU runs the user's own loaders
     mixes_numerics: bool = False  # GPUs that round differently may share a forward
-    adopted: frozenset[str] | None = None  # If it is set, ComfyUI may take the outputs of these nodes from that GPU.
+    adoptable: frozenset[str] | None = None  # If it is set, ComfyUI may take the outputs of these nodes from that GPU.
 
     @property
     def engine(self) -> Engine:
@@ -67,8 +67,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     nodes = dict(prompt)
     replacements = {} if placement.keeps_loaders else plan.moves
     computing = plan.computing if placement.keeps_loaders else frozenset()
-    if placement.adopted is not None:
-        computing = placement.adopted - plan.sampled
+    if placement.adoptable is not None:
+        computing = placement.adoptable - plan.sampled
     if placement.keeps_loaders and placement.is_forced:
         computing = computing.union(plan.loaders)
     holders = {source for source, _ in plan.objects}
@@ -81,7 +81,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         is_on_cluster = node in placement.on_cluster or node in plan.remote_loaders
         if not sources and not (is_on_cluster and (node in replacements or node in computing)):
             continue
-        if placement.adopted is not None and not is_on_cluster and not placement.is_forced:
+        if placement.adoptable is not None and not is_on_cluster and not placement.is_forced:
             continue  # A node that shows an adopted output must neither compute it again, nor run once for each GPU.
         local = {name: [_name_copy(source), socket] for name, (source, socket) in sources.items() if _name_copy(source) in copied}
         remaining = sources if is_on_cluster else {name: link for name, link in sources.items() if name not in local}
@@ -99,7 +99,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
             moved.add(node)
         if node not in plan.sampled or placement.is_forced or node in moved and node in holders:
             separate.add(node)
-        if placement.adopted is None and local.keys() == sources.keys() and _may_run_twice(plan, node, cached):
+        if placement.adoptable is None and local.keys() == sources.keys() and _may_run_twice(plan, node, cached):
             copied[_name_copy(node)] = graph.with_inputs(prompt[node], local)
     if plan.mode is Mode.SHARED:  # ComfyUI may drop the models that no node uses
         copied = {node: copied[node] for node in ancestors({**nodes, **copied}, plan.digests) if node in copied}

@@ -432,8 +432,8 @@ def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
     assert data.calls is not None
     plan = data.job.own_plan
     nodes = _leave_out_inputs(data.job.list_nodes(), plan.child_prompt)
-    adopted = frozenset(node for node in nodes & plan.adoptable if not data.calls.is_left_out(node))
-    return dataclasses.replace(placement, on_cluster=nodes, adopted=adopted)
+    adoptable = frozenset(node for node in nodes & plan.adoptable if not data.calls.is_left_out(node))
+    return dataclasses.replace(placement, on_cluster=nodes, adoptable=adoptable)
 
 
 def _leave_out_inputs(nodes: Iterable[str], child_prompt: graph.Prompt) -> frozenset[str]:

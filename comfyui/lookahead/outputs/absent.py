@@ -9,7 +9,7 @@ The nodes that receive such an object are usually adopted too. If ComfyUI must r
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
 
 from ..core.queued import Inputs, Outputs
 
@@ -28,12 +28,19 @@ class SkippedNode:
         return self._outputs
 
 
-class Absent:
-    """Stands for all values of one output."""
+class Absent(tuple[Any, ...]):
+    """Stands for all values of one output.
 
-    def __init__(self, node: SkippedNode, socket: int) -> None:
-        self.node = node
-        self.socket = socket
+    Its items are its node, its socket and that node's models. ComfyUI's cache evicts old tuples with a model first.
+    """
+
+    @property
+    def node(self) -> SkippedNode:
+        return cast(SkippedNode, self[0])
+
+    @property
+    def socket(self) -> int:
+        return int(self[1])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Absent:
         """A pack that collects metadata may copy all outputs."""

@@ -12,7 +12,8 @@ import functools
 import os
 import random
 import types
-from collections.abc import Container, Iterable
+import weakref
+from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ from .lineage import Lineage
 MAX_ITEMS = 500_000
 MAX_SCHEDULE_VALUES = 1024  # A vector of this length may be a schedule, which a GPU rounds differently from a CPU.
 SAMPLE_VALUES = 16
+MAX_KEPT_BYTES = 4 << 20  # ComfyUI's cache must be able to free a larger tensor. Only its sample then counts.
 OPEN_ORIGINS = (provenance.PACK, provenance.COMFYUI, provenance.COMFYUI_NODES)  # Their objects' attributes count.
 DEVICE_TYPES = (torch.dtype, torch.device)  # ComfyUI chooses these for each GPU.
 # A tokeniser has thousands of objects, and a VAE computes its size when it is first loaded.
@@ -55,8 +57,8 @@ def has_weights(module: torch.nn.Module) -> bool:
 class Describer:
     """Adds values to a lineage. Its methods may raise any error, because a value may be any object."""
 
-    def __init__(self, lineage: Lineage, inherited: Container[int] = (), ignored: Container[int] = ()) -> None:
-        """inherited has the ids of the objects that a source describes, and ignored those of values that never count.
+    def __init__(self, lineage: Lineage, inherited: Mapping[int, str] | None = None, ignored: Container[int] = ()) -> None:
+        """inherited names the input that has brought an object, by the object's id. The ids in ignored never count.
 
         Lists, dictionaries and patchers are described even if they are inherited, because nodes add to them in place.
         """
@@ -64,7 +66,7 @@ class Describer:
         self.has_pack_code = False  # It has met a function or an object of a pack.
         self._lineage = lineage
         self._items = lineage.items
-        self._inherited = inherited
+        self._inherited = inherited or {}
         self._ignored = ignored
         self._enclosing: set[int] = set()
         self._seen: dict[int, Any] = {}  # It keeps the objects alive, so that no id repeats.
@@ -76,6 +78,13 @@ class Describer:
         self._is_exact = True
         self.add(value)
         self._is_exact = was_exact
+
+    def add_outputs(self, listed: Iterable[Any]) -> None:
+        """Also adds the attributes of an inherited value, because its node may have set them."""
+        for value in listed:
+            self.add(value)
+            if id(value) in self._inherited and id(value) not in self._seen and not isinstance(value, model_state.LEAF_TYPES):
+                self.add(self._list_members(value))
 
     def add(self, value: Any) -> None:
         kind = type(value)
@@ -114,11 +123,11 @@ class Describer:
         kind = type(value)
         is_model = not issubclass(kind, model_state.LEAF_TYPES) and model_state.find_patcher(value) is not None
         if id(value) in self._seen or id(value) in self._inherited and not is_model:
-            self._items.append("known")
+            self._items.append((kind.__name__, self._inherited.get(id(value))))
         elif issubclass(kind, torch.Tensor):
             self._add_tensor(value)
         elif kind is np.ndarray and value.dtype.kind in "biuf":
-            self._add_tensor(torch.from_numpy(np.require(value, requirements=["C", "W"])))
+            self._add_array(value)
         elif issubclass(kind, (np.ndarray, np.generic)):
             self.add(value.tolist())
         elif issubclass(kind, (enum.Enum, slice, range, complex, bytearray, os.PathLike, *model_state.SCALARS)):
@@ -131,6 +140,11 @@ class Describer:
             self.has_pack_code |= reviews.is_of_pack(value if kind is types.FunctionType else kind)
             self._add_all(kind.__name__, self._list_members(value))
 
+    def _add_array(self, array: Any) -> None:
+        tensor = torch.from_numpy(np.require(array, requirements=["C", "W"]))
+        self._lineage.kept.extend([tensor] if self._is_exact else [])
+        self._add_tensor(tensor)
+
     def _add_tensor(self, tensor: torch.Tensor) -> None:
         self._items.append(tuple(tensor.shape))
         if type(tensor) is not torch.Tensor or not is_readable(tensor) and not tensor.is_complex():
@@ -142,24 +156,29 @@ class Describer:
             else:
                 self._lineage.samples.append(numbers)
         elif self._is_exact:
-            self._lineage.tensors.append(tensor)
+            self._lineage.tensors.append(weakref.ref(tensor))
+            if tensor.numel() * tensor.element_size() <= MAX_KEPT_BYTES:
+                self._lineage.kept.append(tensor)
+            else:
+                self._items.append(sample(tensor))
         else:
             self._lineage.samples.append(sample(tensor))
 
     def _add_model(self, model: Any) -> None:
         patcher = model_state.find_patcher(model)
         state = model_state.read_state(model)
-        if id(patcher.model) not in self._inherited:
-            files = _list_loaded_files(patcher)
-            self._add_all("model", [type(patcher.model).__name__, files])
-            self.models += [] if files else [patcher.model]
+        files = _list_loaded_files(patcher)
+        self._add_all("model", [type(patcher.model).__name__, files, self._inherited.get(id(patcher.model))])
+        if not files and id(patcher.model) not in self._inherited:
+            self.models.append(patcher.model)
         self._seen[id(patcher.model)] = patcher.model
         self.add({path: value for path, value in state.items() if path not in IGNORED_PATHS})
         self._add_patches(patcher)
 
     def _add_patches(self, patcher: Any) -> None:
         new = {key: [each for each in listed if id(each) not in self._inherited] for key, listed in patcher.patches.items()}
-        self.add_data([sum(map(len, patcher.patches.values())), {key: listed for key, listed in new.items() if listed}])
+        sources = collections.Counter(self._inherited.get(id(each)) for listed in patcher.patches.values() for each in listed)
+        self.add_data([sources, {key: listed for key, listed in new.items() if listed}])
 
     def _list_members(self, value: Any) -> list[Any]:
         kind = type(value)
@@ -194,6 +213,9 @@ class StateDescriber(Describer):
     def _add_tensor(self, tensor: torch.Tensor) -> None:
         self._items.append(id(tensor))
 
+    def _add_array(self, array: Any) -> None:
+        self._items.append(id(array))
+
     def _add_patches(self, patcher: Any) -> None:
         self._items.append(sum(map(len, patcher.patches.values())))
 
@@ -207,6 +229,13 @@ def describe_state(value: Any) -> str:
     lineage = Lineage("")
     StateDescriber(lineage).add_data(value)
     return ascii(lineage.items)
+
+
+def describe_data(value: Any) -> str:
+    """Returns a text that changes with each value of each tensor."""
+    lineage = Lineage("")
+    Describer(lineage).add_data(value)
+    return repr(lineage.make_key())
 
 
 def _make_sort_key(value: Any) -> str:

@@ -12,13 +12,13 @@ Stamps = dict[str, tuple[int, ...]]  # By path.
 
 
 def stamp(path: str) -> tuple[int, ...]:
-    """Returns the size, times and inode of a regular file, and otherwise ()."""
+    """Returns the size, times and inode of a file or a folder, and otherwise ()."""
     try:
         status = os.stat(path)
     except (OSError, ValueError):
         return ()
-    is_file = stat.S_ISREG(status.st_mode)
-    return (status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino) if is_file else ()
+    is_stored = stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
+    return (status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino) if is_stored else ()
 
 
 def find_changed(stamps: Stamps) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict
 
@@ -26,6 +27,7 @@ class Part(TypedDict):
 
     name: str  # The node's class.
     digest: str
+    tensors: list[str]  # Their digests. A tensor that its process has freed has "".
     numbers: list[float]  # They may differ by rounding.
     limits: list[float]  # The largest difference of each number.
 
@@ -41,11 +43,13 @@ class Lineage:
         self.sources = list(sources)
         self.has_pack_code: bool = any(source.has_pack_code for source in self.sources)
         self.items: list[Any] = []  # Scalars that must be equal.
-        self.tensors: list[torch.Tensor] = []  # They must be equal too.
+        self.tensors: list[weakref.ref[torch.Tensor]] = []  # They must be equal too.
+        self.kept: list[torch.Tensor] = []  # It keeps the small ones of those until they are hashed.
         self.numbers: list[float] = []
         self.samples: list[list[float]] = []  # Of the tensors inside new objects.
         self.weights: list[list[float]] = []  # Samples of new models.
         self.has_used_gpu = False  # Only a child knows this, and its limits apply.
+        self.is_adopted = False  # Only the child has this object.
         self.obstacle = ""  # Why it has no description. It completes "because of".
         self._part: Part | None = None
 
@@ -53,7 +57,7 @@ class Lineage:
         """Raises NoKey. Equal parts appear once, because one process may have run a node twice."""
         ordered: dict[Lineage, Part] = {}
         self._collect(ordered)
-        return list({(part["digest"], repr(part["numbers"])): part for part in ordered.values()}.values())
+        return list({repr([part["digest"], part["tensors"], part["numbers"]]): part for part in ordered.values()}.values())
 
     def _collect(self, ordered: dict[Lineage, Part]) -> None:
         if self.obstacle:
@@ -63,11 +67,12 @@ class Lineage:
                 source._collect(ordered)
         if self._part is None:
             self._part = self._make_part([ordered[source]["digest"] for source in self.sources])
-            self.tensors = []
+            self.kept = []
         ordered[self] = self._part
 
     def _make_part(self, source_digests: list[str]) -> Part:
-        described = [self.name, source_digests, self.items, list(map(digest_tensor, self.tensors))]
+        described = [self.name, source_digests, self.items]
+        tensors = ["" if (tensor := reference()) is None else digest_tensor(tensor) for reference in self.tensors]
         numbers = list(self.numbers)
         limits = [MAX_ROUNDING * abs(number) for number in numbers]
         rounding = MAX_GPU_ROUNDING if self.has_used_gpu else MAX_ROUNDING
@@ -76,7 +81,7 @@ class Lineage:
                 numbers += sample
                 limits += [limit * max(map(abs, sample), default=0.0)] * len(sample)
         digest = hashlib.sha256(ascii(described).encode()).hexdigest()
-        return {"name": self.name, "digest": digest, "numbers": numbers, "limits": limits}
+        return {"name": self.name, "digest": digest, "tensors": tensors, "numbers": numbers, "limits": limits}
 
 
 class Traced(list[Any]):
@@ -98,7 +103,8 @@ def trace(values: Iterable[Any], lineage: Lineage) -> Traced:
 def of_adopted(key: Key, socket: int) -> Lineage:
     """Returns the lineage of an object that only the child has. key is the child's key of the node that made it."""
     lineage = Lineage(key[-1]["name"])
-    lineage.items = [key[-1]["digest"], [part["numbers"] for part in key], socket]
+    lineage.items = [key, socket]
+    lineage.is_adopted = True
     return lineage
 
 
@@ -106,6 +112,8 @@ def find_difference(own: Key, of_child: Key) -> str:
     """Returns the class of the first node that differs between two keys, or ""."""
     for ours, theirs in zip(own, of_child):
         if ours["digest"] != theirs["digest"] or not _are_close(ours["numbers"], theirs["numbers"], theirs["limits"]):
+            return ours["name"]
+        if any(a and b and a != b for a, b in zip(ours["tensors"], theirs["tensors"])):
             return ours["name"]
     return "" if len(own) == len(of_child) else own[-1]["name"]
 

@@ -18,6 +18,8 @@ from ...host import provenance
 from ..calls import model_state, reviews
 from ..calls.description import MEMORY_MARK
 
+HELPERS = ("latent_format", "model_config")  # These objects of a model are no modules, but clones share them too.
+
 Place = tuple[str, str]  # The path of a module, and the name of an attribute.
 
 
@@ -33,9 +35,11 @@ class Snapshot:
     def __init__(self, patcher: Any) -> None:
         self._patcher = patcher
         self._patched = set(patcher.object_patches_backup)
-        self._modules = [(path, module, _copy_members(module)) for path, module in patcher.model.named_modules()]
+        members = vars(patcher.model).items()
+        helpers = [(name, value) for name, value in members if name in HELPERS and hasattr(value, "__dict__")]
+        self._modules = [(path, each, _copy_members(each)) for path, each in (*patcher.model.named_modules(), *helpers)]
 
-    def list_modules(self) -> list[torch.nn.Module]:
+    def list_modules(self) -> list[Any]:
         return [module for _, module, _ in self._modules]
 
     def list_changes(self, is_patching: bool) -> Iterator[tuple[Place, str, str]]:
@@ -64,7 +68,9 @@ def is_watched(patcher: Any) -> bool:
     return provenance.find_origin(patcher.model) == provenance.COMFYUI and hasattr(patcher, "object_patches_backup")
 
 
-def _copy_members(module: torch.nn.Module) -> dict[str, Any]:
+def _copy_members(module: Any) -> dict[str, Any]:
+    if not isinstance(module, torch.nn.Module):
+        return dict(vars(module))
     members = {**vars(module), **module._modules, "__class__": type(module)}
     if module._forward_hooks or module._forward_pre_hooks:
         hooks = (*module._forward_hooks.values(), *module._forward_pre_hooks.values())

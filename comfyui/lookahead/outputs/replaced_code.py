@@ -19,8 +19,8 @@ from ...host import provenance
 from ..calls import model_state, reviews
 
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
-# These choose devices or report progress. Packs that a child never imports replace them too.
-IGNORED = ("comfy.model_management.", "comfy.utils.PROGRESS_BAR_HOOK", "comfy.utils.ProgressBar", "torch.load")
+# These choose devices or read files. Packs that a child never imports replace them too.
+IGNORED = ("comfy.model_management.", "torch.load")
 MATMUL_SETTINGS = ("allow_fp16_accumulation", "allow_fp16_reduced_precision_reduction")
 CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
 
@@ -40,7 +40,7 @@ class ReplacedCode:
     def describe(self) -> dict[str, str]:
         """Returns a description of each replacement, by the name of the replaced function or setting."""
         found = dict.fromkeys(provenance.find_global_hooks(), "")
-        found.update({name: repr(getattr(torch.backends.cuda.matmul, name, None)) for name in MATMUL_SETTINGS})
+        found.update({name: repr(value) for name, value in read_settings().items()})
         for name, module in list(sys.modules.items()):
             if name in ("nodes", "torch") or name.startswith(SEARCHED_MODULES):
                 search = self._search(name, getattr(module, "__dict__", {}))
@@ -57,7 +57,7 @@ class ReplacedCode:
         search = self._searches[owner] = _Search(values, {}, {})
         for name, value in list(members.items()):
             label = f"{owner}.{name}"
-            if not issubclass(type(value), CODE_TYPES) or label.startswith(IGNORED):
+            if not issubclass(type(value), CODE_TYPES) or label.startswith(IGNORED) or name.lower().startswith("progress"):
                 continue
             if isinstance(value, type) and value.__module__ == owner:
                 search.classes[label] = value
@@ -66,9 +66,15 @@ class ReplacedCode:
         return search
 
 
-def find_difference(own: Mapping[str, str], other: Mapping[str, str]) -> str:
-    """Returns the name of a replacement that differs between two processes, or ""."""
-    return min((label for label, _ in own.items() ^ other.items()), default="")
+def read_settings() -> dict[str, bool]:
+    """Returns the settings of PyTorch's matrix products that loaders change for the whole process."""
+    matmul = torch.backends.cuda.matmul
+    return {name: getattr(matmul, name) for name in MATMUL_SETTINGS if hasattr(matmul, name)}
+
+
+def apply_settings(settings: Mapping[str, bool]) -> None:
+    for name, value in settings.items():
+        setattr(torch.backends.cuda.matmul, name, value)
 
 
 def _describe(code: Any) -> str:

@@ -15,6 +15,7 @@ from ..calls import results as call_results
 from ..core.queued import Inputs
 from . import lineage, tracer
 from .file_stamps import Stamps
+from .lineage import Traced
 
 Generators = dict[str, Any]  # The states of the global random generators, by name.
 
@@ -29,6 +30,7 @@ class Conditions(TypedDict):
 
 class Result(TypedDict):
     outputs: list[list[Any] | None]  # It has None for each output that holds objects.
+    is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has placeholders for them.
     files: Stamps  # Those that the node and its ancestors have read.
     generators_before: Generators  # Those from which it has drawn with an earlier node's seed.
     generators_after: Generators  # Those that it has used.
@@ -44,13 +46,26 @@ def name_result(node: str) -> str:
     return f"result {node}"
 
 
-def read_conditions(nodes: tracer.Tracer, cls: Any, inputs: Inputs) -> Conditions:
+def read_conditions(node_tracer: tracer.Tracer, cls: Any, inputs: Inputs) -> Conditions:
     """It raises NoKey, or any error for an object that cannot be searched."""
+    in_both = {name: each for name, each in inputs.items() if isinstance(each, Traced) and not each.lineage.is_adopted}
     return {
-        "key": nodes.describe_inputs(cls, inputs).make_key(),
-        "changes": nodes.describe_changes(tracer.list_patchers(inputs)),
-        "code": nodes.code.describe(),
+        "key": node_tracer.describe_inputs(cls, inputs).make_key(),
+        "changes": node_tracer.describe_changes(tracer.list_patchers(in_both)),
+        "code": node_tracer.code.describe(),
     }
+
+
+def find_difference(own: dict[str, str], other: dict[str, str]) -> str:
+    """Returns a name whose entry differs between two processes, or ""."""
+    return min((name for name, _ in own.items() ^ other.items()), default="")
+
+
+def seed_generators() -> None:
+    """Seeds them at random, because ComfyUI continues from the states of the child's previous job."""
+    random.seed()
+    np.random.seed()
+    torch.manual_seed(random.getrandbits(63))
 
 
 def read_generators() -> Generators:

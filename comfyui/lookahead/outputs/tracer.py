@@ -10,6 +10,7 @@ ComfyUI's cache keeps objects for later prompts, so all prompts are traced.
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
 import operator
 import weakref
@@ -37,7 +38,8 @@ IS_ANNOUNCED = "distorch_is_announced"  # An attribute of a node's instance whos
 class _Received(NamedTuple):
     """The objects that a pack's node gets."""
 
-    by_id: dict[int, Any]
+    objects: list[Any]  # It keeps their ids valid.
+    inputs: dict[int, str]  # By their ids: the first input that holds each one.
     snapshots: dict[torch.nn.Module, Snapshot]
 
 
@@ -96,18 +98,15 @@ class Tracer:
 
     def _receive(self, instance: Any, inputs: Inputs) -> _Received | None:
         """Returns None if the inputs cannot be searched."""
-        received = _Received({}, {})
+        received = _Received([], {}, {})
         try:
             if not may_run_pack_code(type(instance), inputs):
                 return received
-            for value in list_objects(inputs):
-                received.by_id[id(value)] = value
-                if (patcher := _find_patcher(value)) is None:
-                    continue
-                received.by_id.update((id(each), each) for listed in patcher.patches.values() for each in listed)
-                if patcher.model not in received.snapshots and model_changes.is_watched(patcher):
-                    snapshot = received.snapshots[patcher.model] = Snapshot(patcher)
-                    received.by_id.update((id(module), module) for module in snapshot.list_modules())
+            for name in sorted(inputs, reverse=True):
+                for index, value in enumerate(inputs[name]) if isinstance(inputs[name], Traced) else ():
+                    objects = _list_received(value, received.snapshots)
+                    received.objects.extend(objects)
+                    received.inputs.update(dict.fromkeys(map(id, objects), f"{name} {index}"))
         except Exception as error:  # Another pack's value may be any object, and must not fail its node.
             log.debug("distorch: cannot search the inputs of %s: %r", type(instance).__name__, error)
             return None
@@ -131,14 +130,17 @@ class Tracer:
 
     def _describe_output(self, instance: Any, inputs: Inputs, listed: list[Any], given: Lineage, received: _Received) -> Lineage:
         cls: Any = type(instance)
+        inherited = received.inputs
         if _is_lazy(cls):  # Its other inputs have values only if ComfyUI's cache happens to hold them.
             chosen = (each for each in inputs.values() if len(each) == len(listed) and all(map(operator.is_, each, listed)))
-            given = next((each.lineage for each in chosen if isinstance(each, Traced)), given)
+            if source := next((each.lineage for each in chosen if isinstance(each, Traced)), None):
+                given = source
+                inherited = dict.fromkeys(inherited, "")
         made = Lineage(cls.__name__, [given])
-        if not is_builtin(cls):
+        if not _has_only_own_code(cls):
             hidden = (value for name in _list_hidden(cls) for value in inputs.get(name, ()))
-            describer = Describer(made, received.by_id, {id(instance), *map(id, hidden)})
-            describer.add(listed)
+            describer = Describer(made, inherited, {id(instance), *map(id, hidden)})
+            describer.add_outputs(listed)
             made.has_pack_code |= describer.has_pack_code
             made.weights = [sample for model in describer.models for sample in self._sample_weights(model)]
         return made
@@ -163,6 +165,17 @@ class Tracer:
                     changes[place] = Change(cls.__name__, original, new)
 
 
+def _list_received(value: Any, snapshots: dict[torch.nn.Module, Snapshot]) -> list[Any]:
+    """Returns the objects of an input, with the modules and patches of its models. It adds their snapshots."""
+    objects = list(model_state.list_reachable([value]))
+    for patcher in list(filter(None, map(_find_patcher, objects))):
+        objects += itertools.chain(*patcher.patches.values())
+        if model_changes.is_watched(patcher):
+            snapshots[patcher.model] = snapshots.get(patcher.model) or Snapshot(patcher)
+            objects += snapshots[patcher.model].list_modules()
+    return objects
+
+
 def list_visible(cls: Any, inputs: Inputs) -> Inputs:
     """Omits the hidden inputs, such as the whole prompt. ComfyUI's own cache ignores them too."""
     hidden = _list_hidden(cls)
@@ -180,14 +193,14 @@ def list_patchers(inputs: Inputs) -> list[Any]:
     return list({patcher.model: patcher for patcher in filter(None, map(_find_patcher, list_objects(inputs)))}.values())
 
 
-def is_builtin(cls: Any) -> bool:
+def _has_only_own_code(cls: Any) -> bool:
     """Returns whether a node runs only code of ComfyUI or of this pack, so that its inputs decide its outputs."""
     return reviews.is_known_node("", getattr(cls, tracking.USERS_CLASS, cls))
 
 
 def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:
     """ComfyUI's own sampler passes its model to a pack's sampling function, guider or patch."""
-    return not is_builtin(cls) or any(each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced))
+    return not _has_only_own_code(cls) or any(each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced))
 
 
 def _find_patcher(value: Any) -> Any:

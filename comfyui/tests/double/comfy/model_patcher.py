@@ -33,6 +33,7 @@ class ModelPatcher:
         self.model_options = {"transformer_options": {}}
         self.patches_uuid = uuid.uuid4()
         self.wrappers, self.attachments = {}, {}
+        self.backup, self.object_patches_backup = {}, {}
 
     def set_attachments(self, key, attachment):
         self.attachments[key] = attachment

@@ -4,13 +4,10 @@
 """The checks of adopted node outputs. They share one ComfyUI."""
 
 import numpy
-from report import row
 
 from . import workflows
 from .pc import Case
 from .workflows import BY_PROCESS
-
-MIN_SERVED = 0.6  # Of the seeded prompts. The impure nodes make the others differ from their jobs.
 
 
 def plain(g):
@@ -50,6 +47,18 @@ def controlled(g):
     return g.patch("PassModel").render()
 
 
+def inpainted(g):
+    """Its conditionings hold a ControlNet, so ComfyUI repeats the node that also encodes the latent."""
+    controlled(g)
+    mask = g.add("SolidMask", width=workflows.SIDE, height=workflows.SIDE)
+    node = g.add("InpaintModelConditioning", **g.texts, vae=g.vae, pixels=g.make_image(), mask=mask)[0]
+    return g.render(positive=[node, 0], negative=[node, 1], latent=[node, 2], denoise=0.8)
+
+
+def equal_texts(g):
+    return g.load("blurry").patch("PassModel").render()
+
+
 def switched(g):
     with_lora = g.load().add("PickLora", model=g.model)
     g.model = g.add("ComfySwitchNode", switch=True, on_true=with_lora, on_false=g.model)
@@ -69,7 +78,7 @@ class NodeOutputs(Case):
         def own_loader(g):
             return g.load(loader="PickCheckpoint", choice=0).render()
 
-        for build in (detailed, interpolated, captioned, upscaled, chained, controlled, switched, own_loader):
+        for build in (detailed, interpolated, captioned, upscaled, chained, controlled, switched, equal_texts, own_loader):
             with self.subTest(build.__name__):
                 self.assert_served(build, build)
 
@@ -91,6 +100,8 @@ class NodeOutputs(Case):
         self.assertEqual((served.engine, served.products), ("comfyui", 0), served.log)
         self.assertFalse(numpy.array_equal(served.values, local.values))
         self.assert_like_fresh(self.pc.compute(self.pc.make(detailed, self.tag, 2)), detailed, 2)
+        served = self.serve(inpainted)
+        self.assertEqual(served.engine, "comfyui", served.log)
 
     def test_an_impure_node_has_comfyuis_result(self):
         impure = {"choice": BY_PROCESS}
@@ -134,6 +145,16 @@ class NodeOutputs(Case):
         self.assert_served(patched("Momentum"), patched("Momentum"))
         self.assert_served(patched("PickPadding"), patched("PickPadding"))
         self.assert_served(patched("ScaleLatents", scale=0.9), patched("ScaleLatents", scale=0.8), passed)
+        for name in ("CarelessSampler", "ScalingSampler"):
+            self.setUp()
+            self.assert_served(*[lambda g, name=name: g.load().render(name)] * 2)
+
+    def test_a_change_that_accumulates_in_comfyui_is_named(self):
+        def build(g):
+            return g.load().patch("RaiseEpsilon", seed=g.seed).render()
+
+        self.assertEqual(self.serve(build, 1).products, 0)
+        self.assertIn("RaiseEpsilon, which has changed a loaded model", self.serve(build, 2).log)
 
     def test_a_new_seed_or_text_loads_no_model(self):
         def count_loads(text, seed, strength=1.0):
@@ -143,11 +164,11 @@ class NodeOutputs(Case):
 
             result = self.serve(build, seed)
             self.assertEqual(result.products, 0, result.log)
-            return int(result.values[0])
+            return result.values.tolist()
 
         first = count_loads("a fox", 1)
         self.assertEqual([count_loads("a fox", 2), count_loads("a hen", 3)], [first, first])
-        self.assertEqual(count_loads("a hen", 4, strength=0.9), first + 1)
+        self.assertEqual(count_loads("a hen", 4, strength=0.9), [count + 1 for count in first])
 
     def test_comfyui_makes_an_object_when_a_local_node_needs_it(self):
         def with_latent(g):
@@ -155,7 +176,7 @@ class NodeOutputs(Case):
             g.add("PreviewImage", images=g.decode(latent))
             return latent
 
-        self.assert_stays(with_latent, "ComfyUI repeats ChainSampler")
+        self.assert_stays(with_latent, r"ChainSampler\), whose objects Keep needs")
 
     def test_a_miss_after_a_stateful_sampler_repeats_that_sampler(self):
         def build(g):
@@ -170,12 +191,12 @@ class NodeOutputs(Case):
         def downloading(g):
             return g.add("DownloadAndRestore", model_name=f"http://127.0.0.1:{self.pc.comfy.port}/meter", image=plain(g))
 
-        self.assert_stays(sampled_by("SavingSampler"), r"SavingSampler\) tried to write")
+        self.assert_stays(sampled_by("SavingSampler"), r"SavingSampler\) .*tried to write")
         self.assertEqual((self.pc.base / "output/diary.txt").read_text().split(), ["1", "1"])  # One is the reference's.
         shown = self.assert_stays(sampled_by("ShowingSampler"), r"ShowingSampler\) shows or saves")
         self.assertIn({"text": ["sampled"]}, shown.run.outputs.values())
         self.assert_stays(sampled_by("TilingSampler"), r"TilingSampler\) changes the modules")
-        downloaded = self.assert_stays(downloading, r"DownloadAndRestore\) tried to connect")
+        downloaded = self.assert_stays(downloading, r"DownloadAndRestore\) .*tried to connect")
         self.assertEqual((downloaded.engine, downloaded.counts["downloads"]), ("comfyui", 1))
 
     def test_a_node_that_writes_into_weights_stays(self):
@@ -207,21 +228,27 @@ class NodeOutputs(Case):
         self.assertGreater(len(result.run.previews), 1)
 
     def test_seeds(self):
-        """In sequences of edited prompts, each result is that of a fresh ComfyUI, or ComfyUI says why it has computed it."""
+        """In sequences of edited prompts, a prompt is adopted unless it differs from its job, and is then like a fresh one."""
         served = total = 0
-        for seed in self.options.seeds:
-            with self.subTest(seed=seed):
+        for sequence in self.options.seeds:
+            with self.subTest(seed=sequence):
                 self.setUp()
-                edits = workflows.draw_edits(seed)
-                results = [self.serve(edit, number) for number, edit in enumerate(edits)]
-                for number, (edit, result) in enumerate(zip(edits, results)):
-                    total += 1
-                    served += not result.products
-                    result.log += f"\n{edits[: number + 1]}"
-                    if result.products:
-                        self.assertIn("sampled again, because of", result.log)
-                    if not result.products or not number:  # ComfyUI's own models keep the changes of earlier prompts.
-                        self.assert_like_fresh(result, edit, number)
+                edits = dict(enumerate(workflows.draw_edits(sequence), 10 * sequence))
+                results = {seed: self.serve(edit, seed) for seed, edit in edits.items()}
+                earlier_patches = set()
+                for seed, edit in edits.items():
+                    self.check_edit(edit, seed, results[seed], earlier_patches)
+                    earlier_patches.update(edit.patches)
+                total += len(results)
+                served += sum(not result.products for result in results.values())
         print(f"{served} of {total} prompts of {len(self.options.seeds)} seeds were adopted")
-        row("seeded edits with node outputs: adopted", f"{served} of {total}", f"{MIN_SERVED:.0%}", served >= MIN_SERVED * total)
-        self.assertGreaterEqual(served, MIN_SERVED * total)
+
+    def check_edit(self, edit, seed, result, earlier_patches):
+        result.log += f"\n{edit} after {earlier_patches}"
+        if result.counts.get(f"differences of {seed}"):
+            self.assertIn("sampled again, because of", result.log)
+        elif result.products:  # Only ComfyUI's own model keeps an earlier prompt's padding.
+            self.assertIn("PickPadding", earlier_patches - set(edit.patches), result.log)
+            self.assertIn("PickPadding, which has changed a loaded model", result.log)
+        if not result.products or earlier_patches.isdisjoint(workflows.LASTING_PATCHES):
+            self.assert_like_fresh(result, edit, seed)

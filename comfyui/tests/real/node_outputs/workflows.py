@@ -79,6 +79,7 @@ class Workflow(Graph):
 
 IMPURE_PATCHES = ("PickLora", "PickScale", "PickPadding")
 PATCHES = (*IMPURE_PATCHES, "Momentum", "ScaleLatents", "LoraLoaderModelOnly", "PassModel")
+LASTING_PATCHES = ("PickPadding", "Momentum", "ScaleLatents")  # In ComfyUI alone, they affect later prompts.
 SAMPLERS = ("KSampler", "ChainSampler", "PickCFG")
 ENDINGS = ("", "", "detail", "restore", "grain")
 
@@ -107,7 +108,7 @@ class Edit:
         else:
             image = g.render(self.sampler)
         if self.ending == "grain":
-            return g.restore(g.add("PickPixel", image=g.add("AddGrain", image=image), choice=RANDOM))
+            return g.restore(g.add("PickPixel", image=g.add("AddGrain", image=image), **impure))
         return getattr(g, self.ending)(image) if self.ending else image
 
 

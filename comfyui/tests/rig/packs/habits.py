@@ -4,6 +4,7 @@
 """A node pack with the habits that make sampling ahead difficult. It does not need distorch."""
 
 import contextlib
+import copy
 import os
 import threading
 import zlib
@@ -161,6 +162,27 @@ class SamplerWithModel(nodes.KSampler):
 
     def run(self, model, **inputs):
         return (*super().run(model, **inputs), model)
+
+
+class ShiftInPlace(nodes.Node):
+    """Changes the cached model for later prompts too, in a way that no snapshot shows."""
+
+    INPUTS = {"model": "MODEL", "shift": "FLOAT"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model, shift):
+        model.model.model_sampling = copy.copy(model.model.model_sampling)
+        model.model.model_sampling.shift += shift
+        return (model,)
+
+
+class NotedSampler(nodes.KSampler):
+    """Adds the length of a file, which no input names, to its result."""
+
+    def run(self, **inputs):
+        with open(os.path.join(folder_paths.get_output_directory(), "note.txt"), encoding="utf-8") as file:
+            length = len(file.read())
+        return ({"samples": super().run(**inputs)[0]["samples"] + length},)
 
 
 NODE_CLASS_MAPPINGS = {name: value for name, value in globals().items() if hasattr(value, "RETURN_TYPES")}

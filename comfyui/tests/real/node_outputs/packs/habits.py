@@ -21,6 +21,7 @@ IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 NODE_CLASS_MAPPINGS = {}
 RANDOM = -1  # These two values of the input "choice" make a node impure.
 BY_PROCESS = -2
+DIFFERING_SHARE = 0.15
 STOCK_GUIDANCE = comfy.samplers.cfg_function
 
 choices = {}  # The latest one of each impure class.
@@ -44,10 +45,13 @@ ANY, CLIP, CONDITIONING, FLOAT, IMAGE, INT = "*", "CLIP", "CONDITIONING", "FLOAT
 LATENT, MODEL, OWN_MODEL, STRING, VAE = "LATENT", "MODEL", "OWN_MODEL", "STRING", "VAE"
 
 
-def choose(name, choice):
-    """Returns 0 or 1. A test repeats ComfyUI's choice by passing it."""
+def choose(name, choice, seed=0):
+    """Returns 0 or 1. A test repeats ComfyUI's choice by passing it. With RANDOM, some seeds differ in a child."""
     counts[name] += 1
-    choices[name] = {RANDOM: int(random.SystemRandom().random() < 0.15), BY_PROCESS: int(IS_CHILD)}.get(choice, choice)
+    rng = random.Random(f"{name} {seed}")
+    differs = rng.random() < DIFFERING_SHARE
+    counts[f"differences of {seed}"] += differs and choice == RANDOM
+    choices[name] = {RANDOM: rng.randrange(2) ^ (differs and IS_CHILD), BY_PROCESS: int(IS_CHILD)}.get(choice, choice)
     return choices[name]
 
 
@@ -145,13 +149,13 @@ def PickCheckpoint(choice: INT):
 
 @node(MODEL)
 def PickLora(model: MODEL, choice: INT, seed: INT):
-    name = ("xl_lora", "xl_dora")[choose("PickLora", choice)]
+    name = ("xl_lora", "xl_dora")[choose("PickLora", choice, seed)]
     return nodes.LoraLoaderModelOnly().load_lora_model_only(model, f"{name}.safetensors", 1.0)
 
 
 @node(MODEL)
 def PickScale(model: MODEL, choice: INT, seed: INT):
-    scale = 1 + 0.01 * choose("PickScale", choice)
+    scale = 1 + 0.01 * choose("PickScale", choice, seed)
     patched = model.clone()
     patched.set_model_sampler_post_cfg_function(lambda arguments: scale * arguments["denoised"])
     return (patched,)
@@ -160,7 +164,7 @@ def PickScale(model: MODEL, choice: INT, seed: INT):
 @node(MODEL)
 def PickPadding(model: MODEL, choice: INT, seed: INT):
     """Changes the cached model for later prompts too, as the packs for seamless tiles do."""
-    mode = ("circular", "reflect")[choose("PickPadding", choice)]
+    mode = ("circular", "reflect")[choose("PickPadding", choice, seed)]
     for module in model.model.modules():
         if isinstance(module, torch.nn.Conv2d):
             module.padding_mode = mode
@@ -179,19 +183,19 @@ def PickFormula(choice: INT):
 def PickCFG(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, choice: INT, seed: INT):
     guider = comfy.samplers.CFGGuider(model)
     guider.set_conds(positive, negative)
-    guider.set_cfg(3.0 + choose("PickCFG", choice))
+    guider.set_cfg(3.0 + choose("PickCFG", choice, seed))
     return (guider,)
 
 
 @node(STRING)
 def PickWord(text: STRING, choice: INT, seed: INT):
-    return (f"{text} {('red', 'blue')[choose('PickWord', choice)]}",)
+    return (f"{text} {('red', 'blue')[choose('PickWord', choice, seed)]}",)
 
 
 @node(IMAGE)
-def PickPixel(image: IMAGE, choice: INT):
+def PickPixel(image: IMAGE, choice: INT, seed: INT):
     changed = image.clone()
-    changed[0, 3, 5, 1] = choose("PickPixel", choice)
+    changed[0, 3, 5, 1] = choose("PickPixel", choice, seed)
     return (changed,)
 
 
@@ -229,7 +233,16 @@ def Momentum(model: MODEL):
 @node(MODEL)
 def ScaleLatents(model: MODEL, scale: FLOAT):
     """Changes a model in a way that no snapshot shows."""
+    model.model.latent_format = type(model.model.latent_format)()
     model.model.latent_format.scale_factor *= scale
+    counts["patches"] += 1
+    return (model,)
+
+
+@node(MODEL)
+def RaiseEpsilon(model: MODEL, seed: INT):
+    """Each run adds to the change of the earlier ones."""
+    model.model.diffusion_model.out[0].eps += 0.1
     return (model,)
 
 
@@ -265,6 +278,19 @@ def ContinueChain(samples: LATENT, seed: INT):
 
 
 @node(LATENT)
+def CarelessSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    """Changes its inputs instead of copies."""
+    model.set_model_sampler_post_cfg_function(lambda arguments: 1.1 * arguments["denoised"])
+    return (sample(model, positive, negative, latent_image, seed),)
+
+
+@node(LATENT)
+def ScalingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    positive[0][0] *= 1.5
+    return (sample(model, positive, negative, latent_image, seed),)
+
+
+@node(LATENT)
 def SavingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
     with open(os.path.join(folder_paths.get_output_directory(), "diary.txt"), "a", encoding="utf-8") as file:
         file.write(f"{seed}\n")
@@ -285,8 +311,8 @@ def TilingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, 
 
 @node(IMAGE)
 def CountLoads(model: MODEL, image: IMAGE):
-    """Returns how many models this process has passed to this node, as the value of an image."""
+    """Returns how many models this process has passed to this node, and how often ScaleLatents has run."""
     if "_number" not in vars(model.model):
         counts["loads"] += 1
         model.model._number = counts["loads"]
-    return (torch.full((1,), model.model._number, device=comfy.model_management.get_torch_device()).cpu(),)
+    return (torch.tensor([model.model._number, counts["patches"]], device=comfy.model_management.get_torch_device()).cpu(),)
