@@ -35,6 +35,7 @@ var arrows = map[string][]string{
 	"model/graph/wire":              {"model", "proto"},
 	"proto":                         {},
 	"internal/base":                 {},
+	"internal/build":                {},
 	"internal/event":                {"proto"},
 	"internal/farm":                 {},
 	"internal/house":                {},
