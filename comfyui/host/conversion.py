@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Words the advice to convert a pickle file. The program of the pack's archive is on no PATH."""
+"""Words the advice to convert a pickle file. The program of the pack's archive or wheel is on no PATH."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MANUAL = 'as the manual describes under "Convert a PyTorch file"'
 
 def describe_command(arguments: str = "FILE") -> str:
     """Returns the words that follow "convert it": the command with the program's full path, or a page of the manual."""
-    bundled = bundle.FOLDER / installed.NAME
+    bundled = (bundle.find_folder() or bundle.FOLDER) / installed.NAME
     programs = [bundled] if os.path.isfile(bundled) else installed.list_programs()
     return f"with `{_quote_path(str(programs[0]))} models convert {arguments}`" if programs else MANUAL
 

@@ -36,12 +36,12 @@ def list_programs() -> list[pathlib.Path]:
     """Returns the programs in the order of preference. A relative folder on PATH is ignored."""
     usual = [os.path.expanduser(os.path.expandvars(folder)) for folder in USUAL_FOLDERS]
     built = [str(clone / "bin")] if (clone := bundle.find_clone()) else []
-    paths = dict.fromkeys(pathlib.Path(folder, NAME) for folder in (*os.get_exec_path(), *usual, *built))
+    paths = dict.fromkeys(pathlib.Path(folder, NAME) for folder in (*built, *os.get_exec_path(), *usual))
     return [path for path in paths if path.is_absolute() and os.path.isfile(path)]
 
 
 def read_version(path: pathlib.Path) -> str:
-    """Returns a version such as 0.2.0-beta.3, or "" if the program reports none. Each file is asked once."""
+    """Returns a version such as 0.2.0+7622bbe2c9f3, or "" if the program reports none. Each file is asked once."""
     try:
         status = path.stat()
         return _ask_version(path, (status.st_mtime_ns, status.st_size, status.st_mode))
@@ -60,7 +60,7 @@ def is_recent(version: str, pack_version: str) -> bool:
 
 
 def _rank(version: str) -> tuple[object, ...]:
-    release, _, prerelease = version.partition("-")
+    release, _, prerelease = version.partition("+")[0].partition("-")
     return parse_version(release), not prerelease, parse_version(prerelease)
 
 
@@ -77,5 +77,5 @@ def _ask_version(path: pathlib.Path, _file_identity: tuple[int, int, int]) -> st
         )
     except subprocess.TimeoutExpired:
         return ""
-    match = re.match(rb"version +v?(\d+\.\d+\.\d+(-[\w.]+)?)", done.stdout)
+    match = re.match(rb"version +v?(\d+\.\d+\.\d+(-[\w.]+)?(\+[\w.]+)?)", done.stdout)
     return match[1].decode() if match else ""

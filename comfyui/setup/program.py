@@ -1,11 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Verifies and runs the program from the node pack's archive, or an installed one, and explains why it cannot run."""
+"""Verifies and runs the program of an archive, a wheel, a clone or an installer, and explains why it cannot run."""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 import hashlib
 import json
@@ -13,13 +14,12 @@ import os
 import pathlib
 import platform
 import re
-import shutil
 import subprocess
 import sys
 
-from ..host import bundle, installed
+from ..host import bundle, installed, wheel
 from ..host.job_object import CREATION_FLAGS
-from . import visibility
+from . import install_steps, visibility
 
 MANIFEST = "program.json"
 INSTALL_SECONDS = 120.0  # a virus scanner may first read the whole program
@@ -28,6 +28,7 @@ PACK_VARIABLES = ("DISTORCH_CONNECTION", "DISTORCH_LOCAL_NODES", "DISTORCH_WAIT_
 GO_NAMES = {"win32": "windows", "x86_64": "amd64", "aarch64": "arm64"}
 # Error codes of Windows and macOS.
 APP_CONTROL, GROUP_POLICY, VIRUS_CODES, FORMAT_CODES = 4551, 1260, (225, 226), (193, 216)
+SHARING_VIOLATION = 32
 EBADARCH, KILLED = 86, -9
 RESTORE = "If a virus scanner has quarantined it, restore it there."
 ALLOW_ON_MACOS = "Allow distorch in System Settings › Privacy & Security."
@@ -42,7 +43,7 @@ class SetupError(Exception):
 
 
 class NotInstalled(SetupError):
-    """The pack came without the program, and the PC has none that is recent enough."""
+    """The pack came without the program, and the PC has none of a suitable version."""
 
 
 class Crash(SetupError):
@@ -52,6 +53,13 @@ class Crash(SetupError):
         super().__init__(what.removesuffix(".") + ".", "It is restarted automatically. ComfyUI's log has its last output.")
 
 
+@dataclasses.dataclass(frozen=True)
+class Program:
+    path: pathlib.Path
+    version: str
+    sha256: str | None = None  # from the manifest, which only an archive and a wheel have
+
+
 def find_platform() -> tuple[str, str]:
     """Returns Go's names for this operating system and architecture."""
     machine = platform.machine().lower()
@@ -59,38 +67,59 @@ def find_platform() -> tuple[str, str]:
 
 
 def advise_installing() -> str:
-    if (clone := bundle.find_clone()) and not bundle.is_bundled():
-        start = "Run" if shutil.which("go") else "Install Go from go.dev/dl, and run"
-        return f'{start} `go -C "{clone}" install ./cmd/distorch` in a terminal. This tab then continues by itself.'
+    if not bundle.is_bundled():
+        if clone := bundle.find_clone():
+            return install_steps.advise_building(clone)
+        if requirement := wheel.read_requirement():
+            return install_steps.advise_installing_wheel(requirement)
     return f"Unpack distorch-comfyui-{'-'.join(find_platform())}.zip in custom_nodes, in place of this node pack, and restart ComfyUI."
 
 
-def find() -> tuple[pathlib.Path, str]:
-    """Returns the program's path and its expected SHA-256, or raises SetupError. An installed program has none."""
-    if not bundle.is_bundled():
-        return _find_installed(), ""
+def find() -> Program:
+    """Returns the archive's program, or else the wheel's, or else a built or installed one. Raises SetupError."""
+    if bundle.is_bundled():
+        return _read_manifest(bundle.FOLDER, "archive")
+    if requirement := wheel.read_requirement():
+        return _find_in_wheel(requirement)
+    return _find_installed("This node pack came without the distorch program.")
+
+
+def _find_in_wheel(requirement: wheel.Requirement) -> Program:
+    package = f"The Python package {requirement.name}, which has the distorch program,"
+    installation = wheel.find_installation()
+    if not installation:
+        if requirement.supports_this_system:
+            return _find_installed(f"{package} is not installed.")
+        return _find_installed(f"{package} does not exist for {'-'.join(find_platform())}.")
+    if installation.version != requirement.version:
+        what = f"{package} is version {installation.version}, but this node pack needs {requirement.version}."
+        raise NotInstalled(what, advise_installing())
+    return _read_manifest(installation.folder, "wheel")
+
+
+def _read_manifest(folder: pathlib.Path, source: str) -> Program:
     try:
-        manifest = json.loads((bundle.FOLDER / MANIFEST).read_bytes())
+        manifest = json.loads((folder / MANIFEST).read_bytes())
         its_system, its_arch, digest = manifest["os"], manifest["arch"], manifest["sha256"]
     except (OSError, KeyError, TypeError, ValueError):
-        raise SetupError(f"{bundle.FOLDER / MANIFEST} is missing or damaged.", advise_installing()) from None
+        raise SetupError(f"{folder / MANIFEST} is missing or damaged.", advise_installing()) from None
     system, arch = find_platform()
     # Windows and macOS emulate other architectures, possibly for this Python.
     if its_system != system or (system == "linux" and its_arch != arch):
-        raise SetupError(f"This archive is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_installing())
-    path = bundle.FOLDER / ("distorch.exe" if system == "windows" else "distorch")
+        raise SetupError(f"This {source} is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_installing())
+    path = folder / ("distorch.exe" if system == "windows" else "distorch")
     if not os.path.isfile(path):
         raise explain_os_error(FileNotFoundError(), str(path))
-    return path, digest
+    return Program(path, manifest.get("version", ""), str(digest))
 
 
-def _find_installed() -> pathlib.Path:
+def _find_installed(cause_if_absent: str) -> Program:
     needed = installed.read_pack_version()
-    what = "This node pack came without the distorch program."
+    what = cause_if_absent
     for path in installed.list_programs():
         version = installed.read_version(path)
         if installed.is_recent(version, needed):
-            return path
+            return Program(path, version)
         has = f"is version {version}" if version else "does not report its version"
         what = f"This node pack needs distorch {needed} or newer, but {path} {has}."
     raise NotInstalled(what, advise_installing())
@@ -98,10 +127,11 @@ def _find_installed() -> pathlib.Path:
 
 def run(*arguments: str) -> subprocess.CompletedProcess[bytes]:
     """Verifies the program, and runs it to its end. Raises SetupError if it cannot run."""
-    path, digest = find()
+    found = find()
+    path = found.path
     try:
-        if bundle.is_bundled() and _hash_file(path) != digest:
-            raise SetupError(f"{path} is damaged: its checksum differs from the archive's.", advise_installing())
+        if found.sha256 is not None and _hash_file(path) != found.sha256:
+            raise SetupError(f"{path} is damaged: its checksum differs from that in {MANIFEST}.", advise_installing())
         if not os.access(path, os.X_OK):  # Python's zip extraction drops the bit
             with contextlib.suppress(OSError):  # the start reports it
                 path.chmod(0o755)
@@ -154,7 +184,9 @@ def explain_os_error(error: OSError, path: str) -> SetupError:
     if code == GROUP_POLICY:
         return SetupError(f"A group policy blocked {path} (error {code}).", "Ask this PC's administrator to allow it.")
     if code in VIRUS_CODES:
-        return SetupError(f"A virus scanner blocked {path} (error {code}).", "If you trust the archive, allow the file in the scanner.")
+        return SetupError(f"A virus scanner blocked {path} (error {code}).", "If you trust its source, allow the file in the scanner.")
+    if code == SHARING_VIOLATION:
+        return Crash(f"Another program, such as an installer, has locked {path} (error {code}).")
     if code in FORMAT_CODES or error.errno in (errno.ENOEXEC, EBADARCH):
         return SetupError(f"{path} is not a program for this PC.", advise_installing())
     if isinstance(error, FileNotFoundError):

@@ -21,10 +21,10 @@ from typing import Any
 
 from .. import connection
 from ..host import user_settings
-from . import data_dirs, gpu_count, line_question, marker, program, screens, switch
+from . import data_dirs, gpu_count, line_question, marker, program, screens, switch, updates
 from .marker import Marker
 from .pipe import Manager, Reply
-from .program import Crash, SetupError
+from .program import Crash, NotInstalled, SetupError
 from .screens import Screen
 from .switch import USE_OTHER_PCS
 
@@ -52,6 +52,7 @@ class Supervisor:
         self._greet, self._clock = greet, clock
         self._clicks: queue.SimpleQueue[Click] = queue.SimpleQueue()
         self._manager: Manager | None = None
+        self._running_version: str | None = None  # of the program from which the running manager was installed
         self._marker = marker.read()  # None while the manager is not meant to run
         self._screen = screens.STARTING if self._marker else screens.NEW
         self._first_action = ""  # the click that started the manager, until the manager can take it
@@ -67,7 +68,7 @@ class Supervisor:
 
     def describe(self) -> dict[str, Any]:
         """Returns the content for the page, which has no secret. Any thread may call it."""
-        screen = line_question.add_question(self._find_screen())
+        screen = line_question.add_question(self._add_update_problem(self._find_screen()))
         content = {"screen": screen, "error": self._error, "connected": connection.given()}
         if self._switched_on_at and (notice := switch.describe()):
             content["notice"] = {"pairing": self._switched_on_at, "text": notice}
@@ -127,6 +128,12 @@ class Supervisor:
         screen = self._choose_screen()
         return screens.fit_to_gpus(screen, self._gpu_count) if screens.is_offered(screen, screens.USE_GPUS) else screen
 
+    def _add_update_problem(self, screen: Screen) -> Screen:
+        if not self._marker and screen["state"] == "external":  # A connection line needs no program.
+            return screen
+        problem = updates.find_problem(self._running_version, self._clock())
+        return screens.add_problem(screen, "warning", problem.what, problem.fix) if problem else screen
+
     def _choose_screen(self) -> Screen:
         screen, source = self._screen, connection.find_configured_source()
         if self._marker:
@@ -158,9 +165,11 @@ class Supervisor:
         if known.program_dir and not os.path.isdir(known.program_dir) and not self._first_action:
             self._forget(screens.NEW)  # a command or another ComfyUI has removed distorch
             return
+        version = program.find().version
         path = program.install_copy()
         self._marker = dataclasses.replace(known, program_dir=os.path.dirname(path))
         self._manager, self._started_at = Manager(path, self._greet()), self._clock()
+        self._running_version = version
 
     def _ask(self, manager: Manager, click: Click | None) -> float | None:
         reply = manager.ask(click.action, click.value) if click else manager.ask()
@@ -222,10 +231,12 @@ class Supervisor:
     def _close_manager(self) -> None:
         if self._manager:
             self._manager.close()
-        self._manager = None
+        self._manager = self._running_version = None
 
     def _record_failure(self, error: SetupError) -> float | None:
         """Returns the backoff. A blocked program is not retried, because each attempt shows a system dialog."""
+        if isinstance(error, NotInstalled):
+            return self._await_installation(error)
         log.warning("distorch: %s", error)
         self._close_manager()
         if not isinstance(error, Crash):
@@ -237,6 +248,14 @@ class Supervisor:
         else:
             self._screen, self._first_action = screens.describe_failure(error), ""  # pairing must not begin unattended
         return min(2 ** (self._crashes - 1), MAX_BACKOFF_SECONDS)
+
+    def _await_installation(self, error: NotInstalled) -> float:
+        """Keeps looking for the program, so that a paired PC needs no click after its update. It logs each cause once."""
+        screen = screens.describe_failure(error)
+        if screen != self._screen:
+            log.warning("distorch: %s", error)
+        self._screen, self._first_action = screen, ""
+        return IDLE_SECONDS
 
 
 def _protect_connection(is_paired: bool) -> None:

@@ -5,6 +5,7 @@
 
 import os
 import shutil
+import subprocess
 from unittest import mock
 
 import comfy.sd
@@ -17,10 +18,13 @@ from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, installed
 from comfyui.node_classes import local_demo
+from comfyui.setup import updates
 from comfyui.ui import sidebar
 
+GIT = shutil.which("git")
 
-class Clone(Archive):
+
+class WithoutProgram(Archive):
     def setUp(self):
         super().setUp()
         self.script = self.program.read_bytes()
@@ -35,8 +39,10 @@ class Clone(Archive):
         path.write_bytes(content)
         path.chmod(0o755)
 
+
+class Clone(WithoutProgram):
     def test_one_instruction_until_a_program_is_installed(self):
-        self.assert_screen("failed", f'Install Go from go.dev/dl, and run `go -C "{self.root / "clone"}" install')
+        self.assert_screen("failed", f"Install Go from go.dev/dl, and run `go -C {self.root / 'clone'} run ./internal/")
         self.assertNotIn("problem", sidebar.describe(self.cluster))
         with mock.patch.object(page.discovery, "search", side_effect=AssertionError):
             self.assertEqual(page.clusters()["clusters"], [])
@@ -75,3 +81,69 @@ class Clone(Archive):
         self.enterContext(mock.patch.object(endpoint_state.cluster, "fixed_client", object()))
         with mock.patch("builtins.open", side_effect=AssertionError("the confinement forbids this")):
             self.assertFalse(local_demo.is_needed(DEMO))
+
+
+class Updates(WithoutProgram):
+    def setUp(self):
+        super().setUp()
+        self.release = installed.read_pack_version()
+        for folder in ("clone", "path"):
+            (self.root / folder).mkdir()
+        (self.root / "path" / "git").symlink_to(GIT)
+        self.run_git("init")
+        self.first_commit = self.pull()
+
+    def run_git(self, *arguments):
+        command = [GIT, "-c", "user.name=test", "-c", "user.email=test@example.com", *arguments]
+        return subprocess.run(command, cwd=self.root / "clone", capture_output=True, check=True, text=True).stdout
+
+    def pull(self):
+        """Adds a commit, and returns it."""
+        self.run_git("commit", "--allow-empty", "-m", "next")
+        return self.run_git("rev-parse", "HEAD")[:12]
+
+    def build(self, version, folder="clone/bin"):
+        self.install(folder, self.script.replace(b"99.0.0", version.encode()))
+
+    def read_problems(self):
+        self.now += updates.CACHE_SECONDS
+        problems = self.supervisor.describe()["screen"].get("problems", [])
+        return "\n".join(f"{problem['what']} {problem['fix']}" for problem in problems)
+
+    def test_pull_build_and_restart_on_a_paired_pc(self):
+        self.build(f"{self.release}+{self.first_commit}", "path")
+        self.begin(self.ready())
+        self.assertEqual(self.read_problems(), "")
+        commit = self.pull()
+        self.assertRegex(self.read_problems(), f"outdated.*{self.first_commit}.*{commit}.*run ./internal/build`")
+        self.restart_comfyui()
+        self.supervisor.step()
+        self.assert_screen("ready", "outdated")
+        self.build(f"{self.release}+{commit}.dirty")
+        self.assertRegex(self.read_problems(), "^distorch was updated.*Restart ComfyUI")
+        self.restart_comfyui()
+        self.supervisor.step()
+        self.assertEqual(self.read_problems(), "")
+
+    def test_program_of_a_tagged_release(self):
+        self.run_git("tag", "-m", "release", f"v{self.release}")
+        self.build(self.release)
+        self.assertEqual(self.read_problems(), "")
+        self.pull()
+        self.assertIn("outdated", self.read_problems())
+        self.assert_screen("new", "Add a PC")
+        connection.save(self.server.line())
+        self.assertEqual(self.read_problems(), "")
+
+    def test_newer_or_unknown_build_is_not_reported(self):
+        for version in ("99.0.0+7622bbe2c9f3", f"{self.release}+devel", self.release):
+            self.build(version)
+            self.assertEqual(self.read_problems(), "", version)
+
+    def test_plain_copy_in_the_clone_of_comfyui_and_missing_git(self):
+        self.build(f"{self.release}+7622bbe2c9f3")
+        self.assertIn("outdated", self.read_problems())
+        with mock.patch.dict(os.environ, PATH=str(self.root / "empty")):
+            self.assertEqual(self.read_problems(), "")
+        (self.root / "clone" / ".git").rename(self.root / ".git")
+        self.assertEqual(self.read_problems(), "")

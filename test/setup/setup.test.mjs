@@ -281,7 +281,7 @@ test("a clone on a PC without a screen is paired from another device", async (t)
   await see(den, "refused", "Install the distorch program");
   await attic.open(comfyURL); // Its own browser needs no code.
   await openTab(attic);
-  await see(attic, "failed", "install ./cmd/distorch");
+  await see(attic, "failed", "run ./internal/build");
   assert.doesNotMatch(await attic.page.locator(".distorch-tab").innerText(), /token create|Paste|Unpack/);
   await attic.page.close();
   cpSync(join(root, "bin/distorch"), join(attic.home, "go/bin/distorch"));

@@ -102,7 +102,7 @@ func addNodes(s screen.Screen, f Facts) screen.Screen {
 	}
 	for _, n := range f.Child.Cluster.Others {
 		if !n.IsAbsent && n.Version != self.Version {
-			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Unpack the archive of the newer version on both PCs.")
+			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Update both PCs to the same version of distorch, and restart it or ComfyUI.")
 		}
 		if f.Role == First {
 			s.Actions = append(s.Actions, button(RemovePC+":"+n.Name, "Remove "+n.Name))
