@@ -9,7 +9,7 @@ CACHE := $(CURDIR)/.cache
 STORE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/distorch
 
 # The file VERSION has the number of the release. A build names its commit besides,
-# unless that is the tagged release itself; outside a clone it is "devel".
+# unless that is the tagged release itself; outside a clone it is "devel". internal/build does the same without make.
 RELEASE := $(shell cat VERSION)
 COMMIT := $(shell git diff --quiet HEAD 2>/dev/null && git describe --tags --exact-match --match 'v$(RELEASE)' 2>/dev/null || git describe --always --exclude '*' --abbrev=12 --dirty=.dirty 2>/dev/null || echo devel)
 VERSION := $(RELEASE)$(if $(filter v$(RELEASE),$(COMMIT)),,+$(COMMIT))
@@ -96,17 +96,21 @@ clean: ## remove what was built; the caches stay (delete .cache and ~/.cache/dis
 # By default a compiler is searched for, and a warning reports that none was found.
 NVML_CC :=
 
-# Files are dated by the commit, so that it gives the same bytes again.
-PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -download-url '$(DOWNLOAD_URL:/=)' -nvml-cc '$(NVML_CC)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
+# The PyPI project of the wheels. Without it, neither they nor the Comfy Registry's pack are built.
+# It has no default, because that pack installs whatever the owner of this name publishes.
+WHEEL_NAME :=
 
-dist: ## archives, packages, image, chart, install scripts and hardware guide of this version into dist/; SYSTEMS='linux/amd64 ...' for fewer systems
+# Files are dated by the commit, so that it gives the same bytes again.
+PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -download-url '$(DOWNLOAD_URL:/=)' -wheel-name '$(WHEEL_NAME)' -nvml-cc '$(NVML_CC)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
+
+dist: ## archives, packages, image, chart, install scripts and hardware guide of this version into dist/; SYSTEMS='linux/amd64 ...' for fewer systems; WHEEL_NAME=NAME adds the wheels and the Registry's pack
 	@mkdir -p $(CACHE)/bin
 	$(GO) -C tools build -o $(CACHE)/bin/ github.com/goreleaser/nfpm/v2/cmd/nfpm ./image ./packaging
 	$(PACKAGING) $(SYSTEMS)
 	@$(MAKE) --no-print-directory site
 	@ls -l dist
 
-pack-archive: $(if $(PROGRAM),,$(BIN)/distorch) ## only distorch-comfyui-OS-ARCH.zip, of bin/distorch or of PROGRAM=FILE, into dist/ or OUT=DIR
+pack-archive: $(if $(PROGRAM),,$(BIN)/distorch) ## only distorch-comfyui-OS-ARCH.zip, of bin/distorch or of PROGRAM=FILE, into dist/ or OUT=DIR; WHEEL_NAME=NAME adds its wheel and the Registry's pack
 	@$(GO) -C tools build -o $(CACHE)/bin/ ./packaging
 	@$(PACKAGING) -program '$(or $(PROGRAM),$(BIN)/distorch)' -out '$(or $(OUT),dist)'
 
@@ -236,6 +240,10 @@ chaos-home: $(BIN)/distorch ## COMFYUI_DIR=DIR: a queue through restarts, lost W
 test-setup: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: two PCs from the archive to its removal, in Chromium (Linux, as root; uses the Python of test-comfyui)
 	PACK_ARCHIVE="$$($(MAKE) -s pack-archive PROGRAM=$(BIN)/distorch OUT='$(CACHE)/setup')" COMFYUI_DIR='$(abspath $(COMFYUI_DIR))' \
 		node --test --test-reporter=spec $(SETUPFLAGS) test/setup/setup.test.mjs
+
+test-install: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: the wheel, the clone and the archive, each up to a served queue (Linux, as root; uses the Python of test-comfyui)
+	@test -n "$(COMFYUI_DIR)" || { echo 'make test-install COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
+	COMFYUI_DIR='$(abspath $(COMFYUI_DIR))' node --test --test-reporter=spec $(SETUPFLAGS) test/setup/install.test.mjs
 
 # SCENES='sdxl lost-pc' selects scenes, and HOLD=1 keeps the PCs running afterwards. State and logs stay in KEEP.
 KEEP ?= $(CACHE)/household

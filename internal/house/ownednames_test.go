@@ -61,6 +61,20 @@ func TestUnownedNamesAreFound(t *testing.T) {
 	}
 }
 
+// ComfyUI-Manager installs a pack's requirements without asking, so only a release may name the wheel.
+func TestNoWheelIsNamed(t *testing.T) {
+	for name, line := range map[string]string{"Makefile": "\nWHEEL_NAME :=\n", "comfyui/pyproject.toml": "\ndependencies = []"} {
+		if !strings.Contains(contents(t, name), line) {
+			t.Errorf("%s lacks %q; name the wheel only on make's command line", name, line)
+		}
+	}
+	sources(t, func(name string, _ fs.FileInfo) {
+		if name == "requirements.txt" || name == "comfyui/requirements.txt" {
+			t.Errorf("delete %s; `make dist` writes that file into the Registry's pack", name)
+		}
+	})
+}
+
 // The linker silently ignores -X for a variable that does not exist.
 func TestDownloadLocationsReachTheProgram(t *testing.T) {
 	for name, parts := range map[string][]string{

@@ -4,13 +4,14 @@
 // Command packaging makes the files of a release: an archive for each system,
 // Debian and RPM packages and the container image for Linux, the Helm chart, the node
 // pack for ComfyUI with and without each program, the scripts that install them, and the checksums of all.
+// With -wheel-name, it adds a wheel of each program and the pack for the Comfy Registry.
 //
 // `make dist` and `make image` run it in the repository's root. It imports the standard library
 // alone. The same commit gives the same bytes, whoever runs it: files are dated
 // by the commit, sorted and owned by nobody. The image's NVML build also depends on the C compiler.
 //
-//	packaging -nfpm FILE -imager FILE [-version V] [-time UNIX] [-ldflags FLAGS] [-registry R] [-download-url URL] [-nvml-cc CC] [-containers] [-out DIR] OS/ARCH...
-//	packaging -program FILE -version V [-time UNIX] [-out DIR]
+//	packaging -nfpm FILE -imager FILE [-version V] [-time UNIX] [-ldflags FLAGS] [-registry R] [-download-url URL] [-wheel-name NAME] [-nvml-cc CC] [-containers] [-out DIR] OS/ARCH...
+//	packaging -program FILE -version V [-time UNIX] [-wheel-name NAME] [-out DIR]
 package main
 
 import (
@@ -47,6 +48,7 @@ type release struct {
 	downloadURL string // of the published files; empty: the scripts install from their own folder
 	nvmlCC      string // the value of NVML_CC
 	compiler    string // of C, for the NVML build; empty: that build is omitted
+	wheel       wheelProject
 	out         string
 	work        string // for what is not handed out itself
 }
@@ -62,8 +64,9 @@ func run(ctx context.Context, args []string) (err error) {
 	fs.Func("download-url", "address at which the files will be published", r.setDownloadURL)
 	fs.StringVar(&r.nvmlCC, "nvml-cc", "", "C compiler for the image's NVML build, or none; searched for otherwise")
 	fs.StringVar(&r.out, "out", "dist", "folder for the files, emptied first")
+	wheelName := fs.String("wheel-name", "", "PyPI project of the wheels; without it, none is built")
 	containers := fs.Bool("containers", false, "make the container image and the chart alone; other files in the folder stay")
-	existing := fs.String("program", "", "write only the pack archive of this built program; other files in the folder stay")
+	existing := fs.String("program", "", "write only the pack archive and the wheel of this built program; other files in the folder stay")
 	date := fs.Int64("time", 0, "seconds since 1970 that files are dated with")
 	if err := fs.Parse(args); err != nil {
 		return err
@@ -72,6 +75,9 @@ func run(ctx context.Context, args []string) (err error) {
 		return errors.New("-version and at least one OS/ARCH are needed; `make dist` gives both")
 	}
 	r.date = time.Unix(max(*date, oldest), 0).UTC()
+	if r.wheel, err = newWheelProject(*wheelName, r.version); err != nil {
+		return err
+	}
 	if *existing != "" {
 		return r.archiveExisting(ctx, *existing)
 	}
@@ -113,6 +119,12 @@ func (r *release) rest() error {
 	}
 	if err != nil {
 		return fmt.Errorf("node pack: %w", err)
+	}
+	if r.wheel.name == "" {
+		fmt.Fprintln(os.Stderr, "packaging: no wheels and no pack for the Comfy Registry; to build them, set WHEEL_NAME to a PyPI project that you own")
+	}
+	if err := r.writeRegistryPack(); err != nil {
+		return err
 	}
 	if err := r.writeInstallScripts(filepath.Join("tools", "packaging")); err != nil {
 		return err
@@ -182,6 +194,9 @@ func (p *built) compile(ctx context.Context, env []string, flags ...string) (err
 // pack makes the archives of a program, and packages where its system has them.
 func (r *release) pack(ctx context.Context, p built) error {
 	if _, err := r.writePackArchive(p); err != nil {
+		return err
+	}
+	if err := r.writeWheel(p); err != nil {
 		return err
 	}
 	files, err := p.files("distorch/")

@@ -8,6 +8,7 @@ import (
 	"crypto/sha256"
 	"debug/buildinfo"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -21,22 +22,29 @@ func (r *release) writePackArchive(p built) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	bin, err := p.files("distorch/bin/")
-	if err != nil {
-		return "", err
-	}
-	manifest, err := json.Marshal(map[string]string{
-		"os": p.system, "arch": p.arch, "version": r.version,
-		"sha256": fmt.Sprintf("%x", sha256.Sum256(bin[len(bin)-1].content)),
-	})
+	bin, err := r.bundleProgram(p, "distorch/bin/")
 	if err != nil {
 		return "", err
 	}
 	path := filepath.Join(r.out, "distorch-comfyui-"+p.system+"-"+p.arch+".zip")
-	return path, r.write(path, zipped, slices.Concat(nodes, bin, []file{{"distorch/bin/program.json", manifest, false}}))
+	return path, r.write(path, zipped, slices.Concat(nodes, bin))
 }
 
-// archiveExisting writes only the pack archive of an existing program, and prints its path.
+// bundleProgram returns the program, its licences and the manifest that the node pack verifies, all named below folder.
+func (r *release) bundleProgram(p built, folder string) ([]file, error) {
+	files, err := p.files(folder)
+	if err != nil {
+		return nil, err
+	}
+	manifest, err := json.Marshal(map[string]string{
+		"os": p.system, "arch": p.arch, "version": r.version,
+		"sha256": fmt.Sprintf("%x", sha256.Sum256(files[len(files)-1].content)),
+	})
+	return append(files, file{folder + "program.json", manifest, false}), err
+}
+
+// archiveExisting writes the pack archive of an existing program, and prints its path. If the release has wheels, it
+// also writes that program's wheel and the Registry's pack.
 func (r *release) archiveExisting(ctx context.Context, program string) error {
 	p, err := inspectProgram(program)
 	if err != nil {
@@ -46,6 +54,9 @@ func (r *release) archiveExisting(ctx context.Context, program string) error {
 		return err
 	}
 	if err := os.MkdirAll(r.out, 0o755); err != nil {
+		return err
+	}
+	if err := errors.Join(r.writeWheel(p), r.writeRegistryPack()); err != nil {
 		return err
 	}
 	path, err := r.writePackArchive(p)
