@@ -6,6 +6,11 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      linux-only:
+        description: Omit the jobs on macOS and Windows
+        type: boolean
+        default: false
 
 permissions:
   contents: read
@@ -41,6 +46,7 @@ jobs:
       - run: .ci/run ${{ matrix.parts }}
 
   macos:
+    if: ${{ !inputs.linux-only }}
     runs-on: macos-15
     timeout-minutes: 60
     steps:
@@ -53,6 +59,7 @@ jobs:
       - run: make --keep-going quickstart test
 
   windows:
+    if: ${{ !inputs.linux-only }}
     runs-on: windows-2025
     timeout-minutes: 60
     steps:

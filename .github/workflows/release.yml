@@ -11,6 +11,8 @@ permissions:
 jobs:
   test:
     uses: ./.github/workflows/ci.yml
+    with:
+      linux-only: true
 
   draft:
     needs: test
@@ -26,7 +28,11 @@ jobs:
         with:
           go-version-file: go.mod
           cache: false
-      - run: make dist NVML_CC=gcc DOWNLOAD_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download"
+      - if: ${{ !vars.WHEEL_NAME }}
+        run: echo "::warning::The draft has no wheels and no pack for the Comfy Registry. Set the repository's variable WHEEL_NAME."
+      - run: make dist NVML_CC=gcc WHEEL_NAME="$WHEEL_NAME" DOWNLOAD_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download"
+        env:
+          WHEEL_NAME: ${{ vars.WHEEL_NAME }}
       - name: Check the version
         run: |
           if [ "v$(cat dist/VERSION)" != "$GITHUB_REF_NAME" ]; then
