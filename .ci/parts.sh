@@ -60,7 +60,7 @@ part_home() {
 
 part_setup() {
 	prepare_comfyui
-	make chromium test-setup
+	make --keep-going chromium test-setup test-install
 }
 
 part_household() {

@@ -37,7 +37,7 @@ export async function compareDigits(...pcs) {
 }
 
 /** Returns the demo with ComfyUI's own loader. A node of another pack makes an image take about 8 s, as on a GPU. */
-function makeWorkflow() {
+export function makeWorkflow() {
   const nodes = JSON.parse(readFileSync(join(root, "comfyui/example_workflows/api/distorch_demo.json"), "utf8"));
   nodes[1] = { class_type: "UNETLoader", inputs: { unet_name: modelFile, weight_dtype: "default" } };
   nodes[9] = { class_type: "DistorchTestPaced", inputs: { model: ["1", 0], tag: "setup", milliseconds: 1000 } };

@@ -1,0 +1,167 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Each way of installing the node pack, up to a queue that a second PC serves. `make test-install` runs it.
+// The tests run the commands that the tab shows. All paths have spaces and Chinese characters.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { cpSync, mkdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { pathToFileURL } from "node:url";
+import { root } from "../page/harness/cluster.mjs";
+import { GPUPC, poll } from "./gpu_pc.mjs";
+import { PC, python } from "./household.mjs";
+import { ManagerPipe } from "./manager_pipe.mjs";
+import { makeWorkflow, modelFile } from "./steps.mjs";
+
+const checkout = process.env.COMFYUI_DIR;
+let seed = 0;
+
+/** Runs a program outside the PCs, and returns its output. */
+function run([program, ...args], options = {}) {
+  return execFileSync(program, args, { encoding: "utf8", cwd: root, ...options }).trim();
+}
+
+/** Returns den, whose ComfyUI has a model but not distorch, and attic, which has nothing. Both compute on the CPU. */
+async function createPCs(t, name) {
+  const folder = join(root, ".cache/setup/我的 安装", name);
+  rmSync(folder, { recursive: true, force: true });
+  const den = await GPUPC.create("den", folder);
+  const attic = await PC.create("attic", folder);
+  t.after(() => Promise.all([den.destroy(), attic.destroy()]));
+  den.connectTo(attic);
+  den.setAddress(10);
+  attic.setAddress(11);
+  den.deviceFlags = ["--cpu"];
+  for (const pc of [den, attic]) pc.env.DISTORCH_TEST_RATES = "fixed";
+  Object.assign(den.env, { DISTORCH_TEST_DEMO: join(root, "demo"), DISTORCH_TEST_MODELS: den.folder });
+  cpSync(join(root, "demo/demo.safetensors"), join(den.comfyUI, "models/diffusion_models", modelFile));
+  mkdirSync(join(den.comfyUI, "custom_nodes"));
+  symlinkSync(join(root, "comfyui/tests/real/nodes"), join(den.comfyUI, "custom_nodes/other-pack"));
+  return [den, attic];
+}
+
+/** Packs bin/distorch into the PC's folder, and returns the path of the pack archive. */
+function pack(pc, ...settings) {
+  const make = ["make", "--silent", "--no-print-directory"];
+  return run([...make, "pack-archive", "PROGRAM=bin/distorch", `OUT=${pc.folder}`, ...settings]);
+}
+
+/** Waits until the tab shows a text, and returns the command in that text. */
+async function readAdvice(pc, pattern) {
+  const advice = await poll(`${pattern} in the tab`, () => {
+    const { text, problems } = pc.readScreen();
+    return [text, ...(problems ?? []).map(({ what, fix }) => `${what} ${fix}`)].find((line) => pattern.test(line));
+  });
+  return advice.split("`")[1];
+}
+
+function makeImages(pc, count) {
+  const prompts = Array.from({ length: count }, makeWorkflow);
+  for (const prompt of prompts) Object.assign(prompt[6].inputs, { seed: ++seed, steps: 4 });
+  return pc.awaitFiles(pc.queue(prompts));
+}
+
+async function pair(den, attic) {
+  const manager = new ManagerPipe(attic);
+  await den.click("Add a PC");
+  await manager.click("Share this GPU");
+  for (const side of [den, manager]) await side.click("The digits match");
+  await manager.see(/^Sharing with den/);
+}
+
+/** Runs queues until attic has served a prompt. On a slow machine, a queue can end before attic has the model. */
+async function serveQueue(t, den) {
+  await poll('"Your PCs are ready"', () => den.readScreen().title === "Your PCs are ready", 600_000);
+  den.call("/settings", { "distorch.shareSingleImages": false });
+  const served = await poll("attic to serve a prompt", async () => {
+    await makeImages(den, 6);
+    return den.readLog().match(/this prompt was sampled ahead on attic/g)?.length;
+  });
+  assert.doesNotMatch(den.readLog().split("To see the GUI")[1], /Traceback/);
+  assert.doesNotMatch(JSON.stringify(den.readScreen()), /is outdated|was updated|Python package/);
+  t.diagnostic(`attic served ${served} of 6 prompts`);
+}
+
+/** Gives a PC its own Python environment, which reads the packages of the shared one. */
+function createEnvironment(pc) {
+  const findPackages = (program) => run([program, "-c", "import site; print(site.getsitepackages()[0])"]);
+  run([python, "-m", "venv", "--without-pip", join(pc.folder, "venv")]);
+  pc.python = join(pc.folder, "venv/bin/python");
+  const line = `import site; site.addsitedir(${JSON.stringify(findPackages(python))})\n`;
+  writeFileSync(join(findPackages(pc.python), "shared.pth"), line);
+}
+
+/** Commits the working tree, with its uncommitted changes, to a separate repository. */
+function publishTree(repository) {
+  run(["git", "init", "--quiet", "--bare", repository]);
+  const git = ["git", "--git-dir", repository, "--work-tree", root];
+  run([...git, "add", "--all"]);
+  run([...git, "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--allow-empty", "-qm", "next"]);
+}
+
+test("the archive", async (t) => {
+  const [den, attic] = await createPCs(t, "archive");
+  den.unpack(pack(den));
+  await den.startComfyUI(checkout);
+  await pair(den, attic);
+  await serveQueue(t, den);
+});
+
+test("the Registry's pack with the wheel from a local folder", async (t) => {
+  const [den, attic] = await createPCs(t, "wheel");
+  const name = `test-${randomUUID()}`;
+  Object.assign(den.env, { PIP_NO_INDEX: "1", PIP_FIND_LINKS: pathToFileURL(den.folder).href });
+  const install = (requirement) => run([den.python, "-m", "pip", "install", requirement], { env: den.env });
+  createEnvironment(den);
+  pack(den, `WHEEL_NAME=${name}`, "VERSION=99.0.0");
+  pack(den, `WHEEL_NAME=${name}`);
+  den.unpack(join(den.folder, "distorch-comfyui-registry.zip"));
+  await den.startComfyUI(checkout);
+  await readAdvice(den, /is not installed/);
+
+  // ComfyUI-Manager also passes each line to pip by itself.
+  const requirements = readFileSync(join(den.comfyUI, "custom_nodes/distorch/requirements.txt"), "utf8");
+  for (const line of requirements.trim().split("\n")) install(line);
+  assert.equal(den.readScreen().state, "new");
+
+  install(`${name}==99.0.0`);
+  const command = await readAdvice(den, /is version 99\.0\.0, but this node pack needs/);
+  await makeImages(den, 1);
+  run(["/bin/sh", "-c", command], { env: den.env });
+  await pair(den, attic);
+  await serveQueue(t, den);
+});
+
+test("a clone from a git URL, and its update", async (t) => {
+  const [den, attic] = await createPCs(t, "clone");
+  const origin = join(den.folder, "origin.git");
+  const clone = join(den.comfyUI, "custom_nodes/distorch");
+  const addTool = (name) => symlinkSync(run(["sh", "-c", `command -v ${name}`]), join(den.env.PATH, name));
+  // The terminal has only git and Go. It shares this machine's build cache.
+  const terminal = { env: { ...process.env, PATH: den.env.PATH }, cwd: join(den.comfyUI, "custom_nodes") };
+  publishTree(origin);
+  addTool("git");
+  run(["git", "clone", "--quiet", pathToFileURL(origin).href, "distorch"], terminal);
+  await den.startComfyUI(checkout);
+  await readAdvice(den, /Install Go from go\.dev\/dl/);
+  await makeImages(den, 1);
+  addTool("go");
+  run(["/bin/sh", "-c", readFileSync(join(clone, "README.md"), "utf8").match(/^go -C .*/m)[0]], terminal);
+  await pair(den, attic);
+
+  publishTree(origin);
+  run(["git", "-C", clone, "pull", "--quiet"], terminal);
+  t.diagnostic(run(["/bin/sh", "-c", await readAdvice(den, /is outdated/)], terminal));
+  await readAdvice(den, /was updated.*Restart ComfyUI/);
+  await den.switchOff();
+  await den.startComfyUI(checkout);
+  await serveQueue(t, den);
+  const copy = den.listHomeFiles().find((name) => name.endsWith("/distorch"));
+  const commit = run(["git", "-C", clone, "rev-parse", "--short=12", "HEAD"]);
+  assert.match(run([join(den.home, copy), "version"], { env: den.env }), new RegExp(`\\+${commit}\\n`));
+  assert.equal(run(["git", "-C", clone, "status", "--porcelain"]), "", "a changed clone could block the next pull");
+});
