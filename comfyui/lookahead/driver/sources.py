@@ -22,6 +22,7 @@ from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
 COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
+OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # A clone has more around it.
 UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
@@ -36,7 +37,7 @@ def describe() -> messages.Sources:
     return {
         "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
-        "distorch": _digest(catalog.find_pack(__file__), [""], (".py",)),
+        "distorch": _digest(OWN_PACKAGE, [""], (".py",)),
         "device": comfy.model_management.get_torch_device().type,
         "classes": {name: digests.get(paths[name], "") for name in listed},
     }
