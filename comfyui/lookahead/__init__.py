@@ -9,6 +9,7 @@ a digest of its inputs. A child that has computed something else has only wasted
 in ComfyUI's own process would be unsafe, because progress, interrupts and the random generator are global.
 
 A direct child computes on its GPU itself, with ComfyUI's own models. docs/design/direct-jobs.md describes that.
+In ComfyUI's PC, it can also return whole nodes, as docs/design/node-outputs.md describes.
 
 The folders, each of which imports only earlier ones:
 

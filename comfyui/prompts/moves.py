@@ -76,6 +76,7 @@ class Host(NamedTuple):
     find_wrapper: Callable[[str], str] = lambda _: ""
     # Takes a kind of folder and a name. Returns the PCs that have the file if this ComfyUI lacks it, or ().
     find_holders: Callable[[str, str], tuple[str, ...]] = lambda folder, name: ()
+    can_adopt_outputs: bool = True  # It has the names that the keys of nodes need.
 
 
 PLAIN_HOST = Host()

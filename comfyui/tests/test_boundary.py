@@ -164,7 +164,7 @@ class Pack(unittest.TestCase):
             ("import comfy.sd; comfy.sd.new()", "comfy.sd.new"),
             ("from comfy_execution.graph import New", "comfy_execution.graph.New"),
             ("from comfy import utils as u; u.new", "comfy.utils.new"),
-            ("import latent_preview", "latent_preview"),
+            ("import node_helpers", "node_helpers"),
             ("importlib.import_module('server').Other(loop)", "server.Other"),
             ("args = sys.modules['comfy.cli_args'].args; args.new_flag = True", "comfy.cli_args.args.new_flag"),
             ("NAME = 'nodes'; getattr(sys.modules.get(NAME), 'new', None)", "nodes.new"),

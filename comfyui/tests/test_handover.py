@@ -242,7 +242,7 @@ class PlacementOfATurn(Script):
     SETTINGS = SWITCH_ON
 
     def test_it_follows_a_fallback_and_a_rescue(self):
-        turn = Turn(self, Substituter(), None, RunningPrompt(self.take_prompt(self.prompt(1)), mock.Mock()), {})
+        turn = Turn(self, Substituter(), None, None, RunningPrompt(self.take_prompt(self.prompt(1)), mock.Mock()), {})
         self.assertIs(turn.placement, HERE)
         turn._substitution = types.SimpleNamespace(placement=TOGETHER)
         self.assertIs(turn.placement, TOGETHER)

@@ -43,7 +43,7 @@ class AlternatingModels(Script):
             item = self.take_prompt(entry.prompt, entry.id)
             keys = types.SimpleNamespace(get_data_key=lambda node_id, name=name: (node_id, name))
             cache = types.SimpleNamespace(cache_key_set=keys, get_local=lambda node_id: None)
-            turn = Turn(self, substituter, Keys(self.tracker), RunningPrompt(item, mock.Mock()), cache)
+            turn = Turn(self, substituter, Keys(self.tracker), None, RunningPrompt(item, mock.Mock()), cache)
             held = getattr(turn.prepare(), "cache_keys", {}).values()
             self.assertLessEqual({node_id for node_id, _ in held}, set(item.plan.moves))
             kept.append("".join(model for node_id, model in held if node_id == "model"))

@@ -71,7 +71,7 @@ class Gate:
             "caches_calls": job["caches_calls"],
             "adoptable": None,
             "gpu_model": "",
-            "torch_settings": {},
+            "has_fp16_accumulation": False,
             "expects_replay": False,
             "returned": job["returned"],
             "direct_children": 0,  # A prompt of the owner's ComfyUI ends this process.

@@ -59,7 +59,7 @@ class OutputRecorder:
     def __init__(
         self, node_tracer: tracer.Tracer, watch: NodeWatch, direct: DirectCalls, steps: StepSender, report: Report
     ) -> None:
-        self.cache = FreshCache()
+        self.entries = FreshCache()
         self.models = FreshModels()
         self.watch = watch
         self._tracer = node_tracer
@@ -78,9 +78,9 @@ class OutputRecorder:
         self._used_models = set()
         self._is_seeded = False
         results.seed_generators()
-        cached = self.cache.begin_job(job["prompt"], cache)
-        if not cached:  # Otherwise a cached loader may have chosen the present settings.
-            replaced_code.apply_settings(job["torch_settings"])
+        cached = self.entries.begin_job(job["prompt"], cache)
+        if not cached:  # Otherwise a cached loader may have chosen the present setting.
+            replaced_code.set_fp16_accumulation(job["has_fp16_accumulation"])
         for node, entry in cached.items():
             if entry.result is not None:
                 self._send(node, results.name_conditions, entry.conditions)
@@ -89,7 +89,7 @@ class OutputRecorder:
 
     def forget(self) -> None:
         """Is called when the child has dropped its cache."""
-        self.cache = FreshCache()
+        self.entries = FreshCache()
         self.models.forget()
 
     async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Callable[[], Awaitable[Any]]) -> Any:
@@ -110,7 +110,7 @@ class OutputRecorder:
         with self._checking_models(run):
             returned = await self._compute(run, compute)
         if name and not any(returned[2:]):
-            entry = self.cache.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
+            entry = self.entries.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
             for made in (listed.lineage for listed in returned[0] if isinstance(listed, Traced)):
                 made.has_used_gpu = run.activity.has_used_gpu
                 if made.has_pack_code and not has_model:
@@ -207,7 +207,7 @@ class OutputRecorder:
         result: results.Result = {
             "outputs": data,
             "is_repeated": is_repeated,
-            "files": self.cache.list_files(graph.ancestors(self._job["prompt"], [run.node])),
+            "files": self.entries.list_files(graph.ancestors(self._job["prompt"], [run.node])),
             "generators_before": {name: generators[name] for name in used if continues_seed and name in of_torch},
             "generators_after": {name: after[name] for name in used},
             "leaves_state": has_other_code or describe_objects(run.inputs.values()) != state,
@@ -221,12 +221,12 @@ class OutputRecorder:
 
     def _send_result(self, node: str, result: results.Result) -> None:
         sockets = [socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]]
-        self._kept_objects.update(itertools.product(self.cache.list_equal(node), sockets))
+        self._kept_objects.update(itertools.product(self.entries.list_equal(node), sockets))
         self._send(node, results.name_result, result, has_ended=True)
 
     def _send(self, node: str, make_name: Callable[[str], str], value: Any, has_ended: bool = False) -> None:
         job_id = self._job["id"]
-        for each in self.cache.list_equal(node):
+        for each in self.entries.list_equal(node):
             name = make_name(each)
             send_in_parts(self._report, job_id, name, value)
             self._report({"type": "call", "id": job_id, "node": each, "number": 0, "key": name, "data_key": "", "has_ended": has_ended}, b"")

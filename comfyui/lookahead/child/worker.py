@@ -142,7 +142,7 @@ class Worker:
                     self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
                 raise
             self._report_usage(is_working=True)
-            passed = self._active_recorder.cache.list_equal(unique_id) if self._active_recorder else [unique_id]
+            passed = self._active_recorder.entries.list_equal(unique_id) if self._active_recorder else [unique_id]
             self.report({"type": "active", "id": self._job_id, "passed": passed})
             return result
 

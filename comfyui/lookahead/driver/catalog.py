@@ -14,6 +14,7 @@ from typing import Any
 import folder_paths
 import nodes
 
+from ... import boundary
 from ...endpoint import state as endpoint_state
 from ...prompts.moves import Host
 from ...prompts.plan import NodeClass
@@ -108,7 +109,8 @@ class Catalog:
     def describe_host() -> Host:
         """Is never cached, because a pack may wrap a loader when one of its nodes first runs."""
         find_wrapper = functools.partial(loader_host.find_wrapper, name_pack=lambda file: name_pack(find_pack(file)))
-        return Host(loader_host.read_flags(), find_wrapper, endpoint_state.remote_files.watch_holders)
+        has_keys = boundary.is_on(boundary.Feature.WHOLE_CALLS)
+        return Host(loader_host.read_flags(), find_wrapper, endpoint_state.remote_files.watch_holders, has_keys)
 
     def list_trusted_packs(self) -> set[str]:
         """Returns the lower-case names of the packs that a child imports even if its confinement has gaps."""

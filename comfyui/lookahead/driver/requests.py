@@ -50,7 +50,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "caches_calls": False,
         "adoptable": None,
         "gpu_model": "",
-        "torch_settings": {},
+        "has_fp16_accumulation": False,
         "expects_replay": True,
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
@@ -88,5 +88,5 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     if job.returns_outputs:
         request["adoptable"] = sorted(planned.adoptable)
         request["gpu_model"] = memory.identify_gpu_model()
-        request["torch_settings"] = replaced_code.read_settings()
+        request["has_fp16_accumulation"] = replaced_code.has_fp16_accumulation()
     return request, payloads

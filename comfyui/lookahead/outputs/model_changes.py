@@ -65,7 +65,7 @@ class Snapshot:
 
 def is_watched(patcher: Any) -> bool:
     """A pack's own kind of model may keep any state in its modules."""
-    return provenance.find_origin(patcher.model) == provenance.COMFYUI and hasattr(patcher, "object_patches_backup")
+    return provenance.find_origin(patcher.model) == provenance.COMFYUI
 
 
 def _copy_members(module: Any) -> dict[str, Any]:

@@ -21,7 +21,6 @@ from ..calls import model_state, reviews
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
 # These choose devices or read files. Packs that a child never imports replace them too.
 IGNORED = ("comfy.model_management.", "torch.load")
-MATMUL_SETTINGS = ("allow_fp16_accumulation", "allow_fp16_reduced_precision_reduction")
 CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
 
 
@@ -40,7 +39,7 @@ class ReplacedCode:
     def describe(self) -> dict[str, str]:
         """Returns a description of each replacement, by the name of the replaced function or setting."""
         found = dict.fromkeys(provenance.find_global_hooks(), "")
-        found.update({name: repr(value) for name, value in read_settings().items()})
+        found["PyTorch's fp16 accumulation"] = repr(has_fp16_accumulation())
         for name, module in list(sys.modules.items()):
             if name in ("nodes", "torch") or name.startswith(SEARCHED_MODULES):
                 search = self._search(name, getattr(module, "__dict__", {}))
@@ -66,15 +65,14 @@ class ReplacedCode:
         return search
 
 
-def read_settings() -> dict[str, bool]:
-    """Returns the settings of PyTorch's matrix products that loaders change for the whole process."""
-    matmul = torch.backends.cuda.matmul
-    return {name: getattr(matmul, name) for name in MATMUL_SETTINGS if hasattr(matmul, name)}
+def has_fp16_accumulation() -> bool:
+    """Some loaders change this setting of PyTorch for the whole process."""
+    return bool(getattr(torch.backends.cuda.matmul, "allow_fp16_accumulation", False))
 
 
-def apply_settings(settings: Mapping[str, bool]) -> None:
-    for name, value in settings.items():
-        setattr(torch.backends.cuda.matmul, name, value)
+def set_fp16_accumulation(is_on: bool) -> None:
+    if is_on != has_fp16_accumulation():
+        torch.backends.cuda.matmul.allow_fp16_accumulation = is_on
 
 
 def _describe(code: Any) -> str:

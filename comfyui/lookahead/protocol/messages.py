@@ -68,7 +68,7 @@ class JobRequest(TypedDict):
     caches_calls: bool  # Whether it sends the results of whole calls.
     adoptable: list[str] | None  # If it is set, it sends the outputs of the costly ones among these nodes instead.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
-    torch_settings: dict[str, bool]  # ComfyUI's, if adoptable is set. See replaced_code.read_settings.
+    has_fp16_accumulation: bool  # In ComfyUI's process, if adoptable is set.
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.

@@ -156,7 +156,8 @@ class KSampler(Node):
 
     def run(self, model, seed, steps, cfg, sampler_name, scheduler, positive, negative, latent_image, denoise):
         latent = latent_image["samples"]
-        noise = torch.randn(latent.shape, generator=torch.Generator().manual_seed(seed))
+        # The CPU stands for the GPU here, so only its size tells this draw from those of an ancestral sampler.
+        noise = torch.randn(2, *latent.shape, generator=torch.Generator().manual_seed(seed))[0]
         times = torch.linspace(denoise, 0, steps + 1)
         shift = math.exp(model.model.model_sampling.shift)
         sigmas = shift * times / (1 + (shift - 1) * times)
