@@ -10,9 +10,14 @@ FOLDER is the target into which the templates' package was installed, or has one
 public_workflows.txt lists the workflows of the published figure.
 The last line is the share: of the templates' runs, or of the workflows. Two lines before it is the share of those
 that use whole calls, as far as a plan can tell. It assumes that each reviewed node has the reviewed source.
+
+For public workflows, it first prints the shares whose costly nodes all run in a direct job in ComfyUI's PC, and the
+cause for each other workflow. costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
+To measure an older commit, copy both files into its checkout.
 """
 
 import asyncio
+import configparser
 import copy
 import dataclasses
 import functools
@@ -20,8 +25,10 @@ import importlib
 import json
 import pathlib
 import re
+import statistics
 import sys
 import tempfile
+import time
 import types
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -38,6 +45,12 @@ UNKEYED_CLASSES = re.compile(
 )
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
+OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE"}  # Those that the sample's costly nodes return.
+MEDIA_OUTPUTS = {"videos": re.compile("Video|Animat"), "sounds": re.compile("Audio")}  # In the classes of output nodes.
+TEMPLATES_PACKAGE = "comfyui_workflow_templates_json"
+LABELS = configparser.ConfigParser(allow_no_value=True, delimiters=["="], interpolation=None)
+LABELS.optionxform = str
+LABELS.read_string((HERE / "costly_nodes.ini").read_text(encoding="utf-8"))
 
 
 def import_planner(checkout):
@@ -86,11 +99,16 @@ def read_workflow(workflow):
 
 
 def find_replay_cause(workflow):
-    """Returns the node because of which a workflow's jobs are replayed, or ""."""
+    """Returns the node because of which a workflow's jobs cannot return whole calls, or ""."""
     found, known = read_workflow(workflow)
     plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS)
+    has_only_outputs = getattr(plan, "needs_outputs", False) and plan.agent_obstacle
+    return find_unkeyed_node(found.prompt, plan) or (plan.agent_obstacle if has_only_outputs else "")
+
+
+def find_unkeyed_node(prompt, plan):
     unkeyed = (node for node, value in plan.child_prompt.items() if UNKEYED_CLASSES.search(value["class_type"]))
-    return plan.unknown_node or next((graph.describe_node(found.prompt, node) for node in unkeyed), "")
+    return plan.unknown_node or next((graph.describe_node(prompt, node) for node in unkeyed), "")
 
 
 def reads_input(node, known):
@@ -123,8 +141,95 @@ def find_obstacle(workflow):
     return ""
 
 
+def has_label(node, label):
+    patterns, name = LABELS[label], node["class_type"]
+    return name in patterns and bool(re.search(patterns[name] or "", json.dumps(node["inputs"])))
+
+
+def name_medium(found):
+    classes = " ".join(found.prompt[node]["class_type"] for node in found.outputs)
+    return next((medium for medium, pattern in MEDIA_OUTPUTS.items() if pattern.search(classes)), "images")
+
+
+def is_in_job(prompt, job, node):
+    return job.child_prompt.get(node, {}).get("class_type") == prompt[node]["class_type"]
+
+
+def holds_objects(prompt, job, node, socket):
+    """A conditioning holds the ControlNets that were applied to it."""
+    kinds = set(job.classes[node].outputs[socket : socket + 1])
+    if kinds == {"CONDITIONING"}:
+        sources = graph.links(prompt[node])
+        earlier = (link for name, link in sources.items() if name.startswith(("positive", "negative", "conditioning")))
+        return "control_net" in sources or any(holds_objects(prompt, job, *link) for link in earlier)
+    return bool(kinds & OBJECT_TYPES) or socket == 0 and has_label(prompt[node], "objects")
+
+
+def explain_repetition(prompt, job, node):
+    """Returns why ComfyUI repeats a costly node of a job with node outputs, or "". It follows OutputRecorder."""
+    if node not in job.adoptable:
+        return "is not adoptable"
+    uses = [(user, link) for user in prompt for link in graph.links(prompt[user]).values() if link[0] == node]
+    uses = [(user, link[1]) for user, link in uses if holds_objects(prompt, job, *link)]
+    if node in job.sampled:
+        return "" if all(is_in_job(prompt, job, user) for user, _ in uses) else "returns objects that ComfyUI needs"
+    return "returns objects before the samplers" if uses else ""
+
+
+def list_direct_causes(found, plan, allows_patches):
+    """Yields why costly nodes run outside a direct job. It chooses the job as State.find_output_plan does.
+
+    With allows_patches, ComfyUI may repeat a node that returns only a patched model, such as IPAdapter.
+    """
+    enabled = graph.drop_disabled_branches(found.prompt)
+    prompt = {node: enabled[node] for node in graph.ancestors(enabled, found.outputs)}
+    unkeyed = find_unkeyed_node(found.prompt, plan)
+    has_outputs = getattr(plan, "output_plan", None) and (plan.needs_outputs or unkeyed)  # Older plans lack that field.
+    job = plan.output_plan if has_outputs else plan
+    if not job.targets:
+        yield f"no job: {job.obstacle or 'no sampler has a diffusion model that can move'}"
+        return
+    if not has_outputs and (cause := plan.direct_obstacle or unkeyed):
+        yield f"only an agent's job: {cause}"
+        return
+    for node, value in prompt.items():
+        if not has_label(value, "calls") and not has_label(value, "other"):
+            continue
+        if has_label(value, "side_effects"):
+            cause = "shows or saves something"
+        elif not is_in_job(prompt, job, node):
+            cause = "is not in the job" + (f" ({job.obstacle})" if job.obstacle else "")
+        elif job.classes[node].outputs == ("MODEL",):
+            cause = "" if allows_patches else "is a patch that ComfyUI repeats"
+        elif has_outputs:
+            cause = explain_repetition(prompt, job, node)
+        else:
+            cause = "" if has_label(value, "calls") else "computes outside whole calls"
+        if cause:
+            yield f"{graph.describe_node(prompt, node)} {cause}"
+
+
+def print_direct_shares(workflows):
+    served = {}  # By medium: whether each workflow counts without and with repeated patches.
+    milliseconds = []
+    for name, _, workflow in workflows:
+        found, known = read_workflow(workflow)
+        failing = set(LABELS["services"])
+        start = time.thread_time()
+        plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS, failing=failing)
+        milliseconds.append(1000 * (time.thread_time() - start))
+        causes, with_patches = (list(list_direct_causes(found, plan, allows)) for allows in (False, True))
+        served.setdefault(name_medium(found), []).append((not causes, not with_patches))
+        for cause in causes:
+            print(f"direct {name_medium(found)} {name}: {cause}")
+    for medium, listed in sorted(served.items()):
+        shares = [f"{sum(column)} of {len(column)} ({statistics.mean(column):.1%})" for column in zip(*listed)]
+        print(f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} with repeated patches")
+    print(f"CPU time of a plan: median {statistics.median(milliseconds):.1f} ms, maximum {max(milliseconds):.1f} ms")
+
+
 def list_workflows(folder):
-    if (folder / "comfyui_workflow_templates_json").exists():
+    if (folder / TEMPLATES_PACKAGE).exists():
         return saved_workflows.list_templates(folder)
     return [(str(file.relative_to(folder)), 1, json.loads(file.read_text(encoding="utf-8"))) for file in sorted(folder.glob("*/*.json"))]
 
@@ -136,6 +241,8 @@ if __name__ == "__main__":
     CLASSES, catalog, files, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
     workflows = list_workflows(pathlib.Path(folder))
+    if not pathlib.Path(folder, TEMPLATES_PACKAGE).exists():
+        print_direct_shares(workflows)
     results = [(name, weight, find_obstacle(workflow)) for name, weight, workflow in workflows]
     gaining = [listed for listed, (*_, obstacle) in zip(workflows, results) if not obstacle]
     replays = [(name, weight, find_replay_cause(workflow)) for name, weight, workflow in gaining]
@@ -144,7 +251,7 @@ if __name__ == "__main__":
             print(f"{weight} {name}: {obstacle}")
     for name, weight, cause in replays:
         if cause:
-            print(f"{weight} {name}: replayed because of {cause}")
+            print(f"{weight} {name}: no whole calls because of {cause}")
     print(f"{sum(not cause for *_, cause in replays)} of {len(replays)} use whole calls")
     print(sum(weight for _, weight, cause in replays if not cause) / sum(weight for _, weight, _ in replays))
     print(f"{sum(not obstacle for *_, obstacle in results)} of {len(results)} workflows")
