@@ -61,7 +61,7 @@ def make_plan(
 def _add_output_plan(for_calls: Plan, for_outputs: Plan, prompt: Prompt) -> Plan:
     """Returns the plan for all GPUs. for_outputs counts only if it moves at least the same samplers."""
     samplers = for_calls.loaders.keys() & for_calls.child_prompt.keys()
-    if not for_outputs.targets or not samplers <= for_outputs.child_prompt.keys():
+    if not for_outputs.targets or not samplers <= for_outputs.loaders.keys():
         obstacle = for_calls.obstacle or ("" if for_calls.targets else for_outputs.obstacle)
         return dataclasses.replace(for_calls, obstacle=obstacle)
     if not for_calls.targets:
