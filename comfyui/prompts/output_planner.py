@@ -28,7 +28,7 @@ from .call_planner import (
 )
 from .graph import Node, Prompt, ancestors, links
 from .moves import Move
-from .plan import INPUT_NODE, Mode, Plan, make_stand_in
+from .plan import INPUT_NODE, Mode, Plan, is_chained, make_stand_in
 
 MODEL_WORD = re.compile("model|ckpt|checkpoint|unet|detector", re.IGNORECASE)  # In the name of an input or a type.
 SAMPLING_INPUT = re.compile("seed|steps")
@@ -77,6 +77,10 @@ class _OutputPlanner(CallPlanner):
     def list_used_types(self, node: str) -> set[str]:
         return {self.type_of(node, socket) for socket in self.sockets[node]}
 
+    def makes_data(self, node: str) -> bool:
+        """Returns whether another node uses a tensor or a text of this one."""
+        return not self.list_used_types(node).isdisjoint((*TENSOR_TYPES, "STRING"))
+
     def is_sampler(self, node: str) -> bool:
         """A wrapper's sampler has its own type of model."""
         kind = self.classes[node]
@@ -87,12 +91,12 @@ class _OutputPlanner(CallPlanner):
 
     def is_likely_costly(self, node: str) -> bool:
         """Returns whether a node makes data with a model that it receives or loads."""
-        if node in self.samplers:
+        if node in self.samplers or is_chained(self.prompt[node]):
             return True
         if is_bundle(self.prompt[node], set(self.classes[node].outputs)):
             return False
         has_model = bool(self.taken[node]) or self.has_own_model(node) and self.takes_tensor(node)
-        return has_model and not self.list_used_types(node).isdisjoint((*TENSOR_TYPES, "STRING"))
+        return has_model and self.makes_data(node)
 
     def justifies_job(self, node: str) -> bool:
         """A lone encoding or decoding takes less time than loading its model on another GPU."""
@@ -187,6 +191,26 @@ class _OutputPlanner(CallPlanner):
         makes_code = not is_known and not self.list_used_types(node).isdisjoint(CODE_TYPES)
         return not kind.is_builtin and (makes_code or self.is_likely_costly(node))
 
+    def may_hide_model(self, node: str) -> bool:
+        """Returns whether only running a pack's node shows its cost. A depth estimator has the sockets of a blur."""
+        kind = self.classes[node]
+        return not kind.is_builtin and not kind.is_pure and self.is_adoptable(node) and self.makes_data(node)
+
+    def needs_outputs(self, in_job: list[str]) -> bool:
+        """A possibly hidden model counts only if node outputs lose nothing against whole calls.
+
+        An image's encoding is a whole call. Its output is an object, so ComfyUI would repeat that node.
+        """
+        if any(map(self.has_unkeyed_work, in_job)):
+            return True
+        encodes_image = any("CLIP_VISION_OUTPUT" in self.list_used_types(node) for node in in_job)
+        return not encodes_image and not self.explain_staying_node() and any(map(self.may_hide_model, in_job))
+
+    def explain_staying_node(self) -> str:
+        """Returns why the first costly node outside the job stays in ComfyUI, or ""."""
+        staying = (node for node in self.order if node in self.blocked and node in self.needed)
+        return next((self.blocked[node] for node in staying if self.is_likely_costly(node)), "")
+
     def plan(self) -> Plan:
         loaders = {loader for node in self.samplers for loader in self.find_diffusion_loaders(node)}
         self.moves = {node: Move(name=self.name_model(node)) for node in self.order if node in loaders or self.is_loader(node)}
@@ -194,11 +218,10 @@ class _OutputPlanner(CallPlanner):
         in_job = [node for node in planned.child_prompt if node not in self.blocked]
         if planned.loaders.keys().isdisjoint(in_job):
             return Plan(obstacle=planned.obstacle)
-        staying = (node for node in self.order if node in self.blocked and node in self.needed)
         return dataclasses.replace(
             planned,
-            needs_outputs=any(self.has_unkeyed_work(node) for node in in_job),
+            needs_outputs=self.needs_outputs(in_job),
             adoptable=frozenset(filter(self.is_adoptable, in_job)),
-            obstacle=next((self.blocked[node] for node in staying if self.is_likely_costly(node)), ""),
+            obstacle=self.explain_staying_node(),
             own_model_bytes=0,  # The child has a GPU of its own.
         )
