@@ -150,15 +150,21 @@ class Patches(unittest.TestCase):
             plan = self.plan(name, weight_dtype)
             self.assertEqual((bool(plan.targets), plan.agent_obstacle), (True, ""))
 
-    def test_no_direct_job_merges_without_the_pack_that_replaces_that_method(self):
+    def test_only_a_local_job_with_node_outputs_merges_with_a_replaced_method(self):
         host = moves.Host(find_wrapper=lambda code: "a pack" if code == moves.MERGE_METHOD else "")
-        self.assertEqual(self.plan("LoraLoaderModelOnly", "default", host, "large.ckpt").targets, ())
-        self.assertTrue(self.plan("ModelSamplingFlux", "default", host, "large.ckpt").targets)
+        merging = self.plan("LoraLoaderModelOnly", "default", host, "large.ckpt")
+        self.assertTrue(merging.needs_outputs and merging.agent_obstacle and merging.guest_obstacle)
+        self.assertEqual(merging.child_prompt, merging.output_plan.child_prompt)
+        other = self.plan("ModelSamplingFlux", "default", host, "large.ckpt")
+        self.assertEqual((other.targets, other.needs_outputs), (("sampler", "decode"), False))
 
     def test_replaced_method_of_the_patcher_counts_only_with_a_lora(self):
         host = moves.Host(find_wrapper=lambda name: "fast-merge" if name == moves.MERGE_METHOD else "")
-        self.assertIn("through code of fast-merge", self.plan("LoraLoaderModelOnly", "default", host).obstacle)
-        self.assertTrue(self.plan("ModelSamplingFlux", "default", host).targets)
+        merging = self.plan("LoraLoaderModelOnly", "default", host)
+        self.assertIn("through code of fast-merge", merging.agent_obstacle)
+        self.assertEqual((merging.guest_obstacle, merging.needs_outputs), (merging.agent_obstacle, True))
+        other = self.plan("ModelSamplingFlux", "default", host)
+        self.assertEqual((other.targets, other.agent_obstacle), (("sampler", "decode"), ""))
 
 
 class ForbiddenPatches(test_recorded.WithBothForms):

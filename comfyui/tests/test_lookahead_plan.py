@@ -21,6 +21,14 @@ def classes(nodes):
     return {name: value["class_type"] for name, value in nodes.items()}
 
 
+def assert_only_outputs(test, found, reason):
+    """Asserts that no agent, guest or job with whole calls takes a plan, and that it replaces no loader."""
+    test.assertIn(reason, found.agent_obstacle)
+    test.assertIn(reason, found.guest_obstacle)
+    test.assertTrue(found.needs_outputs and found.output_plan.targets)
+    test.assertEqual({move.node for move in found.moves.values()}, {None})
+
+
 def second_stage(**changes):
     return {
         "encode": node("VAEEncode", pixels=["decode", 0], vae=["vae", 0]),
@@ -75,7 +83,7 @@ class Plans(unittest.TestCase):
             return plan_of(unchanged(seed=node("PrimitiveInt", value=1), context=context, sampler=sampler(model=["context", 1])))
 
         self.assertEqual((plan_with().targets, list(plan_with().loaders)), (("sampler", "decode"), ["sampler"]))
-        self.assertIn("passes its model on", plan_with(steps=4).obstacle)
+        assert_only_outputs(self, plan_with(steps=4), "passes its model on")
 
     def test_api_node_never_runs_ahead(self):
         before = {"paid": node("Service"), "encode": node("VAEEncode", pixels=["paid", 0], vae=["vae", 0])}
@@ -213,17 +221,21 @@ class Substitutions(unittest.TestCase):
 
     def test_nodes_that_could_not_return_to_comfyui_keep_its_loaders(self):
         piping = {"sampler": node("OtherPipe", model=["model", 0], steps=4), "decode": node("OtherDetailer", pipe=["sampler", 0])}
-        for changes, text in (({"loop": node("OtherLoop"), "sampler": sampler(seed=["loop", 1])}, "begins a loop"), (piping, "passes its model on")):
-            found = plan_of(unchanged(**changes))
+        looping = {"loop": node("OtherLoop"), "sampler": sampler(seed=["loop", 1])}
+        assert_only_outputs(self, plan_of(unchanged(**piping)), "passes its model on")
+        cases = ((looping, Mode.OTHER_PCS, "begins a loop"), (piping, Mode.SHARED, "passes its model on"))
+        for changes, mode, text in cases:
+            found = plan_of(unchanged(**changes), mode)
             self.assertEqual((found.targets, text in found.obstacle, plan(**changes).obstacle), ((), True, ""))
 
     def test_sampler_that_takes_its_model_from_a_latent_keeps_comfyui_loaders(self):
         def plan_with(**inputs):
             return plan_of(unchanged(**second_stage(second=node("SharkChainsampler_Beta", latent_image=["sampler", 0], **inputs))))
 
-        self.assertEqual((plan_with().targets, plan_with(model=["model", 0], positive=["text", 0]).targets), ((), ("sampler", "second")))
-        self.assertEqual(plan_with(model=["model", 0]).targets, (), "its conditioning may hold a ControlNet")
-        self.assertIn("takes its model from a latent", plan_with().obstacle)
+        complete = plan_with(model=["model", 0], positive=["text", 0])
+        self.assertEqual((complete.targets, complete.agent_obstacle), (("sampler", "second"), ""))
+        for found in (plan_with(), plan_with(model=["model", 0])):  # The latent's conditioning may hold a ControlNet.
+            assert_only_outputs(self, found, "takes its model from a latent")
 
     def test_node_that_the_child_did_not_run_gets_comfyui_models(self):
         def substitute(name, **options):

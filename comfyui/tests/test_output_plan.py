@@ -1,0 +1,289 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Which nodes a job with node outputs runs, and when a plan needs such a job."""
+
+import types
+import unittest
+
+import prompts
+from prompts import node, pure, sampler, unchanged
+
+from comfyui.prompts import graph, output_planner, planner
+from comfyui.prompts.plan import INPUT_NODE, Mode, NodeClass
+
+CLASSES = {
+    **prompts.CLASSES,
+    "UpscaleModelLoader": pure("UPSCALE_MODEL"),
+    "ImageUpscaleWithModel": pure("IMAGE"),
+    "CLIPVisionLoader": pure("CLIP_VISION"),
+    "ImageScale": pure("IMAGE"),
+    "Filter": NodeClass(("IMAGE", "MASK", "INT")),
+    "PureFilter": NodeClass(("IMAGE",), is_pure=True),
+    "ShowingFilter": NodeClass(("IMAGE",), is_output=True),
+    "ShowingSampler": NodeClass(("LATENT",), is_output=True),
+    "Writer": NodeClass(("STRING",)),
+    "Solver": NodeClass(("SAMPLER",)),
+    "ReviewedPatch": NodeClass(("MODEL",), leaves_models_unchanged=True),
+    "WrapperLoader": NodeClass(("WRAPPERMODEL",)),
+    "WrapperObject": NodeClass(("WRAPPERVALUE",)),
+    "WrapperLatent": NodeClass(("LATENT",)),
+}
+CATALOG = types.SimpleNamespace(**{**vars(prompts.CATALOG), "classify": CLASSES.__getitem__})
+IMAGE, DECODED, MODEL, VAE = ["image", 0], ["decode", 0], ["model", 0], ["vae", 0]
+PLAIN_TARGETS = {"text", "sampler", "decode"}
+
+
+def complete(changes):
+    """Returns the used nodes of a changed text-to-image prompt, and its output nodes."""
+    upscaler = node("UpscaleModelLoader", model_name="4x.safetensors")
+    nodes = unchanged(**{"image": node("LoadImage"), "upscaler": upscaler, **changes})
+    outputs = [name for name, value in nodes.items() if CLASSES[value["class_type"]].is_output]
+    return {name: nodes[name] for name in graph.ancestors(nodes, outputs)}, outputs
+
+
+def plan_outputs(failing=(), **changes):
+    return output_planner.make_plan(*complete(changes), CATALOG, failing)
+
+
+def plan_all(mode=Mode.OTHER_PCS, **changes):
+    return planner.make_plan(*complete(changes), CATALOG, mode)
+
+
+def ending_with(name, socket=0, **inputs):
+    """Returns the changes that save the output of a node "last"."""
+    return {"last": node(name, **inputs), "save": node("Save", images=["last", socket])}
+
+
+def starting_with(name, socket=0, **inputs):
+    """Returns the changes that give the sampler the output of a node "first"."""
+    return {"first": node(name, **inputs), "sampler": sampler(extra=["first", socket])}
+
+
+def with_wrapper(loader=None):
+    return {
+        "model": loader or node("WrapperLoader", model="large.safetensors"),
+        "encode": node("WrapperLatent", model=MODEL, image=IMAGE),
+        "sampler": node("WrapperLatent", model=MODEL, samples=["encode", 0], steps=6),
+    }
+
+
+def with_switch(second):
+    return {"second": second, **ending_with("OtherSwitch", a=["sampler", 0], b=["second", 0])}
+
+
+class Samplers(unittest.TestCase):
+    def test_job_runs_the_users_own_nodes(self):
+        found = plan_outputs()
+        self.assertEqual(found.child_prompt, {name: value for name, value in unchanged().items() if name != "save"})
+        self.assertEqual((set(found.targets), found.adoptable), (PLAIN_TARGETS, PLAIN_TARGETS))
+        self.assertEqual((found.inputs, found.own_model_bytes, found.obstacle), ({}, 0, ""))
+        self.assertEqual((set(found.moves), found.moves["model"].name), ({"model", "clip", "vae"}, "large.safetensors"))
+
+    def test_wrappers_sampler_has_a_seed_or_steps(self):
+        found = plan_outputs(**with_wrapper())
+        self.assertEqual((found.loaders, found.steps), ({"sampler": {"model"}}, 6))
+
+    def test_loader_is_recognised_by_its_type_its_input_or_its_file(self):
+        named = [node("WrapperObject", ckpt="org/name"), node("WrapperObject", file="a.safetensors")]
+        for loader in (node("WrapperLoader"), *named):
+            self.assertEqual(plan_outputs(**with_wrapper(loader)).loaders, {"sampler": {"model"}}, loader)
+        self.assertEqual(plan_outputs(**with_wrapper(node("WrapperObject", mode="fast"))).targets, ())
+
+    def test_node_that_gets_a_model_is_a_loader_only_with_a_file(self):
+        for name, is_loader in (("a.safetensors", True), ("sdxl", False)):
+            found = plan_outputs(**starting_with("WrapperObject", model=MODEL, model_name=name))
+            self.assertEqual("first" in found.moves, is_loader)
+
+    def test_pipe_is_not_costly(self):
+        found = plan_outputs(**starting_with("OtherPipe", 2, model=MODEL))
+        self.assertEqual((set(found.targets), found.samplers), (PLAIN_TARGETS, {"sampler"}))
+
+    def test_sampler_that_takes_its_model_from_a_latent_is_in_the_job(self):
+        found = plan_outputs(**ending_with("SharkChainsampler_Beta", latent_image=["sampler", 0]))
+        self.assertIn("last", found.adoptable)
+
+    def test_other_costly_work_justifies_a_job(self):
+        for changes, loader in (
+            (ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=IMAGE), "upscaler"),
+            (ending_with("TextGenerate", clip=["clip", 0]), "clip"),
+            (ending_with("Filter", image=IMAGE, ckpt_name="rife"), "last"),
+            (ending_with("Filter", 1, image=IMAGE, detector="faces"), "last"),
+        ):
+            found = plan_outputs(**changes)
+            self.assertEqual((found.targets, found.loaders, found.adoptable), (("last",), {"last": {loader}}, {"last"}))
+
+    def test_cheap_or_showing_node_justifies_no_job(self):
+        for changes in (
+            ending_with("VAEEncode", vae=VAE, pixels=IMAGE),
+            ending_with("Filter", image=IMAGE),
+            ending_with("Writer", ckpt_name="large.safetensors"),
+            ending_with("ShowingFilter", image=IMAGE, ckpt_name="rife"),
+        ):
+            found = plan_outputs(**changes)
+            self.assertEqual((found.targets, found.obstacle), ((), ""), changes)
+
+    def test_model_of_a_computing_loader_is_identified_by_its_name(self):
+        def identify(name, factor):
+            return plan_outputs(**ending_with("Filter", image=IMAGE, ckpt_name=name, factor=factor)).files
+
+        self.assertEqual(identify("rife", 2), identify("rife", 4))
+        self.assertNotEqual(identify("rife", 2), identify("film", 2))
+
+    def test_model_of_a_plain_loader_is_identified_by_all_inputs(self):
+        loader = node("UNETLoader", unet_name="large.safetensors", weight_dtype="fp8_e5m2")
+        self.assertNotEqual(plan_outputs(model=loader).files, plan_outputs().files)
+
+
+class Targets(unittest.TestCase):
+    def test_job_ends_with_the_last_node_that_makes_data_with_a_model(self):
+        self.assertIn("last", plan_outputs(**ending_with("Filter", image=DECODED, ckpt_name="rife")).targets)
+        for changes in (ending_with("Filter", image=DECODED), ending_with("Filter", 2, image=DECODED, vae=VAE)):
+            self.assertNotIn("last", plan_outputs(**changes).child_prompt)
+
+    def test_output_node_is_no_target(self):
+        found = plan_outputs(**ending_with("ShowingFilter", image=DECODED, ckpt_name="rife"))
+        self.assertEqual(set(found.targets), PLAIN_TARGETS)
+
+    def test_lazy_node_chooses_its_sampler_in_the_child(self):
+        found = plan_outputs(**with_switch(sampler(seed=2)))
+        self.assertEqual((found.targets, set(found.loaders)), (("last",), {"sampler", "second"}))
+
+    def test_blocked_branch_of_a_lazy_node_is_a_placeholder(self):
+        found = plan_outputs(service=node("Service"), **with_switch(sampler(extra=["service", 0])))
+        self.assertEqual((found.child_prompt["second"]["class_type"], found.obstacle), (INPUT_NODE, ""))
+        self.assertNotIn("second", found.adoptable)
+
+    def test_node_is_adoptable_if_it_may_use_a_model_and_returns_none(self):
+        for changes, is_adoptable in (
+            (starting_with("Filter", image=IMAGE), True),
+            (starting_with("Writer", model_name="qwen"), True),
+            (starting_with("WrapperObject", vae=VAE), True),
+            (starting_with("Writer", text="a"), False),
+            (starting_with("ImageScale", image=IMAGE), False),
+            (starting_with("ShowingFilter", image=IMAGE), False),
+            (starting_with("OtherStack", model=MODEL, image=IMAGE), False),
+        ):
+            self.assertEqual("first" in plan_outputs(**changes).adoptable, is_adoptable, changes)
+
+    def test_sampler_that_passes_its_model_on_is_adoptable(self):
+        self.assertIn("first", plan_outputs(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).adoptable)
+
+
+class Obstacles(unittest.TestCase):
+    def test_obstacle_of_the_only_sampler_prevents_the_job(self):
+        for changes, text in (
+            (starting_with("Service"), "node first (Service) calls a web service"),
+            (starting_with("OtherVideo", 1), "only ComfyUI can read"),
+            (starting_with("OtherLoop", 1), "begins a loop"),
+            (starting_with("Writer"), "fails in the child process"),
+            ({"sampler": node("ShowingSampler", model=MODEL)}, "shows or saves its result"),
+        ):
+            found = plan_outputs(failing={"Writer"}, **changes)
+            self.assertEqual(found.targets, (), text)
+            self.assertIn(text, found.obstacle)
+
+    def test_local_output_that_no_sampler_needs_is_no_obstacle(self):
+        found = plan_outputs(**starting_with("OtherVideo"), show=node("Save", audio=["first", 1]))
+        self.assertEqual(set(found.targets), PLAIN_TARGETS)
+
+    def test_later_obstacle_is_named_only_if_a_costly_node_stays(self):
+        for inputs, obstacle in (({"ckpt_name": "rife"}, "node web (Service) calls a web service"), ({}, "")):
+            last = ending_with("Filter", image=["web", 0], **inputs)
+            found = plan_outputs(web=node("Service", image=DECODED), **last)
+            self.assertEqual((set(found.targets), found.obstacle), (PLAIN_TARGETS, obstacle))
+
+    def test_packs_node_stays_if_comfyui_saves_its_model(self):
+        saving = node("Save", vae=VAE)
+        found = plan_outputs(show=saving, **ending_with("Filter", image=DECODED, vae=VAE))
+        self.assertEqual(set(found.targets), PLAIN_TARGETS)
+        self.assertIn("node last (Filter) shares a model with node show (Save)", found.obstacle)
+
+    def test_staying_node_keeps_the_other_users_of_its_models(self):
+        found = plan_outputs(
+            show=node("Save", vae=VAE),
+            middle=node("Filter", image=DECODED, upscaler=["upscaler", 0]),
+            **ending_with("Filter", image=["middle", 0], vae=VAE, upscaler=["upscaler", 0]),
+        )
+        self.assertEqual(set(found.targets), PLAIN_TARGETS)
+
+    def test_shown_value_of_an_unknown_type_is_no_shared_model(self):
+        shown = {"value": node("WrapperObject", vae=VAE), "show": node("Save", value=["value", 0])}
+        self.assertIn("last", plan_outputs(**shown, **ending_with("Filter", image=DECODED, vae=VAE)).targets)
+
+
+class Need(unittest.TestCase):
+    def test_packs_code_or_computation_needs_outputs(self):
+        for changes in (
+            starting_with("Solver"),
+            starting_with("OtherStack", model=MODEL),
+            starting_with("PureFilter", image=IMAGE, vae=VAE),
+        ):
+            self.assertTrue(plan_all(**changes).needs_outputs, changes)
+
+    def test_node_that_may_hide_a_model_needs_outputs(self):
+        for changes in (
+            starting_with("Filter", image=IMAGE),
+            starting_with("Writer", image=IMAGE),
+            starting_with("Writer", model_name="qwen"),
+        ):
+            self.assertTrue(plan_all(**changes).needs_outputs, changes)
+
+    def test_whole_calls_suffice_for_known_and_cheap_nodes(self):
+        for changes in (
+            {},
+            {"model": node("UNETLoaderDisTorch2MultiGPU", unet_name="large.safetensors", weight_dtype="default")},
+            starting_with("ReviewedPatch", model=MODEL),
+            starting_with("PureFilter", image=IMAGE),
+            starting_with("Filter", 2, image=IMAGE),
+            starting_with("Writer", text="a"),
+        ):
+            found = plan_all(**changes)
+            self.assertEqual((found.needs_outputs, set(found.output_plan.targets)), (False, PLAIN_TARGETS), changes)
+
+    def test_possibly_hidden_model_gives_up_no_whole_call(self):
+        encoding = starting_with("CLIPVisionEncode", clip_vision=["vision", 0], image=["crop", 0])
+        encoding.update(vision=node("CLIPVisionLoader"), crop=node("Filter", image=IMAGE))
+        sharing = {**starting_with("Filter", image=IMAGE), **ending_with("Filter", image=DECODED, vae=VAE)}
+        for found in (plan_outputs(**encoding), plan_outputs(**sharing, show=node("Save", vae=VAE))):
+            self.assertEqual((set(found.targets), found.needs_outputs), (PLAIN_TARGETS, False))
+
+    def test_obstacle_of_a_direct_job_with_whole_calls_needs_outputs(self):
+        found = plan_all(**starting_with("TextGenerate", clip=["clip", 0]))
+        self.assertIn("generates text", found.direct_obstacle)
+        self.assertEqual((found.needs_outputs, found.output_plan.needs_outputs), (True, False))
+
+    def test_target_outside_the_job_with_whole_calls_needs_outputs(self):
+        found = plan_all(**ending_with("TextGenerate", clip=["clip", 0], image=DECODED))
+        self.assertEqual((found.direct_obstacle, found.output_plan.needs_outputs), ("", False))
+        self.assertTrue(found.needs_outputs)
+
+
+class BothPlans(unittest.TestCase):
+    def test_key_covers_both_jobs(self):
+        first, second = (plan_all(**ending_with("Filter", image=DECODED, ckpt_name=name)) for name in ("rife", "film"))
+        self.assertEqual((first.child_prompt, first.agent_obstacle), (second.child_prompt, ""))
+        self.assertNotEqual(first.key, second.key)
+
+    def test_wrapper_runs_on_no_agent_or_guest(self):
+        found = plan_all(**with_wrapper())
+        reason = "node sampler (WrapperLatent) runs only on the GPUs of this PC"
+        self.assertEqual((found.agent_obstacle, found.guest_obstacle, found.obstacle), (reason, reason, ""))
+        self.assertEqual((found.targets, found.needs_outputs), (found.output_plan.targets, True))
+
+    def test_agents_own_obstacle_is_reported(self):
+        self.assertIn("passes its model on", plan_all(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).agent_obstacle)
+
+    def test_output_plan_with_fewer_samplers_is_dropped(self):
+        second = sampler(extra=["service", 0])
+        for changes in ({"second": second, "show": node("Save", latent=["second", 0])}, with_switch(second)):
+            found = plan_all(service=node("Service"), **changes)
+            self.assertEqual((set(found.loaders), found.output_plan, found.obstacle), ({"sampler", "second"}, None, ""))
+
+    def test_obstacle_of_the_output_plan_is_reported_if_no_job_remains(self):
+        found = plan_all(image=node("Service"), **with_wrapper())
+        self.assertEqual((found.targets, found.obstacle), ((), "node image (Service) calls a web service"))
+
+    def test_prompt_that_uses_the_cluster_has_no_output_plan(self):
+        for found in (plan_all(Mode.SHARED), plan_all(Mode.EXPLICIT), plan_all(vae=node("DistorchLoadVAE"))):
+            self.assertIsNone(found.output_plan)
