@@ -176,7 +176,7 @@ async function childCrash(household) {
   return sentence;
 }
 
-/** The child hangs after a step. Before its first one, it would have five minutes to load models. */
+/** The child hangs after a step. Before its first one, it would be ended only after a minute without CPU time. */
 async function childHang(household) {
   const { den } = household;
   await household.warmUp("sdxl");
