@@ -3,12 +3,13 @@
 
 """The step timer, and the forecast of a prompt from the steps of earlier ones, with one sampler and with two."""
 
+import types
 import unittest
 
 from prompts import node, plan, sampler
 
 from comfyui.gain.steps import RECENT_GAPS, StepTimer
-from comfyui.lookahead.core import forecast
+from comfyui.lookahead.core import forecast, stalls
 from comfyui.lookahead.core.forecast import HERE, Forecast
 from comfyui.lookahead.core.pace import Change, Pace
 
@@ -23,6 +24,11 @@ def time_steps(*reports):
     for report in reports:
         timer.record(*report)
     return timer
+
+
+def has_stalled(known, now, plan, gpu, pace):
+    state = types.SimpleNamespace(now=now, forecast=known)
+    return stalls.has_stalled(state, types.SimpleNamespace(plan=plan, gpu=gpu, pace=pace))
 
 
 class Timer(unittest.TestCase):
@@ -91,7 +97,8 @@ class OneSampler(Case):
     def test_remaining_time_and_stall(self):
         pace = self.sample("attic", 1.0, steps=2)
         self.assertEqual(self.forecast.remaining(2.25, self.plan, "attic", pace), 1.75)
-        self.assertEqual([self.forecast.is_stalled(moment, self.plan, "attic", pace) for moment in (4, 5)], [False, True])
+        verdicts = [has_stalled(self.forecast, moment, self.plan, "attic", pace) for moment in (4, 5)]
+        self.assertEqual(verdicts, [False, True])
 
     def test_first_replay_does_not_count(self):
         self.forecast.record_replay(30.0, self.plan, 30.0)
@@ -119,8 +126,8 @@ class TwoSamplers(Case):
     def test_change_of_models_between_samplers_is_no_stall(self):
         reports = [(1, "sampler", 1, 2), (2, "sampler", 2, 2), (12, "second", 1, 2), (13, "second", 2, 2)]
         self.forecast.record_end(14, self.plan, HERE, self.record(HERE, reports))
-        self.assertTrue(self.forecast.is_stalled(9, self.plan, "new", self.record("new", reports[:1])))
-        self.assertFalse(self.forecast.is_stalled(15, self.plan, "new", self.record("new", reports[:2])))
+        self.assertTrue(has_stalled(self.forecast, 9, self.plan, "new", self.record("new", reports[:1])))
+        self.assertFalse(has_stalled(self.forecast, 15, self.plan, "new", self.record("new", reports[:2])))
 
     def test_second_sampler_has_its_measured_steps_before_it_reports(self):
         self.plan = plan_two_samplers(steps=20)
@@ -134,7 +141,8 @@ class TwoSamplers(Case):
         for steps, now in ((2, 2), (4, 4), (5, 9)):
             pace = self.record("attic", self.TWO_SIZES[:steps])
             self.assertEqual(self.forecast.remaining(now, self.plan, "attic", pace), 14 - now)
-        self.assertEqual([self.forecast.is_stalled(moment, self.plan, "attic", pace) for moment in (14, 20)], [False, True])
+        verdicts = [has_stalled(self.forecast, moment, self.plan, "attic", pace) for moment in (14, 20)]
+        self.assertEqual(verdicts, [False, True])
 
     def test_gpu_that_runs_only_the_second_stage_is_not_slow(self):
         self.record(HERE, self.TWO_SIZES)

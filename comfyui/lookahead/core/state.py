@@ -157,7 +157,7 @@ class State:
         return [self.guess] if self.guess and not (job and job.is_done) else []
 
     def is_paused(self, plan: Plan) -> bool:
-        """Returns whether a workflow gets no jobs for now, because ComfyUI could not use the latest ones."""
+        """Returns whether a workflow is in a backoff, because ComfyUI could not use the latest ones."""
         return self.backoffs.is_suspended(backoffs.identify_prediction(plan))
 
     def is_eligible(self, item: Queued) -> bool:
