@@ -111,6 +111,8 @@ class _OutputPlanner(CallPlanner):
             return True
         if kind.is_output or not WEIGHT_TYPES.isdisjoint(self.list_used_types(node)):
             return False
+        if self.is_loader(node) and not self.makes_data(node) and "load" in self.prompt[node]["class_type"].lower():
+            return False  # ComfyUI caches an adoptable node once for each GPU, and would hold its model twice.
         may_load = not kind.is_builtin and (self.takes_tensor(node) or self.has_own_model(node))
         return may_load or bool(self.taken[node])
 
@@ -199,7 +201,7 @@ class _OutputPlanner(CallPlanner):
     def needs_outputs(self, in_job: list[str]) -> bool:
         """A possibly hidden model counts only if node outputs lose nothing against whole calls.
 
-        An image's encoding is a whole call. Its output is an object, so ComfyUI would repeat that node.
+        An image's encoding is a whole call. Its output is an object, so ComfyUI may have to repeat that node.
         """
         if any(map(self.has_unkeyed_work, in_job)):
             return True

@@ -53,7 +53,8 @@ def make_plan(
         direct = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
         if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.unknown_node:
             planned = direct
-    if remote or find_cluster_node(used):  # A direct child has only this PC's files, and no connection.
+    needs_cluster = remote or find_cluster_node(used)  # A direct child has only this PC's files, and no connection.
+    if needs_cluster or not host.can_adopt_outputs:
         return planned
     return _add_output_plan(planned, output_planner.make_plan(used, outputs, catalog, failing), used)
 

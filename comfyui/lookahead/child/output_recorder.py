@@ -12,6 +12,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
+import nodes
 import torch
 
 from ...forwards import call_cache
@@ -173,7 +174,7 @@ class OutputRecorder:
             self._used_models.update(before)
 
     def _is_adopted(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
-        """Returns False for a cheap node, and for one before the samplers that returns only objects or shows something."""
+        """Returns False for a cheap node, and for one before the samplers that shows something or must be repeated whole."""
         activity = run.activity
         is_sampled = run.node in self._job["sampled"]
         if run.conditions is None or not activity.is_costly and not self._takes_kept_object(run.node):
@@ -182,7 +183,24 @@ class OutputRecorder:
             if is_sampled:
                 raise MustStay("shows or saves its result")
             return False
-        return is_sampled or any(map(values.is_data, self._list_connected(run.node, outputs)))
+        return self._may_keep_objects(run) or any(map(values.is_data, self._list_connected(run.node, outputs)))
+
+    def _may_keep_objects(self, run: _Run) -> bool:
+        """Returns whether ComfyUI may get placeholders, so that it skips the cheap nodes that receive them too.
+
+        Before the samplers, those must be ComfyUI's own nodes, because a pack's node may be impure.
+        """
+        job = self._job
+        if run.node in job["sampled"] or self._takes_kept_object(run.node):
+            return True
+        group = {run.node}
+        for node, value in job["prompt"].items():  # Each node follows its ancestors.
+            if node not in job["sampled"] and any(source in group for source, _ in graph.links(value).values()):
+                group.add(node)
+        names = (job["prompt"][node]["class_type"] for node in group)
+        outside = (value for node, value in job["original"].items() if node not in job["prompt"])
+        is_needed = any(source in group for value in outside for source, _ in graph.links(value).values())
+        return not is_needed and all(tracer.has_only_own_code(nodes.NODE_CLASS_MAPPINGS[name]) for name in names)
 
     def _list_connected(self, node: str, outputs: Outputs) -> Outputs:
         links = {link for value in self._job["original"].values() for link in graph.links(value).values()}
@@ -194,7 +212,8 @@ class OutputRecorder:
         data = [listed if values.is_data(listed) else None for listed in outputs]
         is_sampled = run.node in self._job["sampled"]
         # Another GPU would round the data differently, so ComfyUI takes that even if it must make the objects itself.
-        is_repeated = not is_sampled and not all(map(values.is_data, self._list_connected(run.node, outputs)))
+        has_objects = not all(map(values.is_data, self._list_connected(run.node, outputs)))
+        is_repeated = has_objects and not self._may_keep_objects(run)
         entry.files.update(run.activity.named)
         for socket, listed in enumerate(data):
             if listed is None and not is_repeated:

@@ -42,6 +42,10 @@ class Absent(tuple[Any, ...]):
     def socket(self) -> int:
         return int(self[1])
 
+    @property
+    def patchers(self) -> tuple[Any, ...]:
+        return self[2:]
+
     def __deepcopy__(self, memo: dict[int, Any]) -> Absent:
         """A pack that collects metadata may copy all outputs."""
         return self

@@ -137,7 +137,7 @@ class Tracer:
                 given = source
                 inherited = dict.fromkeys(inherited, "")
         made = Lineage(cls.__name__, [given])
-        if not _has_only_own_code(cls):
+        if not has_only_own_code(cls):
             hidden = (value for name in _list_hidden(cls) for value in inputs.get(name, ()))
             describer = Describer(made, inherited, {id(instance), *map(id, hidden)})
             describer.add_outputs(listed)
@@ -185,7 +185,7 @@ def list_visible(cls: Any, inputs: Inputs) -> Inputs:
 def list_objects(inputs: Inputs) -> list[Any]:
     """Returns all that is reachable from the inputs that hold objects. It raises TooManyObjects."""
     given = (value for listed in inputs.values() if isinstance(listed, Traced) for value in listed)
-    return list(model_state.list_reachable(given))
+    return list(model_state.list_reachable(value.patchers if type(value) is absent.Absent else value for value in given))
 
 
 def list_patchers(inputs: Inputs) -> list[Any]:
@@ -193,14 +193,14 @@ def list_patchers(inputs: Inputs) -> list[Any]:
     return list({patcher.model: patcher for patcher in filter(None, map(_find_patcher, list_objects(inputs)))}.values())
 
 
-def _has_only_own_code(cls: Any) -> bool:
+def has_only_own_code(cls: Any) -> bool:
     """Returns whether a node runs only code of ComfyUI or of this pack, so that its inputs decide its outputs."""
     return reviews.is_known_node("", getattr(cls, tracking.USERS_CLASS, cls))
 
 
 def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:
     """ComfyUI's own sampler passes its model to a pack's sampling function, guider or patch."""
-    return not _has_only_own_code(cls) or any(each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced))
+    return not has_only_own_code(cls) or any(each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced))
 
 
 def _find_patcher(value: Any) -> Any:

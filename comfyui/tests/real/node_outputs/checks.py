@@ -48,11 +48,20 @@ def controlled(g):
 
 
 def inpainted(g):
-    """Its conditionings hold a ControlNet, so ComfyUI repeats the node that also encodes the latent."""
+    """Its conditionings hold a ControlNet and reach a pack's node, so ComfyUI repeats the node that also encodes."""
     controlled(g)
     mask = g.add("SolidMask", width=workflows.SIDE, height=workflows.SIDE)
     node = g.add("InpaintModelConditioning", **g.texts, vae=g.vae, pixels=g.make_image(), mask=mask)[0]
-    return g.render(positive=[node, 0], negative=[node, 1], latent=[node, 2], denoise=0.8)
+    g.texts = {"positive": [node, 0], "negative": [node, 1]}
+    return g.sample_custom(g.add("PickCFG", model=g.model, **g.texts), latent=[node, 2])
+
+
+def with_vision(g):
+    """The encoded image is an object, which only ComfyUI's own nodes pass to the sampler."""
+    vision = [g.load(loader="unCLIPCheckpointLoader", ckpt_name="unclip.safetensors").model[0], 3]
+    seen = g.add("CLIPVisionEncode", clip_vision=vision, image=g.make_image())
+    g.texts["positive"] = g.add("unCLIPConditioning", conditioning=g.texts["positive"], clip_vision_output=seen)
+    return g.patch("PassModel").sample_custom()
 
 
 def equal_texts(g):
@@ -78,7 +87,7 @@ class NodeOutputs(Case):
         def own_loader(g):
             return g.load(loader="PickCheckpoint", choice=0).render()
 
-        for build in (detailed, interpolated, captioned, upscaled, chained, controlled, switched, equal_texts, own_loader):
+        for build in (detailed, interpolated, captioned, upscaled, chained, controlled, switched, equal_texts, with_vision, own_loader):
             with self.subTest(build.__name__):
                 self.assert_served(build, build)
 

@@ -54,14 +54,14 @@ class Workflow(Graph):
     def sample(self, class_type="KSampler", latent=None, **inputs):
         return self.add(class_type, latent_image=latent or self.make_latent(), **self.list_settings(**inputs))
 
-    def sample_custom(self, guider=None, sampler=None):
+    def sample_custom(self, guider=None, sampler=None, latent=None):
         return self.add(
             "SamplerCustomAdvanced",
             noise=self.add("RandomNoise", noise_seed=self.seed),
             guider=guider or self.add("CFGGuider", model=self.model, cfg=3.0, **self.texts),
             sampler=sampler or self.add("KSamplerSelect", sampler_name="euler"),
             sigmas=self.add("BasicScheduler", model=self.model, scheduler="simple", steps=2),
-            latent_image=self.make_latent(),
+            latent_image=latent or self.make_latent(),
         )
 
     def decode(self, latent):
