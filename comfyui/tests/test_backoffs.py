@@ -9,6 +9,7 @@ from test_direct_jobs import SecondGPU
 from comfyui.lookahead.core import backoffs, events
 from comfyui.lookahead.core.backoffs import Attempt, Scope
 from comfyui.lookahead.core.failures import Failure
+from comfyui.lookahead.core.job import Purpose
 
 KILLED = Failure("process", "the process with ComfyUI's code has ended there", "exit code -1")
 
@@ -60,6 +61,14 @@ class Guests(Script):
             self.step(there=True)
             self.end_job()
         self.assertEqual({job.is_guest for job in self.list_sent()}, {True})
+
+    def test_a_failed_start_beside_a_working_child_repeats_the_readiness_job_once(self):
+        self.tick()
+        self.make_ready()
+        second = self.state.pool.start(self.now, "a test needs it")
+        self.report(events.ChildExited(second.id, -11))
+        self.wait(10)
+        self.assertEqual(len(self.list_sent(Purpose.READINESS)), 2)
 
     def test_ten_gpus_take_work(self):
         self.household = make_household(*(f"pc{number}" for number in range(10)))

@@ -58,6 +58,8 @@ def note_closed_guest(state: State, event: events.GuestClosed) -> None:
 
 
 def apply_loss(state: State, loss: Loss) -> None:
+    if state.backoffs.find_cause(backoffs.CHILD) is not None:
+        state.proofs.revoke_all()
     if loss.broken_pack:
         failed = {**state.imports.failed, loss.broken_pack: loss.pack_reason}
         _set_imports(state, dataclasses.replace(state.imports, failed=failed))

@@ -142,8 +142,6 @@ def _prove(state: State, gpu: str, subject: object) -> None:
 
 def cancel_unwanted(state: State) -> None:
     """Cancels the tests that are in the way of a prompt, have lost their GPU, or take too long."""
-    if state.backoffs.find_cause(backoffs.CHILD) is not None:
-        state.proofs.revoke_all()
     for job in list(state.tests):
         find_obstacle = _find_readiness_obstacle if job.purpose is Purpose.READINESS else _find_check_obstacle
         if reason := find_obstacle(state, job):
