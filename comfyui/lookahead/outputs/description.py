@@ -23,7 +23,7 @@ from comfy_execution.graph import DynamicPrompt
 from ...host import provenance
 from ..calls import model_state, reviews
 from ..calls.description import MEMORY_MARK
-from .lineage import Lineage
+from .lineage import Lineage, Sample
 
 MAX_ITEMS = 500_000
 MAX_SCHEDULE_VALUES = 1024  # A vector of this length may be a schedule, which a GPU rounds differently from a CPU.
@@ -122,10 +122,10 @@ class Describer:
     def _add_object(self, value: Any) -> None:
         kind = type(value)
         is_model = not issubclass(kind, model_state.LEAF_TYPES) and model_state.find_patcher(value) is not None
-        if id(value) in self._seen or id(value) in self._inherited and not is_model:
-            self._items.append((kind.__name__, self._inherited.get(id(value))))
-        elif issubclass(kind, torch.Tensor):
+        if issubclass(kind, torch.Tensor):  # Two inputs may share a tensor in the child, and have copies in ComfyUI.
             self._add_tensor(value)
+        elif id(value) in self._seen or id(value) in self._inherited and not is_model:
+            self._items.append((kind.__name__, self._inherited.get(id(value))))
         elif kind is np.ndarray and value.dtype.kind in "biuf":
             self._add_array(value)
         elif issubclass(kind, (np.ndarray, np.generic)):
@@ -154,7 +154,7 @@ class Describer:
             if self._is_exact:
                 self._lineage.numbers += numbers
             else:
-                self._lineage.samples.append(numbers)
+                self._lineage.samples.append(Sample(numbers, id(tensor) in self._inherited))
         elif self._is_exact:
             self._lineage.tensors.append(weakref.ref(tensor))
             if tensor.numel() * tensor.element_size() <= MAX_KEPT_BYTES:
@@ -162,7 +162,7 @@ class Describer:
             else:
                 self._items.append(sample(tensor))
         else:
-            self._lineage.samples.append(sample(tensor))
+            self._lineage.samples.append(Sample(sample(tensor), id(tensor) in self._inherited))
 
     def _add_model(self, model: Any) -> None:
         patcher = model_state.find_patcher(model)

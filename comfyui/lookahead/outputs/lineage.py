@@ -9,7 +9,7 @@ import hashlib
 import math
 import weakref
 from collections.abc import Iterable, Sequence
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import torch
 
@@ -35,6 +35,11 @@ class Part(TypedDict):
 Key = list[Part]  # Each part follows those of its sources.
 
 
+class Sample(NamedTuple):
+    values: list[float]
+    is_inherited: bool  # An earlier node has made its tensor, perhaps on the GPU.
+
+
 class Lineage:
     """The description of one run of a node. Large tensors are hashed only when a key needs them."""
 
@@ -46,7 +51,7 @@ class Lineage:
         self.tensors: list[weakref.ref[torch.Tensor]] = []  # They must be equal too.
         self.kept: list[torch.Tensor] = []  # It keeps the small ones of those until they are hashed.
         self.numbers: list[float] = []
-        self.samples: list[list[float]] = []  # Of the tensors inside new objects.
+        self.samples: list[Sample] = []  # Of the tensors inside new objects.
         self.weights: list[list[float]] = []  # Samples of new models.
         self.has_used_gpu = False  # Only a child knows this, and its limits apply.
         self.is_adopted = False  # Only the child has this object.
@@ -75,11 +80,12 @@ class Lineage:
         tensors = ["" if (tensor := reference()) is None else digest_tensor(tensor) for reference in self.tensors]
         numbers = list(self.numbers)
         limits = [MAX_ROUNDING * abs(number) for number in numbers]
-        rounding = MAX_GPU_ROUNDING if self.has_used_gpu else MAX_ROUNDING
-        for samples, limit in ((self.samples, rounding), (self.weights, MAX_WEIGHT_ROUNDING)):
-            for sample in samples:
-                numbers += sample
-                limits += [limit * max(map(abs, sample), default=0.0)] * len(sample)
+        samples = [(values, MAX_WEIGHT_ROUNDING) for values in self.weights]
+        for values, is_inherited in self.samples:
+            samples.append((values, MAX_GPU_ROUNDING if self.has_used_gpu or is_inherited else MAX_ROUNDING))
+        for values, limit in samples:
+            numbers += values
+            limits += [limit * max(map(abs, values), default=0.0)] * len(values)
         digest = hashlib.sha256(ascii(described).encode()).hexdigest()
         return {"name": self.name, "digest": digest, "tensors": tensors, "numbers": numbers, "limits": limits}
 
