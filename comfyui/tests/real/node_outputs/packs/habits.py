@@ -255,6 +255,22 @@ def ScaleWeights(model: MODEL, seed: INT):
     return (model,)
 
 
+# The following nodes wait instead of computing, for speed.py.
+
+
+@node(MODEL)
+def SlowSteps(model: MODEL, seconds: FLOAT):
+    patched = model.clone()
+    patched.set_model_sampler_post_cfg_function(lambda arguments: time.sleep(seconds) or arguments["denoised"])
+    return (patched,)
+
+
+@node(IMAGE)
+def MakeFrames(model: OWN_MODEL, image: IMAGE, frames: INT, side: INT, seconds: FLOAT):
+    time.sleep(seconds)
+    return (torch.full((frames, side, side, 3), Restore(model, image[:1, :8, :8])[0].mean()),)
+
+
 # The following nodes sample.
 
 
