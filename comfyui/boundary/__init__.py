@@ -10,7 +10,7 @@ import logging
 from ..errors import NeedsLocalModel
 from ..sentences import capitalise
 from . import inspection
-from .entry import Feature, Use
+from .entry import Entry, Feature, Use
 from .table import ENTRIES
 
 __all__ = ["Feature", "is_on", "list_sentences", "may_be_missing", "notices", "require"]
@@ -25,9 +25,8 @@ def check() -> None:
     causes: dict[Feature, list[str]] = {}
     for entry in ENTRIES:
         if mismatch := inspection.find_mismatch(entry):
-            causes.setdefault(entry.feature, []).append(f"{mismatch} in {' '.join(inspection.find_library(entry))}")
-    if Feature.MODELS in causes:  # A child samples with the cluster's models.
-        causes.setdefault(Feature.LOOKAHEAD, []).extend(causes[Feature.MODELS])
+            for feature in _list_dependents(entry):
+                causes.setdefault(feature, []).append(f"{mismatch} in {' '.join(inspection.find_library(entry))}")
     for feature, texts in causes.items():
         effect = "may fail" if feature is Feature.SINGLE_NODES else "is turned off"
         notices[feature] = (
@@ -35,6 +34,13 @@ def check() -> None:
             "update distorch and its node pack, or use a tested version of ComfyUI"
         )
         log.warning("distorch: %s", notices[feature])
+
+
+def _list_dependents(entry: Entry) -> list[Feature]:
+    """Direct jobs use the names of the cluster's models too, except the private methods that those override."""
+    is_private_override = entry.use is Use.OVERRIDDEN and entry.name.rpartition(".")[2].startswith("_")
+    is_shared = entry.feature is Feature.MODELS and not is_private_override
+    return [entry.feature, Feature.LOOKAHEAD] if is_shared else [entry.feature]
 
 
 def list_sentences() -> list[str]:

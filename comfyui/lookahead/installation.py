@@ -26,7 +26,6 @@ log = logging.getLogger("distorch")
 OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache is too old; update ComfyUI"
 UNKNOWN_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's executor is unknown; update the node pack"
 NO_CACHE = "ComfyUI runs with --cache-none, so it would load each model for each prompt. Start it without that flag."
-NEEDED_FEATURES = (boundary.Feature.LOOKAHEAD, boundary.Feature.MODELS, boundary.Feature.RECORDING)
 
 
 class Installation:
@@ -84,9 +83,8 @@ class Installation:
 
     def _find_obstacle(self) -> str:
         """Returns a sentence about why this ComfyUI cannot use other GPUs at all, or ""."""
-        for feature in NEEDED_FEATURES:
-            if notice := boundary.notices.get(feature):
-                return f"{capitalise(notice)}."
+        if notice := boundary.notices.get(boundary.Feature.LOOKAHEAD):
+            return f"{capitalise(notice)}."
         if self.hooks is None:
             return f"{self.note}." if self.note else "This process has no queue."
         from .driver import settings

@@ -77,6 +77,7 @@ class Host(NamedTuple):
     # Takes a kind of folder and a name. Returns the PCs that have the file if this ComfyUI lacks it, or ().
     find_holders: Callable[[str, str], tuple[str, ...]] = lambda folder, name: ()
     can_adopt_outputs: bool = True  # It has the names that the keys of nodes need.
+    can_replace_loaders: bool = True  # It has the names that the cluster's models need.
 
 
 PLAIN_HOST = Host()
@@ -155,6 +156,8 @@ def _make_move(prompt: Prompt, node: str, entry: dict[str, Any], host: Host) -> 
         return dataclasses.replace(kept, obstacle=obstacle, needs_local_file=True)
     if foreign_code:
         return dataclasses.replace(kept, obstacle=foreign_code)
+    if not host.can_replace_loaders:
+        return dataclasses.replace(kept, obstacle="cannot be replaced for an agent in this ComfyUI; update distorch")
     others = {name: value for name, value in values.items() if name not in (*entry["files"], "type")}
     try:
         translation = settings.translate(WEIGHT_KINDS.get(entry["to"], ()), others, host.flags)

@@ -7,7 +7,9 @@ import unittest
 from unittest import mock
 
 import nodes
+import prompts
 
+from comfyui import boundary
 from comfyui.lookahead.core import reasons
 from comfyui.lookahead.core.options import Imports, Permissions
 from comfyui.lookahead.driver import catalog
@@ -44,6 +46,24 @@ class Classes(unittest.TestCase):
         for listed in ((), ("my-pack", "forbidden", "paid")):
             refused = {name for name in CLASSES if make_catalog(listed).classify(name).obstacle}
             self.assertEqual(refused, {"SamplerARVideo", "Paid", "Forbidden"})
+
+    def test_the_user_can_exclude_a_class_or_a_pack(self):
+        for line in ("!styler", "!my-pack"):
+            known = make_catalog([line, "!"])
+            obstacles = [known.classify(name).obstacle for name in ("Styler", "Writer", "KSampler")]
+            self.assertEqual(obstacles, ["is excluded in distorch-lookahead.txt", "", ""])
+
+    def test_missing_names_limit_the_kinds_of_job(self):
+        def plan_without(feature):
+            with mock.patch.dict(boundary.notices, {feature: "it is off"}):
+                with mock.patch.object(prompts.CATALOG, "describe_host", catalog.Catalog.describe_host):
+                    return prompts.plan_of(prompts.unchanged())
+
+        for feature in (boundary.Feature.MODELS, boundary.Feature.RECORDING):
+            plan = plan_without(feature)
+            self.assertIn("cannot be replaced for an agent", plan.agent_obstacle)
+            self.assertEqual((bool(plan.targets), plan.direct_obstacle, plan.guest_obstacle), (True, "", ""))
+        self.assertIsNone(plan_without(boundary.Feature.WHOLE_CALLS).output_plan)
 
     def test_only_known_and_listed_nodes_run_early_in_comfyui(self):
         def list_pure(**options):

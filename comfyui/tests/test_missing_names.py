@@ -39,9 +39,10 @@ class MissingNames(unittest.TestCase):
             with self.subTest(entry.name):
                 self.assertIn(f"because {entry.name} is missing in ", self.notices[entry.name][entry.feature.name])
 
-    def test_the_switch_is_off_without_the_clusters_models(self):
-        notices = self.notices["comfy.model_patcher.ModelPatcher._load_list"]
-        self.assertRegex(notices["LOOKAHEAD"], "Use my other GPUs, is turned off, because .*_load_list is missing")
+    def test_a_private_name_of_the_clusters_models_leaves_the_switch_on(self):
+        self.assertEqual(set(self.notices["comfy.model_patcher.ModelPatcher._load_list"]), {"MODELS"})
+        notices = self.notices["comfy.model_patcher.ModelPatcher.clone"]
+        self.assertRegex(notices["LOOKAHEAD"], "Use my other GPUs, is turned off, because .*clone is missing")
 
     def test_comfyui_makes_the_image(self):
         self.assertEqual({name for start in self.starts for name in start["names"]}, NAMES)

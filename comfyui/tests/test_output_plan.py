@@ -241,6 +241,9 @@ class Need(unittest.TestCase):
             found = plan_all(**changes)
             self.assertEqual((found.needs_outputs, set(found.output_plan.targets)), (False, PLAIN_TARGETS), changes)
 
+    def test_wrappers_loader_is_never_adopted(self):
+        self.assertEqual(plan_outputs(**with_wrapper()).adoptable & {"model", "sampler"}, {"sampler"})
+
     def test_possibly_hidden_model_gives_up_no_whole_call(self):
         encoding = starting_with("CLIPVisionEncode", clip_vision=["vision", 0], image=["crop", 0])
         encoding.update(vision=node("CLIPVisionLoader"), crop=node("Filter", image=IMAGE))

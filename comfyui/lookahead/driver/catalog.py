@@ -109,8 +109,13 @@ class Catalog:
     def describe_host() -> Host:
         """Is never cached, because a pack may wrap a loader when one of its nodes first runs."""
         find_wrapper = functools.partial(loader_host.find_wrapper, name_pack=lambda file: name_pack(find_pack(file)))
-        has_keys = boundary.is_on(boundary.Feature.WHOLE_CALLS)
-        return Host(loader_host.read_flags(), find_wrapper, endpoint_state.remote_files.watch_holders, has_keys)
+        return Host(
+            flags=loader_host.read_flags(),
+            find_wrapper=find_wrapper,
+            find_holders=endpoint_state.remote_files.watch_holders,
+            can_adopt_outputs=boundary.is_on(boundary.Feature.WHOLE_CALLS),
+            can_replace_loaders=boundary.is_on(boundary.Feature.MODELS) and boundary.is_on(boundary.Feature.RECORDING),
+        )
 
     def list_trusted_packs(self) -> set[str]:
         """Returns the lower-case names of the packs that a child imports even if its confinement has gaps."""
