@@ -107,25 +107,32 @@ func TestDefaultResourcesYield(t *testing.T) {
 func TestInvalidPodsAreRefused(t *testing.T) {
 	c := load(t)
 	for keys, want := range map[string]string{
-		"resources: {requests: {cpu: 3}, limits: {cpu: 2500m}}":         ".resources.requests.cpu: 3 is more than the limit, 2500m",
-		"resources: {requests: {a.b/c: 1}, limits: {a.b/c: 2}}":         "the request for a.b/c, 1, must equal its limit, 2",
-		"resources: {limits: {a.b/c: 0.5}}":                             "/resources/limits/a.b~1c",
-		"resources: {requests: {memory: 8GB}}":                          "/resources/requests/memory",
-		"resources: {requests: {gpu: 1}}":                               "'gpu'",
-		"resources: {claims: [{name: nic}]}":                            "the pod has no resource claim nic",
-		"podLabels: {app.kubernetes.io/name: mine}":                     ".podLabels: the chart selects its pods by the label app.kubernetes.io/name",
-		"podLabels: {owner: two words}":                                 "/podLabels/owner",
-		"nodeSelector: {'two words': a}":                                "'two words'",
-		"priorityClassName: High":                                       "/priorityClassName",
-		"tolerations: [{key: a, operator: Exists, value: b}]":           "/tolerations/0/value",
-		"tolerations: [{effect: NoSchedule}]":                           "missing property 'key'",
-		"env: {A: {valueFrom: {secretKeyRef: {name: a}}}}":              "missing property 'key'",
-		"envFrom: [{secret: a}]":                                        "'secret' not allowed",
-		"extraVolumes: [{name: tmp, emptyDir: {}}]":                     `.extraVolumes: the pod already has a volume "tmp"`,
-		"extraVolumeMounts: [{name: cache, mountPath: /cache}]":         `mounts the unknown volume "cache"`,
-		"extraVolumeMounts: [{name: tmp, mountPath: /tmp}]":             "has two mounts at /tmp",
-		"extraContainers: [{name: a, image: x}, {name: a, image: x}]":   `the pod already has a container "a"`,
-		"affinity: {nodeAffinity: {requiredDuringScheduling: {a: b}}} ": "'requiredDuringScheduling' not allowed",
+		"resources: {requests: {cpu: 3}, limits: {cpu: 2500m}}":                                     ".resources.requests.cpu: 3 is more than the limit, 2500m",
+		"resources: {requests: {a.b/c: 1}, limits: {a.b/c: 2}}":                                     "the request for a.b/c, 1, must equal its limit, 2",
+		"resources: {limits: {a.b/c: 0.5}}":                                                         "/resources/limits/a.b~1c",
+		"resources: {requests: {memory: 8GB}}":                                                      "/resources/requests/memory",
+		"resources: {requests: {gpu: 1}}":                                                           "'gpu'",
+		"resources: {claims: [{name: nic}]}":                                                        "the pod has no resource claim nic",
+		"podLabels: {app.kubernetes.io/name: mine}":                                                 ".podLabels: the chart selects its pods by the label app.kubernetes.io/name",
+		"podLabels: {owner: two words}":                                                             "/podLabels/owner",
+		"nodeSelector: {'two words': a}":                                                            "'two words'",
+		"securityContext: {privileged: true}":                                                       "add allowPrivilegeEscalation: true",
+		"securityContext: {capabilities: {add: [CAP_SYS_ADMIN]}}":                                   "add allowPrivilegeEscalation: true",
+		"securityContext: {runAsUser: 0}":                                                           "add runAsNonRoot: false",
+		"podSecurityContext: {runAsUser: 0}":                                                        "add runAsNonRoot: false",
+		"initContainers: [{name: chown, image: x, securityContext: {runAsUser: 0}}]":                "container chown has runAsUser: 0",
+		"extraContainers: [{name: a, image: x, resources: {requests: {cpu: 2}, limits: {cpu: 1}}}]": ".extraContainers[0].resources.requests.cpu: 2 is more than the limit, 1",
+		"extraContainers: [{name: a, image: x, resources: {limits: {memory: 1GB}}}]":                "/extraContainers/0/resources/limits/memory",
+		"priorityClassName: High":                                                                   "/priorityClassName",
+		"tolerations: [{key: a, operator: Exists, value: b}]":                                       "/tolerations/0/value",
+		"tolerations: [{effect: NoSchedule}]":                                                       "missing property 'key'",
+		"env: {A: {valueFrom: {secretKeyRef: {name: a}}}}":                                          "missing property 'key'",
+		"envFrom: [{secret: a}]":                                                                    "'secret' not allowed",
+		"extraVolumes: [{name: tmp, emptyDir: {}}]":                                                 `.extraVolumes: the pod already has a volume "tmp"`,
+		"extraVolumeMounts: [{name: cache, mountPath: /cache}]":                                     `mounts the unknown volume "cache"`,
+		"extraVolumeMounts: [{name: tmp, mountPath: /tmp}]":                                         "has two mounts at /tmp",
+		"extraContainers: [{name: a, image: x}, {name: a, image: x}]":                               `the pod already has a container "a"`,
+		"affinity: {nodeAffinity: {requiredDuringScheduling: {a: b}}} ":                             "'requiredDuringScheduling' not allowed",
 	} {
 		for _, form := range workloads {
 			values := fmt.Sprintf(form, keys)
@@ -133,6 +140,69 @@ func TestInvalidPodsAreRefused(t *testing.T) {
 				t.Errorf("%s: want %q, got %v", values, want, err)
 			}
 		}
+	}
+}
+
+func TestRootIsPossible(t *testing.T) {
+	for name := range workloads {
+		renderWorkload(t, name, "podSecurityContext: {runAsUser: 0, runAsNonRoot: false}, securityContext: {privileged: true, allowPrivilegeEscalation: true}")
+		renderWorkload(t, name, "initContainers: [{name: chown, image: x, securityContext: {runAsUser: 0, runAsNonRoot: false, privileged: true}}]")
+	}
+}
+
+func TestMissingUnitsAreNamed(t *testing.T) {
+	c := load(t)
+	cases := map[string]string{
+		"agents: {a: {memory: 512}}":                         "a size with a unit, such as 16Gi",
+		"agents: {a: {memory: '512'}}":                       "a size with a unit, such as 16Gi",
+		"coordinator: {storage: {size: 40}}":                 "a size with a unit, such as 16Gi",
+		"backup: {size: 1.5}":                                "a size with a unit, such as 16Gi",
+		"comfyui: {storage: {input: {size: 10}}}":            "a size with a unit, such as 16Gi",
+		"etcd: {quota: 512}":                                 "a size with a unit, such as 512MiB",
+		"comfyui: {pictures: 4}":                             "a size with a unit, such as 4GB",
+		"comfyui: {maxUploadSize: 100}":                      "a size with a unit, such as 100MiB",
+		"deployments: {a: {model: a, reserve: 2}}":           "a size with a unit, such as 2GB",
+		"comfyui: {workers: {idle: 600}}":                    "a duration with a unit, such as 10m",
+		"monitoring: {podMonitor: {interval: 15}}":           "a duration with a unit, such as 15s",
+		"tls: {certManager: {duration: 87600}}":              "a duration in hours, such as 87600h",
+		"coordinator: {resources: {limits: {memory: 512}}}":  "coordinator.resources.limits.memory: Kubernetes reads 512 as 512 bytes; write a unit, such as 512Mi or 512Gi",
+		"coordinator: {resources: {limits: {memory: 512m}}}": "reads 512m as 0.512 bytes; write a unit, such as 512Mi",
+	}
+	for _, form := range workloads {
+		for keys, want := range map[string]string{
+			"shmSize: 64": "a size with a unit",
+			"resources: {limits: {ephemeral-storage: '20'}}":                            ".resources.limits.ephemeral-storage: Kubernetes reads 20 as",
+			"resources: {requests: {hugepages-2Mi: 64}}":                                ".resources.requests.hugepages-2Mi: Kubernetes reads 64 as",
+			"extraContainers: [{name: a, image: x, resources: {limits: {memory: 64}}}]": ".extraContainers[0].resources.limits.memory: Kubernetes reads 64 as",
+			"initContainers: [{name: a, image: x, resources: {limits: {memory: 64}}}]":  ".initContainers[0].resources.limits.memory: Kubernetes reads 64 as",
+			"extraVolumes: [{name: a, emptyDir: {sizeLimit: 5}}]":                       ".extraVolumes[0].emptyDir.sizeLimit: Kubernetes reads 5 as",
+		} {
+			cases[fmt.Sprintf(form, keys)] = want
+		}
+	}
+	for values, want := range cases {
+		if _, err := cluster.Render(c, parse(t, values)); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: want %q, got %v", values, want, err)
+		}
+	}
+}
+
+// A pod with such a request runs, so an upgrade with the same values must not fail.
+func TestRequestWithoutAUnitCausesAWarning(t *testing.T) {
+	for name, form := range workloads {
+		for amount, wantsWarning := range map[string]bool{"512": true, "512m": true, "0": false, "512Mi": false, "536870912": false} {
+			files, err := cluster.Render(load(t), parse(t, fmt.Sprintf(form, "resources: {requests: {cpu: 2, memory: "+amount+"}}")))
+			if notes := files["distorch/templates/NOTES.txt"]; err != nil || strings.Contains(notes, "Kubernetes reads") != wantsWarning {
+				t.Errorf("%s requests %s: %v\n%s", name, amount, err, notes)
+			}
+		}
+	}
+}
+
+func TestVirtualVRAMWithoutAUnitCausesAWarning(t *testing.T) {
+	files, err := cluster.Render(load(t), parse(t, "deployments: {a: {model: a, virtual-vram: 4}, b: {model: a, virtual-vram: 4GB}, c: {model: a}}"))
+	if notes := files["distorch/templates/NOTES.txt"]; err != nil || strings.Count(notes, "WARNING") != 1 || !strings.Contains(notes, "a.virtual-vram: 4 means 4 bytes") {
+		t.Errorf("%v\n%s", err, notes)
 	}
 }
 

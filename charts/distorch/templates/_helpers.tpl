@@ -158,6 +158,17 @@ The size of a coordinator's volume claim. Kubernetes lets no StatefulSet change 
 {{- include "distorch.quantity" . | float64 | int64 }}
 {{- end }}
 
+{{/* Returns the cause and the fix if a size below 1 MB has no unit, or has m (thousandths) in place of Mi. */}}
+{{- define "distorch.missingUnit" -}}
+{{- if regexMatch "^[0-9.]+m?$" (toString .) }}
+  {{- $bytes := include "distorch.quantity" . | float64 }}
+  {{- $number := toString . | trimSuffix "m" }}
+  {{- if and (gt $bytes 0.0) (lt $bytes 1e6) }}
+    {{- printf "Kubernetes reads %v as %v bytes; write a unit, such as %sMi or %sGi" . $bytes $number $number }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Labels or annotations of the values: --set makes a boolean of true. */}}
 {{- define "distorch.strings" -}}
 {{- $strings := dict }}

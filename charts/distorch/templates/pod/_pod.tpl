@@ -28,6 +28,7 @@ adds the values that all workloads share and refuses a result that Kubernetes wo
 {{- $security := mergeOverwrite (include "distorch.podSecurityContext" .root | fromYaml) ($spec.securityContext | default dict) }}
 {{- $_ := set $spec "securityContext" (mergeOverwrite $security ($v.podSecurityContext | default dict)) }}
 {{- $_ := set $main "securityContext" (mergeOverwrite $main.securityContext ($v.securityContext | default dict)) }}
+{{- include "distorch.pod.checkSecurity" $with }}
 {{- range $name := list "startupProbe" "readinessProbe" "livenessProbe" }}
   {{- with get $v $name }}
     {{- $probe := mergeOverwrite (deepCopy (get $main $name | default $main.readinessProbe)) . }}
@@ -139,6 +140,14 @@ Server-side apply refuses a name that appears twice.
 {{- $spec := .spec }}
 {{- $volumes := .values.extraVolumes | default list }}
 {{- $mounts := .values.extraVolumeMounts | default list }}
+{{- range $i, $volume := $volumes }}
+  {{- with include "distorch.missingUnit" ($volume.emptyDir).sizeLimit }}{{ fail (printf "%s.extraVolumes[%d].emptyDir.sizeLimit: %s" $.at $i .) }}{{ end }}
+{{- end }}
+{{- range $key, $containers := pick .values "initContainers" "extraContainers" }}
+  {{- range $i, $container := $containers }}
+    {{- if .resources }}{{ include "distorch.pod.resources" (dict "at" (printf "%s.%s[%d]" $.at $key $i) "spec" $spec "main" $container) }}{{ end }}
+  {{- end }}
+{{- end }}
 {{- with .values.shmSize }}
   {{- $volumes = append $volumes (dict "name" "shm" "emptyDir" (dict "medium" "Memory" "sizeLimit" .)) }}
   {{- $mounts = append $mounts (dict "name" "shm" "mountPath" "/dev/shm") }}
@@ -163,6 +172,20 @@ Server-side apply refuses a name that appears twice.
     {{- end }}
     {{- if hasKey $paths .mountPath }}{{ fail (printf "%s: container %s has two mounts at %s; choose another mountPath" $.at $container.name .mountPath) }}{{ end }}
     {{- $_ := set $paths .mountPath true }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Fails if the values contradict the chart's security defaults, so that the API server or the kubelet would refuse a container. */}}
+{{- define "distorch.pod.checkSecurity" -}}
+{{- range concat .spec.containers (.spec.initContainers | default list) }}
+  {{- $context := mergeOverwrite (deepCopy $.spec.securityContext) (.securityContext | default dict) }}
+  {{- if and $context.runAsNonRoot (eq (toString $context.runAsUser) "0") }}
+    {{- fail (printf "%s: container %s has runAsUser: 0, but its pod forbids root; add runAsNonRoot: false beside runAsUser" $.at .name) }}
+  {{- end }}
+  {{- $isPrivileged := or $context.privileged (has "CAP_SYS_ADMIN" (($context.capabilities).add | default list)) }}
+  {{- if and $isPrivileged (eq (toString $context.allowPrivilegeEscalation) "false") }}
+    {{- fail (printf "%s: container %s is privileged or has CAP_SYS_ADMIN; add allowPrivilegeEscalation: true to its securityContext" $.at .name) }}
   {{- end }}
 {{- end }}
 {{- end }}

@@ -20,7 +20,7 @@
 {{- end }}
 
 {{/*
-Makes the main container's resources valid. If a request exceeds its limit, the side that is a
+Makes the resources of the container `main` valid. If a request exceeds its limit, the side that is a
 default yields to the other. Devices and huge pages need a limit that equals the request.
 */}}
 {{- define "distorch.pod.resources" -}}
@@ -29,6 +29,10 @@ default yields to the other. Devices and huge pages need a limit that equals the
 {{- range $side := list "requests" "limits" }}
   {{- range $name, $amount := get $resources $side | default dict }}
     {{- if kindIs "invalid" $amount }}{{ $_ := unset (get $resources $side) $name }}{{ end }}
+    {{- /* A pod runs with a request of a few bytes, so NOTES.txt only warns of it. That of huge pages is also their limit. */}}
+    {{- if or (hasPrefix "hugepages-" $name) (and (eq $side "limits") (has $name (list "memory" "ephemeral-storage"))) }}
+      {{- with include "distorch.missingUnit" $amount }}{{ fail (printf "%s.resources.%s.%s: %s" $.at $side $name .) }}{{ end }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- $requests := $resources.requests | default dict }}
