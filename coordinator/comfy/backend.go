@@ -181,6 +181,8 @@ var (
 	ErrBusy = errors.New("all workers that can run the prompt are busy")
 	// ErrNoneFree is an ErrBusy that holds for any other prompt as well.
 	ErrNoneFree = fmt.Errorf("no worker is free: %w", ErrBusy)
+	// ErrPassedOn is an ErrBusy that holds only for this prompt: it has failed on the worker, and waits for another one.
+	ErrPassedOn = fmt.Errorf("the prompt has failed on this worker: %w", ErrBusy)
 	// ErrInterrupted is Run's when the worker stopped as asked.
 	ErrInterrupted = errors.New("interrupted")
 	// ErrWorkerLost is Run's when the worker went before it was done.

@@ -199,7 +199,7 @@ func (d *dispatcher) resolveDemand(ctx context.Context, e *entry) {
 
 // setCandidates caches the candidates of a waiting prompt's demand, or why it has none. d.mu is held.
 func (d *dispatcher) setCandidates(e *entry, candidates []Candidate, err error) {
-	state := d.queue.demands[e.demand]
+	state := d.queue.demands[e.plan.Demand]
 	state.isResolved, state.candidates, state.problem = true, candidates, ""
 	if err != nil {
 		state.problem = err.Error()
@@ -208,7 +208,7 @@ func (d *dispatcher) setCandidates(e *entry, candidates []Candidate, err error) 
 			d.notify("prompt %s waits: %v", e.id, err)
 		}
 	}
-	d.queue.applyCandidates(e.demand)
+	d.queue.applyCandidates(e.plan.Demand)
 	d.queue.suggestTimes(e)
 }
 
@@ -229,7 +229,7 @@ func (d *dispatcher) startOn(ctx context.Context, start schedule.Start, isBehind
 		d.noteRefusal(e, start.Worker, err)
 		return err
 	}
-	d.queue.order.Start(&e.plan)
+	d.queue.order.Start(e.plan)
 	e.lease = lease
 	d.queue.startTiming(e, start.Shared, !isBehindForeign && !isCut(lease))
 	d.step(promptcore.Reserved, e)
@@ -255,18 +255,18 @@ func isCut(l Lease) bool {
 
 // noteRefusal keeps a demand from a worker until the workers change. d.mu is held.
 func (d *dispatcher) noteRefusal(e *entry, worker string, err error) {
-	if errors.Is(err, ErrNoneFree) {
+	if errors.Is(err, ErrNoneFree) || errors.Is(err, ErrPassedOn) && d.queue.separateDemand(e) {
 		return
 	}
-	state := d.queue.demands[e.demand]
+	state := d.queue.demands[e.plan.Demand]
 	if len(state.refused) == 0 {
-		d.refused = append(d.refused, e.demand)
+		d.refused = append(d.refused, e.plan.Demand)
 	}
 	state.refused = append(state.refused, worker)
 	if !errors.Is(err, ErrBusy) {
 		d.setCandidates(e, state.candidates, err)
 	}
-	d.queue.applyCandidates(e.demand)
+	d.queue.applyCandidates(e.plan.Demand)
 }
 
 func (d *dispatcher) forgetRefusals() {

@@ -62,8 +62,8 @@ func (m *monitor) describeWait(p *queueview.Prompt, e *entry, f *forecast) {
 	case f.waiting[i].Reason != schedule.ReasonNoWorker:
 		estimate := f.waiting[i]
 		p.Worker, p.Expected, p.Reason, p.Why = estimate.Worker, expectedOf(estimate), string(estimate.Reason), estimate.Explain()
-	case m.problemOf(e.demand, f) != "":
-		p.Reason, p.Why = queueview.ReasonNoWorker, asSentence(m.problemOf(e.demand, f))
+	case m.problemOf(e.plan.Demand, f) != "":
+		p.Reason, p.Why = queueview.ReasonNoWorker, asSentence(m.problemOf(e.plan.Demand, f))
 	case f.stall != nil:
 		p.Reason, p.Why = f.stall.code, f.stall.why()
 	default:

@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -15,12 +16,16 @@ const (
 	maxIdleDemands = 1024
 	// maxArrivals limits pendingSet.arrivals.
 	maxArrivals = 100
+	// maxPassedOn limits the waiting prompts that have a demand of their own. A worker that fails every prompt then
+	// waits for the other workers, instead of trying the whole queue.
+	maxPassedOn = 4
 )
 
 // scheduling is the scheduler's part of an entry. driver.mu guards it.
 type scheduling struct {
-	plan   schedule.Prompt // set when the entry first waits, and not modified afterwards
-	active *activeRun      // nil unless it runs
+	// plan is nil until the entry first waits. It is replaced instead of modified, because forecasts read it without the lock.
+	plan   *schedule.Prompt
+	active *activeRun // nil unless it runs
 	// workerTime is the duration of its finished attempts in this process.
 	workerTime time.Duration
 }
@@ -29,6 +34,9 @@ func entryOf(p *schedule.Prompt) *entry {
 	e, _ := p.Entry.(*entry)
 	return e
 }
+
+// hasOwnDemand reports whether separateDemand has separated a waiting entry from the prompts that are like it.
+func (e *entry) hasOwnDemand() bool { return e.plan.Demand != e.demand }
 
 // demandState caches which workers can run the prompts of one demand.
 type demandState struct {
@@ -50,6 +58,7 @@ type pendingSet struct {
 	times *schedule.Times
 
 	pending         int
+	passedOn        int // waiting entries with hasOwnDemand
 	pendingByClient map[string]int
 	demands         map[string]*demandState
 	held            map[string]bool // paused batches
@@ -70,22 +79,25 @@ func newPendingSet(cfg Config, times *schedule.Times) pendingSet {
 
 // push makes an entry wait.
 func (q *pendingSet) push(e *entry) {
-	if e.plan.Entry == nil {
-		e.plan = schedule.Prompt{Client: e.owner, Demand: e.demand, Batch: e.batch, Number: e.order, Sequence: e.seq, Work: e.work, Entry: e}
+	if e.plan == nil {
+		e.plan = &schedule.Prompt{Client: e.owner, Demand: e.demand, Batch: e.batch, Number: e.order, Sequence: e.seq, Work: e.work, Entry: e}
 		if e.batch == "" && len(q.arrivals) < maxArrivals {
 			q.arrivals = append(q.arrivals, e)
 		}
 	}
-	q.order.Add(&e.plan)
+	q.order.Add(e.plan)
 	q.pending++
+	if e.hasOwnDemand() {
+		q.passedOn++
+	}
 	q.pendingByClient[e.owner]++
-	d := q.demands[e.demand]
+	d := q.demands[e.plan.Demand]
 	if d == nil {
 		d = &demandState{}
-		q.demands[e.demand] = d
+		q.demands[e.plan.Demand] = d
 	}
 	if d.pending++; d.pending == 1 && d.isResolved {
-		q.applyCandidates(e.demand)
+		q.applyCandidates(e.plan.Demand)
 	}
 	if e.work != d.suggested {
 		q.suggestTimes(e)
@@ -94,7 +106,7 @@ func (q *pendingSet) push(e *entry) {
 
 // suggestTimes gives the learned times their first estimates for a waiting prompt.
 func (q *pendingSet) suggestTimes(e *entry) {
-	d := q.demands[e.demand]
+	d := q.demands[e.plan.Demand]
 	d.suggested = e.work
 	for _, c := range d.candidates {
 		q.times.SuggestStep(c.Worker, e.work, time.Duration(c.StepSeconds*float64(time.Second)))
@@ -104,16 +116,33 @@ func (q *pendingSet) suggestTimes(e *entry) {
 
 // unqueue removes a waiting entry.
 func (q *pendingSet) unqueue(e *entry) {
-	q.order.Remove(&e.plan)
+	q.order.Remove(e.plan)
 	delete(q.unreadable, e)
 	q.pending--
+	if e.hasOwnDemand() {
+		q.passedOn--
+	}
 	if q.pendingByClient[e.owner]--; q.pendingByClient[e.owner] == 0 {
 		delete(q.pendingByClient, e.owner)
 	}
-	d := q.demands[e.demand]
-	if d.pending--; d.pending == 0 && (len(q.demands) > maxIdleDemands || len(d.candidates) == 0) {
-		delete(q.demands, e.demand)
+	d := q.demands[e.plan.Demand]
+	if d.pending--; d.pending == 0 && (len(q.demands) > maxIdleDemands || len(d.candidates) == 0 || e.hasOwnDemand()) {
+		delete(q.demands, e.plan.Demand)
 	}
+}
+
+// separateDemand gives a waiting entry a demand of its own, so that a worker's refusal of it does not apply to similar
+// prompts. The entry keeps its position. It returns false if the entry already has one, or at maxPassedOn.
+func (q *pendingSet) separateDemand(e *entry) bool {
+	if e.hasOwnDemand() || q.passedOn >= maxPassedOn {
+		return false
+	}
+	q.unqueue(e)
+	plan := *e.plan
+	plan.Demand = fmt.Sprintf("%s/%d", e.demand, e.seq)
+	e.plan = &plan
+	q.push(e)
+	return true
 }
 
 // hold pauses or resumes the waiting prompts of a batch, including those that are queued later.

@@ -107,10 +107,10 @@ func (q *queue) apply(e *entry, action promptcore.Action) {
 	case promptcore.Dequeue:
 		q.unqueue(e)
 	case promptcore.Hide:
-		q.order.Remove(&e.plan)
+		q.order.Remove(e.plan)
 	case promptcore.Unhide:
 		delete(q.unreadable, e)
-		q.order.Add(&e.plan)
+		q.order.Add(e.plan)
 	case promptcore.Run:
 		e.worker = e.lease.Worker()
 		q.running = append(q.running, e)

@@ -12,7 +12,7 @@ type Scheduler interface {
 	// Candidates returns the live workers that can run p, busy or not. The error says why there is none.
 	Candidates(p *Prompt) ([]Candidate, error)
 	// ReserveOn reserves the named worker for p. It returns ErrBusy if the worker is not free, or
-	// can no longer run p.
+	// can no longer run p, and ErrPassedOn if it would still take similar prompts.
 	ReserveOn(p *Prompt, worker string) (Lease, error)
 }
 

@@ -5,6 +5,7 @@ package comfy
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -31,6 +32,7 @@ type timedWorker struct {
 	failure   error
 	isCached  bool // the sampler's result is cached
 	refuses   bool
+	passedOn  []string // ids of the prompts that failed with ErrWorkerFault
 }
 
 // timedFarm is a Scheduler over timedWorkers, and a server for it. It runs in a synctest bubble.
@@ -104,6 +106,12 @@ func (f *timedFarm) ReserveOn(p *Prompt, name string) (Lease, error) {
 	w := f.workers[slices.IndexFunc(f.workers, func(w *timedWorker) bool { return w.Name == name })]
 	if w.Leased || w.refuses {
 		return nil, ErrBusy
+	}
+	if slices.Contains(w.passedOn, p.ID) {
+		return nil, ErrPassedOn
+	}
+	if errors.Is(w.failure, ErrWorkerFault) {
+		w.passedOn = append(w.passedOn, p.ID)
 	}
 	l := &timedLease{farm: f, worker: w, state: *w, id: p.ID}
 	w.Leased, w.isLoaded, f.order = true, true, append(f.order, p.ID+"@"+name)
@@ -376,5 +384,40 @@ func TestARefusalOrALostWorkerHoldsNoPromptForGood(t *testing.T) {
 		f.change(func() { w.Live = true })
 		synctest.Wait()
 		f.wantOrder("a1@fast")
+	})
+}
+
+// passOnToSlow returns a farm whose slow worker runs a1, and whose fast worker has failed a2 and fails all further prompts.
+func passOnToSlow(t *testing.T) *timedFarm {
+	f := newTimedFarm(t, Config{}, slowAndFast()...)
+	f.workers[1].failure = ErrWorkerFault
+	f.submit("a", 2)
+	f.pass(time.Second)
+	f.wantOrder("a1@slow a2@fast")
+	return f
+}
+
+func TestWorkerContinuesAfterPassingAPromptOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := passOnToSlow(t)
+		f.change(func() { f.workers[1].failure = nil })
+		f.submit("a", 2)
+		f.pass(200 * time.Second)
+		f.wantOrder("a1@slow a2@fast a3@fast a4@fast a2@slow")
+	})
+}
+
+func TestBrokenWorkerDoesNotTryTheWholeQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := passOnToSlow(t)
+		f.submit("a", 18)
+		f.pass(time.Minute)
+		f.locked(func() {
+			if tried := f.workers[1].passedOn; len(tried) != maxPassedOn+1 {
+				t.Errorf("the broken worker tried %v", tried)
+			}
+		})
+		f.pass(time.Hour)
+		f.wantCompleted(20)
 	})
 }

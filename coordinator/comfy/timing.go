@@ -59,7 +59,9 @@ func (q *queue) stopTiming(e *entry, succeeded bool) {
 	e.active = nil
 	e.workerTime += now.Sub(a.started)
 	q.times.Finish(a.timing, now, succeeded && a.isComplete)
-	q.order.Settle(&e.plan, a.timing, now)
+	if e.plan != nil { // an adopted prompt has never waited
+		q.order.Settle(e.plan, a.timing, now)
+	}
 	q.hasNewTimes = q.hasNewTimes || succeeded
 }
 

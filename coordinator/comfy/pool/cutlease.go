@@ -35,8 +35,11 @@ type cutLease struct {
 // comfy.ErrBusy if the prompt cannot start there now. The lock is held.
 func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) (comfy.Lease, error) {
 	d := &demand{Prompt: pr}
-	if p.awaitsPeer(w, d) || w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) {
+	if p.awaitsPeer(w, d) {
 		return nil, comfy.ErrBusy
+	}
+	if w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) {
+		return nil, comfy.ErrPassedOn
 	}
 	if len(pr.Assigned) == 0 && len(p.missing(w, d)) == 0 {
 		return p.newLease(w, pr), nil

@@ -93,7 +93,7 @@ func TestFailureOfOneWorkerGoesToAnother(t *testing.T) {
 		if h, _, err := ran(t, p, pr); !errors.Is(err, comfy.ErrWorkerFault) || h.last("execution_error") != nil {
 			t.Errorf("%s: the first worker: %v", name, err)
 		}
-		if _, err := p.ReserveOn(pr, "a"); !errors.Is(err, comfy.ErrBusy) {
+		if _, err := p.ReserveOn(pr, "a"); !errors.Is(err, comfy.ErrPassedOn) {
 			t.Fatalf("%s: it returns to the first worker: %v", name, err)
 		}
 		_, worker, err := ran(t, p, pr)
