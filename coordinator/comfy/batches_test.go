@@ -290,3 +290,17 @@ func TestBatchWithoutDefinitionEnds(t *testing.T) {
 	}
 	s.start().awaitBatch(path, "finished 0/0/3/0")
 }
+
+func TestBatchNamesWhyItWaits(t *testing.T) {
+	d := newSite(t).start()
+	d.pause(true)
+	path := d.addBatch(colourBatch("save", "1,2", ""))
+	awaitProblem := func(want string) {
+		t.Helper()
+		d.await("the problem "+want, func() bool { return strings.Contains(d.batchStatus("GET", path, "", http.StatusOK).Problem, want) })
+	}
+	awaitProblem("distorch comfy queue resume")
+	d.worker.Kill()
+	d.pause(false)
+	awaitProblem("does not answer")
+}

@@ -237,6 +237,9 @@ func (s *Server) withProgress(statuses ...batch.Status) []batch.Status {
 		st.Running = min(running[st.ID], st.Waiting)
 		st.Waiting -= st.Running
 		st.Problem = cmp.Or(st.Problem, s.batches.problemOf(st.ID))
+		if st.Problem == "" && st.State == batch.StateRunning && st.ExpectedEnd.IsZero() {
+			st.Problem = s.monitor.batchBlockage(st.ID)
+		}
 	}
 	return statuses
 }

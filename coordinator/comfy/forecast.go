@@ -36,6 +36,8 @@ type forecast struct {
 	// has no expected end, unless its batch is paused.
 	batches, clients map[string]*queueview.Expected
 	last             *queueview.Expected
+	// blocked has one prompt without an expected end for each batch that has any.
+	blocked map[string]*entry
 	// unplaced counts the prompts without a worker, by demand.
 	unplaced map[string]int
 	reasons  map[schedule.Reason]int // of the waiting prompts
@@ -87,7 +89,7 @@ func (m *monitor) forgetForecast() {
 func (m *monitor) computeForecast() *forecast {
 	f := &forecast{
 		running: map[*activeRun]*queueview.Expected{}, batches: map[string]*queueview.Expected{}, clients: map[string]*queueview.Expected{},
-		unplaced: map[string]int{}, reasons: map[schedule.Reason]int{},
+		blocked: map[string]*entry{}, unplaced: map[string]int{}, reasons: map[schedule.Reason]int{},
 	}
 	m.mu.Lock()
 	statuses := m.knownWorkers()
@@ -123,7 +125,8 @@ func (m *monitor) computeForecast() *forecast {
 		}
 		f.extendEnds(e, estimate)
 	}
-	for _, e := range endless {
+	for _, e := range slices.Backward(endless) {
+		f.blocked[e.batch] = e
 		delete(f.batches, e.batch)
 		delete(f.clients, e.owner)
 		f.last = nil

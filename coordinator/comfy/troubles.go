@@ -179,6 +179,28 @@ func (s *Server) Blockages() (sentences []string) {
 	return sentences
 }
 
+// batchBlockage returns why prompts of a batch cannot advance, or "" if they only wait for their turn. m.mu must not be held.
+func (m *monitor) batchBlockage(id string) (why string) {
+	m.view(func(f *forecast) {
+		if m.paused {
+			why = "The queue is paused. `distorch comfy queue resume` continues it."
+			return
+		}
+		e := f.blocked[id]
+		if e == nil || !e.isPending() && !e.life.State().IsRunning() {
+			return
+		}
+		switch p := m.describePrompt(e, f); {
+		case p.Reason == queueview.ReasonNoWorker:
+			why = p.Why + " The batch continues when a worker can run it; `distorch comfy list` shows the workers."
+		case p.Reason == queueview.ReasonNew, p.Reason == queueview.ReasonBusy && f.absence == "":
+		default:
+			why = p.Why
+		}
+	})
+	return why
+}
+
 // BlockedByReason returns the number of prompts that cannot advance, for each reason that the queue
 // can report as a trouble.
 func (s *Server) BlockedByReason() map[string]int {

@@ -1869,7 +1869,7 @@ components:
         cancelled: {type: integer}
         retries: {type: integer, description: how often the batch was retried}
         expected_end: {type: string, format: date-time}
-        problem: {type: string, description: why prompts cannot be added to the queue at the moment}
+        problem: {type: string, description: why prompts cannot be added to the queue or cannot advance at the moment}
     BatchList:
       type: object
       required: [batches]

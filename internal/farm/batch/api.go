@@ -69,7 +69,7 @@ type Status struct {
 	Retries int `json:"retries"`
 	// ExpectedEnd is zero while there is no forecast.
 	ExpectedEnd time.Time `json:"expected_end,omitzero"`
-	// Problem says why prompts cannot be added to the queue, or why the coordinator has paused the batch.
+	// Problem says why prompts cannot be added to the queue or cannot advance, or why the coordinator has paused the batch.
 	Problem string `json:"problem,omitempty"`
 }
 

@@ -93,7 +93,7 @@ export type Batch = {
   failed: number;
   id: string;
   name: string;
-  /** why prompts cannot be added to the queue at the moment */
+  /** why prompts cannot be added to the queue or cannot advance at the moment */
   problem?: string;
   /** how often the batch was retried */
   retries: number;
