@@ -69,6 +69,7 @@ func TestEndpointWaitsForWorkers(t *testing.T) {
 		s.await(s.output, command, "ComfyUI queue: 2 prompts cannot start: worker den does not answer.")
 	}
 	s.await(s.output, "doctor --cluster", "2 prompts cannot start")
+	s.await(s.read, "submit.log", "Worker den does not answer.")
 	addWorker("attic")
 	s.await(s.read, "submit.log", "2 files downloaded")
 	shown += s.output("comfy list -o json") + s.output("comfy queue -o json") + s.output("events --all -o json") + s.read("coordinator.log")
@@ -95,4 +96,27 @@ func TestAgentWithTakenPortDoesNotJoin(t *testing.T) {
 	if nodes := s.output("nodes"); strings.Contains(nodes, "attic") {
 		t.Errorf("the agent has joined:\n%s", nodes)
 	}
+}
+
+func TestRemovedAgentNamesTheFix(t *testing.T) {
+	s := newBatchSite(t)
+	s.startCoordinator()
+	s.await(s.read, "coordinator.log", "coordinator ready")
+	s.expect(s.start("log", "token", "create", "--out", "token.txt"), 0, "")
+	address, err := cluster.FreeAddress(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	args := []string{"agent", "--data-dir", "agent", "--name", "attic", "--listen", address, "--health-listen", ""}
+	agent := s.start("log", append(args, "--join-file", "token.txt")...)
+	s.await(s.output, "nodes", " ready ")
+	s.output("nodes remove attic")
+	const want = "distorch: the cluster refuses this node, which was removed or is missing from a restored backup; " +
+		"to add it again, run `distorch token create` on a coordinator, and start this agent with --join and the new token\n"
+	s.expect(agent, 1, want)
+	s.expect(s.start("log", args...), 1, want)
+
+	s.expect(s.start("log", "token", "create", "--out", "new.txt"), 0, "")
+	s.start("log", append(args, "--join", strings.TrimSpace(s.read("new.txt")))...)
+	s.await(s.output, "nodes", " ready ")
 }

@@ -4,6 +4,7 @@
 package daemon
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -144,7 +145,7 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 	err = agent.Run(cmd.Context())
 	if errors.Is(err, store.ErrDenied) && token != "" { // the node was removed: rejoin with the token
 		if again := assemble.JoinAgain(cmd.Context(), dir, token); again != nil {
-			err = fmt.Errorf("%w; rejoining with the token failed: %w", err, again)
+			log.Warn("cannot join again with the given token", "error", again)
 		} else {
 			err = agent.Run(cmd.Context())
 		}
@@ -155,12 +156,29 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 			err = agent.Run(cmd.Context())
 		}
 	}
-	if errors.Is(err, identity.ErrNotJoined) && token == "" {
-		if empty := emptyTokenError(cmd.Flags(), cfg.Agent.JoinFile, componentAgent); empty != nil {
-			return empty
-		}
+	return ignoreInterrupt(cmd.Context(), explainAgentExit(err, cmd.Flags(), cfg, token, log))
+}
+
+// explainAgentExit replaces an error about the node's membership by one that names the fix. It returns other errors unchanged.
+func explainAgentExit(err error, flags *pflag.FlagSet, cfg *config.Config, token string, log *slog.Logger) error {
+	switch {
+	case errors.Is(err, identity.ErrNotJoined) && token == "":
+		return cmp.Or(emptyTokenError(flags, cfg.Agent.JoinFile, componentAgent), err)
+	case errors.Is(err, store.ErrDenied) && !cfg.Kubernetes.Join:
+		log.Warn("the cluster refuses this node", "error", err)
+		return refusedNodeError{err}
 	}
-	return ignoreInterrupt(cmd.Context(), err)
+	return err
+}
+
+// refusedNodeError wraps store.ErrDenied without its text, which suggests a fault of the certificate.
+type refusedNodeError struct{ cause error }
+
+func (e refusedNodeError) Unwrap() error { return e.cause }
+
+func (refusedNodeError) Error() string {
+	return "the cluster refuses this node, which was removed or is missing from a restored backup; " +
+		"to add it again, run `distorch token create` on a coordinator, and start this agent with --join and the new token"
 }
 
 // emptyTokenError returns an error if --join or a token file was given but is empty, as with an
