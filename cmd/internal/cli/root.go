@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -114,10 +116,23 @@ func describeType(flagType string) string {
 		return "a number"
 	case "bool":
 		return "true or false"
-	case "duration":
-		return "a duration such as 250ms or 20s"
 	}
 	return ""
+}
+
+// adviseDuration returns the fix for the invalid text of a duration flag, or "" for a flag of another type.
+func adviseDuration(value pflag.Value, text string) string {
+	if value.Type() != "duration" {
+		return ""
+	}
+	withUnits, examples := "%[1]ss, %[1]sm or %[1]sh", "250ms or 20s"
+	if _, takesDays := value.(*cmdutil.Days); takesDays {
+		withUnits, examples = "%[1]sm, %[1]sh or %[1]sd", "12h or 30d"
+	}
+	if _, err := strconv.ParseFloat(text, 64); err == nil && strings.Trim(text, "0123456789.") == "" {
+		return "add a unit, such as " + fmt.Sprintf(withUnits, text)
+	}
+	return "want a duration such as " + examples
 }
 
 // flagError names the nearest flag, or what is wrong with the value of one.
@@ -128,7 +143,9 @@ func flagError(cmd *cobra.Command, err error) error {
 	if wrong, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		f := wrong.GetFlag()
 		err = fmt.Errorf("--%s %w", f.Name, errors.Unwrap(wrong))
-		if want := describeType(f.Value.Type()); want != "" {
+		if advice := adviseDuration(f.Value, wrong.GetValue()); advice != "" {
+			err = fmt.Errorf("--%s %q: %s", f.Name, wrong.GetValue(), advice)
+		} else if want := describeType(f.Value.Type()); want != "" {
 			err = fmt.Errorf("--%s %q: want %s", f.Name, wrong.GetValue(), want)
 		}
 	}

@@ -7,9 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"time"
 
@@ -83,7 +81,7 @@ distorch token create --client comfyui`,
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	ttl := defaultTokenTTL
-	cmd.Flags().Var((*days)(&ttl), "ttl", "how long the token is valid, such as 12h or 30d; with --client the default is 365d")
+	cmd.Flags().Var((*cmdutil.Days)(&ttl), "ttl", "how long the token is valid, such as 12h or 30d; with --client the default is 365d")
 	client := cmd.Flags().String("client", "", "create a connection line for the client with this `name`")
 	scopes := cmd.Flags().StringSlice("scopes", nil, "the client's `permissions`: run, deploy, lend, record, watch (default: all but watch)")
 	uses := cmd.Flags().Int("uses", 1, "`number` of machines that may join with the token, at most 1000")
@@ -169,29 +167,6 @@ func setUses(request *pb.CreateTokenRequest, uses int, given bool) error {
 	}
 	return nil
 }
-
-// days is a duration that may be written in days.
-type days time.Duration
-
-// Set parses 30d, 1.5d or any value of time.ParseDuration.
-func (d *days) Set(s string) error {
-	if number, ok := strings.CutSuffix(strings.TrimSpace(s), "d"); ok {
-		n, err := strconv.ParseFloat(number, 64)
-		if err != nil || !(math.Abs(n) < 1e5) {
-			return fmt.Errorf("%q is not a number of days", s)
-		}
-		*d = days(n * 24 * float64(time.Hour))
-		return nil
-	}
-	v, err := time.ParseDuration(s)
-	*d = days(v)
-	return err
-}
-
-func (d *days) String() string { return time.Duration(*d).String() }
-
-// Type names the value in a flag's help and errors.
-func (d *days) Type() string { return "duration" }
 
 // clientView is a client's token, without its secret.
 type clientView struct {

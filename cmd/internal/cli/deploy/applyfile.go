@@ -65,7 +65,7 @@ func readDeployments(env *cmdutil.Env, path string) ([]*pb.DeploymentSpec, error
 	var specs []*pb.DeploymentSpec
 	var wrong []error
 	for _, name := range slices.Sorted(maps.Keys(file.Deployments)) {
-		spec, err := specOf(name, file.Deployments[name])
+		spec, err := specOf(env, name, file.Deployments[name])
 		if err != nil {
 			wrong = append(wrong, fmt.Errorf("%s: deployments.%s: %w", path, name, err))
 		}
@@ -75,12 +75,13 @@ func readDeployments(env *cmdutil.Env, path string) ([]*pb.DeploymentSpec, error
 }
 
 // specOf reads one deployment as `distorch deploy` reads its flags.
-func specOf(name string, words map[string]any) (*pb.DeploymentSpec, error) {
+func specOf(env *cmdutil.Env, name string, words map[string]any) (*pb.DeploymentSpec, error) {
 	if err := identity.ValidName(name); err != nil {
 		return nil, err
 	}
 	var f deployFlags
 	scratch := &cobra.Command{}
+	scratch.SetErr(env.Stderr)
 	f.add(scratch)
 	flags := scratch.Flags()
 	for _, word := range slices.Sorted(maps.Keys(words)) {

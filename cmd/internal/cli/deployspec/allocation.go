@@ -21,6 +21,7 @@ func (f *Flags) parseVirtualVRAM() (allocation.Bytes, error) {
 	if err != nil || n <= 0 {
 		return 0, cmdutil.UsageError(fmt.Errorf("--virtual-vram %q: want an amount such as 8GB (2^30 bytes each)", f.virtualVRAM))
 	}
+	cmdutil.WarnOfBareSize(f.cmd.ErrOrStderr(), "virtual-vram", f.virtualVRAM)
 	return n, nil
 }
 

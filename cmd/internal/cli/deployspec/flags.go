@@ -67,10 +67,13 @@ type Flags struct {
 	allocation, compat, virtualVRAM, fit, reserve, storage string
 	compute, split, kv, stateBits, precision, kernels      string
 	causal                                                 bool
+
+	cmd *cobra.Command // its standard error receives warnings
 }
 
 // Add defines the flags on cmd.
 func (f *Flags) Add(cmd *cobra.Command) {
+	f.cmd = cmd
 	flags := cmd.Flags()
 	flags.StringVar(&f.Model, "model", "", "the `model`: its file name on any node (folder and extension are optional), its id (at least 6 digits), or the path of a file that a node also has")
 	flags.StringVar(&f.with, "with", "", "second `model` of a pair, such as WAN 2.2's low-noise model; \"low\" finds it by the name of --model")

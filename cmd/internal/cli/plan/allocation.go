@@ -158,15 +158,16 @@ distorch allocation generate --virtual-vram 4GB \
 		}
 		o := allocation.Options{Mode: mode, Compute: allocation.DeviceID(strings.TrimSpace(*compute))}
 		for _, amount := range []struct {
-			text  string
-			bytes *allocation.Bytes
-		}{{*virtual, &o.Virtual}, {*reserve, &o.Reserve}} {
+			flag, text string
+			bytes      *allocation.Bytes
+		}{{"virtual-vram", *virtual, &o.Virtual}, {"reserve", *reserve, &o.Reserve}} {
 			if amount.text == "" {
 				continue
 			}
 			if *amount.bytes, err = allocation.ParseBytes(amount.text); err != nil {
 				return cmdutil.UsageError(err)
 			}
+			cmdutil.WarnOfBareSize(env.Stderr, amount.flag, amount.text)
 		}
 		text, err := allocation.Generate(devices, blocks, o)
 		if err != nil {
