@@ -270,3 +270,10 @@ func TestBriefDiscoveryOnlyQueriesGPUs(t *testing.T) {
 		t.Error("no machine has nvidia-smi")
 	}
 }
+
+func TestNVMLWithoutAGPUMayHideOne(t *testing.T) {
+	nvml := func(context.Context) NVMLReport { return NVMLReport{Built: true, Driver: Driver{Version: "610.47"}} }
+	if inv := Discover(t.Context(), Options{Root: t.TempDir(), NVML: nvml}); !inv.MayHideGPUs() {
+		t.Errorf("it is taken for a machine without a GPU: %+v", inv)
+	}
+}

@@ -196,7 +196,7 @@ type Inventory struct {
 // MayHideGPUs reports whether NVIDIA's driver is installed, but neither it nor the PCI bus lists a GPU.
 // That is how a broken driver appears on Windows and in WSL, where it is the only source.
 func (inv Inventory) MayHideGPUs() bool {
-	return len(inv.Of(NVIDIA)) == 0 && (inv.NVIDIA.Fault != FaultNone || inv.NVIDIA.SMI != "")
+	return len(inv.Of(NVIDIA)) == 0 && (inv.NVIDIA.Fault != FaultNone || inv.NVIDIA.SMI != "" || inv.NVIDIA.Version != "")
 }
 
 // Node returns the state of a device file, or "" if the file was not checked.

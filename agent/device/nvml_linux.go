@@ -20,19 +20,15 @@ const nvmlBuilt = true
 // maxLinks limits the NVLinks that are queried for one GPU (NVML_NVLINK_MAX_LINKS).
 const maxLinks = nvml.NVLINK_MAX_LINKS
 
-// queryNVML queries the library in a separate goroutine, with a timeout. A driver that hangs in the
-// kernel blocks its caller for ever, and must not block the agent.
+// queryNVML queries the library with a timeout.
 func queryNVML(ctx context.Context) NVMLReport {
 	ctx, cancel := context.WithTimeout(ctx, driverTimeout)
 	defer cancel()
-	answer := make(chan NVMLReport, 1)
-	go func() { answer <- readNVML(nvml.New()) }()
-	select {
-	case r := <-answer:
-		return r
-	case <-ctx.Done():
+	r, err := callDriver(ctx, func() (NVMLReport, error) { return readNVML(nvml.New()), nil })
+	if err != nil {
 		return NVMLReport{Built: true, Driver: Driver{Fault: FaultSilent, Detail: fmt.Sprintf("NVML did not respond within %s", driverTimeout)}}
 	}
+	return r
 }
 
 // library adds a symbol check to NVML. Calling a function that the installed driver lacks

@@ -67,7 +67,7 @@ func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 	}
 	r := NVMLReport{Driver: Driver{SMI: program.name}}
 	if len(table.rows) == 0 {
-		if r.Driver.Fault, r.Driver.Detail = smiFault(table.output, table.err); ctx.Err() != nil {
+		if r.Driver.Fault, r.Driver.Detail = smiFault(table.output, table.err); ctx.Err() != nil || errors.Is(table.err, errNoAnswer) {
 			r.Driver.Fault, r.Driver.Detail = FaultSilent, fmt.Sprintf("nvidia-smi did not respond within %s", driverTimeout)
 		}
 		return r, true
@@ -94,6 +94,11 @@ func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 type smiProgram struct {
 	name string
 	run  func(ctx context.Context, name string, args ...string) ([]byte, error)
+}
+
+// call runs the program, and returns its output.
+func (p smiProgram) call(ctx context.Context, args ...string) ([]byte, error) {
+	return callDriver(ctx, func() ([]byte, error) { return p.run(ctx, p.name, args...) })
 }
 
 // gpuTable is the result of a query for the GPUs.
@@ -142,7 +147,7 @@ func (p smiProgram) listGPUs(ctx context.Context, fields []string) gpuTable {
 // the program fails, because one faulty GPU sets the exit status.
 func (p smiProgram) queryGPUs(ctx context.Context, fields []string, selection ...string) gpuTable {
 	for {
-		out, err := p.run(ctx, p.name, append([]string{"--query-gpu=" + strings.Join(fields, ","), smiFormat}, selection...)...)
+		out, err := p.call(ctx, append([]string{"--query-gpu=" + strings.Join(fields, ","), smiFormat}, selection...)...)
 		rejected := slices.Index(fields, rejectedField(string(out)))
 		if rejected < 0 {
 			return gpuTable{parseGPURows(string(out), fields), fields, string(out), err}
@@ -154,7 +159,7 @@ func (p smiProgram) queryGPUs(ctx context.Context, fields []string, selection ..
 // output returns the output of a query for details, whatever its exit status. The parsers skip the
 // messages about GPUs and options that the driver does not support.
 func (p smiProgram) output(ctx context.Context, args ...string) string {
-	out, _ := p.run(ctx, p.name, args...) //nolint:errcheck // see above
+	out, _ := p.call(ctx, args...) //nolint:errcheck // see above
 	return string(out)
 }
 
