@@ -93,9 +93,13 @@ func TestServiceGetsTheFoldersOfPyTorch(t *testing.T) {
 }
 
 func TestServiceNeedsAGPU(t *testing.T) {
-	cfg, gpus := config.Default(), []device.GPU{{}, {Integrated: true}}
-	if !expectsGPU(&cfg, gpus) || expectsGPU(&cfg, gpus[1:]) {
+	cfg, gpus := config.Default(), device.Inventory{GPUs: []device.GPU{{}, {Integrated: true}}}
+	if !expectsGPU(&cfg, gpus) || expectsGPU(&cfg, device.Inventory{GPUs: gpus.GPUs[1:]}) {
 		t.Error("only a discrete GPU must be used")
+	}
+	broken := device.Driver{Fault: device.FaultNoDriver}
+	if !expectsGPU(&cfg, device.Inventory{NVIDIA: broken, Unlisted: "on Windows"}) || expectsGPU(&cfg, device.Inventory{NVIDIA: broken}) {
+		t.Error("a broken driver must count as a GPU unless the PCI bus shows that there is none")
 	}
 	off, native := cfg, cfg
 	off.Agent.Devices, native.Agent.Engine = []config.Device{{Name: "cuda:0", Off: true}}, "native"

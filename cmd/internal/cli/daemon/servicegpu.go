@@ -26,7 +26,7 @@ const diagnosisTimeout = 2 * time.Minute
 // checkServiceGPU returns an error if this machine has a GPU and the running service can use none. It
 // asks the service's agent, because that has another account or environment than this process.
 func checkServiceGPU(ctx context.Context, cfg *config.Config) error {
-	if !expectsGPU(cfg, device.Discover(ctx, device.Options{}).GPUs) {
+	if !expectsGPU(cfg, device.Discover(ctx, device.Options{})) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, diagnosisTimeout)
@@ -51,9 +51,12 @@ func diagnoseService(ctx context.Context, dataDir string) (*pb.DiagnoseResponse,
 }
 
 // expectsGPU reports whether the machine has a discrete GPU that the settings do not turn off.
-func expectsGPU(cfg *config.Config, gpus []device.GPU) bool {
+func expectsGPU(cfg *config.Config, inventory device.Inventory) bool {
 	usable := 0
-	for _, g := range gpus {
+	if inventory.MayHideGPUs() && inventory.Unlisted != "" { // On Windows and in WSL, a broken driver hides its GPU.
+		usable++
+	}
+	for _, g := range inventory.GPUs {
 		if !g.Integrated {
 			usable++
 		}
