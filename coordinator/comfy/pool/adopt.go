@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -192,6 +193,15 @@ func (r *run) resume(ctx context.Context) error {
 	}
 	r.session = -1 // follow polls at once, as after a reconnection
 	return r.follow(ctx)
+}
+
+// wasWithdrawn reports whether the messages in a worker's history show an interrupt of an adopted prompt that no client
+// has cancelled. An earlier pool withdraws a prompt to run it elsewhere, and a crash or a restore can lose that decision.
+func (r *run) wasWithdrawn(messages []json.RawMessage) bool {
+	return r.isAdopted && !r.isInterrupted() && slices.ContainsFunc(messages, func(m json.RawMessage) bool {
+		pair, _ := asList(m)
+		return len(pair) == 2 && string(pair[0]) == `"execution_interrupted"`
+	})
 }
 
 // replayToJournal gives the journal the frames that an adopted prompt began with.

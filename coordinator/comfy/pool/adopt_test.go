@@ -142,3 +142,35 @@ func testStoppingThePoolLosesNoWorker(t *testing.T) {
 		t.Errorf("the run ended with %v", err)
 	}
 }
+
+// The removal of a worker withdraws its prompt. A backup from before that still has the prompt on that worker.
+func TestWithdrawnPromptRunsAgainAfterARestore(t *testing.T) {
+	simulate(t, testWithdrawnPromptRunsAgainAfterARestore)
+}
+
+func testWithdrawnPromptRunsAgainAfterARestore(t *testing.T) {
+	p := started(t, Config{}, scripted(t, comfyworker.Config{Node: func(ctx context.Context, _ comfyworker.Node, _ int) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}}))
+	first := &testJournal{prompt: prompted(t, "p", basic)}
+	l, err := p.Reserve(first.prompt)
+	if err != nil {
+		t.Fatal(err)
+	}
+	first.on = func(comfy.Message) { l.Interrupt() }
+	if err := l.Run(testContext(t), first); !errors.Is(err, comfy.ErrInterrupted) {
+		t.Fatal(err)
+	}
+	l.Release()
+	for isCancelled, want := range map[bool]error{false: comfy.ErrWorkerFault, true: comfy.ErrInterrupted} {
+		adopted, next := p.Adopt("a", first.state), &testJournal{prompt: first.prompt}
+		if isCancelled {
+			adopted.Interrupt()
+		}
+		if err := adopted.Run(testContext(t), next); !errors.Is(err, want) || (next.last("execution_interrupted") != nil) != isCancelled {
+			t.Errorf("cancelled by its client: %v; got %v and the frames %q", isCancelled, err, next.kinds())
+		}
+		adopted.Release()
+	}
+}

@@ -386,6 +386,9 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	status, _ := asObject(raw)
 	raw, _ = status.Get("messages")
 	messages, _ := asList(raw)
+	if r.wasWithdrawn(messages) {
+		return r.giveBack(errors.New("it was interrupted there, but no client has cancelled it"))
+	}
 	for _, m := range messages {
 		if pair, _ := asList(m); len(pair) == 2 && string(pair[0]) == `"execution_cached"` {
 			data, _ := asObject(pair[1])
