@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -36,6 +37,7 @@ type dayLoad struct {
 	t       *testing.T
 	cancel  context.CancelFunc
 	clients sync.WaitGroup
+	runs    atomic.Int64
 
 	mu       sync.Mutex
 	accepted []string // ids of prompts
@@ -111,7 +113,8 @@ func (l *dayLoad) forward(ctx context.Context, conn *grpc.ClientConn, deployment
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
 	endpoint := pb.NewEndpointClient(conn)
-	run, err := endpoint.BeginRun(ctx, &pb.BeginRunRequest{Deployment: deployment, Dims: dayDims})
+	name := fmt.Sprint("run", l.runs.Add(1)) // A run without a name fails instead of waiting for a new plan.
+	run, err := endpoint.BeginRun(ctx, &pb.BeginRunRequest{Deployment: deployment, Name: name, Dims: dayDims})
 	if err != nil {
 		return fmt.Errorf("begin a run: %w", err)
 	}
