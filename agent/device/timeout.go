@@ -28,20 +28,20 @@ func callDriver[T any](ctx context.Context, call func() (T, error)) (none T, _ e
 		return none, errNoAnswer
 	}
 	var result T
-	done := make(chan error, 1)
+	var err error
+	done := make(chan struct{})
 	go func() {
-		var err error
+		defer close(done)
 		result, err = call()
-		done <- err
 	}()
 	select {
-	case err := <-done:
+	case <-done:
 		return result, err
 	case <-ctx.Done():
 	}
 	// A program that was killed has usually printed the GPUs before the one that hangs.
 	select {
-	case err := <-done:
+	case <-done:
 		return result, err
 	case <-time.After(killTimeout):
 	}
