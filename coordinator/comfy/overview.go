@@ -91,6 +91,8 @@ func describeAbsence(workers []WorkerStatus) string {
 	var causes []string
 	for _, w := range workers {
 		switch {
+		case !w.Live && w.Problem == "":
+			causes = append(causes, "worker "+w.Name+" is connecting")
 		case !w.Live:
 			causes = append(causes, "worker "+w.Name+" does not answer")
 		case w.Closing:

@@ -290,3 +290,10 @@ func TestLeaseReportsAStallAndOverridesASuccess(t *testing.T) {
 		t.Errorf("status %s", r.status)
 	}
 }
+
+func TestNewWorkerIsNotCalledUnresponsive(t *testing.T) {
+	got := describeAbsence([]WorkerStatus{{Name: "attic", Problem: "connection refused"}, {Name: "loft"}})
+	if want := "worker attic does not answer, worker loft is connecting"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
