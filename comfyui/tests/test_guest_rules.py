@@ -230,6 +230,9 @@ class Reports(unittest.TestCase):
                 passed, failure = self.receive(*good, bad)
                 self.assertEqual((passed, failure.summary), (good, "that PC has sent a malformed message"))
 
+    def test_a_heartbeat_needs_no_job_and_is_no_progress(self):
+        self.assertEqual(self.receive(self.END, {"type": "heartbeat"}), ([self.END], guest_link.LOST))
+
     def test_only_one_jobs_results_may_arrive_during_the_next_job(self):
         part = {"type": "part", "id": 1, "name": "image", "number": 0, "is_last": True, "is_reusable": False}
         second = {**self.COMPUTED, "id": 2}

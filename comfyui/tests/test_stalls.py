@@ -3,18 +3,25 @@
 
 """No prompt waits long for a frozen process, and no child is ended for a long step."""
 
+import functools
 import types
 import unittest
 from unittest import mock
 
 from prompts import sampler
+from scripted import Script
+from test_direct_only import SECOND
+from test_output_jobs import DETAILER
 from test_routes import ATTIC, OTHER_MODEL, Routes
 
 from comfyui.lookahead.core import actions, events, pool
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.forecast import HERE
+from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.queued import RUN_ON_KEY
 from comfyui.lookahead.driver import process
+from comfyui.lookahead.executor import turn
+from comfyui.lookahead.executor.running import RunningPrompt
 
 LOCAL_SECONDS = 8
 MAX_WAIT_SECONDS = 60 + LOCAL_SECONDS  # ComfyUI then needs its own time once more.
@@ -90,10 +97,21 @@ class Guest(Stalls):
         self.post(question)
         self.post(events.JobActive(self.job.id))
         self.assertEqual(self.wait_for_decision(question), (Choice.COMPUTE, STALL))
+        self.assertEqual(self.list_actions(actions.CloseGuest), [], "the agent does not take that GPU")
+        self.assertIn("may differ", self.state.running.route.warning)
 
     def test_a_first_step_of_ten_minutes_keeps_its_prompt_and_its_guest(self):
         self.begin_cold_job()
         self.assertEqual((self.wait_for_decision(events.TurnReached(), 600)[0], self.count_stops()), (Choice.WAIT, 0))
+
+    def test_a_loading_guest_is_replaced_a_minute_after_its_last_heartbeat(self):
+        self.begin_cold_job()
+        for count in range(1, 30):
+            self.pass_time(10, guest_messages=count)
+        self.assertEqual(self.count_stops(), 0)
+        self.pass_time(60, guest_messages=count)
+        self.assertIs(self.wait_for_decision(events.TurnReached(), 0)[0], Choice.COMPUTE)
+        self.assertEqual((self.finish(), self.list_actions(actions.CloseGuest)), (HERE, [actions.CloseGuest(ATTIC)]))
 
     def test_the_first_video_on_a_faster_gpu_has_as_long_as_comfyui_is_estimated_to_need(self):
         self.configure()
@@ -131,6 +149,21 @@ class DirectChild(Stalls):
         self.assertIn("may differ", self.history["warning"])
         self.assertEqual((self.run_image(), self.list_sent()[-1].is_direct), (ATTIC, True))
 
+    def test_run_on_returns_to_comfyui_when_its_frozen_child_is_ended(self):
+        self.post(events.FreeRequested({"unload_models": True}))
+        running = RunningPrompt(self.take_prompt(self.prompt(1), extra_data={RUN_ON_KEY: ATTIC}), mock.Mock())
+
+        def decide(question, seconds):
+            self.pass_time(2)
+            return self.ask(question, actions.Decision)
+
+        dispatcher = mock.Mock(post=self.post, query=self.query, decide=decide, read_household=lambda: self.household)
+        substituter = mock.MagicMock()
+        with mock.patch.object(turn, "Replay"), mock.patch.object(turn, "Fallback"):
+            turn.Turn(dispatcher, substituter, None, None, running, {}).prepare()
+        substituter.substitute.assert_not_called()
+        self.assertIn("may differ", self.state.running.route.warning)
+
     def test_a_compilation_outlasts_its_cancelled_prompt_until_the_limit(self):
         self.begin_cold_job()
         self.end(is_success=False)
@@ -155,6 +188,58 @@ class Agent(Stalls):
         self.assertEqual(self.list_actions(actions.FailForwards), [])
         self.pass_time(MAX_WAIT_SECONDS - 30)
         self.assertIn(actions.FailForwards(ATTIC, STALL), self.actions)
+
+
+class NodeOutputs(Script):
+    """Each prompt has a sampler with one report at its end, and then a detailer without reports."""
+
+    def setUp(self):
+        super().setUp()
+        self.household = Household((SECOND,))
+        self.tick()
+        self.make_ready()
+
+    def report_nodes(self, make_report):
+        for node in self.state.latest.plan.loaders:
+            self.post(make_report(node, 1, 1))
+        self.tick()
+
+    def sample_there(self):
+        self.report_nodes(functools.partial(events.JobStepped, self.job.id))
+
+    def begin_queue(self):
+        """ComfyUI needs 10 s for a prompt, and the other GPU has only loaded the models."""
+        for seed in (8, 9):
+            self.begin(self.prompt(seed, **DETAILER))
+            self.wait(10)
+            self.report_nodes(events.StepMade)
+            self.end()
+            self.tick()
+        self.sample_there()
+        self.end_job()
+        self.enqueue([self.prompt(seed, **DETAILER) for seed in range(1, 7)])
+        self.begin(self.prompt(0, **DETAILER))
+        self.wait(0)
+        self.wait(10)
+        self.report_nodes(events.StepMade)
+        self.assertTrue(self.job.returns_outputs)
+
+    def test_a_job_with_one_step_is_measured_although_it_misses_its_turn(self):
+        self.begin_queue()
+        self.assertIsNone(self.begin_next())
+        self.wait(1)
+        self.sample_there()
+        self.assertTrue(self.state.forecast.is_measured(self.state.latest.plan, SECOND.name))
+
+    def test_a_silent_node_after_the_samplers_may_take_longer_than_before(self):
+        self.begin_queue()
+        self.sample_there()
+        self.end()
+        self.take_prompt(self.queue.pop(0).prompt, "1")
+        self.post(events.TurnPlaced(self.job, is_delegated=True))
+        for seconds, choice in ((20, Choice.WAIT), (50, Choice.COMPUTE)):
+            self.wait(seconds)
+            self.assertIs(self.ask(events.AnswerMissing(0), actions.Decision).choice, choice)
 
 
 class CPUTime(unittest.TestCase):

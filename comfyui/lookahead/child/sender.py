@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import os
 import threading
+import time
 import traceback
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -15,6 +17,7 @@ from typing import Any, NamedTuple
 from ..protocol import messages
 
 MAX_BACKLOG_BYTES = 512 << 20
+HEARTBEAT_SECONDS = 2.0
 
 
 class _Frame(NamedTuple):
@@ -41,6 +44,13 @@ class Sender:
                 self._write(message, payload, is_control)
             else:
                 self._urgent.append(_Frame(message, payload, is_control))
+
+    def send_heartbeats(self) -> None:
+        """Returns only when the pipe is closed."""
+        with contextlib.suppress(OSError, ValueError):
+            while True:
+                time.sleep(HEARTBEAT_SECONDS)
+                self.send(messages.Heartbeat(type="heartbeat"))
 
     def defer(self, message: messages.AboutJob, payload: bytes = b"") -> None:
         """Sends a message in the background. It first waits while the backlog is full, or is an earlier job's."""

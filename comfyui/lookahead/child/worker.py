@@ -189,6 +189,7 @@ class Worker:
             self.report({**ready, "ram_bytes": memory.measure_own_ram()})
         else:
             self.report(messages.GuestReady(type="ready", sources=sources.describe()))
+            threading.Thread(target=self._sender.send_heartbeats, daemon=True).start()
         while True:
             job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
             if job["type"] == "unload":

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from ...prompts.graph import Link
-from . import events, jobs, ownership, stalls
+from . import backoffs, events, jobs, ownership, route_events, stalls
 from .actions import Choice, Decision
 from .job import Phase, Purpose
 from .pool import CHILD, Child
@@ -34,8 +34,11 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
         state.outbox.add(Decision(Choice.WAIT, f"{name} is not listed yet"))
         return
     job = state.jobs.get(running.item.plan.key)
-    if not running.chosen_obstacle and stalls.should_stop_waiting(state, running, name, job):
-        _leave_to_agent(state, running, Purpose.CHOSEN, stalls.describe(name))
+    has_stalled = stalls.should_stop_waiting(state, running, name, job)
+    reason = stalls.describe(name) if has_stalled else explain_lost_child(state, running, name)
+    if reason and not running.chosen_obstacle:
+        state.outbox.add(route_events.give_up(state, running, reason))
+        return
     ownership.update(state)
     state.outbox.add(decide_job(state, running, Purpose.CHOSEN, event.returned))
 
@@ -65,6 +68,15 @@ def decide_job(
     elif child is not None and child.job is not None and not child.job.is_done:
         jobs.drop(state, child.job, "the running prompt needs its GPU")
     return Decision(Choice.WAIT, f"{gpu} has yet to begin it")
+
+
+def explain_lost_child(state: State, running: Running, gpu: str) -> str:
+    """Returns a clause if ComfyUI takes over from a child that will restart. The agent must not take its GPU then."""
+    if not running.has_had_chosen_job or state.has_job(running.item) or not stalls.can_fall_back(running):
+        return ""
+    scope = backoffs.identify_direct(running.item.plan, gpu)
+    will_restart = state.backoffs.find_cause(scope) is not None and not state.backoffs.is_suspended(scope)
+    return f"its job on {gpu} has ended with its process" if will_restart else ""
 
 
 def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:

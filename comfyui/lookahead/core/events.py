@@ -86,6 +86,7 @@ class ChildStatus(NamedTuple):
     output: tuple[str, ...] = ()  # The last lines that it has printed since the end of its latest job.
     cpu_seconds: float | None = None  # It includes its compilers, and is None if it is not known.
     awaits_noise: bool = False  # ComfyUI may draw it only after its own present step.
+    guest_messages: int | None = None  # It counts heartbeats too, and is None unless a guest has this child's job.
 
 
 class Check(NamedTuple):
@@ -305,7 +306,7 @@ class TurnReached(Event):
 class GPUChosen(Event):
     """Asks for a direct job of the running prompt on the GPU that the user has chosen. The reply is a Decision.
 
-    With COMPUTE, the agent computes the prompt, and the GPU is left to it.
+    With COMPUTE, the agent computes the prompt, and the GPU is left to it, unless Running.has_given_up_gpu is set.
     """
 
     gpu: GPU | None  # None for all GPUs together.

@@ -122,14 +122,15 @@ class Forecast:
             kind.samplers[gpu] = timed
         if seconds := kind.measure_step(gpu, pace):
             self._record_step(plan, gpu, pace, seconds)
+        elif pace.done and pace.done >= pace.count_steps(plan, kind.steps):  # Its job may be cancelled before its end.
+            self._record_few_steps(plan, gpu, pace)
 
     def record_end(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
         """Learns from a prompt that was computed to its end."""
         if not pace.done:
             return
         self._use_kind(plan).steps = pace.done
-        if pace.step_seconds is None and pace.change is Change.NONE and pace.last_step > pace.start:
-            self._record_step(plan, gpu, pace, (pace.last_step - pace.start) / pace.done)  # It had too few steps.
+        self._record_few_steps(plan, gpu, pace)
         head = pace.first_step - pace.start - self._step(plan, gpu, pace)
         if pace.change is Change.NONE:
             self._add(plan, Key(gpu, plan.kind, HEAD), head, pace)
@@ -145,6 +146,11 @@ class Forecast:
         """
         measured = Series((max(0.0, seconds),), now, object(), is_lasting=False)
         self.times.add(Key(HERE, plan.kind, REPLAY), measured, PHASE_SAMPLES)
+
+    def _record_few_steps(self, plan: Plan, gpu: str, pace: Pace) -> None:
+        """Times a prompt from its start if it has too few steps to time the gaps between them."""
+        if pace.step_seconds is None and pace.change is Change.NONE and pace.last_step > pace.start:
+            self._record_step(plan, gpu, pace, (pace.last_step - pace.start) / pace.done)
 
     def _record_step(self, plan: Plan, gpu: str, pace: Pace, seconds: float) -> None:
         kind = self._use_kind(plan)
@@ -232,6 +238,8 @@ class Forecast:
         gap = max(self._gap(plan, gpu, pace), plan.steps_at_once * self._next_step(plan, gpu, pace))
         if pace.done and not self.is_measured(plan, gpu):
             gap = max(gap, pace.max_step_seconds)
+        if pace.done and pace.is_between_samplers and self._find(gpu, plan.kind, TAIL) is None:
+            gap = max(gap, self._phase(plan, HERE, TAIL) * self.slowdown(plan, gpu))
         return gap
 
     def _gap(self, plan: Plan, gpu: str, pace: Pace) -> float:

@@ -63,7 +63,7 @@ class Child:
     has_had_job: bool = False
     has_seen_prompt: bool = False  # If it has, its output may quote a user's prompt.
     status: ChildStatus = ChildStatus()
-    inactive_seconds: float = 0.0  # It has had work for so long without using CPU time.
+    inactive_seconds: float = 0.0  # It has had work for so long without CPU time, or without a heartbeat.
     _active_cpu_seconds: float = 0.0  # This was its CPU time before that.
     _status_time: float = 0.0
 
@@ -84,12 +84,17 @@ class Child:
         return self.status.cpu_seconds or 0.0
 
     def note_status(self, now: float, status: ChildStatus) -> None:
-        """The CPU time of a guest is not known, and its child on this PC has nothing to compute."""
+        """The CPU time of a guest is not known, so its heartbeats count instead."""
+        previous = self.status
         self.status = status
-        has_work = self.job is not None and self.job.phase is not Phase.PREPARING and not self.job.is_guest
-        is_unchanged = abs(self.cpu_seconds - self._active_cpu_seconds) < MIN_CPU_SECONDS
-        is_excused = status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
-        if has_work and is_unchanged and not is_excused:
+        if self.job is None or self.job.phase is Phase.PREPARING:
+            is_inactive = False
+        elif self.job.is_guest:
+            is_inactive = status.guest_messages is not None and status.guest_messages == previous.guest_messages
+        else:
+            is_excused = status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
+            is_inactive = not is_excused and abs(self.cpu_seconds - self._active_cpu_seconds) < MIN_CPU_SECONDS
+        if is_inactive:
             self.inactive_seconds += min(now - self._status_time, MAX_READING_SECONDS)
         else:
             self.inactive_seconds = 0.0

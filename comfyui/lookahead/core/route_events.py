@@ -184,9 +184,12 @@ def warn_of_fallback(running: Running, gpu: str, reason: str) -> None:
 
 def give_up(state: State, running: Running, reason: str) -> Decision:
     """Returns the running prompt to ComfyUI before it has begun."""
-    state.backoffs.count(backoffs.identify_route(running.item.plan, running.route.place), reason)
+    gpu = running.route.gpu or running.chosen_gpu
+    state.backoffs.count(backoffs.identify_route(running.item.plan, gpu), reason)
     state.notes.report(f"ComfyUI computes this prompt itself, because {reason}")
-    warn_of_fallback(running, running.route.gpu, reason)
+    warn_of_fallback(running, gpu, reason)
     running.route = Route(HERE, reason, warning=running.route.warning)
     running.chosen_gpu = ""
+    running.has_given_up_gpu = True
+    running.local_reason = reason
     return Decision(Choice.COMPUTE, reason)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from . import backoffs, chosen, jobs, ownership, route_events, schedule, stalls
+from . import chosen, jobs, ownership, route_events, schedule, stalls
 from .actions import Choice, Decision
 from .forecast import HERE
 from .job import Job, Phase, Purpose
@@ -31,8 +31,8 @@ def decide_turn(state: State, running: Running) -> Decision:
         may_overlap = job.is_direct and job.phase is Phase.STARTING and route.cause is Cause.SPEED
         can_begin = job.has_sampled or job.phase is Phase.SAMPLING or may_overlap
         return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, route.reason, job)
-    if _has_lost_child(state, running) and stalls.can_fall_back(running):
-        return route_events.give_up(state, running, f"its job on {route.gpu} has ended with its process")
+    if reason := chosen.explain_lost_child(state, running, route.gpu):
+        return route_events.give_up(state, running, reason)
     if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
         return Decision(Choice.COMPUTE, route.reason)
     cut = state.cut_job(running.item, route.gpu, state.held)
@@ -63,13 +63,6 @@ def _start_job(state: State, running: Running) -> Decision:
     if decision.choice is Choice.COMPUTE and skips_agent:
         return route_events.give_up(state, running, f"it gets no job on {route.gpu}: {decision.reason}")
     return decision
-
-
-def _has_lost_child(state: State, running: Running) -> bool:
-    """Returns whether the job's child has crashed or hung, and will restart. The agent must not take its GPU then."""
-    scope = backoffs.identify_direct(running.item.plan, running.route.gpu)
-    will_restart = state.backoffs.find_cause(scope) is not None and not state.backoffs.is_suspended(scope)
-    return running.has_had_chosen_job and will_restart
 
 
 def find_delay(state: State, running: Running, job: Job | None) -> str:

@@ -24,7 +24,7 @@ from .routes import Cause
 from .state import State
 
 UNTIMED_SECONDS = 600.0  # A fixed GPU gets this much more time for a phase that it has never been timed in.
-INACTIVE_SECONDS = 60.0  # An overdue child hangs if it has used no CPU time for so long.
+INACTIVE_SECONDS = 60.0  # An overdue child hangs if it has used no CPU time, or sent no heartbeat, for so long.
 
 
 class Grace(enum.Enum):
@@ -59,6 +59,8 @@ def _find_local_seconds(state: State, plan: Plan) -> float:
 
 
 def has_stalled(state: State, job: Job, grace: Grace = Grace.AHEAD) -> bool:
+    if grace is Grace.AHEAD and job.returns_outputs and job.pace.done and job.pace.is_between_samplers:
+        grace = Grace.FASTER  # A pack's node may be silent, and its time may depend on the image.
     return state.now - job.pace.last_report > find_limit(state, job.plan, job.gpu, job.pace, grace)
 
 

@@ -132,7 +132,8 @@ def _continue_if_loading(state: State, job: Job) -> None:
     if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
         return
     is_overdue = stalls.has_stalled(state, job)
-    if is_overdue or job.pace.change is Change.FILES:
+    needs_timing = job.returns_outputs and not state.forecast.is_measured(job.plan, job.gpu)  # It may have one step.
+    if is_overdue or needs_timing or job.pace.change is Change.FILES:
         job.purpose = Purpose.WARM_UP
     if is_overdue:
         state.switch.forget_warmth(job.plan, job.gpu)

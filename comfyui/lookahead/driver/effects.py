@@ -97,6 +97,11 @@ class Effects:
         """Waits until the direct children that the core has stopped hold no GPU memory any more."""
         self._gpus_freed.wait(EXIT_SECONDS)
 
+    def read_statuses(self) -> dict[int, events.ChildStatus]:
+        counts = self.guests.count_messages()
+        statuses = self.children.read_statuses().items()
+        return {child: status._replace(guest_messages=counts.get(child)) for child, status in statuses}
+
     def watch(self, job: Job) -> None:
         """Asks a job's child for the steps of its samplings. Any thread may call it."""
         data = self.jobs.get(job.id)

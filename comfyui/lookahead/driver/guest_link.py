@@ -50,6 +50,7 @@ class Link:
         self.sources: messages.Sources | None = None  # It is set when the guest is ready.
         self.failure: failures.Failure | None = None  # It is set when the connection has ended.
         self.is_on_standby = False  # The agent's models may be on its GPU, so it must get no message yet.
+        self.message_count = 0  # It includes the heartbeats.
         self._jobs: dict[int, _OpenJob] = {}  # By id. The guest may only report about these.
         self._is_reply_sent = threading.Event()  # A guest asks for one draw at a time.
         self._is_reply_sent.set()
@@ -104,6 +105,7 @@ class Link:
     def _receive(self) -> failures.Failure | None:
         """Handles one message. Returns the cause if it is the last one."""
         is_control, message, payload = channel.receive_frame(self._stream.reader)
+        self.message_count += 1
         kind = message["type"]
         if is_control:
             return INTERRUPTIONS.get(message["code"]) or _describe_exit(message)
@@ -114,7 +116,7 @@ class Link:
         elif kind == "draw":
             self._check_draw()
             self._on_message(self, message, payload)
-        elif kind != "abort":
+        elif kind not in ("abort", "heartbeat"):
             self._check_report(message)
             self._on_message(self, message, payload)
         return None

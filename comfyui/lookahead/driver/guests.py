@@ -93,6 +93,11 @@ class Guests:
         if (run := self._runs.get(job_id)) and run.link is not None:
             run.link.send({"type": "watch", "id": job_id})
 
+    def count_messages(self) -> dict[int, int]:
+        """Returns the number of messages from each guest that has a job, by the id of that job's child on this PC."""
+        with self._lock:
+            return {run.action.child: run.link.message_count for run in self._runs.values() if run.link is not None}
+
     def unload(self, gpu: str) -> None:
         if (link := self._links.get(gpu)) and not link.is_on_standby:
             link.send({"type": "unload"})

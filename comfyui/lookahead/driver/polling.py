@@ -127,7 +127,7 @@ class Poller:
         direct_gpus = dispatcher.query(lambda state: frozenset(state.pool.direct_gpus))
         has_direct_child = dispatcher.query(lambda state: bool(state.pool.list_direct()))
         return events.Tick(
-            children=dispatcher.effects.children.read_statuses(),
+            children=dispatcher.effects.read_statuses(),
             checks=dispatcher.checks.list_due(household, files, direct_gpus),
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,

@@ -112,6 +112,8 @@ class Turn(progress.ProgressHandler):
         if placement is not None and placement.is_forced and (chosen := self.request_direct_job(placement.chosen)):
             data = chosen
             placement = dataclasses.replace(placement, keeps_loaders=True, is_direct=True)
+        elif self._dispatcher.query(lambda state: state.running is not None and state.running.has_given_up_gpu):
+            placement = None
         if placement is not None and data is not None and data.job.returns_outputs:
             placement = _adopt_outputs(placement, data)
         if placement is not None and self._plan.agent_obstacle and not placement.is_direct:

@@ -163,6 +163,12 @@ class Sources(TypedDict):
     classes: dict[str, str]  # It maps each installed class of guest_nodes.txt to its pack's digest, or to "" for ComfyUI's.
 
 
+class Heartbeat(TypedDict):
+    """A guest child sends it regularly, because ComfyUI cannot read the CPU time of a process on another PC."""
+
+    type: Literal["heartbeat"]
+
+
 class GuestReady(TypedDict):
     """A guest child sends it instead of Ready, which would name its owner's packs and folders."""
 
