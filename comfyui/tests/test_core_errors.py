@@ -1,10 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""An exception in the core fails no prompt, and leaves none waiting."""
+"""An exception in the core or in the driver fails no prompt, and leaves none waiting."""
 
+import asyncio
 import collections
 import dataclasses
+import threading
 import types
 import unittest
 from unittest import mock
@@ -17,9 +19,12 @@ from comfyui.lookahead.core import actions, events, pool, scheduler
 from comfyui.lookahead.core.queued import Queued
 from comfyui.lookahead.core.routes import Route
 from comfyui.lookahead.driver.dispatcher import Dispatcher
+from comfyui.lookahead.executor import hooks, turn
+from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.prompts.plan import Plan
 
 HANDLERS = {**scheduler.HANDLERS, **scheduler.TURN_HANDLERS}
+HOOKED = ("user_prompt", "cache_keys", "interception", "Tracer")
 
 
 def make_event(kind):
@@ -77,3 +82,58 @@ class Exceptions(unittest.TestCase):
                 seconds = world.run_queue(household.make_queue("p", [household.Model("model")] * 2))
                 self.assertLess(seconds, 60 + (pool.DIRECT_CANCEL_SECONDS if kind is events.JobEnded else 0))
                 self.assertIn("internal error", " ".join(getattr(action, "text", "") for action in world.actions))
+
+
+class Driver(unittest.TestCase):
+    def setUp(self):
+        self.dispatcher = Dispatcher(execution.PromptQueue(), mock.Mock(), clock=lambda: 0.0)
+        self.item = Queued("1", 0, {"sampler": {"class_type": "KSampler", "inputs": {}}}, Plan(), {})
+        self.dispatcher.post(events.PromptBegan(self.item, route=Route("attic")))
+        self.enterContext(self.assertLogs("distorch", "ERROR"))
+
+    def read_routed_gpu(self):
+        return self.dispatcher.query(lambda state: state.running.route.gpu)
+
+    def test_an_action_that_cannot_be_submitted_does_not_reach_the_sender(self):
+        with mock.patch.object(self.dispatcher.effects, "submit", side_effect=KeyError("a bug")):
+            self.assertIs(self.dispatcher.ask(events.TurnReached(), actions.Decision).choice, actions.Choice.COMPUTE)
+
+    def test_a_prompt_does_not_wait_for_a_failed_action(self):
+        effects = self.dispatcher.effects
+        has_continued = threading.Event()
+        effects.guests = mock.Mock(**{"close.side_effect": KeyError("a bug"), "unload": lambda gpu: has_continued.set()})
+        effects.submit(actions.CloseGuest("attic"))
+        effects.submit(actions.UnloadGuest("attic"))
+        effects.start()
+        self.assertTrue(has_continued.wait(120))
+        self.assertEqual(self.read_routed_gpu(), "")
+
+    def test_a_prompt_does_not_wait_for_a_planning_thread_that_keeps_failing(self):
+        poller = self.dispatcher.poller
+        poller.plan = mock.Mock(side_effect=[KeyError("a bug"), KeyError("a bug"), SystemExit])
+        poller.wake()
+        with mock.patch("comfyui.lookahead.driver.polling.time"), self.assertRaises(SystemExit):
+            poller._plan_forever()
+        self.assertEqual(self.read_routed_gpu(), "")
+
+    def test_a_sampler_keeps_its_result_if_its_reports_fail(self):
+        self.item.plan = Plan(loaders={"sampler": frozenset()}, moves={"model": None})
+        running = RunningPrompt(self.item, mock.MagicMock())
+        own = turn.Turn(self.dispatcher, None, None, None, running, {})
+
+        async def sample(instance, inputs):
+            own.update_handler("sampler", 1, 1)
+            return "latent"
+
+        with mock.patch.object(self.dispatcher, "post", side_effect=KeyError("a bug")):
+            self.assertEqual(asyncio.run(own.run_node("sampler", sample, None, {})), "latent")
+
+    def test_comfyui_reports_a_success_although_the_turn_cannot_finish(self):
+        comfyui = mock.Mock()
+        add_message = comfyui.PromptExecutor.add_message
+        with mock.patch.multiple(hooks, execution=comfyui, **dict.fromkeys(HOOKED, mock.Mock())):
+            installed = hooks.Hooks(mock.Mock(), self.dispatcher, None, None)
+            installed.install()
+        installed._turn = mock.Mock(**{"finish.side_effect": KeyError("a bug")})
+        comfyui.PromptExecutor.add_message(None, "execution_success", {})
+        add_message.assert_called_once()

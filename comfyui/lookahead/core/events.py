@@ -110,6 +110,11 @@ class Tick(Event):
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
 
 
+@dataclass(frozen=True)
+class DriverFailed(Event):
+    """An error has lost an action or several ticks, for which a prompt may be waiting."""
+
+
 # The user has asked for something.
 
 

@@ -1,13 +1,15 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Handles an exception in the handler of an event, so that a bug in the core neither fails a prompt nor stops it."""
+"""Handles an exception in the handler of an event or in the driver, so that a bug neither fails a prompt nor stops it."""
 
 from __future__ import annotations
 
 from . import events, jobs, planning
 from .actions import Choice, ComputeInputs, Decision, Refusal, Reply, RouteChosen, TickAfter, TickSoon
+from .backoffs import Attempt, Scope
 from .forecast import HERE
+from .job import Purpose
 from .pace import Pace
 from .queued import Running
 from .routes import Route
@@ -30,6 +32,9 @@ def recover(state: State, event: events.Event) -> None:
     state.epoch += 1  # The event may have outdated the children's caches.
     for job in [*state.jobs.values(), *state.tests]:
         jobs.drop(state, job, REASON)
+        state.backoffs.count(Scope(Attempt.ANY_JOB, job.gpu), REASON)  # The next job may cause the same error.
+        if job.purpose is Purpose.READINESS:
+            state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), REASON)
     if state.running is not None and not state.running.is_placed:
         _stop_waiting(state.running)
     state.notes.report(f'{REASON}, and has ended its jobs. Press "Save a report" and report a bug')

@@ -40,6 +40,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.EstimatesRead: route_events.read_estimates,
     events.ClusterRead: cluster_events.read_cluster,
     events.ExclusionsRead: cluster_events.read_exclusions,
+    events.DriverFailed: recovery.recover,
     events.Tick: planning.plan,
     events.ChildImporting: child_events.note_import,
     events.ChildReady: child_events.note_ready,

@@ -38,6 +38,7 @@ from . import claims, gpus, input_files, list_file, settings
 from .catalog import Catalog
 from .checks import Checks
 from .effects import Effects
+from .guard import logging_errors
 from .plans import Entry, Plans
 from .polling import Poller
 
@@ -85,7 +86,8 @@ class Dispatcher:
                 elif isinstance(action, actions.TickSoon):
                     self.poller.wake()
                 else:
-                    self.effects.submit(action)
+                    with logging_errors():
+                        self.effects.submit(action)
             if not isinstance(event, QUESTIONS):
                 self._lock.notify_all()
         return replies

@@ -66,7 +66,7 @@ class Effects:
         self._checks = checks
         self._gpus_freed = threading.Event()  # It is set when all direct children that had to end have done so.
         self._gpus_freed.set()
-        self._actions = TaskThread("distorch-lookahead-actions")
+        self._actions = TaskThread("distorch-lookahead-actions", lambda: post(events.DriverFailed()))
         self._requests = TaskThread("distorch-lookahead-requests")
         self._estimates = TaskThread("distorch-lookahead-estimates")
         self._cleanup = TaskThread("distorch-lookahead-cleanup")

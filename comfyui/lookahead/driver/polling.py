@@ -66,6 +66,8 @@ class Poller:
                 log.exception("distorch: cannot plan the queued prompts")
                 timeout = planning.BUSY_SECONDS
                 failure_count += 1
+                if failure_count > 1:  # No child or job starts without a tick.
+                    self._dispatcher.post(events.DriverFailed())
                 time.sleep(QUICK_RETRY.find_seconds(failure_count, failure_count))
 
     def plan(self) -> float | None:

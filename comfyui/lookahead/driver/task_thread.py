@@ -10,11 +10,14 @@ import queue
 import threading
 from collections.abc import Callable
 
+from .guard import logging_errors
+
 log = logging.getLogger("distorch")
 
 
 class TaskThread:
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, on_error: Callable[[], object] = lambda: None) -> None:
+        self._on_error = on_error
         self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -31,3 +34,5 @@ class TaskThread:
                 self._tasks.get()()
             except Exception:  # ComfyUI computes every prompt that has no job.
                 log.exception("distorch: a task of sampling ahead has failed")
+                with logging_errors():
+                    self._on_error()

@@ -29,6 +29,7 @@ from ..core.queued import Inputs, Outputs, Queued
 from ..core.routes import Route
 from ..driver import files, guest_offer
 from ..driver.dispatcher import Dispatcher
+from ..driver.guard import logging_errors
 from ..driver.plans import Entry
 from ..outputs.tracer import Tracer
 from . import cache_keys, local, missing_files, omitted_files, user_prompt
@@ -42,14 +43,6 @@ log = logging.getLogger("distorch")
 
 NO_CACHE = "queued prompts are not sampled ahead: ComfyUI runs with --cache-none, so it would load each model for each prompt"
 NODE_LISTS = ("nodes", "executed", "current_outputs")  # the fields of the executor's messages that list node ids
-
-
-@contextlib.contextmanager
-def _logging_errors() -> Iterator[None]:
-    try:
-        yield
-    except Exception:
-        log.exception("distorch: sampling ahead failed; ComfyUI computes the prompt itself")
 
 
 class Observer(Protocol):
@@ -104,12 +97,14 @@ class Hooks:
         @functools.wraps(add_message)
         def add_message_and_begin(executor: Any, event: str, data: Any, *args: Any, **kwargs: Any) -> None:
             if event == "execution_success" and self._turn is not None and not self._depth:
-                self._turn.finish()
+                with logging_errors():
+                    self._turn.finish()
             add_message(executor, event, self._hide_copies(data), *args, **kwargs)
             if event == "execution_cached":
-                self.dispatcher.effects.budget.execution_thread.follow_prompt()
+                with logging_errors():
+                    self.dispatcher.effects.budget.execution_thread.follow_prompt()
             if event == "execution_cached" and self._turn is not None and not self._depth:
-                with _logging_errors():
+                with logging_errors():
                     self._turn.begin()
 
         @functools.wraps(get_output_data)
@@ -118,7 +113,7 @@ class Hooks:
 
             def call(instance: Any, inputs: Any, is_nested: bool = False, **own: Any) -> Any:
                 nonlocal is_announced
-                with _logging_errors():
+                with logging_errors():
                     self._handover.begin_node(instance)
                 missing_files.check(instance, inputs, self._turn.running if self._turn else None)
                 if is_nested:
@@ -126,7 +121,7 @@ class Hooks:
                 is_announced = True
                 return get_output_data(prompt_id, self._find_source(unique_id), instance, inputs, *args, **kwargs)
 
-            with _logging_errors():
+            with logging_errors():
                 self._loaded.record(self._find_node(unique_id), input_data_all)
             if self._turn is None or self._turn.is_evaluating or self._depth:
                 return await call(obj, input_data_all)
@@ -144,7 +139,7 @@ class Hooks:
 
         async def start_planning(_: Any) -> None:
             self.dispatcher.start()
-            with _logging_errors():
+            with logging_errors():
                 guest_offer.write(self.dispatcher.find_catalog())
 
         if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
@@ -159,7 +154,7 @@ class Hooks:
     def _refuse_omission(self, cls: type, inputs: Inputs, item: Queued) -> None:
         """Raises FileNotFoundError. With the switch off, a missing file has the same effect as in ComfyUI alone."""
         error = ""
-        with _logging_errors():
+        with logging_errors():
             if self.dispatcher.query(lambda state: state.settings.uses_other_gpus):
                 error = omitted_files.describe_omission(cls, inputs, item.prompt)
         if error:
@@ -222,7 +217,7 @@ class Hooks:
         return {**data, **lists, **({"node_id": data["node_id"].partition(".")[0]} if data.get("node_id") in added else {})}
 
     def _drop_rewriting(self, reason: str) -> None:
-        with _logging_errors():
+        with logging_errors():
             if self._turn is not None:
                 self._prompt = self._turn.running.item.prompt
                 self._turn.drop_substitution(reason)
@@ -275,7 +270,7 @@ class Hooks:
         self._prompt = prompt
         self._handover.begin_prompt(prompt, executor)
         running = None
-        with _logging_errors():
+        with logging_errors():
             late.clear_texts()
             if executor.cache_type != execution.CacheType.NONE:
                 comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
@@ -295,7 +290,7 @@ class Hooks:
             with user_prompt.running(executor, self._prompt, self._drop_rewriting) as shown:
                 yield shown
         finally:
-            with _logging_errors():
+            with logging_errors():
                 if self._turn is not None:
                     self._turn.end()
                     if places := self.dispatcher.query(route_view.describe_history):
@@ -306,6 +301,6 @@ class Hooks:
             self._turn = None
             self._executor = None
             self._prompt = {}
-            with _logging_errors():
+            with logging_errors():
                 if running is not None:
                     self._end(running, executor.success)

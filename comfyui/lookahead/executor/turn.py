@@ -32,6 +32,7 @@ from ..core.routes import Engine, Route
 from ..core.state import State
 from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
+from ..driver.guard import logging_errors
 from ..driver.preparation import JobData
 from ..outputs.tracer import Tracer
 from . import adoption, counting, local
@@ -282,10 +283,11 @@ class Turn(progress.ProgressHandler):
             else:
                 result = await self._rescue.run(node, compute, call, instance, inputs)
         if self._plan.moves and node in self._plan.loaders:
-            if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
-                self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
-            self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
-            self._stamp_workflow()
+            with logging_errors():
+                if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
+                    self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
+                self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
+                self._stamp_workflow()
         return result
 
     def _find_origin(self, sampler: str) -> tuple[str, Engine]:
@@ -349,6 +351,7 @@ class Turn(progress.ProgressHandler):
         finally:
             self.is_evaluating = False
 
+    @logging_errors()
     def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
         if not self.is_evaluating:
             self._stepped_node = node_id

@@ -117,7 +117,7 @@ class Executor:
         if item.run_on:
             chosen = world.read_household().resolve(item.run_on)
             job = (yield from self._await_job(events.GPUChosen(chosen))) if chosen else None
-            gpu = chosen.name if chosen else ""
+            gpu = chosen.name if chosen and not running.has_given_up_gpu else ""
             if not chosen:
                 world.post(events.Noted(f"ComfyUI computes this prompt itself, because {item.run_on} is absent"))
         has_replay = job is not None and not job.is_direct and bool(job.replay_reason)

@@ -52,12 +52,16 @@ def crash_child(world):
     world.children.crash_one()
 
 
+def break_driver(world):
+    world.post(events.DriverFailed())
+
+
 def restart_other_pcs(world):
     world.children.lose_guests()
 
 
 SURPRISES = (cancel_prompt, delete_prompt, try_again, unload_models, change_file, toggle_exclusion)
-SURPRISES += (change_setting, change_setting, crash_child, restart_other_pcs)
+SURPRISES += (change_setting, change_setting, crash_child, break_driver, restart_other_pcs)
 
 
 def click(world):
