@@ -64,14 +64,11 @@ class Simulated(unittest.TestCase):
 
 
 class Households(Simulated):
-    # With the default settings, two of these 24 queues exceed the target of 1.1. This limit keeps them from getting worse.
-    MAX_95TH_PERCENTILE = 1.11
-
     def test_queues_are_as_fast_as_with_a_dispatcher_and_never_slower_than_alone(self):
         ratios = figures.compare(range(1, 13), variant=self.VARIANT)
         to_dispatcher = [each.to_dispatcher for each in ratios]
         self.assertLessEqual(round(figures.find_percentile(to_dispatcher, 50), 3), 1.0)
-        self.assertLessEqual(figures.find_percentile(to_dispatcher, 95), self.MAX_95TH_PERCENTILE)
+        self.assertLessEqual(figures.find_percentile(to_dispatcher, 95), 1.1)
         self.assertLessEqual(max(each.to_alone for each in ratios), 1.03)
 
     def test_noise_copies_pauses_and_losses_lose_no_prompt_and_leave_no_job(self):
@@ -227,6 +224,37 @@ class NoIdleGPU(Simulated):
         self.assertGreaterEqual(places.count("a"), self.SERVED_AFTER_PAUSE)
 
 
+class Changes(Simulated):
+    def test_a_short_queue_does_not_wait_for_a_gpu_that_has_become_much_slower(self):
+        for steps, slowdown, length in itertools.product((4, 20), (2.5, 4, 10), (2, 4, 6)):
+            with self.subTest(steps=steps, slowdown=slowdown, length=length):
+                model = Model("model", steps, step_seconds=4 / steps)
+                world = self.make_world(1.0, queues=[make_queue("a", [model] * 6), make_queue("b", [model] * length)])
+                world.run_queue(world.household.queues[0])
+                world.wait(20)
+                world.household.gpus[1].slowdown = slowdown
+                seconds = world.run_queue(world.household.queues[1])
+                self.assertLessEqual(seconds / baselines.run_alone(world.household)[1], 1.03)
+
+    def test_a_first_decoding_is_no_stall(self):
+        world = World(household.draw(38))  # Only jobs that have loaded it have computed its second queue's model.
+        world.run()
+        self.assertNotIn("slower than forecast", " ".join(each.reason for each in list_actions(world, actions.CancelJob)))
+
+    def test_ten_fast_images_are_shared_after_a_restart_and_one_image(self):
+        """The stored times are of another model. The dispatcher has loaded this one on both PCs."""
+        model = Model("SDXL", steps=20, step_seconds=0.13, load_seconds=5.0, forwards_per_step=2)
+        pcs = Household([GPU(OWN_GPU), GPU("a", is_local=False)], [make_queue(name, [model] * 10) for name in "ab"])
+        earlier = World(pcs)
+        run(earlier, "klein", [MODEL] * 6)
+        for pause in (0, 5, 30):
+            with self.subTest(pause=pause):
+                world = World(pcs, earlier.stored_times)
+                world.run_queue([Prompt("single", model)])
+                world.wait(pause)
+                self.assertGreaterEqual(baselines.run_dispatcher(pcs)[1] / world.run_queue(pcs.queues[1]), 0.8)
+
+
 class Breaks(Simulated):
     """A laptop sends its single images to a much faster PC."""
 
@@ -294,7 +322,6 @@ class AsBeforeWithAgents(Households, NoIdleGPU):
     """These settings are released too."""
 
     VARIANT = "as-before-agent"
-    MAX_95TH_PERCENTILE = 1.1
     UNEQUAL_GPUS = NoIdleGPU.UNEQUAL_GPUS[:1]
     SERVED_BY_FAST_GPU = 7  # A queue's first prompt stays in ComfyUI.
     SERVED_AFTER_PAUSE = 3  # No child has to restart.

@@ -23,6 +23,8 @@ HERE = ""  # It stands for ComfyUI itself, with its own model or the first repli
 MAX_KINDS = 64
 SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, and as faster at once.
 PHASE_SAMPLES = 3
+MAX_UNTIMED_DELAY = 0.5  # It is a fraction of the forecast for a whole job.
+UNTIMED_TAIL = 0.25  # A tail without any measurement may take this fraction of its prompt.
 TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured again.
 
 # These quantities are kept for a model with a size.
@@ -112,6 +114,19 @@ class Forecast:
         """Forgets the speed of a lost replica, because it may return on other terms."""
         works = (Mode.EXPLICIT.name, Mode.SHARED.name, name_models(models))
         self.times.forget(lambda key: key.gpu == gpu and key.work.startswith(works))
+
+    def review_speed(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
+        """Counts a GPU as unmeasured if its job is far behind its forecast, and has made too few steps to be timed.
+
+        Such a job ends without a measurement, so each later prompt would wait for the outdated speed again.
+        """
+        if plan.mode is not Mode.OTHER_PCS or pace.change is not Change.NONE or pace.is_timed:
+            return
+        seconds = self.seconds(plan, gpu)
+        delay = now - pace.start + self.remaining(now, plan, gpu, pace) - seconds
+        if pace.done < pace.count_steps(plan) and delay > MAX_UNTIMED_DELAY * seconds:
+            self.times.distrust(Key(gpu, plan.kind, STEP))
+            self.times.distrust(Key(gpu, name_models(plan.models), SLOWDOWN))
 
     def record_pace(self, plan: Plan, gpu: str, pace: Pace) -> None:
         """Learns from the steps that a prompt has made so far."""
@@ -239,7 +254,8 @@ class Forecast:
         if pace.done and not self.is_measured(plan, gpu):
             gap = max(gap, pace.max_step_seconds)
         if pace.done and pace.is_between_samplers and self._find(gpu, plan.kind, TAIL) is None:
-            gap = max(gap, self._phase(plan, HERE, TAIL) * self.slowdown(plan, gpu))
+            scaled_seconds = self._phase(plan, HERE, TAIL) * self.slowdown(plan, gpu)
+            gap = max(gap, scaled_seconds or UNTIMED_TAIL * self.seconds(plan, gpu))
         return gap
 
     def _gap(self, plan: Plan, gpu: str, pace: Pace) -> float:

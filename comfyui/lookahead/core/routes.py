@@ -20,6 +20,7 @@ from .forecast import HERE
 MIN_SPEEDUP = 1.25  # Of another GPU.
 MIN_SHARED_SPEEDUP = 1.3  # Of all GPUs together.
 MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
+MAX_QUEUE_SPEEDUP = 4.0  # From this on, that idle time costs so little that the early first image is worth it.
 MIN_SAVED_SECONDS = 1.0
 MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within so many prompts.
 SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
@@ -219,10 +220,11 @@ def _choose_fastest(situation: Situation) -> Route:
     usable = [place for place, option in timed.items() if place != HERE and not option.doubt]
     if HERE not in timed:
         return Route(HERE, _explain_staying(situation))
-    best = _find_best(situation, [place for place in usable if place != TOGETHER])
-    if best != HERE and not _is_clearly_faster(situation, best, HERE, _find_min_speedup(situation)):
+    gpus = [place for place in usable if place != TOGETHER]
+    best = _find_best(situation, gpus)
+    if best != HERE and not _is_clearly_faster(situation, best, HERE, _find_min_speedup(situation, best, gpus)):
         best = HERE
-    may_share = TOGETHER in usable and _may_share(situation, [HERE, *(gpu for gpu in usable if gpu != TOGETHER)])
+    may_share = TOGETHER in usable and _may_share(situation, [HERE, *gpus])
     if may_share and _is_clearly_faster(situation, TOGETHER, best, MIN_SHARED_SPEEDUP):
         best = TOGETHER
     if best == HERE:
@@ -245,11 +247,14 @@ def _seconds(situation: Situation, place: str) -> float:
     return timing.seconds if timing else math.inf
 
 
-def _find_min_speedup(situation: Situation) -> float:
-    """In a queue, ComfyUI's GPU stays idle only if the other GPU finishes all prompts before it would finish one."""
+def _find_min_speedup(situation: Situation, best: str, gpus: list[str]) -> float:
+    """In a queue, ComfyUI's GPU stays idle only if the other GPUs finish all prompts before it would finish one."""
     if situation.has_waited:
         return max(MIN_SPEEDUP, 1.0 + situation.waiting)
-    return MIN_QUEUE_SPEEDUP if situation.waiting else MIN_SPEEDUP
+    if not situation.waiting:
+        return MIN_SPEEDUP
+    capacity = sum(_seconds(situation, best) / _seconds(situation, gpu) for gpu in gpus)
+    return min(MAX_QUEUE_SPEEDUP, max(MIN_QUEUE_SPEEDUP, (1 + situation.waiting) / capacity))
 
 
 def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:

@@ -23,6 +23,7 @@ MIN_SAVED_SECONDS = 0.2  # A shorter sampling does not repay a job.
 TOLERANCE = 0.1  # The error of a forecast. A result that is this late can count as on time.
 MAX_WAIT = 0.9  # ComfyUI computes a prompt itself if the result is later than this.
 GUESS_WAIT = 0.5  # The same for a prompt that was begun before Run, because its GPU can begin the next one instead.
+LOADING_WAIT = 0.5  # This limit applies to a job that is still loading its models.
 BLOCKED_WAIT = 0.25  # The running prompt waits this long for a job that holds memory that it needs.
 # A GPU is slow if it needs more than this multiple of another's time. Transfers and noise take an equal one to 1.3.
 SLOW = 1.5

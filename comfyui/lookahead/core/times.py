@@ -62,6 +62,11 @@ class Times:
         if len(self._series) > MAX_SERIES:
             del self._series[next(iter(self._series))]
 
+    def distrust(self, key: Key) -> None:
+        """Treats a series like a stored one: it still gives forecasts, and the next value replaces it."""
+        if key in self._series:
+            self._series[key] = dataclasses.replace(self._series[key], time=-math.inf)
+
     def forget(self, is_outdated: Callable[[Key], bool]) -> None:
         self._series = {key: series for key, series in self._series.items() if not is_outdated(key)}
 

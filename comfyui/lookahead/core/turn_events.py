@@ -61,6 +61,8 @@ def begin(state: State, event: events.PromptBegan) -> None:
         state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
     if not item.plan.is_empty:
         _set_latest(state, item)
+    for job in state.list_computing_jobs():
+        state.forecast.review_speed(state.now, job.plan, job.gpu, job.pace)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     route_events.begin(state, state.running, event.route)
     standby.begin_prompt(state, state.running)

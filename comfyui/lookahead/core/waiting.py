@@ -60,8 +60,7 @@ def _decide_about_job(state: State, running: Running) -> Decision:
         return Decision(Choice.USE_JOB, "any replica can compute the steps that its job lacks", job)
     if job.error:
         return Decision(Choice.COMPUTE, f"its job on {job.gpu} ended: {job.error}")
-    is_predictable = job.pace.change is Change.NONE and state.forecast.is_measured(job.plan, job.gpu)
-    if job.phase is not Phase.SAMPLING and replaces_loaders and not is_predictable:
+    if job.phase is not Phase.SAMPLING and replaces_loaders and not _may_await_first_step(state, running, job):
         return Decision(Choice.COMPUTE, f"{job.gpu} had not made its first step by this prompt's turn")
     max_wait = schedule.GUESS_WAIT if job.purpose is Purpose.GUESS else schedule.MAX_WAIT
     if obstacle := _find_wait_obstacle(state, running, job, max_wait):
@@ -70,6 +69,16 @@ def _decide_about_job(state: State, running: Running) -> Decision:
     can_begin = job.phase is Phase.SAMPLING or job.phase is Phase.STARTING and not replaces_loaders
     reason = f"{job.gpu} is expected to finish it sooner than ComfyUI"
     return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, reason, job)
+
+
+def _may_await_first_step(state: State, running: Running, job: Job) -> bool:
+    """The time of a load is uncertain, so a job that has one needs a wide margin."""
+    if not state.forecast.is_measured(job.plan, job.gpu):
+        return False
+    if job.pace.change is Change.NONE:
+        return True
+    saved_seconds = _count_saved_seconds(state, running)
+    return not job.is_loading and schedule.is_worth_waiting(saved_seconds, state.ready_in(job), schedule.LOADING_WAIT)
 
 
 def decide_wait(state: State, running: Running) -> Decision:
