@@ -17,7 +17,8 @@ import execution
 
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
-from ..lookahead.core import queued, routes, schedule
+from ..lookahead.core import queued, routes
+from ..lookahead.core.forecast import forecast_shared_speedup
 from ..lookahead.core.gpus import GPU, Household
 from ..lookahead.core.options import Imports
 from ..lookahead.core.queued import Inputs, Outputs
@@ -159,7 +160,7 @@ class CheckTurn(Turn):
             self._announce(f"Repeating it on {gpu.name}, which may first copy the models…")
             rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
-        if len(slowdowns) == len(household.usable) and schedule.forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= routes.MIN_SHARED_SPEEDUP:
+        if len(slowdowns) == len(household.usable) and forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= routes.MIN_SHARED_SPEEDUP:
             self._announce("Repeating it on all GPUs together…")
             try:
                 rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.shared_excludes), None))

@@ -7,7 +7,7 @@ import random
 import unittest
 
 from comfyui.lookahead.core import schedule
-from comfyui.lookahead.core.forecast import Cost
+from comfyui.lookahead.core.forecast import Cost, forecast_shared_speedup
 from comfyui.lookahead.core.schedule import Assignment, Slot, Underway
 
 
@@ -112,4 +112,4 @@ class Assignments(unittest.TestCase):
     def test_one_image_gains_with_guidance_a_batch_or_a_faster_gpu(self):
         cases = ((1, [1.0], 1), (2, [1.0], 2), (2, [2.5], 1), (3, [2.0], 1.5), (1, [0.5], 2), (2, [], 1))
         for forwards, slowdowns, speedup in cases:
-            self.assertEqual(schedule.forecast_shared_speedup(forwards, slowdowns), speedup)
+            self.assertEqual(forecast_shared_speedup(forwards, slowdowns), speedup)

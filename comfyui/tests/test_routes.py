@@ -144,6 +144,12 @@ class Speed(Routes):
         self.tick()
         self.assertEqual(self.run_images(2), [ATTIC] * 2)
 
+    def test_the_tab_and_the_queue_expect_the_same_time_for_a_new_model(self):
+        self.run_images(2)
+        self.expect_times(80, 80)
+        shown = self.preview(self.prompt(1, **OTHER_MODEL))["times"][0]["seconds"]
+        self.assertAlmostEqual(self.state.forecast.seconds(self.state.preview.plan, HERE), shown)
+
     def test_only_the_first_prompt_waits_for_an_unknown_cluster(self):
         self.household = Household()
         self.tick()

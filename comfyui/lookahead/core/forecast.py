@@ -12,7 +12,7 @@ derived from another GPU's, and from its speed relative to ComfyUI with other pr
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ...prompts.plan import Mode, Plan
@@ -25,6 +25,7 @@ SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, 
 PHASE_SAMPLES = 3
 MAX_UNTIMED_DELAY = 0.5  # It is a fraction of the forecast for a whole job.
 UNTIMED_TAIL = 0.25  # A tail without any measurement may take this fraction of its prompt.
+OUTDATED_RATIO = 1.25  # A total is outdated if the steps suggest more than this multiple of it.
 TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured again.
 
 # These quantities are kept for a model with a size.
@@ -32,6 +33,7 @@ STEP = "step"
 HEAD = "head"
 PAUSE = "pause"  # Between two samplers.
 TAIL = "tail"
+TOTAL = "total"  # Of a prompt with loaded models, from its turn to its end.
 REPLAY = "replay"  # ComfyUI's time for a prompt with a finished job.
 # These are kept for a model, and the first two also for ANY_WORK.
 SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
@@ -84,6 +86,12 @@ class _Kind:
 
 def name_models(models: frozenset[str]) -> str:
     return " ".join(sorted(models))
+
+
+def forecast_shared_speedup(forwards: int, slowdowns: Sequence[float]) -> float:
+    """Returns how much faster a step is if other GPUs take some of its forwards, given their slowdowns."""
+    ends = sorted(count * slowdown for slowdown in (1.0, *slowdowns) for count in range(1, forwards + 1))
+    return forwards / ends[forwards - 1]
 
 
 class Forecast:
@@ -200,6 +208,20 @@ class Forecast:
         """Returns the measured time of a step in ComfyUI."""
         return self._find(HERE, plan.kind, STEP)
 
+    def measure_total(self, plan: Plan, place: str) -> float | None:
+        """Returns the latest measurement of this size, either of a whole prompt or from a job's steps."""
+        total = self.times.find(place, plan.kind, TOTAL)
+        step = self.times.find(place, plan.kind, STEP)
+        if step is None:
+            return total.best if total else None
+        by_steps = self.seconds(plan, place) + (self.replay_seconds(plan) if place != HERE else 0.0)
+        # A total is more exact. But a prompt that loads its models has none, so the better one may be outdated.
+        is_total_current = total is not None and total.time >= step.time and by_steps <= OUTDATED_RATIO * total.best
+        return total.best if total and is_total_current else by_steps
+
+    def has_run_at(self, plan: Plan, place: str) -> bool:
+        return self.measure_total(plan, place) is not None
+
     def find_slowdown(self, plan: Plan, gpu: str) -> float | None:
         """Returns a GPU's measured step with these models, divided by ComfyUI's."""
         own_seconds = self._find(gpu, plan.kind, STEP)
@@ -296,7 +318,10 @@ class Forecast:
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
             return other_seconds / self.slowdown(plan, gpu)
         forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
-        return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
+        is_calibrated = plan.mode is Mode.OTHER_PCS and self._find(HERE, ANY_WORK, CORRECTION) is not None
+        estimated = self.correct_estimate(plan, HERE) if is_calibrated else 0.0
+        prompt_seconds = estimated or self._latest_local_seconds
+        return plan.forwards_per_step * forward_seconds or prompt_seconds / max(1, plan.steps)
 
     def slowdown(self, plan: Plan, gpu: str) -> float:
         """Returns a place's time divided by ComfyUI's, from the closest evidence. Queues and routes both use it."""
@@ -311,6 +336,10 @@ class Forecast:
         local_seconds = self._cluster_forward(plan, HERE)
         own_seconds = self._cluster_forward(plan, gpu)
         return own_seconds / local_seconds if local_seconds and own_seconds else 1.0
+
+    def shared_speedup(self, plan: Plan, parts: int, gpus: Iterable[str]) -> float:
+        """Returns how much faster equal parts, such as forwards or tiles, are if other GPUs share them with ComfyUI."""
+        return forecast_shared_speedup(parts, [self.slowdown(plan, gpu) for gpu in gpus])
 
     def correct_estimate(self, plan: Plan, place: str) -> float:
         """Returns the coordinator's seconds for a prompt, corrected by measurements, or 0 without an estimate."""

@@ -16,7 +16,7 @@ from ...prompts.plan import Mode, Plan
 from . import schedule
 from .actions import ReadEstimates
 from .estimates import TOGETHER, Estimates, Subject, Work
-from .forecast import ANY_WORK, CORRECTION, HERE, STEP, name_models
+from .forecast import ANY_WORK, CORRECTION, HERE, TOTAL, name_models
 from .pace import Change, Loaded
 from .queued import Queued
 from .routes import MIN_SAVED_SECONDS, MIN_SPEEDUP, Engine, Timing
@@ -35,7 +35,6 @@ SHARED_SAMPLES = 6  # Of the total of all GPUs together, whose mean counts.
 CORRECTION_SAMPLES = 3
 
 # These quantities are kept for a model with a size.
-TOTAL = "total"  # Of a prompt with loaded models, from its turn to its end.
 SLOW_COUNT = "slow prompts"  # Of ComfyUI, in a row. They took much longer than estimated.
 MEMORY_COUNT = "prompts out of memory"  # The same.
 FORWARDS = "forwards per step"
@@ -122,7 +121,7 @@ def record_total(state: State, plan: Plan, place: str, seconds: float) -> None:
 
 def record_local_success(state: State, plan: Plan) -> None:
     estimated = _estimate_seconds(find_estimates(state, make_subject(state, plan)), HERE)
-    measured = _measure(state, plan, HERE)
+    measured = state.forecast.measure_total(plan, HERE)
     _count(state, plan, SLOW_COUNT, bool(estimated and measured and measured > schedule.SLOW * estimated))
     _count(state, plan, MEMORY_COUNT, False)
 
@@ -163,25 +162,9 @@ def has_disappointed_together(state: State, plan: Plan) -> bool:
     return timing is not None and timing.is_measured and timing.seconds > schedule.SLOW * expected
 
 
-def has_run_at(state: State, plan: Plan, place: str) -> bool:
-    return _measure(state, plan, place) is not None
-
-
-def _measure(state: State, plan: Plan, place: str) -> float | None:
-    """Returns the latest measurement of this size, either of a whole prompt or from a job's steps."""
-    total = state.forecast.times.find(place, plan.kind, TOTAL)
-    step = state.forecast.times.find(place, plan.kind, STEP)
-    if step is None:
-        return total.best if total else None
-    by_steps = state.forecast.seconds(plan, place) + (state.forecast.replay_seconds(plan) if place != HERE else 0.0)
-    # A total is more exact. But a prompt that loads its models has none, so the better one may be outdated.
-    is_total_current = total is not None and total.time >= step.time and by_steps <= MIN_SPEEDUP * total.best
-    return total.best if total and is_total_current else by_steps
-
-
 def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
     estimated = _estimate_seconds(estimates, HERE)
-    measured = _measure(state, plan, HERE)
+    measured = state.forecast.measure_total(plan, HERE)
     if measured and estimated and _is_doubted(state, plan, SLOW_COUNT):
         return Timing(estimated)
     if measured:
@@ -209,7 +192,7 @@ def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | 
         return seconds
     tile_seconds = min(work.tile_seconds, here.seconds)
     fitting = (gpu for gpu in state.household.others if _estimate_seconds(estimates, gpu))
-    speedup = schedule.forecast_shared_speedup(work.tiles, [state.forecast.slowdown(plan, gpu) for gpu in fitting])
+    speedup = state.forecast.shared_speedup(plan, work.tiles, fitting)
     return seconds * (1 - tile_seconds / here.seconds) + tile_seconds / speedup
 
 
@@ -219,7 +202,7 @@ def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> fl
     It is 0 unless each GPU has been measured, and if the GPUs divide tiles, which the estimates do not know.
     """
     places = (HERE, *state.household.others)
-    measured = [1 / seconds for place in places if (seconds := _measure(state, plan, place))]
+    measured = [1 / seconds for place in places if (seconds := state.forecast.measure_total(plan, place))]
     estimated = [1 / seconds for place in places if (seconds := _estimate_seconds(estimates, place))]
     if not len(measured) == len(estimated) == len(places) or find_work(state, plan).tiles > 1:
         return 0.0
@@ -251,7 +234,7 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
         timing = Timing(estimated) if estimated else None
     elif place == TOGETHER:
         timing = _time_together(state, plan, estimates)
-    elif measured := _measure(state, plan, place):
+    elif measured := state.forecast.measure_total(plan, place):
         timing = Timing(measured, is_measured=True)
     else:
         expected = _expect_elsewhere(state, plan, place, estimates)
@@ -293,7 +276,7 @@ def find_change(state: State, plan: Plan, place: str, engine: Engine) -> Change:
 def list_promising(state: State, plan: Plan) -> list[str]:
     """Returns the GPUs whose uncorrected estimate beats ComfyUI's measurement, as when ComfyUI's GPU pages."""
     estimates = find_estimates(state, make_subject(state, plan))
-    local_seconds = _measure(state, plan, HERE) or 0.0
+    local_seconds = state.forecast.measure_total(plan, HERE) or 0.0
     limit = min(local_seconds / MIN_SPEEDUP, local_seconds - MIN_SAVED_SECONDS)
     uncertain = (gpu for gpu in state.household.others if not state.forecast.is_certain(state.now, plan, gpu))
     return [gpu for gpu in uncertain if (_estimate_seconds(estimates, gpu) or local_seconds) < limit]

@@ -83,12 +83,6 @@ def is_worth_waiting(saved_seconds: float, wait_seconds: float, max_wait: float 
     return wait_seconds <= max(0.0, max_wait * saved_seconds)
 
 
-def forecast_shared_speedup(forwards: int, slowdowns: Sequence[float]) -> float:
-    """Returns how much faster a step is if other GPUs take some of its forwards, given their slowdowns."""
-    ends = sorted(count * slowdown for slowdown in (1.0, *slowdowns) for count in range(1, forwards + 1))
-    return forwards / ends[forwards - 1]
-
-
 def assign(comfyui: Slot, queue: Sequence[Entry], gpus: Mapping[str, Slot]) -> Schedule:
     """comfyui has the first turn. Among equal schedules, the first policy's counts, which serves earlier prompts."""
     has_several_models = len({entry.models.files for entry in queue}) > 1

@@ -58,7 +58,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         pin = pin._replace(engine=None)
         cause = state.explain_agent(plan, pin.place) or "the models exceed this PC's memory"
         warning = f"this image may differ from the earlier one: distorch's agent now computes there, because {cause}"
-    exceeds_ram = estimates.exceeds_ram and not route_times.has_run_at(state, plan, HERE)
+    exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
     return Situation(
         options=by_place,
         pin=pin,
@@ -123,7 +123,7 @@ def _find_obstacle(state: State, plan: Plan, place: str, estimates: Estimates) -
     if place != HERE and not state.has_engine(plan, place):
         return plan.agent_obstacle
     estimate = estimates.by_place.get(place)
-    if estimate is None or not estimate.obstacle or route_times.has_run_at(state, plan, place):
+    if estimate is None or not estimate.obstacle or state.forecast.has_run_at(plan, place):
         return ""
     return f"it does not fit {name_place(place)} ({estimate.obstacle})"
 
@@ -155,7 +155,7 @@ def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:
         return f"{name} is only on {' and '.join(pcs)}"
     if route_times.has_run_out_of_memory(state, plan):
         return OUT_OF_MEMORY
-    if estimates.exceeds_ram and not route_times.has_run_at(state, plan, HERE):
+    if estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE):
         return "the models exceed this PC's GPU and RAM"
     return _find_obstacle(state, plan, HERE, estimates)
 

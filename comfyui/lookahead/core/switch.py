@@ -12,7 +12,7 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import Mode, Plan
-from . import backoffs, schedule
+from . import backoffs
 from .actions import Outbox
 from .backoffs import Attempt, Backoffs, Scope
 from .forecast import Forecast
@@ -177,8 +177,8 @@ class Switch:
         workflow = self._find(plan)
         if plan.forwards_per_step in workflow.sharing or not forecast.step_seconds(plan) or not self._can_share(plan):
             return 0.0
-        slowdowns = list(filter(None, (forecast.find_slowdown(plan, gpu) for gpu in workflow.complete)))
-        return schedule.forecast_shared_speedup(plan.forwards_per_step, slowdowns)
+        measured = (gpu for gpu in workflow.complete if forecast.find_slowdown(plan, gpu))
+        return forecast.shared_speedup(plan, plan.forwards_per_step, measured)
 
     def begin_sharing(self, plan: Plan, forecast: Forecast) -> bool:
         """Moves a workflow to the cluster. Returns False if it is there already."""

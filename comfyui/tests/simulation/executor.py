@@ -5,10 +5,10 @@
 
 import dataclasses
 
-from comfyui.lookahead.core import actions, events, route_view, schedule
+from comfyui.lookahead.core import actions, events, route_view
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.estimates import TOGETHER, Work
-from comfyui.lookahead.core.forecast import HERE
+from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.routes import Engine
 from comfyui.prompts.plan import Mode
@@ -196,7 +196,7 @@ class Executor:
         members = list(map(world.find_gpu, names))
         work, *others = (world.household.time_work(member, prompt) for member in members)
         slowdowns = [other.seconds / work.seconds for other in others]
-        speedup = schedule.forecast_shared_speedup(prompt.model.forwards_per_step, slowdowns)
+        speedup = forecast_shared_speedup(prompt.model.forwards_per_step, slowdowns)
         load_seconds = max(world.begin_load(member, AGENT, prompt.model) for member in members)
         self._note(is_cold=load_seconds > 0)
         yield from self._sleep(load_seconds + work.head_seconds)

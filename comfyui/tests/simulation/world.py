@@ -9,9 +9,9 @@ import itertools
 import math
 import random
 
-from comfyui.lookahead.core import actions, events, gpus, overview, schedule
+from comfyui.lookahead.core import actions, events, gpus, overview
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates
-from comfyui.lookahead.core.forecast import HERE
+from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.core.origins import StoredOrigins
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
@@ -264,7 +264,7 @@ class World:
         for name, slowdown in zip(action.household.others, others):
             copy_seconds = self._find_copy_seconds(self.find_gpu(name), model)
             by_place[name] = Estimate(slowdown * (step_seconds + other_seconds), model.load_seconds, copy_seconds)
-        speedup = schedule.forecast_shared_speedup(model.forwards_per_step, [slowdown / own for slowdown in others])
+        speedup = forecast_shared_speedup(model.forwards_per_step, [slowdown / own for slowdown in others])
         seconds = own * (step_seconds / speedup + other_seconds) + model.steps * SHARING_SECONDS
         by_place[TOGETHER] = Estimate(seconds, model.load_seconds, max(each.copy_seconds for each in by_place.values()))
         return Estimates(by_place)
