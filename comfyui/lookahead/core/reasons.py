@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Chooses the tab's sentence for a queue of which no prompt is sampled ahead, although nothing has failed."""
+"""Puts into words why a GPU is refused, and why no prompt of a queue is sampled ahead."""
 
 from __future__ import annotations
 
@@ -9,13 +9,29 @@ import dataclasses
 from collections.abc import Container
 from typing import Any
 
+from .filters import Reason, Rejection
 from .gpus import Candidates
 from .options import Imports
+from .routes import name_place
 
 NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
 OTHER_WEIGHTS = "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"
 OTHER_MODELS = "the next prompt must load another diffusion model. Queue the prompts of one model together"
 SOONER_HERE = "ComfyUI is expected to finish the queued prompts sooner itself"
+REJECTIONS = {
+    Reason.NO_ENGINE: "{detail}",
+    Reason.TOO_LARGE: "it does not fit {place} ({detail})",
+    Reason.FAILED_JOBS: "{place} has failed repeatedly with this workflow",
+    Reason.FAILED_ROUTE: "the last attempt on {place} has failed: {detail}",
+    Reason.OTHER_OWNER: "{place} is reserved for another workflow",
+    Reason.PINNED_ELSEWHERE: "the prompt must run on another GPU than {place}",
+    Reason.WAS_SLOWER: "the other GPUs made this workflow slower",
+    Reason.PARTIAL: "{detail}",
+    Reason.MISPREDICTED: "earlier jobs of this workflow differed from their prompts",
+    Reason.PREPARES_NEXT: "the other GPUs prepare the next image instead",
+    Reason.UNTRIED_NODE: "{detail} must first run once in the background, to show that it has no side effects",
+    Reason.COMFYUI_UNTIMED: "this GPU is timed alone before all GPUs share an image",
+}
 GAPS = {"write": "write files", "connection": "open connections", "program": "start programs"}
 
 
@@ -39,14 +55,19 @@ class Conditions:
     copy_progress: str = ""  # see replicas.describe_copies
 
 
+def describe_rejection(rejection: Rejection | None, place: str) -> str:
+    """Returns a clause, or "" for None."""
+    return REJECTIONS[rejection.reason].format(place=name_place(place), detail=rejection.detail) if rejection else ""
+
+
 def explain(facts: Conditions, candidates: Candidates) -> str:
     """Returns the first reason that applies, as a clause."""
     reasons = (
         (not facts.is_enabled, 'the setting "Start queued prompts early" is off'),
         (bool(facts.choice), facts.choice),
-        (facts.has_returned, "the other GPUs made this workflow slower"),
+        (facts.has_returned, REJECTIONS[Reason.WAS_SLOWER]),
         (bool(facts.failure), facts.failure),
-        (facts.is_paused, "earlier jobs of this workflow differed from their prompts"),
+        (facts.is_paused, REJECTIONS[Reason.MISPREDICTED]),
         (not facts.has_same_weights, OTHER_WEIGHTS),
         (not facts.has_same_models, OTHER_MODELS),
         (not facts.has_new_samplers, "the queued prompts repeat the running sampler"),

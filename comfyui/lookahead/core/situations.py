@@ -5,16 +5,15 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 
-from ...prompts.plan import Mode, Plan
-from . import backoffs, options, pins, reasons, route_times
+from ...prompts.plan import Plan
+from . import backoffs, filters, options, pins, reasons, route_times
 from .estimates import TOGETHER, Estimates, Subject
 from .forecast import HERE
 from .job import Purpose
 from .queued import Queued
-from .routes import Cause, Engine, Option, Pin, Situation, name_place
+from .routes import Cause, Engine, Option, Pin, Situation
 from .state import State
 
 OUT_OF_MEMORY = "this GPU has run out of memory with this size"
@@ -106,48 +105,17 @@ def _list_options(
     by_place = {}
     for place, engine in engines.items():
         listed = state.household.find(place)
+        doubt = filters.check_move(state, plan, place, engine) if place != HERE else None
         by_place[place] = Option(
             timing=route_times.time_place(state, plan, place, engine, estimates),
             engine=engine,
-            obstacle=_find_obstacle(state, plan, place, estimates),
-            doubt=_find_doubt(state, plan, place, engine) if place != HERE else "",
+            obstacle=reasons.describe_rejection(filters.check_fit(state, plan, place, estimates), place),
+            doubt=reasons.describe_rejection(doubt, place),
             has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
             busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
         )
     return by_place
-
-
-def _find_obstacle(state: State, plan: Plan, place: str, estimates: Estimates) -> str:
-    """A measurement proves that a prompt fits."""
-    if place != HERE and not state.has_engine(plan, place):
-        return plan.agent_obstacle
-    estimate = estimates.by_place.get(place)
-    if estimate is None or not estimate.obstacle or state.forecast.has_run_at(plan, place):
-        return ""
-    return f"it does not fit {name_place(place)} ({estimate.obstacle})"
-
-
-def _find_doubt(state: State, plan: Plan, place: str, engine: Engine) -> str:
-    shared = dataclasses.replace(plan, mode=Mode.SHARED)
-    if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
-        return "the other GPUs made this workflow slower"
-    if plan.obstacle:
-        return plan.obstacle
-    if reason := state.backoffs.explain(backoffs.identify_route(plan, place)):
-        return f"the last attempt on {name_place(place)} has failed: {reason}"
-    if state.is_paused(plan):
-        return "earlier jobs of this workflow differed from their prompts"
-    if not state.may_try(plan, place):
-        return f"{place} has failed repeatedly with this workflow"
-    if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
-        return "the other GPUs prepare the next image instead"
-    can_have_job = place != TOGETHER and state.settings.samples_ahead
-    if engine is not Engine.COMFYUI and not can_have_job and (node := state.switch.find_untried_node(plan)):
-        return f"{node} must first run once in the background, to show that it has no side effects"
-    if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
-        return "this GPU is timed alone before all GPUs share an image"
-    return ""
 
 
 def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:
@@ -157,7 +125,7 @@ def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:
         return OUT_OF_MEMORY
     if estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE):
         return "the models exceed this PC's GPU and RAM"
-    return _find_obstacle(state, plan, HERE, estimates)
+    return reasons.describe_rejection(filters.check_fit(state, plan, HERE, estimates), HERE)
 
 
 def _find_awaited(state: State, plan: Plan) -> str:

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Mapping
 
 from ...prompts.plan import Cut, Mode, Plan
-from . import backoffs, failures, options, pins, schedule
+from . import backoffs, failures, filters, options, pins, schedule
 from .actions import Outbox, ReserveMemory
 from .backoffs import Attempt, Backoffs, Scope
 from .caps import Caps
@@ -201,8 +201,7 @@ class State:
 
     def may_serve(self, item: Queued, gpu: str) -> bool:
         """Returns whether a GPU may take an eligible prompt now."""
-        pin = self.find_pin(item).pin
-        return (pin is None or pin.place == gpu) and self.may_take(item.plan, gpu)
+        return filters.check_prompt(self, item, gpu) is None
 
     def find_home(self, item: Queued) -> str:
         """Returns the GPU that computes a prompt without a job. It is HERE unless its route must lead elsewhere."""
@@ -268,7 +267,7 @@ class State:
 
     def may_try(self, plan: Plan, gpu: str) -> bool:
         """Returns False if no owner of a GPU can compute a plan, or its jobs have failed repeatedly in one way."""
-        return self.has_engine(plan, gpu) and not self.backoffs.is_suspended(backoffs.identify_work(plan, gpu))
+        return filters.check_gpu(self, plan, gpu) is None
 
     def has_engine(self, plan: Plan, gpu: str) -> bool:
         return not plan.agent_obstacle or self.is_direct(plan, gpu)
@@ -319,7 +318,7 @@ class State:
 
     def may_take(self, plan: Plan, gpu: str) -> bool:
         """Returns whether a GPU's present owner is the one that computes a plan there, and may try it."""
-        return self.is_direct(plan, gpu) == (gpu in self.pool.direct_gpus) and self.may_try(plan, gpu)
+        return filters.check_owner(self, plan, gpu) is None
 
     def is_excluded(self, plan: Plan, gpu: str) -> bool:
         if plan.mode is Mode.OTHER_PCS:
