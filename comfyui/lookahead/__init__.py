@@ -14,6 +14,7 @@ In ComfyUI's PC, it can also return whole nodes, as docs/design/node-outputs.md 
 The folders, each of which imports only earlier ones:
 
     core      makes every decision, without I/O, threads or a clock
+    view      describes the core's state for the user
     protocol  the messages between ComfyUI and a child
     calls     gives keys to whole samplings, encodings and decodings, in ComfyUI and in a child
     outputs   the keys and results of adopted nodes

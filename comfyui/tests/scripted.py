@@ -14,7 +14,7 @@ import unittest
 from prompts import CATALOG, prompt, sampler, unchanged
 from simulation.household import VARIANTS
 
-from comfyui.lookahead.core import actions, events, overview
+from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.estimates import TOGETHER, Estimates
 from comfyui.lookahead.core.failures import Failure
 from comfyui.lookahead.core.gpus import GPU, Candidates, Household, Identity
@@ -25,6 +25,7 @@ from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
 from comfyui.lookahead.driver.plans import Entry, Plans
+from comfyui.lookahead.view import overview
 
 # A new setup has SWITCH_ON: the route Automatic, with direct jobs. A test of other settings names them in SETTINGS.
 SWITCH_ON = VARIANTS["default"]

@@ -27,12 +27,13 @@ from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.forwards import outcome, replicas
 from comfyui.gain import queues
-from comfyui.lookahead.core import events, overview, pool
+from comfyui.lookahead.core import events, pool
 from comfyui.lookahead.core.gpus import Household, Identity
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.workflows import Demand
 from comfyui.lookahead.driver import claims, comfyui_gpus, dispatcher, gpus, survey, workflow_devices
 from comfyui.lookahead.driver.comfyui_gpus import Traits
+from comfyui.lookahead.view import overview
 from comfyui.prompts.plan import Plan
 from comfyui.ui import sidebar
 

@@ -39,6 +39,7 @@ RANKS = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split
 EXCEPTIONS = {("forwards/forward_cache.py", "remote"), ("recording/deployment.py", "remote")}
 
 CORE = "lookahead/core"
+VIEW = "lookahead/view"
 # The core may import only these. None of them has I/O, threads, a clock or random numbers.
 PURE_MODULES = set(
     "__future__ collections dataclasses enum functools hashlib itertools json math re statistics textwrap typing".split()
@@ -139,7 +140,8 @@ class Lookahead(unittest.TestCase):
         self.own_files = {path: source for path, source in self.files.items() if path.startswith("lookahead/")}
 
     def test_the_core_is_pure(self):
-        impure = {(path, name) for path, name in find_outside_imports(CORE, self.files) if name not in PURE_MODULES}
+        imports = find_outside_imports(CORE, self.files) | find_outside_imports(VIEW, self.files)
+        impure = {(path, name) for path, name in imports if name not in PURE_MODULES}
         self.assertEqual(impure, set(), "do this in the driver, and give the core an event with the result")
 
     def test_an_indirect_import_is_found(self):
@@ -166,7 +168,7 @@ class Lookahead(unittest.TestCase):
         self.assertEqual({(path, name) for path, name in imports if rank(name) > rank(path)}, set())
 
     def test_no_line_of_the_core_is_too_long(self):
-        core = {path: source.splitlines() for path, source in self.files.items() if path.startswith(f"{CORE}/")}
+        core = {path: source.splitlines() for path, source in self.files.items() if path.startswith((f"{CORE}/", f"{VIEW}/"))}
         lines = ((path, number, line) for path in core for number, line in enumerate(core[path], 1))
         self.assertEqual([f"{path}:{number}" for path, number, line in lines if len(line) > MAX_COLUMNS], [])
 

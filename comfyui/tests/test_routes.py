@@ -14,7 +14,7 @@ from unittest import mock
 from prompts import node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, forecast, origins, route_view, routing
+from comfyui.lookahead.core import actions, events, forecast, origins, routing
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates, Work
 from comfyui.lookahead.core.forecast import HERE
 from comfyui.lookahead.core.gpus import Household
@@ -26,6 +26,7 @@ from comfyui.lookahead.core.routes import Engine
 from comfyui.lookahead.core.times import Key, StoredTimes
 from comfyui.lookahead.driver import input_files, stored_origins
 from comfyui.lookahead.driver.plans import Entry
+from comfyui.lookahead.view import route_view
 
 ATTIC = "attic"
 NOBODY = Household(nodes=("attic", "den"))

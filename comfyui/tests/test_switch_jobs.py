@@ -7,10 +7,10 @@ from prompts import node, sampler
 from scripted import NO_RAM, SWITCH_ON, WITH_AGENTS, Script, make_household, node_error
 
 from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.activities import Copy
 from comfyui.lookahead.core.job import ClusterFault, Purpose
 from comfyui.lookahead.core.options import Imports
 from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.view.activities import Copy
 
 
 class WarmUps(Script):

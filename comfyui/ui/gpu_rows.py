@@ -13,10 +13,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..checking import status as check_status
-from ..lookahead.core import failures, health, options
-from ..lookahead.core.activities import Kind, describe_time_left
+from ..lookahead.core import failures, options
 from ..lookahead.core.forecast import HERE
 from ..lookahead.core.gpus import find_node
+from ..lookahead.view import health
+from ..lookahead.view.activities import Kind, describe_time_left
 from .view import (
     RETRY,
     RETRY_WORKFLOW,

@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
-from ...prompts.plan import Mode
-from . import overview, reasons, records
+from ...prompts.plan import Mode, Plan
+from . import backoffs, options, pins, reasons, records
 from .events import PromptEnded
+from .forecast import HERE
 from .job import Purpose
 from .queued import Queued, Running
 from .state import State
@@ -34,7 +35,7 @@ def explain_missing_job(state: State, item: Queued) -> str:
         return "the other GPUs had other prompts to sample"
     if state.latest is None:
         return "it was the first prompt with a sampler"
-    return overview.find_idle_reason(state, state.latest.plan)  # The tab had this during the previous prompt.
+    return find_idle_reason(state, state.latest.plan)  # The tab had this during the previous prompt.
 
 
 def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
@@ -59,3 +60,43 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     if plan.mode is Mode.EXPLICIT and plan.loaders:
         return records.CLUSTER, "the workflow has one of distorch's loaders"
     return records.COMFYUI, running.local_reason
+
+
+def _find_blocking_failure(state: State, plan: Plan) -> str:
+    if (failure := state.backoffs.find_cause(backoffs.CHILD)) is not None and not state.pool.ready_count:
+        return failure.summary
+    by_gpu = [state.backoffs.find_cause(backoffs.identify_work(plan, gpu)) for gpu in state.household.others]
+    return by_gpu[0].summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
+
+
+def _explain_choice(state: State, plan: Plan) -> str:
+    choice = pins.find_choice(state.settings, plan)
+    if choice == options.THIS_GPU:
+        return "you chose This GPU only"
+    if obstacle := state.explain_no_taker(plan):
+        return obstacle
+    return "the GPUs compute each image together" if choice != options.UNCHOSEN and plan.mode is Mode.SHARED else ""
+
+
+def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
+    """Returns a clause about why the other GPUs get no job with this plan."""
+    absent = [gpu for gpu in state.household.gpus if gpu.absence and plan.mode is Mode.OTHER_PCS]
+    conditions = reasons.Conditions(
+        is_enabled=state.settings.samples_ahead,
+        choice=_explain_choice(state, plan),
+        has_returned=state.switch.has_returned(plan),
+        has_own_models=plan.mode is Mode.OTHER_PCS,
+        has_same_weights=state.has_same_weights,
+        has_same_models=bool(state.window),
+        has_new_samplers=any(item.plan.sampler_digests - plan.sampler_digests for item in state.window),
+        failure=_find_blocking_failure(state, plan),
+        is_paused=state.is_paused(plan),
+        absence=f"{absent[0].name} is left out, because {absent[0].absence}" if absent else "",
+        shortage=state.shortage,
+        has_child=bool(state.pool.ready_count),
+        has_inputs=any(map(state.has_inputs, state.window)),
+        has_slow_replay=state.has_slow_replay(plan),
+        has_forecast=bool(state.forecast.seconds(plan, HERE)),
+        copy_progress=copy_progress,
+    )
+    return reasons.explain(conditions, state.candidates)

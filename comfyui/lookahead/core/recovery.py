@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Handles an exception in the handler of an event or in the driver, so that a bug neither fails a prompt nor stops it."""
+"""Handles an exception in the core or in the driver, so that a bug neither fails a prompt nor stops it."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from ...errors import ClusterError
 from ...models import state as models_state
 from ...node_classes import loaders
 from ...prompts import graph, moves, plan
-from ..core.activities import Copy
+from ..view.activities import Copy
 
 log = logging.getLogger("distorch")
 

@@ -28,12 +28,13 @@ from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...host import interrupt, progress
 from ...prompts.plan import Plan
-from ..core import actions, events, failures, overview
+from ..core import actions, events, failures
 from ..core.gpus import Household
 from ..core.queued import Queued
 from ..core.records import Record
 from ..core.scheduler import Scheduler
 from ..core.state import State
+from ..view import overview
 from . import claims, gpus, input_files, list_file, settings
 from .catalog import Catalog
 from .checks import Checks

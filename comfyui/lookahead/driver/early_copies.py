@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...prompts.plan import Plan
-from ..core.activities import Copy
 from ..core.gpus import find_node
+from ..view.activities import Copy
 from . import copies
 
 READ_SECONDS = 2.0  # between two readings of the progress

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from ...gain import baselines
 from ...prompts import graph
 from ..core import actions, events, planning
-from ..core.activities import Copy
 from ..core.backoffs import QUICK_RETRY
 from ..core.gpus import Household
 from ..core.state import WINDOW, State
+from ..view.activities import Copy
 from . import memory, settings, stored_origins, stored_times, survey, weight_copies
 from .early_copies import EarlyCopies
 from .plans import Entry

@@ -22,7 +22,7 @@ from ...prompts import graph
 from ...prompts.plan import Mode
 from ..calls import interception
 from ..calls.keys import Keys
-from ..core import actions, events, queued, route_view
+from ..core import actions, events, queued
 from ..core.estimates import TOGETHER
 from ..core.gpus import find_node
 from ..core.queued import Inputs, Outputs, Queued
@@ -32,6 +32,7 @@ from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..driver.plans import Entry
 from ..outputs.tracer import Tracer
+from ..view import route_view
 from . import cache_keys, local, missing_files, omitted_files, user_prompt
 from .handover import Handover
 from .loaded_files import LoadedFiles

@@ -22,7 +22,7 @@ from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
-from ..core import actions, events, origins, route_view, situations
+from ..core import actions, events, origins, situations
 from ..core.estimates import TOGETHER
 from ..core.forecast import HERE
 from ..core.gpus import GPU, Household
@@ -35,6 +35,7 @@ from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..driver.preparation import JobData
 from ..outputs.tracer import Tracer
+from ..view import route_view
 from . import adoption, counting, local
 from .adoption import Adoption
 from .fallback import Call, Fallback

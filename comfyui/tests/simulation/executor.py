@@ -5,12 +5,13 @@
 
 import dataclasses
 
-from comfyui.lookahead.core import actions, events, route_view
+from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.estimates import TOGETHER, Work
 from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.routes import Engine
+from comfyui.lookahead.view import route_view
 from comfyui.prompts.plan import Mode
 
 from .children import AGENT, MESSAGE_SECONDS

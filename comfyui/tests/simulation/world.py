@@ -9,13 +9,14 @@ import itertools
 import math
 import random
 
-from comfyui.lookahead.core import actions, events, gpus, overview
+from comfyui.lookahead.core import actions, events, gpus
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.core.origins import StoredOrigins
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
 from comfyui.lookahead.core.times import StoredTimes
+from comfyui.lookahead.view import overview
 
 from . import user
 from .children import AGENT, MESSAGE_SECONDS, Children

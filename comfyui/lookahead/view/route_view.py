@@ -8,13 +8,14 @@ from __future__ import annotations
 from typing import Any
 
 from ...prompts.plan import Mode, Plan
-from . import health, options, pins, reasons, route_times, routes, situations
-from .estimates import TOGETHER
-from .forecast import HERE
-from .origins import Origin
-from .queued import Queued, Running
-from .routes import Engine, Route
-from .state import State
+from ..core import options, pins, reasons, route_times, routes, situations
+from ..core.estimates import TOGETHER
+from ..core.forecast import HERE
+from ..core.origins import Origin
+from ..core.queued import Queued, Running
+from ..core.routes import Engine, Route
+from ..core.state import State
+from . import health
 
 NOT_AUTOMATIC = "single images stay on this GPU until you choose another route"
 

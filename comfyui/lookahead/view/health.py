@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...sentences import capitalise
-from . import backoffs, failures, idle_jobs, proofs, stalls
-from .backoffs import Attempt, Scope
-from .failures import Failure
-from .gpus import GPU, find_node
-from .job import Purpose
-from .state import State
+from ..core import backoffs, failures, idle_jobs, proofs, stalls
+from ..core.backoffs import Attempt, Scope
+from ..core.failures import Failure
+from ..core.gpus import GPU, find_node
+from ..core.job import Purpose
+from ..core.state import State
 
 READY = "ready"
 WAITING = "waiting"

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ...prompts.plan import Mode, Plan
-from . import activities, backoffs, health, options, outlook, pins, reasons, route_view, stalls
-from .forecast import HERE
-from .gpus import GPU, SWITCHED_OFF
-from .queued import Queued
-from .state import State
+from ..core import backoffs, outlook, reasons, stalls
+from ..core.gpus import GPU, SWITCHED_OFF
+from ..core.placements import find_idle_reason
+from ..core.queued import Queued
+from ..core.state import State
+from . import activities, health, route_view
 
 MAX_RECORDS = 10  # The tab shows so many.
 DIRECT = "It computes with ComfyUI's own code."
@@ -120,46 +120,6 @@ def _explain_idle_gpu(state: State, texts: Texts) -> str:
         return state.notes.latest
     reason = find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)
     return "the other GPUs are expected to finish sooner" if state.jobs and reason == reasons.SOONER_HERE else reason
-
-
-def _find_blocking_failure(state: State, plan: Plan) -> str:
-    if (failure := state.backoffs.find_cause(backoffs.CHILD)) is not None and not state.pool.ready_count:
-        return failure.summary
-    by_gpu = [state.backoffs.find_cause(backoffs.identify_work(plan, gpu)) for gpu in state.household.others]
-    return by_gpu[0].summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
-
-
-def _explain_choice(state: State, plan: Plan) -> str:
-    choice = pins.find_choice(state.settings, plan)
-    if choice == options.THIS_GPU:
-        return "you chose This GPU only"
-    if obstacle := state.explain_no_taker(plan):
-        return obstacle
-    return "the GPUs compute each image together" if choice != options.UNCHOSEN and plan.mode is Mode.SHARED else ""
-
-
-def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
-    """Returns a clause about why the other GPUs get no job with this plan."""
-    absent = [gpu for gpu in state.household.gpus if gpu.absence and plan.mode is Mode.OTHER_PCS]
-    conditions = reasons.Conditions(
-        is_enabled=state.settings.samples_ahead,
-        choice=_explain_choice(state, plan),
-        has_returned=state.switch.has_returned(plan),
-        has_own_models=plan.mode is Mode.OTHER_PCS,
-        has_same_weights=state.has_same_weights,
-        has_same_models=bool(state.window),
-        has_new_samplers=any(item.plan.sampler_digests - plan.sampler_digests for item in state.window),
-        failure=_find_blocking_failure(state, plan),
-        is_paused=state.is_paused(plan),
-        absence=f"{absent[0].name} is left out, because {absent[0].absence}" if absent else "",
-        shortage=state.shortage,
-        has_child=bool(state.pool.ready_count),
-        has_inputs=any(map(state.has_inputs, state.window)),
-        has_slow_replay=state.has_slow_replay(plan),
-        has_forecast=bool(state.forecast.seconds(plan, HERE)),
-        copy_progress=copy_progress,
-    )
-    return reasons.explain(conditions, state.candidates)
 
 
 def _describe_prompt(state: State, item: Queued, label: str) -> dict[str, Any]:

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ...prompts.plan import Plan
-from . import outlook, stalls
-from .estimates import TOGETHER
-from .forecast import HERE
-from .job import Job, Purpose
-from .pace import Pace
-from .queued import Queued, Running
-from .state import State
+from ..core import outlook, stalls
+from ..core.estimates import TOGETHER
+from ..core.forecast import HERE
+from ..core.job import Job, Purpose
+from ..core.pace import Pace
+from ..core.queued import Queued, Running
+from ..core.state import State
 
 
 class Kind(str, enum.Enum):
