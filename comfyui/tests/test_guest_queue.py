@@ -53,6 +53,10 @@ class GuestQueue(GuestScene):
     def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
 
+    def test_a_guest_sends_heartbeats_through_its_agent(self):
+        count = self.rig.settle()["guest_messages"]
+        self.comfyui.wait_until("a heartbeat has arrived", lambda: self.rig.read_state()["guest_messages"] > count)
+
 
 class GuestOnStandby(GuestScene):
     def share_image(self):

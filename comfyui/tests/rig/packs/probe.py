@@ -130,6 +130,7 @@ def install(routes):
             "children": len(state.pool),
             "jobs": len(state.jobs),
             "standby_guests": sorted(state.pool.standby_guests),
+            "guest_messages": sum(link.message_count for link in list(dispatcher.effects.guests._links.values())),
         }
 
     @routes.post("/probe/state")
