@@ -210,9 +210,9 @@ class Changes(Traced):
         self.assertEqual(differences, ["", *["comfy.samplers.CFGGuider.sample"] * 2])
 
 
-class Placeholders(Traced):
+class Proxies(Traced):
     def test_a_skipped_node_runs_once_when_comfyui_needs_its_object(self):
         run = mock.AsyncMock(return_value=[["latent"], ["model"]])
-        placeholder = copy.deepcopy([absent.Absent([absent.SkippedNode(run), 1])])
-        self.assertEqual([self.run_node(sample, model=placeholder) for _ in range(2)], [[{"model": "model"}]] * 2)
+        proxy = copy.deepcopy([absent.Absent([absent.SkippedNode(run), 1])])
+        self.assertEqual([self.run_node(sample, model=proxy) for _ in range(2)], [[{"model": "model"}]] * 2)
         run.assert_awaited_once()

@@ -149,7 +149,7 @@ class Targets(unittest.TestCase):
         found = plan_outputs(**with_switch(sampler(seed=2)))
         self.assertEqual((found.targets, set(found.loaders)), (("last",), {"sampler", "second"}))
 
-    def test_blocked_branch_of_a_lazy_node_is_a_placeholder(self):
+    def test_blocked_branch_of_a_lazy_node_is_replaced(self):
         found = plan_outputs(service=node("Service"), **with_switch(sampler(extra=["service", 0])))
         self.assertEqual((found.child_prompt["second"]["class_type"], found.obstacle), (INPUT_NODE, ""))
         self.assertNotIn("second", found.adoptable)

@@ -68,7 +68,7 @@ class OutputRecorder:
         self._steps = steps
         self._report = report
         self._job: messages.JobRequest
-        self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has placeholders.
+        self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
@@ -186,7 +186,7 @@ class OutputRecorder:
         return self._may_keep_objects(run) or any(map(values.is_data, self._list_connected(run.node, outputs)))
 
     def _may_keep_objects(self, run: _Run) -> bool:
-        """Returns whether ComfyUI may get placeholders, so that it skips the cheap nodes that receive them too.
+        """Returns whether ComfyUI may get proxies, so that it skips the cheap nodes that receive them too.
 
         Before the samplers, those must be ComfyUI's own nodes, because a pack's node may be impure.
         """

@@ -40,14 +40,14 @@ class OutputAdoption(JobReader):
 
     async def run(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of get_output_data."""
-        placeholders = absent.list_absent(inputs).values()
-        if (node in self._plan.adoptable or placeholders) and node in self._nodes and not self._replay.has_missed:
+        proxies = absent.list_absent(inputs).values()
+        if (node in self._plan.adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
             found = None
             with self._missing_on_error():
                 found = self._find(node, type(instance), inputs)
             if found is not None:
                 return await self._adopt(node, call, instance, inputs, *found)
-        samplers = [self._samplers[each.node] for each in placeholders if each.node in self._samplers]
+        samplers = [self._samplers[each.node] for each in proxies if each.node in self._samplers]
         if samplers and not self._replay.has_missed:
             self._give_up(Difference(f"{samplers[0]}, whose objects {type(instance).__name__} needs in ComfyUI"))
         if self.reason and node in self._plan.loaders:
@@ -88,11 +88,11 @@ class OutputAdoption(JobReader):
             self._samplers[skipped] = self._name(node)
             self._report_sampling(node, 0, {"deployment": "", "workload": {}, "steps": 0, "notices": []})
 
-        def make_placeholder(socket: int) -> list[Any]:
-            placeholder = absent.Absent([skipped, socket, *tracer.list_patchers(inputs)])
-            return lineage.trace([placeholder], lineage.of_adopted(key, socket))
+        def make_proxy(socket: int) -> list[Any]:
+            proxy = absent.Absent([skipped, socket, *tracer.list_patchers(inputs)])
+            return lineage.trace([proxy], lineage.of_adopted(key, socket))
 
-        outputs = [make_placeholder(socket) if each is None else each for socket, each in enumerate(result["outputs"])]
+        outputs = [make_proxy(socket) if each is None else each for socket, each in enumerate(result["outputs"])]
         return outputs, {}, False, False
 
     def _name(self, node: str) -> str:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Placeholders for the objects among an adopted node's outputs, which cannot leave the child.
+"""Proxies for the objects among an adopted node's outputs, which cannot leave the child.
 
 The nodes that receive such an object are usually adopted too. If ComfyUI must run one, it first runs the adopted node.
 """
@@ -56,6 +56,6 @@ def list_absent(inputs: Inputs) -> dict[str, Absent]:
 
 
 async def complete(inputs: Inputs) -> Inputs:
-    """Returns a node's inputs with real values instead of placeholders."""
+    """Returns a node's inputs with real values instead of proxies."""
     computed = {name: (await each.node.run_once())[each.socket] for name, each in list_absent(inputs).items()}
     return {**inputs, **computed} if computed else inputs

@@ -30,7 +30,7 @@ class Conditions(TypedDict):
 
 class Result(TypedDict):
     outputs: list[list[Any] | None]  # It has None for each output that holds objects.
-    is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has placeholders for them.
+    is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has proxies for them.
     files: Stamps  # Those that the node and its ancestors have read.
     generators_before: Generators  # Those from which it has drawn with an earlier node's seed.
     generators_after: Generators  # Those that it has used.
