@@ -14,7 +14,7 @@ from unittest import mock
 from prompts import node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, forecast, origins, route_view, routing
+from comfyui.lookahead.core import actions, events, forecast, origins, routing
 from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates, Work
 from comfyui.lookahead.core.forecast import HERE
 from comfyui.lookahead.core.gpus import Household
@@ -26,6 +26,7 @@ from comfyui.lookahead.core.routes import Engine
 from comfyui.lookahead.core.times import Key, StoredTimes
 from comfyui.lookahead.driver import input_files, stored_origins
 from comfyui.lookahead.driver.plans import Entry
+from comfyui.lookahead.view import route_view
 
 ATTIC = "attic"
 NOBODY = Household(nodes=("attic", "den"))
@@ -143,6 +144,12 @@ class Speed(Routes):
         self.assertFalse(self.ask(question, actions.RouteChosen).is_final, "attic is not listed yet")
         self.tick()
         self.assertEqual(self.run_images(2), [ATTIC] * 2)
+
+    def test_the_tab_and_the_queue_expect_the_same_time_for_a_new_model(self):
+        self.run_images(2)
+        self.expect_times(80, 80)
+        shown = self.preview(self.prompt(1, **OTHER_MODEL))["times"][0]["seconds"]
+        self.assertAlmostEqual(self.state.forecast.seconds(self.state.preview.plan, HERE), shown)
 
     def test_only_the_first_prompt_waits_for_an_unknown_cluster(self):
         self.household = Household()

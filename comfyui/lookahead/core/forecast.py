@@ -12,7 +12,7 @@ derived from another GPU's, and from its speed relative to ComfyUI with other pr
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ...prompts.plan import Mode, Plan
@@ -23,6 +23,9 @@ HERE = ""  # It stands for ComfyUI itself, with its own model or the first repli
 MAX_KINDS = 64
 SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, and as faster at once.
 PHASE_SAMPLES = 3
+MAX_UNTIMED_DELAY = 0.5  # It is a fraction of the forecast for a whole job.
+UNTIMED_TAIL = 0.25  # A tail without any measurement may take this fraction of its prompt.
+OUTDATED_RATIO = 1.25  # A total is outdated if the steps suggest more than this multiple of it.
 TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured again.
 
 # These quantities are kept for a model with a size.
@@ -30,6 +33,7 @@ STEP = "step"
 HEAD = "head"
 PAUSE = "pause"  # Between two samplers.
 TAIL = "tail"
+TOTAL = "total"  # Of a prompt with loaded models, from its turn to its end.
 REPLAY = "replay"  # ComfyUI's time for a prompt with a finished job.
 # These are kept for a model, and the first two also for ANY_WORK.
 SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
@@ -84,6 +88,12 @@ def name_models(models: frozenset[str]) -> str:
     return " ".join(sorted(models))
 
 
+def forecast_shared_speedup(forwards: int, slowdowns: Sequence[float]) -> float:
+    """Returns how much faster a step is if other GPUs take some of its forwards, given their slowdowns."""
+    ends = sorted(count * slowdown for slowdown in (1.0, *slowdowns) for count in range(1, forwards + 1))
+    return forwards / ends[forwards - 1]
+
+
 class Forecast:
     def __init__(self) -> None:
         self.times = Times()
@@ -113,6 +123,19 @@ class Forecast:
         works = (Mode.EXPLICIT.name, Mode.SHARED.name, name_models(models))
         self.times.forget(lambda key: key.gpu == gpu and key.work.startswith(works))
 
+    def review_speed(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
+        """Counts a GPU as unmeasured if its job is far behind its forecast, and has made too few steps to be timed.
+
+        Such a job ends without a measurement, so each later prompt would wait for the outdated speed again.
+        """
+        if plan.mode is not Mode.OTHER_PCS or pace.change is not Change.NONE or pace.is_timed:
+            return
+        seconds = self.seconds(plan, gpu)
+        delay = now - pace.start + self.remaining(now, plan, gpu, pace) - seconds
+        if pace.done < pace.count_steps(plan) and delay > MAX_UNTIMED_DELAY * seconds:
+            self.times.distrust(Key(gpu, plan.kind, STEP))
+            self.times.distrust(Key(gpu, name_models(plan.models), SLOWDOWN))
+
     def record_pace(self, plan: Plan, gpu: str, pace: Pace) -> None:
         """Learns from the steps that a prompt has made so far."""
         kind = self._use_kind(plan)
@@ -122,14 +145,15 @@ class Forecast:
             kind.samplers[gpu] = timed
         if seconds := kind.measure_step(gpu, pace):
             self._record_step(plan, gpu, pace, seconds)
+        elif pace.done and pace.done >= pace.count_steps(plan, kind.steps):  # Its job may be cancelled before its end.
+            self._record_few_steps(plan, gpu, pace)
 
     def record_end(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
         """Learns from a prompt that was computed to its end."""
         if not pace.done:
             return
         self._use_kind(plan).steps = pace.done
-        if pace.step_seconds is None and pace.change is Change.NONE and pace.last_step > pace.start:
-            self._record_step(plan, gpu, pace, (pace.last_step - pace.start) / pace.done)  # It had too few steps.
+        self._record_few_steps(plan, gpu, pace)
         head = pace.first_step - pace.start - self._step(plan, gpu, pace)
         if pace.change is Change.NONE:
             self._add(plan, Key(gpu, plan.kind, HEAD), head, pace)
@@ -145,6 +169,11 @@ class Forecast:
         """
         measured = Series((max(0.0, seconds),), now, object(), is_lasting=False)
         self.times.add(Key(HERE, plan.kind, REPLAY), measured, PHASE_SAMPLES)
+
+    def _record_few_steps(self, plan: Plan, gpu: str, pace: Pace) -> None:
+        """Times a prompt from its start if it has too few steps to time the gaps between them."""
+        if pace.step_seconds is None and pace.change is Change.NONE and pace.last_step > pace.start:
+            self._record_step(plan, gpu, pace, (pace.last_step - pace.start) / pace.done)
 
     def _record_step(self, plan: Plan, gpu: str, pace: Pace, seconds: float) -> None:
         kind = self._use_kind(plan)
@@ -178,6 +207,20 @@ class Forecast:
     def step_seconds(self, plan: Plan) -> float | None:
         """Returns the measured time of a step in ComfyUI."""
         return self._find(HERE, plan.kind, STEP)
+
+    def measure_total(self, plan: Plan, place: str) -> float | None:
+        """Returns the latest measurement of this size, either of a whole prompt or from a job's steps."""
+        total = self.times.find(place, plan.kind, TOTAL)
+        step = self.times.find(place, plan.kind, STEP)
+        if step is None:
+            return total.best if total else None
+        by_steps = self.seconds(plan, place) + (self.replay_seconds(plan) if place != HERE else 0.0)
+        # A total is more exact. But a prompt that loads its models has none, so the better one may be outdated.
+        is_total_current = total is not None and total.time >= step.time and by_steps <= OUTDATED_RATIO * total.best
+        return total.best if total and is_total_current else by_steps
+
+    def has_run_at(self, plan: Plan, place: str) -> bool:
+        return self.measure_total(plan, place) is not None
 
     def find_slowdown(self, plan: Plan, gpu: str) -> float | None:
         """Returns a GPU's measured step with these models, divided by ComfyUI's."""
@@ -232,6 +275,9 @@ class Forecast:
         gap = max(self._gap(plan, gpu, pace), plan.steps_at_once * self._next_step(plan, gpu, pace))
         if pace.done and not self.is_measured(plan, gpu):
             gap = max(gap, pace.max_step_seconds)
+        if pace.done and pace.is_between_samplers and self._find(gpu, plan.kind, TAIL) is None:
+            scaled_seconds = self._phase(plan, HERE, TAIL) * self.slowdown(plan, gpu)
+            gap = max(gap, scaled_seconds or UNTIMED_TAIL * self.seconds(plan, gpu))
         return gap
 
     def _gap(self, plan: Plan, gpu: str, pace: Pace) -> float:
@@ -272,7 +318,10 @@ class Forecast:
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
             return other_seconds / self.slowdown(plan, gpu)
         forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
-        return plan.forwards_per_step * forward_seconds or self._latest_local_seconds / max(1, plan.steps)
+        is_calibrated = plan.mode is Mode.OTHER_PCS and self._find(HERE, ANY_WORK, CORRECTION) is not None
+        estimated = self.correct_estimate(plan, HERE) if is_calibrated else 0.0
+        prompt_seconds = estimated or self._latest_local_seconds
+        return plan.forwards_per_step * forward_seconds or prompt_seconds / max(1, plan.steps)
 
     def slowdown(self, plan: Plan, gpu: str) -> float:
         """Returns a place's time divided by ComfyUI's, from the closest evidence. Queues and routes both use it."""
@@ -287,6 +336,10 @@ class Forecast:
         local_seconds = self._cluster_forward(plan, HERE)
         own_seconds = self._cluster_forward(plan, gpu)
         return own_seconds / local_seconds if local_seconds and own_seconds else 1.0
+
+    def shared_speedup(self, plan: Plan, parts: int, gpus: Iterable[str]) -> float:
+        """Returns how much faster equal parts, such as forwards or tiles, are if other GPUs share them with ComfyUI."""
+        return forecast_shared_speedup(parts, [self.slowdown(plan, gpu) for gpu in gpus])
 
     def correct_estimate(self, plan: Plan, place: str) -> float:
         """Returns the coordinator's seconds for a prompt, corrected by measurements, or 0 without an estimate."""

@@ -61,6 +61,8 @@ def begin(state: State, event: events.PromptBegan) -> None:
         state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
     if not item.plan.is_empty:
         _set_latest(state, item)
+    for job in state.list_computing_jobs():
+        state.forecast.review_speed(state.now, job.plan, job.gpu, job.pace)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     route_events.begin(state, state.running, event.route)
     standby.begin_prompt(state, state.running)
@@ -132,7 +134,8 @@ def _continue_if_loading(state: State, job: Job) -> None:
     if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
         return
     is_overdue = stalls.has_stalled(state, job)
-    if is_overdue or job.pace.change is Change.FILES:
+    needs_timing = job.returns_outputs and not state.forecast.is_measured(job.plan, job.gpu)  # It may have one step.
+    if is_overdue or needs_timing or job.pace.change is Change.FILES:
         job.purpose = Purpose.WARM_UP
     if is_overdue:
         state.switch.forget_warmth(job.plan, job.gpu)

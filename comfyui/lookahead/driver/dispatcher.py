@@ -28,16 +28,18 @@ from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...host import interrupt, progress
 from ...prompts.plan import Plan
-from ..core import actions, events, failures, overview
+from ..core import actions, events, failures
 from ..core.gpus import Household
 from ..core.queued import Queued
 from ..core.records import Record
 from ..core.scheduler import Scheduler
 from ..core.state import State
+from ..view import overview
 from . import claims, gpus, input_files, list_file, settings
 from .catalog import Catalog
 from .checks import Checks
 from .effects import Effects
+from .guard import logging_errors
 from .plans import Entry, Plans
 from .polling import Poller
 
@@ -85,7 +87,8 @@ class Dispatcher:
                 elif isinstance(action, actions.TickSoon):
                     self.poller.wake()
                 else:
-                    self.effects.submit(action)
+                    with logging_errors():
+                        self.effects.submit(action)
             if not isinstance(event, QUESTIONS):
                 self._lock.notify_all()
         return replies

@@ -66,7 +66,7 @@ class Effects:
         self._checks = checks
         self._gpus_freed = threading.Event()  # It is set when all direct children that had to end have done so.
         self._gpus_freed.set()
-        self._actions = TaskThread("distorch-lookahead-actions")
+        self._actions = TaskThread("distorch-lookahead-actions", lambda: post(events.DriverFailed()))
         self._requests = TaskThread("distorch-lookahead-requests")
         self._estimates = TaskThread("distorch-lookahead-estimates")
         self._cleanup = TaskThread("distorch-lookahead-cleanup")
@@ -96,6 +96,11 @@ class Effects:
     def await_freed_gpus(self) -> None:
         """Waits until the direct children that the core has stopped hold no GPU memory any more."""
         self._gpus_freed.wait(EXIT_SECONDS)
+
+    def read_statuses(self) -> dict[int, events.ChildStatus]:
+        counts = self.guests.count_messages()
+        statuses = self.children.read_statuses().items()
+        return {child: status._replace(guest_messages=counts.get(child)) for child, status in statuses}
 
     def watch(self, job: Job) -> None:
         """Asks a job's child for the steps of its samplings. Any thread may call it."""

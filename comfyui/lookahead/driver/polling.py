@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from ...gain import baselines
 from ...prompts import graph
 from ..core import actions, events, planning
-from ..core.activities import Copy
 from ..core.backoffs import QUICK_RETRY
 from ..core.gpus import Household
 from ..core.state import WINDOW, State
+from ..view.activities import Copy
 from . import memory, settings, stored_origins, stored_times, survey, weight_copies
 from .early_copies import EarlyCopies
 from .plans import Entry
@@ -66,6 +66,8 @@ class Poller:
                 log.exception("distorch: cannot plan the queued prompts")
                 timeout = planning.BUSY_SECONDS
                 failure_count += 1
+                if failure_count > 1:  # No child or job starts without a tick.
+                    self._dispatcher.post(events.DriverFailed())
                 time.sleep(QUICK_RETRY.find_seconds(failure_count, failure_count))
 
     def plan(self) -> float | None:
@@ -127,7 +129,7 @@ class Poller:
         direct_gpus = dispatcher.query(lambda state: frozenset(state.pool.direct_gpus))
         has_direct_child = dispatcher.query(lambda state: bool(state.pool.list_direct()))
         return events.Tick(
-            children=dispatcher.effects.children.read_statuses(),
+            children=dispatcher.effects.read_statuses(),
             checks=dispatcher.checks.list_due(household, files, direct_gpus),
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,

@@ -22,7 +22,7 @@ from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
-from ..core import actions, events, origins, route_view, situations
+from ..core import actions, events, origins, situations
 from ..core.estimates import TOGETHER
 from ..core.forecast import HERE
 from ..core.gpus import GPU, Household
@@ -32,8 +32,10 @@ from ..core.routes import Engine, Route
 from ..core.state import State
 from ..driver import files, memory, survey
 from ..driver.dispatcher import Dispatcher
+from ..driver.guard import logging_errors
 from ..driver.preparation import JobData
 from ..outputs.tracer import Tracer
+from ..view import route_view
 from . import adoption, counting, local
 from .adoption import Adoption
 from .fallback import Call, Fallback
@@ -112,6 +114,8 @@ class Turn(progress.ProgressHandler):
         if placement is not None and placement.is_forced and (chosen := self.request_direct_job(placement.chosen)):
             data = chosen
             placement = dataclasses.replace(placement, keeps_loaders=True, is_direct=True)
+        elif self._dispatcher.query(lambda state: state.running is not None and state.running.has_given_up_gpu):
+            placement = None
         if placement is not None and data is not None and data.job.returns_outputs:
             placement = _adopt_outputs(placement, data)
         if placement is not None and self._plan.agent_obstacle and not placement.is_direct:
@@ -280,10 +284,11 @@ class Turn(progress.ProgressHandler):
             else:
                 result = await self._rescue.run(node, compute, call, instance, inputs)
         if self._plan.moves and node in self._plan.loaders:
-            if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
-                self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
-            self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
-            self._stamp_workflow()
+            with logging_errors():
+                if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
+                    self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
+                self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
+                self._stamp_workflow()
         return result
 
     def _find_origin(self, sampler: str) -> tuple[str, Engine]:
@@ -347,6 +352,7 @@ class Turn(progress.ProgressHandler):
         finally:
             self.is_evaluating = False
 
+    @logging_errors()
     def update_handler(self, node_id: str, value: float, max_value: float, *args: Any, **kwargs: Any) -> None:
         if not self.is_evaluating:
             self._stepped_node = node_id

@@ -5,12 +5,13 @@
 
 import dataclasses
 
-from comfyui.lookahead.core import actions, events, route_view, schedule
+from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.estimates import TOGETHER, Work
-from comfyui.lookahead.core.forecast import HERE
+from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.routes import Engine
+from comfyui.lookahead.view import route_view
 from comfyui.prompts.plan import Mode
 
 from .children import AGENT, MESSAGE_SECONDS
@@ -117,7 +118,7 @@ class Executor:
         if item.run_on:
             chosen = world.read_household().resolve(item.run_on)
             job = (yield from self._await_job(events.GPUChosen(chosen))) if chosen else None
-            gpu = chosen.name if chosen else ""
+            gpu = chosen.name if chosen and not running.has_given_up_gpu else ""
             if not chosen:
                 world.post(events.Noted(f"ComfyUI computes this prompt itself, because {item.run_on} is absent"))
         has_replay = job is not None and not job.is_direct and bool(job.replay_reason)
@@ -196,7 +197,7 @@ class Executor:
         members = list(map(world.find_gpu, names))
         work, *others = (world.household.time_work(member, prompt) for member in members)
         slowdowns = [other.seconds / work.seconds for other in others]
-        speedup = schedule.forecast_shared_speedup(prompt.model.forwards_per_step, slowdowns)
+        speedup = forecast_shared_speedup(prompt.model.forwards_per_step, slowdowns)
         load_seconds = max(world.begin_load(member, AGENT, prompt.model) for member in members)
         self._note(is_cold=load_seconds > 0)
         yield from self._sleep(load_seconds + work.head_seconds)
