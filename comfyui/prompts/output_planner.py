@@ -85,7 +85,9 @@ class _OutputPlanner(CallPlanner):
         """A wrapper's sampler has its own type of model."""
         kind = self.classes[node]
         has_other_model = any(model.type not in WEIGHT_TYPES for model in self.taken[node])
-        is_wrapper = has_other_model and "LATENT" in kind.outputs and not is_bundle(self.prompt[node], set(kind.outputs))
+        is_wrapper = (
+            has_other_model and "LATENT" in kind.outputs and not is_bundle(self.prompt[node], set(kind.outputs))
+        )
         is_wrapper = is_wrapper and any(map(SAMPLING_INPUT.search, self.prompt[node]["inputs"]))
         return node in self.main or is_wrapper or super().is_sampler(node)
 
@@ -215,7 +217,9 @@ class _OutputPlanner(CallPlanner):
 
     def plan(self) -> Plan:
         loaders = {loader for node in self.samplers for loader in self.find_diffusion_loaders(node)}
-        self.moves = {node: Move(name=self.name_model(node)) for node in self.order if node in loaders or self.is_loader(node)}
+        self.moves = {
+            node: Move(name=self.name_model(node)) for node in self.order if node in loaders or self.is_loader(node)
+        }
         planned = super().plan()
         in_job = [node for node in planned.child_prompt if node not in self.blocked]
         if planned.loaders.keys().isdisjoint(in_job):

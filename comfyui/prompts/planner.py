@@ -40,7 +40,9 @@ def make_plan(
     remote = {node: files for node in used if (files := moves.find_remote_files(used, node, host))}
     patched = _find_patched_nodes(used, outputs, catalog)
     for node, move in replacements.items():
-        if move.node and graph.digest(move.node) in refused and node not in remote:  # ComfyUI could not run that loader either.
+        if (
+            move.node and graph.digest(move.node) in refused and node not in remote
+        ):  # ComfyUI could not run that loader either.
             replacements[node] = kept
         elif move.patch_obstacle and node in patched:
             replacements[node] = Move(obstacle=move.patch_obstacle, name=move.name)

@@ -222,4 +222,4 @@ class Resources(unittest.TestCase):
             )
             with mock.patch.object(memory, "has_dynamic_vram", lambda: True):
                 self.assertEqual(find(13 * GIB), "")
-                self.assertIn("needs 13.0 GiB of RAM", find(13 * GIB, is_compiled=True))
+                self.assertIn("needs 13.0 GiB of RAM", find(13 * GIB, is_static=True))

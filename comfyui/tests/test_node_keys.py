@@ -27,8 +27,15 @@ CPU = torch.device("cpu")
 def make_class(function, **members):
     """Returns a node class of another pack."""
     declared = {"hidden": {"prompt": "PROMPT"}}
-    members.update(RETURN_TYPES=("MODEL",), FUNCTION="run", INPUT_TYPES=staticmethod(lambda: declared), function=staticmethod(function))
-    return type(function.__name__, (), {**members, "run": move_to(PACK_FILE, lambda self, **inputs: self.function(**inputs))})
+    members.update(
+        RETURN_TYPES=("MODEL",),
+        FUNCTION="run",
+        INPUT_TYPES=staticmethod(lambda: declared),
+        function=staticmethod(function),
+    )
+    return type(
+        function.__name__, (), {**members, "run": move_to(PACK_FILE, lambda self, **inputs: self.function(**inputs))}
+    )
 
 
 async def call_node(prompt_id, node, instance, inputs):
@@ -114,7 +121,8 @@ class Keys(Traced):
 
     def test_a_tensor_from_a_gpu_may_differ_by_its_rounding(self):
         own, close, other = (
-            self.run_patch(lambda model, x=x: model.model_options.update(embedding=torch.full((8, 8), x))) for x in (1.0, 1.01, 1.5)
+            self.run_patch(lambda model, x=x: model.model_options.update(embedding=torch.full((8, 8), x)))
+            for x in (1.0, 1.01, 1.5)
         )
         close.lineage.has_used_gpu = other.lineage.has_used_gpu = True
         self.assertEqual((self.compare(own, close), self.compare(own, other)), ("", "patch"))
@@ -129,7 +137,9 @@ class Keys(Traced):
         self.assertEqual(self.compare(first, self.run_node(pick, name=["a"])), "pick")
 
     def test_state_from_using_an_object_changes_no_key(self):
-        used, unused = (self.run_patch(lambda model: model.wrappers.update(cache=types.SimpleNamespace(steps=0))) for _ in range(2))
+        used, unused = (
+            self.run_patch(lambda model: model.wrappers.update(cache=types.SimpleNamespace(steps=0))) for _ in range(2)
+        )
         before = description.describe_state(used)
         used[0].wrappers["cache"].steps = 20
         self.assertNotEqual(description.describe_state(used), before)
@@ -197,7 +207,9 @@ class Changes(Traced):
         model = self.run_node(load)
         self.run_patch(imitate_loading, model)
         self.assertEqual(self.tracer.describe_changes(model), {})
-        self.run_patch(lambda patched: patched.model[0].register_forward_hook(move_to(PACK_FILE, lambda *_: None)), model)
+        self.run_patch(
+            lambda patched: patched.model[0].register_forward_hook(move_to(PACK_FILE, lambda *_: None)), model
+        )
         self.assertEqual(list(self.tracer.describe_changes(model)), ["patch"])
 
     def test_replaced_functions_count_with_their_closures(self):

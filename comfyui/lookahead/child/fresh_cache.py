@@ -81,7 +81,9 @@ class FreshCache:
                 changed.add(key)
         return valid
 
-    def add(self, node: str, outputs: Outputs, files: file_stamps.Stamps, takes_model: bool, has_changed_model: bool) -> Entry:
+    def add(
+        self, node: str, outputs: Outputs, files: file_stamps.Stamps, takes_model: bool, has_changed_model: bool
+    ) -> Entry:
         by_socket = {str(socket): listed for socket, listed in enumerate(outputs)}
         if not takes_model and any(isinstance(value, torch.nn.Module) for value in tracer.list_objects(by_socket)):
             patchers = filter(model_changes.is_watched, tracer.list_patchers(by_socket))

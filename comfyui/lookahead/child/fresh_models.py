@@ -39,7 +39,9 @@ class FreshModels:
         """Returns whether the models must be loaded again. prompt is the user's."""
         earlier_wiring = self._wiring
         self._settings = digest_settings(prompt, job_nodes)
-        self._wiring = graph.digest({node: [prompt[node]["class_type"], graph.links(prompt[node])] for node in self._settings})
+        self._wiring = graph.digest(
+            {node: [prompt[node]["class_type"], graph.links(prompt[node])] for node in self._settings}
+        )
         has_receivers = self._receivers <= set(self._settings.values())
         has_classes = self._classes <= {prompt[node]["class_type"] for node in self._settings}
         is_rewired = self._needs_same_wiring and self._wiring != earlier_wiring
@@ -84,7 +86,9 @@ class LoadedPatcher:
         if description.describe_state(self._patcher) == self._state:
             return False
         copied = vars(self._original.clone())
-        vars(self._patcher).update({name: copied[name] for name in model_state.list_patcher_attributes() | PATCH_ATTRIBUTES})
+        vars(self._patcher).update(
+            {name: copied[name] for name in model_state.list_patcher_attributes() | PATCH_ATTRIBUTES}
+        )
         self._state = description.describe_state(self._patcher)
         return True
 

@@ -124,7 +124,9 @@ class OutputRecorder:
     async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
         job = self._job
         guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
-        texts = [value for listed in run.inputs.values() for value in listed if run.conditions and isinstance(value, str)]
+        texts = [
+            value for listed in run.inputs.values() for value in listed if run.conditions and isinstance(value, str)
+        ]
         try:
             with self.watch.watching(texts) as run.activity, guard if run.conditions else contextlib.nullcontext():
                 with call_cache.handling(lambda call: self._run_call(run, call)):
@@ -174,7 +176,7 @@ class OutputRecorder:
             self._used_models.update(before)
 
     def _is_adopted(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
-        """Returns False for a cheap node, and for one before the samplers that shows something or must be repeated whole."""
+        """Returns False for a cheap node, and for one before the samplers that shows something or sends no data."""
         activity = run.activity
         is_sampled = run.node in self._job["sampled"]
         if run.conditions is None or not activity.is_costly and not self._takes_kept_object(run.node):
@@ -220,7 +222,9 @@ class OutputRecorder:
                 outputs[socket] = lineage.trace(outputs[socket], lineage.of_adopted(run.conditions["key"], socket))
         after = results.read_generators()
         of_torch = call_results.list_generators()
-        used = [name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch]
+        used = [
+            name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch
+        ]
         continues_seed = self._is_seeded and not run.activity.has_seeded
         has_other_code = self._tracer.code.describe() != run.conditions["code"]
         result: results.Result = {
@@ -239,7 +243,9 @@ class OutputRecorder:
         self._send_result(run.node, result)
 
     def _send_result(self, node: str, result: results.Result) -> None:
-        sockets = [socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]]
+        sockets = [
+            socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]
+        ]
         self._kept_objects.update(itertools.product(self.entries.list_equal(node), sockets))
         self._send(node, results.name_result, result, has_ended=True)
 
@@ -248,7 +254,18 @@ class OutputRecorder:
         for each in self.entries.list_equal(node):
             name = make_name(each)
             send_in_parts(self._report, job_id, name, value)
-            self._report({"type": "call", "id": job_id, "node": each, "number": 0, "key": name, "data_key": "", "has_ended": has_ended}, b"")
+            self._report(
+                {
+                    "type": "call",
+                    "id": job_id,
+                    "node": each,
+                    "number": 0,
+                    "key": name,
+                    "data_key": "",
+                    "has_ended": has_ended,
+                },
+                b"",
+            )
 
     def _takes_kept_object(self, node: str) -> bool:
         value = self._job["prompt"].get(node)  # A node that another one has expanded into is not in the job.
@@ -258,5 +275,7 @@ class OutputRecorder:
 def _describe_traced_options(patcher: Any) -> str:
     """Returns the options that torch.compile may build into its graphs, or "" for a model that is not compiled."""
     state = model_state.read_state(patcher)
-    is_compiled = COMPILE_WRAPPER in state or any(speed.uncompiled(each) is not each for each in patcher.object_patches.values())
+    is_compiled = COMPILE_WRAPPER in state or any(
+        speed.uncompiled(each) is not each for each in patcher.object_patches.values()
+    )
     return description.describe_state([patcher.model_options, patcher.wrappers]) if is_compiled else ""

@@ -200,8 +200,8 @@ class Worker:
                 continue
             job = admitted
             self._report_usage(is_working=True)
-            self._active_recorder = None if job["adoptable"] is None else self._output_recorder
-            has_stale_models = self._active_recorder is not None and self._active_recorder.models.begin_job(job["original"], job["prompt"])
+            recorder = self._active_recorder = None if job["adoptable"] is None else self._output_recorder
+            has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
             if job["epoch"] != self._epoch or has_stale_models:
                 self._unload()
             self._pinned_limit.share(job["direct_children"])
@@ -338,10 +338,10 @@ class Worker:
         comfy.model_management.soft_empty_cache()
 
     def _on_event(self, event: str, data: Any, sid: Any = None) -> None:
-        if self._active_recorder is not None:
-            self._active_recorder.watch.note_message(event, data)
+        if (recorder := self._active_recorder) is not None:
+            recorder.watch.note_message(event, data)
         if self._job_id and event == "execution_cached":
-            cached = self._active_recorder.begin_job(self._job, self._executor.caches.outputs) if self._active_recorder else data["nodes"]
+            cached = recorder.begin_job(self._job, self._executor.caches.outputs) if recorder else data["nodes"]
             self.report({"type": "active", "id": self._job_id, "passed": list(cached)})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()

@@ -39,7 +39,7 @@ class Attempt(enum.Enum):
     SPEEDUP = enum.auto()  # A workflow leaves ComfyUI although that has made it slower.
     SHARING = enum.auto()  # All GPUs share a workflow's images with the route As before.
     ENCODER = enum.auto()  # An agent loads a text encoder.
-    DATA_NODE = enum.auto()  # A child runs a node that prepares data. The cause is the name of its class.
+    DATA_NODE = enum.auto()  # A child runs a data node or a pack's node. The cause is the name of its class.
 
 
 class Policy(NamedTuple):

@@ -205,8 +205,9 @@ def finish(state: State, job: Job) -> None:
 
 
 def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
-    """Returns whether a job has failed in a data node. Later plans then take its class's outputs from ComfyUI.
+    """Returns whether a job has failed in a data node, or in a pack's node that it could do without.
 
+    Later plans then leave that class to ComfyUI.
     Such a node may read something that only ComfyUI's process has, such as an upload. The next prompt has another one.
     """
     node = job.failed_node

@@ -104,13 +104,13 @@ def identify_gpu_model() -> str:
     return f"{properties.name} {properties.multi_processor_count}"
 
 
-def find_model_ram_shortage(file_bytes: int, is_compiled: bool = False) -> str:
+def find_model_ram_shortage(file_bytes: int, is_static: bool = False) -> str:
     """Returns why ComfyUI or a direct child cannot load some further files, or "".
 
     Dynamic VRAM can read a weight from its file for each use. Without it, ComfyUI keeps all unused weights in RAM.
-    A compiled model never has dynamic VRAM.
+    is_static is for a model that never has dynamic VRAM, such as a compiled one.
     """
-    needed = 0 if has_dynamic_vram() and not is_compiled else file_bytes
+    needed = 0 if has_dynamic_vram() and not is_static else file_bytes
     available = max(0, measure_available_ram() - SPARE_RAM_BYTES)
     if needed <= available:
         return ""

@@ -90,9 +90,10 @@ class Preparer:
         file_bytes = files.measure_models(*plan.users_loaders.values())
         is_compiled = any("TorchCompile" in node["class_type"] for node in job.cut.prompt.values())
         # A pack's own type of model has no dynamic VRAM either.
-        own_types = (value for node, value in plan.users_loaders.items() if WEIGHT_TYPES.isdisjoint(plan.classes[node].outputs))
+        loaders = plan.users_loaders.items()
+        own_types = (value for node, value in loaders if WEIGHT_TYPES.isdisjoint(plan.classes[node].outputs))
         shortage = memory.find_model_ram_shortage(file_bytes, is_compiled)
-        shortage = shortage or memory.find_model_ram_shortage(files.measure_models(*own_types), True)
+        shortage = shortage or memory.find_model_ram_shortage(files.measure_models(*own_types), is_static=True)
         return shortage or memory.find_commit_shortage(
             file_bytes, lambda: sum(gpu.memory_bytes for gpu in self._read_gpus() if gpu.name == job.gpu)
         )

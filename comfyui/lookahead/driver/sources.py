@@ -22,7 +22,8 @@ from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
 COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
-OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # A clone has more around it.
+# In a clone, the pack's folder also holds the rest of the repository.
+OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 

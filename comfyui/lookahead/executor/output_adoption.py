@@ -76,7 +76,9 @@ class OutputAdoption(JobReader):
             previews.show_last(callback, result["last_step"])
         return conditions["key"], result
 
-    async def _adopt(self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result) -> Any:
+    async def _adopt(
+        self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result
+    ) -> Any:
         if result["is_repeated"]:
             own, *rest = await call(instance, inputs)
             return [ours if theirs is None else theirs for ours, theirs in zip(own, result["outputs"])], *rest

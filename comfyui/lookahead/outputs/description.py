@@ -57,7 +57,9 @@ def has_weights(module: torch.nn.Module) -> bool:
 class Describer:
     """Adds values to a lineage. Its methods may raise any error, because a value may be any object."""
 
-    def __init__(self, lineage: Lineage, inherited: Mapping[int, str] | None = None, ignored: Container[int] = ()) -> None:
+    def __init__(
+        self, lineage: Lineage, inherited: Mapping[int, str] | None = None, ignored: Container[int] = ()
+    ) -> None:
         """inherited names the input that has brought an object, by the object's id. The ids in ignored never count.
 
         Lists, dictionaries and patchers are described even if they are inherited, because nodes add to them in place.
@@ -83,7 +85,11 @@ class Describer:
         """Also adds the attributes of an inherited value, because its node may have set them."""
         for value in listed:
             self.add(value)
-            if id(value) in self._inherited and id(value) not in self._seen and not isinstance(value, model_state.LEAF_TYPES):
+            if (
+                id(value) in self._inherited
+                and id(value) not in self._seen
+                and not isinstance(value, model_state.LEAF_TYPES)
+            ):
                 self.add(self._list_members(value))
 
     def add(self, value: Any) -> None:
@@ -176,8 +182,12 @@ class Describer:
         self._add_patches(patcher)
 
     def _add_patches(self, patcher: Any) -> None:
-        new = {key: [each for each in listed if id(each) not in self._inherited] for key, listed in patcher.patches.items()}
-        sources = collections.Counter(self._inherited.get(id(each)) for listed in patcher.patches.values() for each in listed)
+        new = {
+            key: [each for each in listed if id(each) not in self._inherited] for key, listed in patcher.patches.items()
+        }
+        sources = collections.Counter(
+            self._inherited.get(id(each)) for listed in patcher.patches.values() for each in listed
+        )
         self.add_data([sources, {key: listed for key, listed in new.items() if listed}])
 
     def _list_members(self, value: Any) -> list[Any]:
@@ -196,7 +206,9 @@ class Describer:
             return [value.getstate()]
         if issubclass(kind, torch.nn.Module):
             return self._list_module(value)
-        is_open = kind is types.SimpleNamespace or provenance.find_origin(value) in OPEN_ORIGINS or reviews.is_of_pack(kind)
+        is_open = (
+            kind is types.SimpleNamespace or provenance.find_origin(value) in OPEN_ORIGINS or reviews.is_of_pack(kind)
+        )
         return [_read_attributes(value)] if is_open and kind is not DynamicPrompt else []
 
     def _list_module(self, module: torch.nn.Module) -> list[Any]:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The key of a node. Data counts by its value, and an object by the inputs and the effects of the nodes that made it."""
+"""The key of a node. Data counts by its value, and an object by the inputs and effects of the nodes that made it."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ class Lineage:
         """Raises NoKey. Equal parts appear once, because one process may have run a node twice."""
         ordered: dict[Lineage, Part] = {}
         self._collect(ordered)
-        return list({repr([part["digest"], part["tensors"], part["numbers"]]): part for part in ordered.values()}.values())
+        return list(
+            {repr([part["digest"], part["tensors"], part["numbers"]]): part for part in ordered.values()}.values()
+        )
 
     def _collect(self, ordered: dict[Lineage, Part]) -> None:
         if self.obstacle:

@@ -57,7 +57,9 @@ class Snapshot:
             for name in before.keys() | after.keys():
                 if before.get(name) is after.get(name) or f"{path}.{name}".lstrip(".") in patched:
                     continue
-                is_setting = name in settings or is_patching and bool(path) and name[:1] != "_" and MEMORY_MARK not in name
+                is_setting = (
+                    name in settings or is_patching and bool(path) and name[:1] != "_" and MEMORY_MARK not in name
+                )
                 old, new = (_describe(members.get(name), is_setting) for members in (before, after))
                 if old != new:
                     yield (path, name), old, new

@@ -56,7 +56,11 @@ class ReplacedCode:
         search = self._searches[owner] = _Search(values, {}, {})
         for name, value in list(members.items()):
             label = f"{owner}.{name}"
-            if not issubclass(type(value), CODE_TYPES) or label.startswith(IGNORED) or name.lower().startswith("progress"):
+            if (
+                not issubclass(type(value), CODE_TYPES)
+                or label.startswith(IGNORED)
+                or name.lower().startswith("progress")
+            ):
                 continue
             if isinstance(value, type) and value.__module__ == owner:
                 search.classes[label] = value
@@ -79,7 +83,9 @@ def _describe(code: Any) -> str:
     """Returns the names and the plain values of the packs' layers of a function, or "" if it has none."""
     described = []
     for layer in provenance.unwrap(code.__func__ if isinstance(code, (staticmethod, classmethod)) else code):
-        if not reviews.is_of_pack(layer) or provenance.find_file(layer).startswith("<"):  # A dataclass generates methods.
+        if not reviews.is_of_pack(layer) or provenance.find_file(layer).startswith(
+            "<"
+        ):  # A dataclass generates methods.
             continue
         if not isinstance(layer, types.FunctionType):
             described.append(getattr(layer, "__qualname__", type(layer).__qualname__))

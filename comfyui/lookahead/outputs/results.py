@@ -21,7 +21,7 @@ Generators = dict[str, Any]  # The states of the global random generators, by na
 
 
 class Conditions(TypedDict):
-    """All that decides a node's outputs. A child sends it before the node runs, so that no prompt awaits a wrong job."""
+    """All that decides a node's outputs. A child sends it before they exist, so that no prompt awaits a wrong job."""
 
     key: lineage.Key
     changes: dict[str, str]  # See Tracer.describe_changes.

@@ -57,7 +57,9 @@ class Tracer:
         original = execution.get_output_data
 
         @functools.wraps(original)
-        async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
+        async def get_output_data(
+            prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any
+        ) -> Any:
             if IS_ANNOUNCED in getattr(obj, "__dict__", ()):
                 return await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
             inputs = await absent.complete(input_data_all)
@@ -128,11 +130,15 @@ class Tracer:
         except Exception as error:
             log.debug("distorch: cannot describe the outputs of %s: %r", type(instance).__name__, error)
 
-    def _describe_output(self, instance: Any, inputs: Inputs, listed: list[Any], given: Lineage, received: _Received) -> Lineage:
+    def _describe_output(
+        self, instance: Any, inputs: Inputs, listed: list[Any], given: Lineage, received: _Received
+    ) -> Lineage:
         cls: Any = type(instance)
         inherited = received.inputs
         if _is_lazy(cls):  # Its other inputs have values only if ComfyUI's cache happens to hold them.
-            chosen = (each for each in inputs.values() if len(each) == len(listed) and all(map(operator.is_, each, listed)))
+            chosen = (
+                each for each in inputs.values() if len(each) == len(listed) and all(map(operator.is_, each, listed))
+            )
             if source := next((each.lineage for each in chosen if isinstance(each, Traced)), None):
                 given = source
                 inherited = dict.fromkeys(inherited, "")
@@ -185,7 +191,9 @@ def list_visible(cls: Any, inputs: Inputs) -> Inputs:
 def list_objects(inputs: Inputs) -> list[Any]:
     """Returns all that is reachable from the inputs that hold objects. It raises TooManyObjects."""
     given = (value for listed in inputs.values() if isinstance(listed, Traced) for value in listed)
-    return list(model_state.list_reachable(value.patchers if type(value) is absent.Absent else value for value in given))
+    return list(
+        model_state.list_reachable(value.patchers if type(value) is absent.Absent else value for value in given)
+    )
 
 
 def list_patchers(inputs: Inputs) -> list[Any]:
@@ -200,7 +208,9 @@ def has_only_own_code(cls: Any) -> bool:
 
 def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:
     """ComfyUI's own sampler passes its model to a pack's sampling function, guider or patch."""
-    return not has_only_own_code(cls) or any(each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced))
+    return not has_only_own_code(cls) or any(
+        each.lineage.has_pack_code for each in inputs.values() if isinstance(each, Traced)
+    )
 
 
 def _find_patcher(value: Any) -> Any:

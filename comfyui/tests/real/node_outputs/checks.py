@@ -43,7 +43,9 @@ def chained(g):
 
 def controlled(g):
     controlnet = g.load().add("ControlNetLoader", control_net_name="edges.safetensors")
-    g.texts["positive"] = g.add("ControlNetApply", conditioning=g.texts["positive"], control_net=controlnet, image=g.make_image())
+    g.texts["positive"] = g.add(
+        "ControlNetApply", conditioning=g.texts["positive"], control_net=controlnet, image=g.make_image()
+    )
     return g.patch("PassModel").render()
 
 
@@ -87,7 +89,18 @@ class NodeOutputs(Case):
         def own_loader(g):
             return g.load(loader="PickCheckpoint", choice=0).render()
 
-        for build in (detailed, interpolated, captioned, upscaled, chained, controlled, switched, equal_texts, with_vision, own_loader):
+        for build in (
+            detailed,
+            interpolated,
+            captioned,
+            upscaled,
+            chained,
+            controlled,
+            switched,
+            equal_texts,
+            with_vision,
+            own_loader,
+        ):
             with self.subTest(build.__name__):
                 self.assert_served(build, build)
 
@@ -95,7 +108,9 @@ class NodeOutputs(Case):
         self.assert_served(passed, plain)
 
     def test_queue_without_a_progress_bar(self):
-        self.assert_queue_is_served(lambda g: g.add("OwnSampler", model=g.add("LoadOwnModel"), seed=g.seed, seconds=2.0))
+        self.assert_queue_is_served(
+            lambda g: g.add("OwnSampler", model=g.add("LoadOwnModel"), seed=g.seed, seconds=2.0)
+        )
 
     def test_queue_with_interpolation(self):
         self.assert_queue_is_served(lambda g: g.add("Interpolate", ckpt_name="flow", image=detailed(g), seconds=2.0))
@@ -198,7 +213,9 @@ class NodeOutputs(Case):
             return lambda g: g.load(loader="PickCheckpoint", choice=0).render(name)
 
         def downloading(g):
-            return g.add("DownloadAndRestore", model_name=f"http://127.0.0.1:{self.pc.comfy.port}/meter", image=plain(g))
+            return g.add(
+                "DownloadAndRestore", model_name=f"http://127.0.0.1:{self.pc.comfy.port}/meter", image=plain(g)
+            )
 
         self.assert_stays(sampled_by("SavingSampler"), r"SavingSampler\) .*tried to write")
         self.assertEqual((self.pc.base / "output/diary.txt").read_text().split(), ["1", "1"])  # One is the reference's.
@@ -223,13 +240,33 @@ class NodeOutputs(Case):
         self.serve(interpolated)
         g = pc.make(interpolated, self.tag, 2)
         pc.comfy.post("/distorch/next", {"prompt": g})
-        pc.wait("the next image", lambda: any(each.get("is_next") and each["state"] == "done" for each in pc.read_status()["prompts"]))
+        pc.wait(
+            "the next image",
+            lambda: any(each.get("is_next") and each["state"] == "done" for each in pc.read_status()["prompts"]),
+        )
         pc.write_wildcard("a longer text")
         result = pc.compute(g)
         pc.comfy.post("/distorch/next", {})
         pc.set_switch(False)
         self.assertIn("wildcard.txt, which has changed", result.log)
         self.assert_like_fresh(result, interpolated, 2)
+
+    def test_a_compiled_model_follows_its_options(self):
+        """ComfyUI's node removes the guards on those options, so the first prompt's graph would serve the second."""
+
+        def make(scale, is_compiled=True):
+            def build(g):
+                g.load_without_encoder("wan", 4096).patch("PassModel").patch("ScaleROPE", scale_x=scale)
+                if is_compiled:
+                    g.patch("TorchCompileModel")
+                return g.sample(latent=g.add("EmptyHunyuanLatentVideo", width=64, height=64, length=1), cfg=1.0)
+
+            return build
+
+        first, second = (self.serve(make(scale)) for scale in (2, 9))
+        self.assertEqual((first.products, second.products), (0, 0), first.log + second.log)
+        expected = self.pc.compute_fresh(make(9, is_compiled=False)).values
+        self.assertLess(10 * numpy.abs(second.values - expected).mean(), numpy.abs(first.values - expected).mean())
 
     def test_previews_arrive(self):
         result = self.serve(lambda g: g.load().patch("PassModel").render(steps=40), preview_method="latent2rgb")

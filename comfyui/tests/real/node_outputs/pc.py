@@ -49,7 +49,9 @@ class PC(pc.PC):
             shutil.copytree(source, self.base / "custom_nodes" / source.name, ignore=shutil.ignore_patterns(".git"))
         for file in self.base.glob("custom_nodes/**/*.py"):
             file.write_bytes(file.read_bytes() + b"\n# An update has changed this file.\n")
-        return {path.name: shutil.copy(path, folder) for path in (*PACKS.glob("*.py"), SERVED_PACKS / "small_models.py")}, []
+        return {
+            path.name: shutil.copy(path, folder) for path in (*PACKS.glob("*.py"), SERVED_PACKS / "small_models.py")
+        }, []
 
     def write_models(self):
         self.write_wildcard("a fox")

@@ -21,13 +21,6 @@ PACKS = (
 )
 
 
-def load_without_encoder(g, name, width, **inputs):
-    g.model = g.add("UNETLoader", unet_name=f"{name}.safetensors", **inputs)
-    g.texts = {key: g.add("SeededText", width=width, seed=seed) for seed, key in enumerate(("positive", "negative"))}
-    g.vae = g.add("VAELoader", vae_name="ae.safetensors")
-    return g
-
-
 def face_detailer(g):
     parts = {"image": plain(g), "clip": g.clip, "vae": g.vae, "bbox_detector": g.add("FaceDetector")}
     return g.add("FaceDetailer", **g.list_settings(**parts), guide_size=64, max_size=64, noise_mask_feather=0)
@@ -42,15 +35,15 @@ def ip_adapter(g):
 
 def clown_sampler(g):
     sampler = g.add("ClownSampler_Beta", seed=g.seed, sampler_name="exponential/res_2s")
-    return g.decode(load_without_encoder(g, "flux", 64).sample_custom(sampler=sampler))
+    return g.decode(g.load_without_encoder("flux", 64).sample_custom(sampler=sampler))
 
 
 def clownshark_sampler(g):
-    return load_without_encoder(g, "flux", 64).render("ClownsharKSampler_Beta", sampler_name="exponential/res_2s")
+    return g.load_without_encoder("flux", 64).render("ClownsharKSampler_Beta", sampler_name="exponential/res_2s")
 
 
 def wan_nag(g):
-    load_without_encoder(g, "wan", 4096).patch("WanVideoNAG", conditioning=g.texts["negative"])
+    g.load_without_encoder("wan", 4096).patch("WanVideoNAG", conditioning=g.texts["negative"])
     return g.sample(latent=g.add("EmptyHunyuanLatentVideo", width=64, height=64, length=5), cfg=1.0, steps=8)
 
 
@@ -60,7 +53,11 @@ def scheduled_cfg(g):
 
 def fp8_with_lora(g):
     lora = {"on": True, "lora": "flux_lora.safetensors", "strength": 0.8}
-    return load_without_encoder(g, "flux", 64, weight_dtype="fp8_e4m3fn").patch("Power Lora Loader (rgthree)", lora_1=lora).render()
+    return (
+        g.load_without_encoder("flux", 64, weight_dtype="fp8_e4m3fn")
+        .patch("Power Lora Loader (rgthree)", lora_1=lora)
+        .render()
+    )
 
 
 def packs_loader(g):
@@ -68,7 +65,9 @@ def packs_loader(g):
 
 
 def wrapper(g):
-    model = g.add("WanVideoModelLoader", model="wrapped_wan.safetensors", base_precision="fp32", load_device="offload_device")
+    model = g.add(
+        "WanVideoModelLoader", model="wrapped_wan.safetensors", base_precision="fp32", load_device="offload_device"
+    )
     empty = g.add("WanVideoEmptyEmbeds", width=64, height=64, num_frames=5)
     settings = {"steps": 2, "cfg": 1.0, "seed": g.seed, "scheduler": "euler"}
     return g.add("WanVideoSampler", model=model, text_embeds=g.add("WrapperText"), image_embeds=empty, **settings)
@@ -79,8 +78,14 @@ def interpolation(g):
 
 
 def ultimate_upscale(g):
-    parts = {"image": plain(g), "vae": g.vae, "upscale_model": g.add("UpscaleModelLoader", model_name="twice.safetensors")}
-    return g.add("UltimateSDUpscale", **g.list_settings(**parts), upscale_by=2.0, tile_width=128, tile_height=64, tile_padding=8)
+    parts = {
+        "image": plain(g),
+        "vae": g.vae,
+        "upscale_model": g.add("UpscaleModelLoader", model_name="twice.safetensors"),
+    }
+    return g.add(
+        "UltimateSDUpscale", **g.list_settings(**parts), upscale_by=2.0, tile_width=128, tile_height=64, tile_padding=8
+    )
 
 
 QUEUED = (face_detailer, ip_adapter, clown_sampler, clownshark_sampler, wan_nag, scheduled_cfg, wrapper, interpolation)
@@ -100,10 +105,18 @@ class RealPacks(Case):
         tag = self.pc.make_tag()
         for seed, result in enumerate(served):
             self.assertEqual((result.engine, result.products), ("comfyui", 0), result.log)
-            numpy.testing.assert_array_equal(result.values, self.pc.compute(self.pc.make(fp8_with_lora, tag, seed)).values)
+            numpy.testing.assert_array_equal(
+                result.values, self.pc.compute(self.pc.make(fp8_with_lora, tag, seed)).values
+            )
 
 
 for workflow in WORKFLOWS:
-    setattr(RealPacks, f"test_pixels_{workflow.__name__}", lambda self, build=workflow: self.assert_served(build, build) and None)
+    setattr(
+        RealPacks,
+        f"test_pixels_{workflow.__name__}",
+        lambda self, build=workflow: self.assert_served(build, build) and None,
+    )
 for workflow in QUEUED:
-    setattr(RealPacks, f"test_queue_{workflow.__name__}", lambda self, build=workflow: self.assert_queue_is_served(build))
+    setattr(
+        RealPacks, f"test_queue_{workflow.__name__}", lambda self, build=workflow: self.assert_queue_is_served(build)
+    )

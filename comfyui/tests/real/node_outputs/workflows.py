@@ -37,6 +37,13 @@ class Workflow(Graph):
         self.texts = {"positive": encoded[0], "negative": encoded[1]}
         return self
 
+    def load_without_encoder(self, name, width, **inputs):
+        self.model = self.add("UNETLoader", unet_name=f"{name}.safetensors", **inputs)
+        self.vae = self.add("VAELoader", vae_name="ae.safetensors")
+        encoded = [self.add("SeededText", width=width, seed=seed) for seed in range(2)]
+        self.texts = {"positive": encoded[0], "negative": encoded[1]}
+        return self
+
     def patch(self, class_type, **inputs):
         self.model = self.add(class_type, model=self.model, **inputs)
         return self
@@ -99,7 +106,11 @@ class Edit:
         impure = {"choice": RANDOM, "seed": g.seed}
         g.load(g.add("PickWord", text=self.text, **impure) if self.has_random_word else self.text)
         lora = {"lora_name": "xl_lokr.safetensors", "strength_model": self.strength}
-        inputs = {**dict.fromkeys(IMPURE_PATCHES, impure), "ScaleLatents": {"scale": self.strength}, "LoraLoaderModelOnly": lora}
+        inputs = {
+            **dict.fromkeys(IMPURE_PATCHES, impure),
+            "ScaleLatents": {"scale": self.strength},
+            "LoraLoaderModelOnly": lora,
+        }
         g.patch("PassModel")  # Without a pack's node, the job would return whole calls.
         for name in self.patches:
             g.patch(name, **inputs.get(name, {}))

@@ -144,7 +144,9 @@ def Caption(model: OWN_MODEL, image: IMAGE):
 
 @node(MODEL, CLIP, VAE)
 def PickCheckpoint(choice: INT):
-    return nodes.CheckpointLoaderSimple().load_checkpoint(("xl", "other")[choose("PickCheckpoint", choice)] + ".safetensors")
+    return nodes.CheckpointLoaderSimple().load_checkpoint(
+        ("xl", "other")[choose("PickCheckpoint", choice)] + ".safetensors"
+    )
 
 
 @node(MODEL)
@@ -175,7 +177,9 @@ def PickPadding(model: MODEL, choice: INT, seed: INT):
 def PickFormula(choice: INT):
     """Replaces one of ComfyUI's functions, or restores it for the choice 0."""
     scale = 1 + 0.01 * choose("PickFormula", choice)
-    comfy.samplers.cfg_function = STOCK_GUIDANCE if scale == 1 else lambda *args, **kwargs: scale * STOCK_GUIDANCE(*args, **kwargs)
+    comfy.samplers.cfg_function = (
+        STOCK_GUIDANCE if scale == 1 else lambda *args, **kwargs: scale * STOCK_GUIDANCE(*args, **kwargs)
+    )
     return ("a fox",)
 
 
@@ -275,7 +279,9 @@ def MakeFrames(model: OWN_MODEL, image: IMAGE, frames: INT, side: INT, seconds: 
 
 
 def sample(model, positive, negative, latent, seed):
-    return nodes.common_ksampler(model, seed, 2, 3.0, "euler_ancestral", "simple", positive, negative, latent, denoise=0.8)[0]
+    return nodes.common_ksampler(
+        model, seed, 2, 3.0, "euler_ancestral", "simple", positive, negative, latent, denoise=0.8
+    )[0]
 
 
 @node(IMAGE, MODEL)
@@ -331,4 +337,6 @@ def CountLoads(model: MODEL, image: IMAGE):
     if "_number" not in vars(model.model):
         counts["loads"] += 1
         model.model._number = counts["loads"]
-    return (torch.tensor([model.model._number, counts["patches"]], device=comfy.model_management.get_torch_device()).cpu(),)
+    return (
+        torch.tensor([model.model._number, counts["patches"]], device=comfy.model_management.get_torch_device()).cpu(),
+    )

@@ -49,7 +49,9 @@ def draw_further_files(small, files):
 
     wan = draw_wan(dim=128, ffn_dim=128, num_heads=1, num_layers=2)
     projection = torch.nn.ModuleDict({"proj": torch.nn.Linear(1024, 4 * 128), "norm": torch.nn.LayerNorm(128)})
-    adapter = {f"ip_adapter.{i}.to_{kind}_ip.weight": torch.randn(64, 128) / 6 for i in range(1, 140, 2) for kind in "kv"}
+    adapter = {
+        f"ip_adapter.{i}.to_{kind}_ip.weight": torch.randn(64, 128) / 6 for i in range(1, 140, 2) for kind in "kv"
+    }
     return {
         "checkpoints/other": {name: 0.9 * weight for name, weight in files["checkpoints/xl"].items()},
         "diffusion_models/wan": {name: weight.half() for name, weight in wan.items()},
@@ -71,7 +73,9 @@ class WriteModels:
     def run(self, demo):
         small = sys.modules[nodes.NODE_CLASS_MAPPINGS["WriteSmallModels"].__module__]
         torch.manual_seed(1)
-        with mock.patch("comfy.memory_management.aimdo_enabled", False):  # With dynamic VRAM, a new layer has no weights.
+        with mock.patch(
+            "comfy.memory_management.aimdo_enabled", False
+        ):  # With dynamic VRAM, a new layer has no weights.
             files = small.draw_files(demo)
             files.update(draw_further_files(small, files))
         for name, tensors in files.items():
