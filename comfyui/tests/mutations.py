@@ -23,6 +23,7 @@ REPLAYED = "test_queue.Queue.test_a_sampling_without_a_key_is_replayed_while_its
 WRONG_JOBS = "test_queue_faults.WrongJobs"
 LOST_JOBS = "test_queue_faults.LostJobs"
 FAILURES = "test_job_failures.Jobs"
+DIRECT_QUEUE = "test_direct_queue.DirectQueue"
 ADOPTION = "test_adoption.Comparison"
 LATER_NOISE = "test_direct_calls.Noise.test_a_generator_continues_from_the_state_of_comfyuis_gpu"
 DECODING_KEY = "test_call_keys.Keys.test_each_positional_and_named_argument_of_a_decoding_changes_its_key"
@@ -54,6 +55,24 @@ FAULTS = {
     ),
     "no-fallback": Fault(
         "executor/turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
+    ),
+    "ignored-node-inputs": Fault(
+        "executor/output_adoption.py",
+        'find_difference(own["key"], of_child["key"])',
+        'find_difference(own["key"], own["key"])',
+        f"{DIRECT_QUEUE}.test_node_outputs_of_other_inputs_are_not_used",
+    ),
+    "ignored-node-files": Fault(
+        "executor/output_adoption.py",
+        'find_changed(result["files"])',
+        "find_changed({})",
+        f"{DIRECT_QUEUE}.test_node_outputs_are_void_after_a_change_of_a_file",
+    ),
+    "stale-childs-model": Fault(
+        "child/worker.py",
+        " or has_stale_models:",
+        ":",
+        f"{DIRECT_QUEUE}.test_a_child_reloads_a_model_that_an_earlier_job_has_changed",
     ),
     "no-whole-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
     "ignored-patches": Fault(
