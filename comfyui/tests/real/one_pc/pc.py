@@ -13,6 +13,7 @@ import pathlib
 import shutil
 import subprocess
 import sys
+import time
 
 from cluster import Cluster
 from gpu import every_process
@@ -78,6 +79,7 @@ class PC:
 
     def change(self, *assignments):
         stand_in.run_command(["set", str(self.gpus.folder), *assignments])
+        time.sleep(every_process.SETTINGS_SECONDS)  # Each process caches the settings for so long.
 
     def set_switch(self, is_on):
         self.comfy.post("/settings", {"distorch.useOtherPCs": is_on})
