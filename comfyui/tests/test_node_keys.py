@@ -15,6 +15,7 @@ import comfy.model_patcher
 import comfy.samplers
 import execution
 import torch
+from comfy_execution import caching
 from test_call_keys import move_to
 
 from comfyui.lookahead.calls.description import NoKey
@@ -211,6 +212,11 @@ class Changes(Traced):
             lambda patched: patched.model[0].register_forward_hook(move_to(PACK_FILE, lambda *_: None)), model
         )
         self.assertEqual(list(self.tracer.describe_changes(model)), ["patch"])
+
+    def test_a_callback_of_comfyuis_cache_is_no_replacement(self):
+        stock = self.tracer.code.describe()
+        with mock.patch.object(comfy.samplers, "callback", caching.BasicCache.get_local, create=True):
+            self.assertEqual(self.tracer.code.describe(), stock)
 
     def test_replaced_functions_count_with_their_closures(self):
         def describe(scale):

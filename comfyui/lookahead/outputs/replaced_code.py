@@ -83,9 +83,7 @@ def _describe(code: Any) -> str:
     """Returns the names and the plain values of the packs' layers of a function, or "" if it has none."""
     described = []
     for layer in provenance.unwrap(code.__func__ if isinstance(code, (staticmethod, classmethod)) else code):
-        if not reviews.is_of_pack(layer) or provenance.find_file(layer).startswith(
-            "<"
-        ):  # A dataclass generates methods.
+        if not _is_of_pack(layer):
             continue
         if not isinstance(layer, types.FunctionType):
             described.append(getattr(layer, "__qualname__", type(layer).__qualname__))
@@ -97,3 +95,10 @@ def _describe(code: Any) -> str:
         plain = [value for value in values if type(value) in model_state.SCALARS]
         described.append(f"{layer.__code__.co_name} {layer.__code__.co_firstlineno} {plain}")
     return " ".join(described)
+
+
+def _is_of_pack(code: Any) -> bool:
+    """A dataclass compiles its methods from a string, and ComfyUI's cache registers a callback during each prompt."""
+    module = code.__globals__.get("__name__", "") if isinstance(code, types.FunctionType) else ""
+    is_own = provenance.find_file(code).startswith("<") or module.startswith(("comfy_api.", "comfy_execution."))
+    return not is_own and reviews.is_of_pack(code)

@@ -35,7 +35,7 @@ class Result:
 
 
 class PC(pc.PC):
-    FLAGS = ("--cache-classic",)
+    FLAGS = ()
 
     def __init__(self, checkout, distorch, folder, real_packs):
         self._real_packs = real_packs
