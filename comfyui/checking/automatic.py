@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from ..lookahead.core import events
 from ..lookahead.core.gpus import GPU, Household, Identity
-from ..lookahead.core.job import Job
 from ..lookahead.core.queued import Queued
-from ..lookahead.driver import files
-from ..lookahead.driver.requests import Payloads
+from ..lookahead.core.workers.job import Job
+from ..lookahead.driver.job_data.requests import Payloads
+from ..lookahead.driver.planning import files
 from ..lookahead.protocol.messages import CheckResult, JobRequest
 from ..prompts import graph, plan
 from . import model_changes, repeat, status, verdict

@@ -16,7 +16,7 @@ from comfy.patcher_extension import WrappersMP
 
 from ..host import values
 from ..lookahead.core.queued import Inputs, Outputs, Queued
-from ..lookahead.driver import files
+from ..lookahead.driver.planning import files
 from ..lookahead.executor.running import RunningPrompt
 from ..lookahead.protocol import payload
 from ..prompts import graph

@@ -29,8 +29,8 @@ from ..errors import ClusterError
 from ..host import user_settings
 from ..host.running_prompt import CHILD_VARIABLE
 from ..lookahead import state as lookahead_state
-from ..lookahead.core import failures
 from ..lookahead.core.actions import Topic
+from ..lookahead.core.retries import failures
 from ..setup.route_table import add_route
 from . import report_history, report_route, store
 from . import state as checking_state

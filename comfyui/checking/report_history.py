@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..lookahead.core import failures
 from ..lookahead.core.records import Record
+from ..lookahead.core.retries import failures
 
 Clean = Callable[..., str]  # report_redaction.redact, with the secrets
 

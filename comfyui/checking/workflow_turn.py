@@ -17,13 +17,15 @@ import execution
 
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
-from ..lookahead.core import queued, routes
-from ..lookahead.core.forecast import forecast_shared_speedup
+from ..lookahead.core import queued
 from ..lookahead.core.gpus import GPU, Household
 from ..lookahead.core.options import Imports
+from ..lookahead.core.placement import routes
 from ..lookahead.core.queued import Inputs, Outputs
-from ..lookahead.driver import catalog, files, settings
+from ..lookahead.core.timing.forecast import forecast_shared_speedup
+from ..lookahead.driver import settings
 from ..lookahead.driver.dispatcher import Dispatcher
+from ..lookahead.driver.planning import catalog, files
 from ..lookahead.executor.fallback import Call
 from ..lookahead.executor.local import Evaluator, Unavailable, run_now
 from ..lookahead.executor.turn import Turn

@@ -47,7 +47,9 @@ class Installation:
             self.note = OLD_COMFYUI
             return
         try:
-            from .driver import memory, menus, remote_loras, routes
+            from .driver import routes
+            from .driver.hardware import memory
+            from .driver.planning import menus, remote_loras
 
             hooks = create_hooks(server)
             remote_loras.install()

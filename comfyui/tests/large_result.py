@@ -13,9 +13,9 @@ import re
 import unittest
 from typing import Any
 
-import test_recorded_cluster
 import torch
-from test_recorder import Model, noise, remote_twin
+from models import test_recorded_cluster
+from models.test_recorder import Model, noise, remote_twin
 
 from comfyui import cluster as clusters
 from comfyui import recording

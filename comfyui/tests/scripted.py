@@ -15,16 +15,16 @@ from prompts import CATALOG, prompt, sampler, unchanged
 from simulation.household import VARIANTS
 
 from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.estimates import TOGETHER, Estimates
-from comfyui.lookahead.core.failures import Failure
 from comfyui.lookahead.core.gpus import GPU, Candidates, Household, Identity
-from comfyui.lookahead.core.job import Purpose
 from comfyui.lookahead.core.options import Settings
-from comfyui.lookahead.core.origins import StoredOrigins
+from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
-from comfyui.lookahead.driver.plans import Entry, Plans
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates
+from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.lookahead.driver.planning.plans import Entry, Plans
 from comfyui.lookahead.view import overview
 
 # A new setup has SWITCH_ON: the route Automatic, with direct jobs. A test of other settings names them in SETTINGS.

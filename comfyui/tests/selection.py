@@ -14,11 +14,19 @@ def flatten(suite):
         yield from flatten(test) if isinstance(test, unittest.TestSuite) else [test]
 
 
+def add_folder(name):
+    """Returns the full name of a module, class or method whose name may lack the folder, such as test_pool.Starts."""
+    files = list(LONG_TESTS.parent.glob(f"*/{name.partition('.')[0]}.py")) if name.startswith("test_") else []
+    return f"{files[0].parent.name}.{name}" if len(files) == 1 else name
+
+
 def load(arguments):
-    """Returns the named tests, or all. --short omits the modules, classes and methods of long_tests.txt."""
+    """Returns the named tests, those of one folder, or all. --short omits the tests of long_tests.txt."""
     loader = unittest.TestLoader()
+    if len(arguments) == 1 and (LONG_TESTS.parent / arguments[0] / "__init__.py").is_file():
+        return loader.discover(str(LONG_TESTS.parent / arguments[0]), top_level_dir=str(LONG_TESTS.parent))
     if arguments and arguments != ["--short"]:
-        return loader.loadTestsFromNames(arguments)
+        return loader.loadTestsFromNames(map(add_folder, arguments))
     suite = loader.discover(str(LONG_TESTS.parent))
     if not arguments or loader.errors:
         return suite

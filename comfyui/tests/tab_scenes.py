@@ -33,11 +33,12 @@ from comfyui.gain import queues
 from comfyui.host import bundle, user_settings
 from comfyui.lookahead import installation
 from comfyui.lookahead import state as lookahead_state
-from comfyui.lookahead.core import backoffs, events, failures
+from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import SWITCHED_OFF, Candidates, Household, find_node
-from comfyui.lookahead.core.job import Phase
 from comfyui.lookahead.core.options import Imports, Settings
-from comfyui.lookahead.core.pace import Pace
+from comfyui.lookahead.core.retries import backoffs, failures
+from comfyui.lookahead.core.timing.pace import Pace
+from comfyui.lookahead.core.workers.job import Phase
 from comfyui.lookahead.driver import settings
 from comfyui.lookahead.view import overview
 from comfyui.lookahead.view.activities import Copy

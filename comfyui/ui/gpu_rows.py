@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..checking import status as check_status
-from ..lookahead.core import failures, options
-from ..lookahead.core.forecast import HERE
+from ..lookahead.core import options
 from ..lookahead.core.gpus import find_node
+from ..lookahead.core.retries import failures
+from ..lookahead.core.timing.forecast import HERE
 from ..lookahead.view import health
 from ..lookahead.view.activities import Kind, describe_time_left
 from .view import (

@@ -269,7 +269,7 @@ podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey:
 	}
 }
 
-// TestWorkersGetWholeVolumes checks the chart's side. comfyui/tests/test_model_volumes.py has the pack's.
+// TestWorkersGetWholeVolumes checks the chart's side. comfyui/tests/installation/test_model_volumes.py has the pack's.
 func TestWorkersGetWholeVolumes(t *testing.T) {
 	files, err := cluster.Render(load(t), parse(t, "comfyui: {enabled: true, image: x, models: [{claim: a}, {claim: b}]}"))
 	if err != nil {

@@ -17,7 +17,8 @@ import torch
 from ...prompts import graph, moves
 from ..calls import reviews
 from ..core.options import Imports, Permissions
-from ..driver import catalog, files, memory
+from ..driver.hardware import memory
+from ..driver.planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
 

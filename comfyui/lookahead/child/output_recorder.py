@@ -23,7 +23,7 @@ from ..calls import keys, model_state, reviews
 from ..calls import results as call_results
 from ..calls.description import COMPILE_WRAPPER, NoKey
 from ..core.queued import Inputs, Outputs
-from ..driver import memory
+from ..driver.hardware import memory
 from ..outputs import description, lineage, replaced_code, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import messages

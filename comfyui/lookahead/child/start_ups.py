@@ -25,7 +25,7 @@ import folder_paths
 import nodes
 
 from ...host import provenance
-from ..driver import catalog, files
+from ..driver.planning import catalog, files
 from .launch import discarding_writes
 
 log = logging.getLogger("distorch")

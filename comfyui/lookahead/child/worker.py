@@ -30,8 +30,11 @@ from ...host import running_prompt, values
 from ...prompts import graph, plan
 from .. import state as lookahead_state
 from ..calls import interception
-from ..core import failures
-from ..driver import files, job_errors, memory, readiness_job, remote_loras, sources, survey, weight_copies
+from ..core.retries import failures
+from ..driver.hardware import memory, survey
+from ..driver.job_data import readiness_job, weight_copies
+from ..driver.planning import files, remote_loras, sources
+from ..driver.processes import job_errors
 from ..executor import user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload

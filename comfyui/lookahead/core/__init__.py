@@ -4,7 +4,12 @@
 """The decisions of sampling ahead, as a state machine without I/O, threads or a clock.
 
 scheduler.Scheduler.step takes the time and one of events.py, and returns some of actions.py. Most events only record a
-fact and ask for a Tick, at which planning.py starts and cancels work. So ComfyUI's threads never wait for a schedule.
+fact and ask for a Tick, at which the core starts and cancels work. So ComfyUI's threads never wait for a schedule.
+
+    placement  where each prompt runs
+    timing     how long a prompt takes on each GPU
+    retries    when work has stalled, and when it is tried again
+    workers    the children of each GPU, and their jobs
 
 Other packages may read the objects of this one, but only the core changes them. All times are in seconds.
 """

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ...prompts.plan import Plan
-    from .estimates import Subject
     from .gpus import Household
-    from .job import Job
-    from .origins import StoredOrigins
+    from .placement.origins import StoredOrigins
+    from .placement.routes import Route
+    from .placement.workflows import Demand
     from .queued import Outputs, Queued
-    from .routes import Route
-    from .times import StoredTimes
-    from .workflows import Demand
+    from .timing.estimates import Subject
+    from .timing.times import StoredTimes
+    from .workers.job import Job
 
 
 class Action:

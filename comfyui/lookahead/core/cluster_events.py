@@ -9,14 +9,16 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import Mode
-from . import backoffs, events, failures, jobs, ownership
+from . import events
 from .actions import FailForwards
-from .backoffs import Attempt
-from .estimates import TOGETHER
-from .forecast import HERE
 from .gpus import Candidates, Household
-from .job import ClusterFault
+from .retries import backoffs, failures
+from .retries.backoffs import Attempt
 from .state import State
+from .timing.estimates import TOGETHER
+from .timing.forecast import HERE
+from .workers import jobs, ownership
+from .workers.job import ClusterFault
 
 FREED_BYTES = 512 << 20  # A GPU's free memory must rise by this much before work that did not fit is tried again.
 

@@ -10,16 +10,16 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ...prompts.graph import Link
-from .estimates import Estimates, Subject, Work
-from .failures import Failure
 from .gpus import GPU, Candidates, Household
-from .job import ClusterFault, Job
 from .options import Imports, Settings
-from .origins import StoredOrigins
+from .placement.origins import StoredOrigins
+from .placement.routes import Engine, Route
+from .placement.workflows import Demand, Models
 from .queued import Held, Queued
-from .routes import Engine, Route
-from .times import StoredTimes
-from .workflows import Demand, Models
+from .retries.failures import Failure
+from .timing.estimates import Estimates, Subject, Work
+from .timing.times import StoredTimes
+from .workers.job import ClusterFault, Job
 
 
 class Event:

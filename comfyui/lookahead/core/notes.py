@@ -8,7 +8,7 @@ from __future__ import annotations
 from ...prompts import graph
 from ...sentences import capitalise
 from .actions import Outbox, Topic
-from .job import Job
+from .workers.job import Job
 
 MAX_SUSPECTS = 3
 

@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode, Plan
-from . import backoffs, options, pins, reasons, records
+from . import options, reasons, records
 from .events import PromptEnded
-from .forecast import HERE
-from .job import Purpose
+from .placement import pins
 from .queued import Queued, Running
+from .retries import backoffs
 from .state import State
+from .timing.forecast import HERE
+from .workers.job import Purpose
 
 JOB_REASONS = {Purpose.GUESS: "it was prepared as the next image", Purpose.CHOSEN: "you chose this GPU"}
 

@@ -8,11 +8,14 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts.plan import Mode, Plan
-from . import backoffs, child_events, events, jobs, route_times
+from . import events
 from .actions import KeepModels
-from .backoffs import Attempt
-from .job import Job, Purpose
+from .retries import backoffs
+from .retries.backoffs import Attempt
 from .state import WINDOW, State
+from .timing import route_times
+from .workers import child_events, jobs
+from .workers.job import Job, Purpose
 
 MAX_WARM_UP_SECONDS = 3600.0  # For a PC to copy and load a workflow's files.
 

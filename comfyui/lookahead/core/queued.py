@@ -12,12 +12,12 @@ from typing import Any
 from ...prompts import graph
 from ...prompts.graph import Prompt
 from ...prompts.plan import Cut, Plan
-from .estimates import TOGETHER
-from .job import Job
 from .options import LIST_FILE
-from .origins import Origin
-from .pace import Pace
-from .routes import Route
+from .placement.origins import Origin
+from .placement.routes import Route
+from .timing.estimates import TOGETHER
+from .timing.pace import Pace
+from .workers.job import Job
 
 # These are keys of a prompt's extra_data.
 RUN_ON_KEY = "distorch_run_on"  # The other GPU that must compute the prompt.

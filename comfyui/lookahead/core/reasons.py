@@ -9,10 +9,10 @@ import dataclasses
 from collections.abc import Container
 from typing import Any
 
-from .filters import Reason, Rejection
 from .gpus import Candidates
 from .options import Imports
-from .routes import name_place
+from .placement.filters import Reason, Rejection
+from .placement.routes import name_place
 
 NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
 OTHER_WEIGHTS = "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"

@@ -8,24 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from . import (
-    child_events,
-    chosen,
-    cluster_events,
-    events,
-    idle_jobs,
-    lifetimes,
-    planning,
-    queue_events,
-    recovery,
-    route_events,
-    route_learning,
-    route_rescue,
-    turn_events,
-)
+from . import cluster_events, events, queue_events, turn_events
 from .actions import Action
+from .placement import chosen, route_events, route_rescue
 from .queued import Running
+from .retries import recovery
 from .state import State
+from .timing import route_learning
+from .workers import child_events, idle_jobs, lifetimes, planning
 
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,

@@ -9,27 +9,29 @@ import itertools
 from collections.abc import Mapping
 
 from ...prompts.plan import Cut, Mode, Plan
-from . import backoffs, failures, filters, options, pins, schedule
+from . import options
 from .actions import Outbox, ReserveMemory
-from .backoffs import Attempt, Backoffs, Scope
-from .caps import Caps
 from .events import Revision
-from .forecast import HERE, Forecast
 from .gpus import Candidates, Household, Identity
-from .job import Job, Purpose
 from .notes import Notes
 from .options import Imports, PlanRules, Settings
-from .origins import Origins
-from .pace import Loaded
-from .pool import IDLE_SECONDS, Pool
-from .proofs import Proofs
+from .placement import filters, pins, schedule
+from .placement.origins import Origins
+from .placement.routes import Cause, Engine, Pin
+from .placement.routing import Routing
+from .placement.switch import Switch
+from .placement.workflows import Demand, Models, Workflows
 from .queued import Held, Queued, Running, list_held
 from .records import Records
-from .replays import Replays
-from .routes import Cause, Engine, Pin
-from .routing import Routing
-from .switch import Switch
-from .workflows import Demand, Models, Workflows
+from .retries import backoffs, failures
+from .retries.backoffs import Attempt, Backoffs, Scope
+from .retries.caps import Caps
+from .retries.proofs import Proofs
+from .retries.replays import Replays
+from .timing.forecast import HERE, Forecast
+from .timing.pace import Loaded
+from .workers.job import Job, Purpose
+from .workers.pool import IDLE_SECONDS, Pool
 
 WINDOW = 32  # So many queued prompts are considered.
 NO_DIRECT_JOBS = 'the setting "Run ComfyUI\'s own code on other GPUs" is off'

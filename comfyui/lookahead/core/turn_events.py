@@ -6,31 +6,20 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import (
-    backoffs,
-    binding,
-    choices,
-    events,
-    idle_jobs,
-    inputs,
-    jobs,
-    ownership,
-    placements,
-    route_events,
-    route_learning,
-    stalls,
-    standby,
-    waiting,
-)
+from . import events, placements
 from .actions import Choice, ComputeInputs, ExpectQueue
-from .backoffs import Attempt
-from .forecast import HERE
-from .job import Job, Phase, Purpose
-from .pace import Change, Loaded, Pace
+from .placement import binding, choices, inputs, route_events, waiting
+from .placement.routes import Cause
 from .queued import EVERY_GPU, Queued, Running
 from .records import Record
-from .routes import Cause
+from .retries import backoffs, stalls
+from .retries.backoffs import Attempt
 from .state import State
+from .timing import route_learning
+from .timing.forecast import HERE
+from .timing.pace import Change, Loaded, Pace
+from .workers import idle_jobs, jobs, ownership, standby
+from .workers.job import Job, Phase, Purpose
 
 
 def empty_cache(state: State, event: events.CacheEmptied) -> None:

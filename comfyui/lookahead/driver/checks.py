@@ -10,9 +10,9 @@ from typing import Any, Protocol
 
 from ..core.events import Check
 from ..core.gpus import GPU, Household
-from ..core.job import Job
+from ..core.workers.job import Job
 from ..protocol.messages import CheckResult, JobRequest
-from .requests import Payloads
+from .job_data.requests import Payloads
 
 
 class Checks(Protocol):

@@ -28,19 +28,22 @@ from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...host import interrupt, progress
 from ...prompts.plan import Plan
-from ..core import actions, events, failures
+from ..core import actions, events
 from ..core.gpus import Household
 from ..core.queued import Queued
 from ..core.records import Record
+from ..core.retries import failures
 from ..core.scheduler import Scheduler
 from ..core.state import State
 from ..view import overview
-from . import claims, gpus, input_files, list_file, settings
-from .catalog import Catalog
+from . import settings
 from .checks import Checks
 from .effects import Effects
 from .guard import logging_errors
-from .plans import Entry, Plans
+from .hardware import claims, gpus
+from .planning import input_files, list_file
+from .planning.catalog import Catalog
+from .planning.plans import Entry, Plans
 from .polling import Poller
 
 log = logging.getLogger("distorch")

@@ -16,17 +16,20 @@ from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import replicas
 from ..core import actions, events
-from ..core.estimates import Estimates
 from ..core.gpus import GPU
-from ..core.job import Job
-from ..core.pace import Change
-from . import estimates, files, memory, stored_origins, stored_times, weight_copies
-from .catalog import Catalog
+from ..core.timing.estimates import Estimates
+from ..core.timing.pace import Change
+from ..core.workers.job import Job
+from . import stored_origins, stored_times
 from .checks import Checks
-from .children import EXIT_SECONDS, Children
-from .gpus import Usage
-from .guests import Guests
-from .preparation import JobData, Preparer
+from .hardware import estimates, memory
+from .hardware.gpus import Usage
+from .job_data import weight_copies
+from .job_data.preparation import JobData, Preparer
+from .planning import files
+from .planning.catalog import Catalog
+from .processes.children import EXIT_SECONDS, Children
+from .processes.guests import Guests
 from .task_thread import TaskThread
 
 log = logging.getLogger("distorch")

@@ -13,14 +13,17 @@ from typing import TYPE_CHECKING
 
 from ...gain import baselines
 from ...prompts import graph
-from ..core import actions, events, planning
-from ..core.backoffs import QUICK_RETRY
+from ..core import actions, events
 from ..core.gpus import Household
+from ..core.retries.backoffs import QUICK_RETRY
 from ..core.state import WINDOW, State
+from ..core.workers import planning
 from ..view.activities import Copy
-from . import memory, settings, stored_origins, stored_times, survey, weight_copies
-from .early_copies import EarlyCopies
-from .plans import Entry
+from . import settings, stored_origins, stored_times
+from .hardware import memory, survey
+from .job_data import weight_copies
+from .job_data.early_copies import EarlyCopies
+from .planning.plans import Entry
 
 if TYPE_CHECKING:
     from .dispatcher import Dispatcher

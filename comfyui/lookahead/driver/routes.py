@@ -18,9 +18,10 @@ from aiohttp import web
 
 from ...setup.route_table import add_route
 from ..core import events
-from . import requests, settings
+from . import settings
 from .dispatcher import Dispatcher
-from .plans import Entry
+from .job_data import requests
+from .planning.plans import Entry
 
 MAX_ANNOUNCED_PROMPTS = 1_000_000
 

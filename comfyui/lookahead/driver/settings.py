@@ -17,8 +17,8 @@ from ...host import user_settings
 from ...setup import data_dirs, marker
 from ..core.options import LIST_FILE, UNCHOSEN, Permissions, Settings
 from ..protocol import messages
-from . import catalog
-from .catalog import Catalog
+from .planning import catalog
+from .planning.catalog import Catalog
 
 FOLDERS = ("input", "output", "user")
 DEFAULTS = Settings()

@@ -14,8 +14,8 @@ from typing import Any
 import folder_paths
 
 from ...host import private_file
-from ..core.origins import MAX_ORIGINS, Origin, StoredOrigins
-from ..core.routes import Engine
+from ..core.placement.origins import MAX_ORIGINS, Origin, StoredOrigins
+from ..core.placement.routes import Engine
 
 log = logging.getLogger("distorch")
 

@@ -13,7 +13,7 @@ from typing import Any
 import folder_paths
 
 from ...host import private_file
-from ..core.times import MAX_SERIES, Key, StoredTimes
+from ..core.timing.times import MAX_SERIES, Key, StoredTimes
 
 log = logging.getLogger("distorch")
 

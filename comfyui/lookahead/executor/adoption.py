@@ -13,8 +13,8 @@ from ...forwards.call_cache import Call, Handler
 from ..calls import keys, previews, results, surroundings
 from ..calls.description import NoKey
 from ..core import events
-from ..driver.call_results import CallResults
 from ..driver.dispatcher import Dispatcher
+from ..driver.job_data.call_results import CallResults
 from ..protocol import messages
 from .job_reader import Difference, JobReader, Miss
 from .replay import Replay

@@ -26,7 +26,7 @@ from ...deferred import batches, loops, prefetch
 from ...host import provenance
 from ...recording.overrides import override
 from ...sampling import batching, known_code, rows
-from ..core.estimates import Work
+from ..core.timing.estimates import Work
 
 log = logging.getLogger("distorch")
 

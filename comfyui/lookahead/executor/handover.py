@@ -21,7 +21,7 @@ import comfy.model_patcher
 from ...host import state as host_state
 from ...prompts import graph
 from ...prompts.plan import find_cluster_node
-from ..driver import claims
+from ..driver.hardware import claims
 from .substitution import Placement
 
 MAX_ATTEMPTS = 3  # A failed handover is repeated by later prompts, which do not wait for it.

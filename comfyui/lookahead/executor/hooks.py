@@ -23,14 +23,15 @@ from ...prompts.plan import Mode
 from ..calls import interception
 from ..calls.keys import Keys
 from ..core import actions, events, queued
-from ..core.estimates import TOGETHER
 from ..core.gpus import find_node
+from ..core.placement.routes import Route
 from ..core.queued import Inputs, Outputs, Queued
-from ..core.routes import Route
-from ..driver import files, guest_offer
+from ..core.timing.estimates import TOGETHER
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
-from ..driver.plans import Entry
+from ..driver.planning import files
+from ..driver.planning.plans import Entry
+from ..driver.processes import guest_offer
 from ..outputs.tracer import Tracer
 from ..view import route_view
 from . import cache_keys, local, missing_files, omitted_files, user_prompt

@@ -19,9 +19,9 @@ from ...endpoint import state as endpoint_state
 from ...forwards.outcome import Outcome
 from ..calls import previews
 from ..core import events
-from ..core.job import Job
-from ..driver.call_results import CallResults, JobCall
+from ..core.workers.job import Job
 from ..driver.dispatcher import Dispatcher
+from ..driver.job_data.call_results import CallResults, JobCall
 from .replay import Replay
 
 log = logging.getLogger("distorch")

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from ... import same
 from ...endpoint import state as endpoint_state
 from ...prompts import graph
-from ..driver import files
-from ..driver.files import Reference, Stamps
+from ..driver.planning import files
+from ..driver.planning.files import Reference, Stamps
 
 
 class Changes(NamedTuple):

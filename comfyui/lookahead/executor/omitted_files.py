@@ -18,8 +18,8 @@ from ...endpoint import state as endpoint_state
 from ...host import values
 from ...prompts import graph, moves
 from ..core.queued import Inputs
-from ..driver import catalog, files
-from ..driver.files import Reference
+from ..driver.planning import catalog, files
+from ..driver.planning.files import Reference
 
 OWN_PREFIX = "Distorch"  # These node classes read the cluster's files.
 MODEL_TYPES = ("MODEL", "CLIP")

@@ -16,8 +16,8 @@ from ...prompts import graph
 from ..calls import previews
 from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
-from ..driver.call_results import CallResults
 from ..driver.dispatcher import Dispatcher
+from ..driver.job_data.call_results import CallResults
 from ..outputs import absent, file_stamps, lineage, results, tracer
 from . import local
 from .fallback import Call

@@ -21,10 +21,10 @@ from ...forwards.forward_cache import Send
 from ...remote import Request
 from ..core import events
 from ..core.actions import Choice
-from ..core.job import ClusterFault, Job
-from ..driver.answers import Answer, Answers
+from ..core.workers.job import ClusterFault, Job
 from ..driver.dispatcher import Dispatcher
-from ..driver.preparation import JobData
+from ..driver.job_data.answers import Answer, Answers
+from ..driver.job_data.preparation import JobData
 
 log = logging.getLogger("distorch")
 

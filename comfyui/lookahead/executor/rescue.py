@@ -21,8 +21,8 @@ from ...prompts import graph
 from ...prompts.moves import place_loader
 from ...prompts.plan import INPUT_NODE, replace_loader
 from ..core import actions, events
+from ..core.placement.routes import Route, name_place
 from ..core.queued import Inputs, Outputs
-from ..core.routes import Route, name_place
 from ..driver.dispatcher import Dispatcher
 from . import local
 from .fallback import Call

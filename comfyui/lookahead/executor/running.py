@@ -10,8 +10,8 @@ from collections.abc import Collection
 
 from ...gain.timing import PromptTime
 from ..core.events import PromptEnded
+from ..core.placement.routes import Route
 from ..core.queued import Queued
-from ..core.routes import Route
 from .replay import Replay
 
 

@@ -19,7 +19,7 @@ from ...prompts.graph import Node, Prompt, ancestors, links
 from ...prompts.moves import place_loader
 from ...prompts.plan import Mode, Plan, replace_loader
 from ..core.gpus import GPU
-from ..core.routes import Engine
+from ..core.placement.routes import Engine
 
 GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key

@@ -22,18 +22,20 @@ from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
-from ..core import actions, events, origins, situations
-from ..core.estimates import TOGETHER
-from ..core.forecast import HERE
+from ..core import actions, events
 from ..core.gpus import GPU, Household
-from ..core.job import Job
+from ..core.placement import origins, situations
+from ..core.placement.routes import Engine, Route
 from ..core.queued import Held, Inputs, Outputs, Queued
-from ..core.routes import Engine, Route
 from ..core.state import State
-from ..driver import files, memory, survey
+from ..core.timing.estimates import TOGETHER
+from ..core.timing.forecast import HERE
+from ..core.workers.job import Job
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
-from ..driver.preparation import JobData
+from ..driver.hardware import memory, survey
+from ..driver.job_data.preparation import JobData
+from ..driver.planning import files
 from ..outputs.tracer import Tracer
 from ..view import route_view
 from . import adoption, counting, local

@@ -72,7 +72,7 @@ class JobRequest(TypedDict):
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
-    copy_growth_bytes: int | None  # See driver/weight_copies.py.
+    copy_growth_bytes: int | None  # See driver/job_data/weight_copies.py.
 
 
 def name_outputs(node: str) -> str:

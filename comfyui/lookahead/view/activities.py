@@ -11,13 +11,14 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ...prompts.plan import Plan
-from ..core import outlook, stalls
-from ..core.estimates import TOGETHER
-from ..core.forecast import HERE
-from ..core.job import Job, Purpose
-from ..core.pace import Pace
+from ..core.placement import outlook
 from ..core.queued import Queued, Running
+from ..core.retries import stalls
 from ..core.state import State
+from ..core.timing.estimates import TOGETHER
+from ..core.timing.forecast import HERE
+from ..core.timing.pace import Pace
+from ..core.workers.job import Job, Purpose
 
 
 class Kind(str, enum.Enum):

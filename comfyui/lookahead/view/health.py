@@ -9,12 +9,13 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...sentences import capitalise
-from ..core import backoffs, failures, idle_jobs, proofs, stalls
-from ..core.backoffs import Attempt, Scope
-from ..core.failures import Failure
 from ..core.gpus import GPU, find_node
-from ..core.job import Purpose
+from ..core.retries import backoffs, failures, proofs, stalls
+from ..core.retries.backoffs import Attempt, Scope
+from ..core.retries.failures import Failure
 from ..core.state import State
+from ..core.workers import idle_jobs
+from ..core.workers.job import Purpose
 
 READY = "ready"
 WAITING = "waiting"

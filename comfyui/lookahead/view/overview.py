@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ..core import backoffs, outlook, reasons, stalls
+from ..core import reasons
 from ..core.gpus import GPU, SWITCHED_OFF
+from ..core.placement import outlook
 from ..core.placements import find_idle_reason
 from ..core.queued import Queued
+from ..core.retries import backoffs, stalls
 from ..core.state import State
 from . import activities, health, route_view
 

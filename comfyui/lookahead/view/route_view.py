@@ -8,13 +8,15 @@ from __future__ import annotations
 from typing import Any
 
 from ...prompts.plan import Mode, Plan
-from ..core import options, pins, reasons, route_times, routes, situations
-from ..core.estimates import TOGETHER
-from ..core.forecast import HERE
-from ..core.origins import Origin
+from ..core import options, reasons
+from ..core.placement import pins, routes, situations
+from ..core.placement.origins import Origin
+from ..core.placement.routes import Engine, Route
 from ..core.queued import Queued, Running
-from ..core.routes import Engine, Route
 from ..core.state import State
+from ..core.timing import route_times
+from ..core.timing.estimates import TOGETHER
+from ..core.timing.forecast import HERE
 from . import health
 
 NOT_AUTOMATIC = "single images stay on this GPU until you choose another route"

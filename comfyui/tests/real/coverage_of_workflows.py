@@ -62,7 +62,7 @@ def import_planner(checkout):
     sys.modules["pack"].__path__ = [str(HERE.parents[1])]
     remote_files = importlib.import_module("pack.endpoint.remote_files")
     importlib.import_module("pack.endpoint.state").remote_files = remote_files.RemoteFiles()
-    names = ("lookahead.driver.catalog", "lookahead.driver.files", "prompts.graph", "prompts.planner")
+    names = ("lookahead.driver.planning.catalog", "lookahead.driver.planning.files", "prompts.graph", "prompts.planner")
     return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
 

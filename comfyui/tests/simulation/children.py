@@ -5,9 +5,10 @@
 
 import math
 
-from comfyui.lookahead.core import actions, events, failures
-from comfyui.lookahead.core.failures import Failure
-from comfyui.lookahead.core.job import ClusterFault, Purpose
+from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.retries import failures
+from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.workers.job import ClusterFault, Purpose
 
 from .workflows import SAMPLER, find_prompt
 

@@ -7,10 +7,10 @@ import dataclasses
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
-from comfyui.lookahead.core.estimates import TOGETHER, Work
-from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
+from comfyui.lookahead.core.placement.routes import Engine
 from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.routes import Engine
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Work
+from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.view import route_view
 from comfyui.prompts.plan import Mode
 

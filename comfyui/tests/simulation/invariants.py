@@ -7,10 +7,10 @@ import json
 import math
 
 from comfyui.lookahead.core import actions, events, options
-from comfyui.lookahead.core.estimates import TOGETHER
-from comfyui.lookahead.core.forecast import HERE
 from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.job import Purpose
+from comfyui.lookahead.core.timing.estimates import TOGETHER
+from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.prompts.plan import Mode
 
 from .workflows import SAMPLER

@@ -45,7 +45,7 @@ def make_nodes(prompt):
 
 
 class Plans:
-    """Stands for driver/plans.py, which imports ComfyUI."""
+    """Stands for driver/planning/plans.py, which imports ComfyUI."""
 
     def __init__(self):
         self._items = {}  # By prompt: the version of the rules, and the item.

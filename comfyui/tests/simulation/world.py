@@ -10,12 +10,12 @@ import math
 import random
 
 from comfyui.lookahead.core import actions, events, gpus
-from comfyui.lookahead.core.estimates import TOGETHER, Estimate, Estimates
-from comfyui.lookahead.core.forecast import HERE, forecast_shared_speedup
-from comfyui.lookahead.core.origins import StoredOrigins
+from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
-from comfyui.lookahead.core.times import StoredTimes
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
+from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
+from comfyui.lookahead.core.timing.times import StoredTimes
 from comfyui.lookahead.view import overview
 
 from . import user

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
-// packCauses returns the codes that comfyui/tests/test_causes.py requires of the real node pack.
+// packCauses returns the codes that comfyui/tests/endpoint/test_causes.py requires of the real node pack.
 func packCauses(t *testing.T) (exceptions map[string]string, menus map[string]json.RawMessage) {
 	t.Helper()
 	raw, err := os.ReadFile("../../../comfyui/tests/testdata/causes.json")

@@ -40,7 +40,7 @@ def load(side: harness.Side, name: str, **inputs) -> tuple:
     """Runs one of ComfyUI's loaders, or its replacement."""
     if not side.is_remote:
         return side.node(name, "", **inputs)
-    from comfyui.lookahead.driver.catalog import Catalog
+    from comfyui.lookahead.driver.planning.catalog import Catalog
     from comfyui.prompts import moves
 
     host = Catalog.describe_host()

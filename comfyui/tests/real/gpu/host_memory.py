@@ -21,7 +21,7 @@ def list_actions(machine):
         "psutil": functools.partial(_limit_ram, machine),
         "comfy.model_patcher": functools.partial(_scale_copies, machine),
         ".host.commit_limit": functools.partial(_limit_commit, machine),
-        ".lookahead.driver.files": functools.partial(_scale_files, machine),
+        ".lookahead.driver.planning.files": functools.partial(_scale_files, machine),
     }
 
 

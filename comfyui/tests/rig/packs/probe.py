@@ -26,8 +26,8 @@ SHORT_LIMITS = (
     "cluster.LIST_TIMEOUT",
     "endpoint.machine.TIMEOUT_SECONDS",
     "forwards.replicas.TIMEOUT_SECONDS",
-    "lookahead.driver.claims.VACATE_SECONDS",
-    "lookahead.driver.gpus.TIMEOUT_SECONDS",
+    "lookahead.driver.hardware.claims.VACATE_SECONDS",
+    "lookahead.driver.hardware.gpus.TIMEOUT_SECONDS",
     "lookahead.executor.turn.ASK_SECONDS",
 )
 
@@ -78,7 +78,7 @@ def add_gpus():
     torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
     if opened != "GPU-first":
         change_noise()
-    gpus = load("lookahead.driver.gpus")
+    gpus = load("lookahead.driver.hardware.gpus")
     read_nodes = gpus.read_nodes
 
     def read_one_pc(previous):
@@ -163,7 +163,7 @@ def install(routes):
     @routes.post("/probe/share-single-images")
     async def share_single_images(request):
         """Makes either all GPUs together or ComfyUI's own the fastest route, so that no forecast decides a test."""
-        core = load("lookahead.core.routes")
+        core = load("lookahead.core.placement.routes")
         together = core.Route(core.TOGETHER, "the test says so", engine=core.Engine.AGENT)
         route = together if (await request.json())["is_on"] else core.Route()
         replace(core, "_choose_fastest", lambda _: route)

@@ -1,0 +1,64 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Decides about the data of queued prompts that only ComfyUI can compute, such as texts of a local encoder."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from ..queued import Queued
+from ..retries.backoffs import Attempt
+from ..state import State
+from . import choices, outlook, schedule
+
+
+def list_needed_soon(state: State) -> list[Queued]:
+    """Returns the prompts that a GPU could start during the running one, if ComfyUI computed their inputs now."""
+    if not any(item.plan.inputs for item in state.window) or not state.pool.ready_count:
+        return []
+    deadline = (1 - schedule.TOLERANCE) * outlook.forecast_first_turn(state)
+    planned = outlook.make_schedule(state, needs_inputs=False)
+    assigned = [state.window[each.position] for each in planned.assignments]
+    items = [state.window[each.position] for each in planned.assignments if each.start_in < deadline]
+    idle = state.list_idle()
+    for gpu in idle:
+        if all(each.gpu != gpu for each in planned.assignments):
+            start = choices.choose_other_work(state, gpu, assigned, items, needs_inputs=False)
+            items += [start.item] if start and start.item is not state.guess else []
+    if not deadline:  # Nothing is measured yet.
+        items += list(filter(state.is_eligible, state.window))[: len(idle)]
+    computed = set(state.latest.plan.digests.values() if state.latest else ())  # A later prompt may add to these.
+    lacking = (item for item in items if state.needs_early_inputs(item.plan) and item.cut(state.held).missing)
+    return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]
+
+
+def forget_failing_classes(state: State, digests: Container[object]) -> None:
+    """Lets the children run the classes of some failed nodes again, because ComfyUI may fail on those nodes too."""
+    for scope in state.backoffs.list_causes(Attempt.DATA_NODE):
+        if scope.work in digests:
+            state.backoffs.forget(scope)
+            state.outdate_plans()
+
+
+def give_up(state: State, item: Queued, node: str, reason: str) -> None:
+    """Leaves the nodes that need one of a prompt's inputs to ComfyUI, unless that input has arrived."""
+    if node not in item.cut(state.held).missing:
+        return
+    item.unavailable.add(node)
+    item.is_refused = item.plan.loaders.keys().isdisjoint(item.cut(state.held).prompt)
+    state.records.note_reason(item.id, reason)
+    state.notes.report(f"a queued prompt is not sampled ahead{'' if item.is_refused else ' whole'}: {reason}")
+
+
+def give_up_impossible(state: State) -> None:
+    """Gives up the inputs that ComfyUI could compute early only by running a node with side effects."""
+    if not state.candidates.spare_count or not any(item.plan.inputs for item in state.window):
+        return
+    earlier = set(state.latest.plan.digests.values() if state.latest else ())
+    waiting = state.list_waiting()
+    for item in state.window:
+        if item in waiting and state.is_eligible(item) and state.needs_early_inputs(item.plan):
+            for node, reason in item.list_impossible_inputs(state.held, earlier):
+                give_up(state, item, node, reason)
+        earlier.update(item.plan.digests.values())

@@ -1,0 +1,128 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Remembers the place that has made each sampling, so that a picked image can be made again.
+
+A sampling is named by the beginning of Queued.name_sampling, which covers its inputs. The driver stores the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from ....prompts import graph
+from ....prompts.plan import Plan
+from ..gpus import Household
+from ..timing.estimates import TOGETHER
+from ..timing.forecast import HERE
+from .routes import Engine, name_place
+
+MAX_ORIGINS = 10_000
+MAX_CACHED = 256
+DIGEST_CHARACTERS = 16
+STAMP_KEY = "distorch_samplings"  # In the field extra of a saved workflow.
+
+
+class Origin(NamedTuple):
+    key: str  # HERE, a GPU.key, or TOGETHER followed by a digest of the GPUs' keys.
+    name: str  # For the user.
+    engine: Engine
+
+
+LOCAL = Origin(HERE, name_place(HERE), Engine.COMFYUI)
+# ComfyUI has sampled after another GPU had failed. That GPU may have encoded the texts, so no route repeats the image.
+AFTER_FAILURE = Origin(HERE, name_place(HERE), Engine.AGENT)
+
+
+class StoredOrigins(NamedTuple):
+    salt: str  # It is random, and never leaves this PC.
+    by_sampling: Mapping[str, Origin]  # The oldest is first.
+
+
+def make_origin(household: Household, place: str, engine: Engine) -> Origin:
+    if place == HERE:
+        return LOCAL if engine is Engine.COMFYUI else AFTER_FAILURE
+    if place == TOGETHER:
+        members = graph.digest(sorted(gpu.key or gpu.name for gpu in household.usable))
+        return Origin(TOGETHER + members[:DIGEST_CHARACTERS], name_place(place), engine)
+    gpu = household.find(place)
+    return Origin(gpu.key if gpu and gpu.key else place, place, engine)
+
+
+def find_workflow_extra(extra_data: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns the field extra of the workflow that ComfyUI writes into a prompt's images, or None."""
+    value: Any = extra_data
+    for key in ("extra_pnginfo", "workflow", "extra"):
+        value = value.get(key) if isinstance(value, dict) else None
+    return value if isinstance(value, dict) else None
+
+
+def read_stamp(extra_data: Mapping[str, Any], digest: str) -> str:
+    """Returns the id that a workflow from a saved image has for a sampling, or ""."""
+    stamps = (find_workflow_extra(extra_data) or {}).get(STAMP_KEY)
+    stamp = stamps.get(digest[:DIGEST_CHARACTERS]) if isinstance(stamps, dict) else None
+    return stamp if isinstance(stamp, str) else ""
+
+
+def _name_workflow(plan: Plan) -> str:
+    return graph.digest(sorted(plan.files))
+
+
+class Origins:
+    def __init__(self) -> None:
+        self.is_restored = False
+        self.has_changed = False  # Since the last call of export.
+        self.cached: dict[str, Origin] = {}  # By digest: the origins of the results that ComfyUI's cache may have.
+        self.cached_members: dict[str, set[str]] = {}  # The same digests have the GPUs that have answered.
+        self._salt = ""
+        self._by_sampling: dict[str, Origin] = {}
+        self._known: set[Origin] = set()
+
+    def restore(self, stored: StoredOrigins) -> None:
+        self.is_restored = True
+        self._salt = stored.salt
+        self._by_sampling = {**stored.by_sampling, **self._by_sampling}
+        self._known = set(self._by_sampling.values())
+
+    def export(self) -> StoredOrigins:
+        self.has_changed = False
+        return StoredOrigins(self._salt, dict(self._by_sampling))
+
+    def find(self, digest: str) -> Origin | None:
+        return self._by_sampling.get(digest[:DIGEST_CHARACTERS])
+
+    def record(self, digest: str, origin: Origin) -> None:
+        self._by_sampling.pop(digest[:DIGEST_CHARACTERS], None)
+        self._by_sampling[digest[:DIGEST_CHARACTERS]] = origin
+        self._known.add(origin)
+        self.has_changed = True
+        if len(self._by_sampling) > MAX_ORIGINS:
+            del self._by_sampling[next(iter(self._by_sampling))]
+
+    def note_cached(self, digest: str, origin: Origin, members: set[str]) -> None:
+        self.cached.pop(digest, None)
+        self.cached[digest] = origin
+        if len(self.cached) > MAX_CACHED:
+            del self.cached[next(iter(self.cached))]
+        self.cached_members = {key: gpus for key, gpus in self.cached_members.items() if key in self.cached}
+        self.cached_members[digest] = members
+
+    def find_current(self, plan: Plan) -> Origin:
+        """Returns the place that the latest single prompt with a plan's diffusion models was given."""
+        return self.find(_name_workflow(plan)) or LOCAL
+
+    def set_current(self, plan: Plan, origin: Origin) -> None:
+        self.record(_name_workflow(plan), origin)
+
+    def make_stamp(self, digest: str, origin: Origin) -> str:
+        """Returns an id for a published image. It differs for each sampling, so it links no two images to one PC."""
+        return graph.digest([self._salt, digest, origin.key, origin.engine.value])[:DIGEST_CHARACTERS]
+
+    def resolve_stamp(self, digest: str, stamp: str) -> Origin | None:
+        """Returns None for an image of another household."""
+        return next((origin for origin in self._known if self.make_stamp(digest, origin) == stamp), None)
+
+    def list_stamps(self, origins: Iterable[tuple[str, Origin]]) -> dict[str, str]:
+        """Returns the value of STAMP_KEY for some digests and their origins."""
+        return {digest[:DIGEST_CHARACTERS]: self.make_stamp(digest, origin) for digest, origin in origins}

@@ -1,0 +1,115 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the place that is fixed for a prompt, by the user's choice or by the origin of one of its samplings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ....prompts import graph
+from ....prompts.plan import Plan
+from .. import options
+from ..gpus import Household
+from ..options import Settings
+from ..queued import Queued
+from ..timing.estimates import TOGETHER
+from ..timing.forecast import HERE
+from . import origins
+from .origins import Origin, Origins
+from .routes import Cause, Engine, Pin
+
+STRANGER = "this image may differ from the saved one, which was made on a GPU outside this household"
+MAX_NAME_CHARACTERS = 100  # Of a chosen GPU's name, which comes from the settings.
+
+
+class Finding(NamedTuple):
+    pin: Pin | None = None
+    warning: str = ""  # A clause on why a pin cannot be followed exactly.
+
+
+def name_model(plan: Plan) -> str:
+    """Returns the file of a plan's first diffusion model, which names it in Settings.model_routes."""
+    loaders = (node for listed in plan.loaders.values() for node in sorted(listed) if node in plan.moves)
+    return next((plan.moves[node].name for node in loaders), "")
+
+
+def find_choice(settings: Settings, plan: Plan) -> str:
+    if not settings.uses_other_gpus:
+        return options.UNCHOSEN
+    return settings.model_routes and dict(settings.model_routes).get(name_model(plan)) or settings.route
+
+
+def find_place(household: Household, origin: Origin) -> str | None:
+    """Returns the place that an origin means now, or None if it cannot compute."""
+    if origin.key == HERE:
+        return HERE
+    if origin.key.startswith(TOGETHER):
+        return TOGETHER if household.others else None
+    gpu = household.resolve(origin.key)
+    return gpu.name if gpu else None
+
+
+def follow_choice(choice: str, household: Household) -> Finding:
+    if choice in (options.UNCHOSEN, options.AUTOMATIC):
+        return Finding()
+    if choice == options.THIS_GPU:
+        return Finding(Pin(HERE, Cause.CHOICE))
+    if choice == options.ALL_TOGETHER and household.others:
+        return Finding(Pin(TOGETHER, Cause.CHOICE, Engine.MIXED))
+    if choice == options.ALL_TOGETHER:
+        return Finding(warning="you chose All together, but no other GPU is ready")
+    gpu = household.look_up(choice)
+    if gpu is not None and gpu.name in household.others:
+        return Finding(Pin(gpu.name, Cause.CHOICE))
+    name = gpu.name if gpu else choice.partition("/")[0][:MAX_NAME_CHARACTERS]
+    return Finding(warning=f"you chose {name}, but {household.explain_absence(name)}")
+
+
+def list_wanted(item: Queued, known: Origins) -> dict[str, Origin]:
+    """Returns the origin of each sampler that has run before. The id of an opened image comes first."""
+    wanted = {}
+    for node in item.plan.loaders:
+        digest = item.name_sampling(node)
+        stamp = origins.read_stamp(item.extra_data, digest)
+        if origin := stamp and known.resolve_stamp(digest, stamp) or known.find(digest):
+            wanted[node] = origin
+    return wanted
+
+
+def may_change(item: Queued) -> bool:
+    """Returns whether equal prompts may sample again, as with an input image that a paint program overwrites."""
+    classes = item.plan.classes
+    return any(classes[node].may_change for node in graph.ancestors(item.prompt, item.plan.loaders))
+
+
+def follow_origin(item: Queued, known: Origins, household: Household, is_cached: Callable[[str], bool]) -> Finding:
+    """A sampling whose own result is still in ComfyUI's cache does not run again, and so fixes no place."""
+    digests = item.plan.digests
+    by_node = list_wanted(item, known)
+    new_digests = [item.name_sampling(node) for node in item.plan.loaders if node not in by_node]
+    warning = STRANGER if any(origins.read_stamp(item.extra_data, digest) for digest in new_digests) else ""
+    trusts_cache = bool(new_digests) or not may_change(item)
+
+    def has_result(node: str, origin: Origin) -> bool:
+        return trusts_cache and is_cached(digests[node]) and known.cached.get(item.name_sampling(node)) == origin
+
+    wanted = [origin for node, origin in by_node.items() if not has_result(node, origin)]
+    if not wanted:
+        return Finding(warning=warning)
+    origin = wanted[0]
+    place = find_place(household, origin)
+    differs = f"this image may differ from the earlier one, which {origin.name} made"
+    if place is None:
+        gpu = household.look_up(origin.key)
+        is_shared = origin.key.startswith(TOGETHER)
+        absence = "no other GPU is ready" if is_shared else household.explain_absence(gpu.name if gpu else origin.name)
+        return Finding(warning=f"{differs}: {absence}")
+    if origin == origins.AFTER_FAILURE:
+        return Finding(Pin(HERE, Cause.ORIGIN), f"{differs} after another GPU had failed")
+    if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origin:
+        warning = f"{differs}: other GPUs are ready now"
+    elif len(set(wanted)) > 1:
+        warning = "this image may differ from the earlier one, whose samplers ran on different GPUs"
+    return Finding(Pin(place, Cause.ORIGIN, origin.engine), warning)

@@ -1,0 +1,315 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Chooses where the running prompt is computed: here, elsewhere or together. It is a pure function of a Situation.
+
+A *place* is forecast.HERE, the name of another GPU, or estimates.TOGETHER. docs/design/routes.md has the rules.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ..timing.estimates import TOGETHER
+from ..timing.forecast import HERE
+
+MIN_SPEEDUP = 1.25  # Of another GPU.
+MIN_SHARED_SPEEDUP = 1.3  # Of all GPUs together.
+MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
+MAX_QUEUE_SPEEDUP = 4.0  # From this on, that idle time costs so little that the early first image is worth it.
+MIN_SAVED_SECONDS = 1.0
+MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within so many prompts.
+SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
+
+
+class Engine(enum.Enum):
+    """The code that computes. The values are stored."""
+
+    COMFYUI = "comfyui"  # ComfyUI itself, or a direct child.
+    AGENT = "agent"
+    MIXED = "mixed"  # Agents whose GPUs may share a forward although they round differently.
+
+
+class Cause(enum.Enum):
+    SPEED = enum.auto()
+    NEED = enum.auto()  # ComfyUI lacks a file or the memory.
+    ORIGIN = enum.auto()  # This place has made the same sampling before.
+    CACHE = enum.auto()  # ComfyUI's cache has the samplings, so little is left to compute.
+    CHOICE = enum.auto()  # The user has chosen it in the menu.
+
+
+class Timing(NamedTuple):
+    seconds: float  # Of one prompt with loaded models.
+    is_measured: bool = False
+    setup_seconds: float = 0.0  # For starting a child and loading the models, if that is still necessary.
+    copy_seconds: float = 0.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Option:
+    """A place that is present."""
+
+    timing: Timing | None = None
+    engine: Engine = Engine.AGENT
+    obstacle: str = ""  # A clause on why the prompt does not fit there.
+    doubt: str = ""  # A clause on why it is not worth a try if ComfyUI can compute the prompt.
+    has_failed: bool = False  # That doubt is a recent failure.
+    busy_seconds: float = 0.0  # It samples another prompt of the queue, whose work would be lost.
+    memory_bytes: int = 0
+
+
+class Pin(NamedTuple):
+    """A place that is fixed, whatever its speed."""
+
+    place: str
+    cause: Cause
+    engine: Engine | None = None  # None if the place's usual one applies.
+
+
+@dataclasses.dataclass(frozen=True)
+class Situation:
+    options: Mapping[str, Option]  # By place. HERE is always among them.
+    is_automatic: bool = True  # False until the user has accepted Automatic.
+    obstacle: str = ""  # A clause on why the workflow cannot move.
+    pin: Pin | None = None
+    warning: str = ""  # A clause on why a pin cannot be followed exactly.
+    need: str = ""  # A clause on why ComfyUI should not compute it.
+    advice: str = ""  # A sentence on what would fit, if nothing does.
+    lacks_files: bool = False
+    has_failed_here: bool = False  # ComfyUI has run out of memory, so the need is more than a forecast.
+    is_required: bool = False  # ComfyUI cannot even try.
+    awaited: str = ""  # An absent PC or GPU that could compute it.
+    repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
+    allows_single_images: bool = True
+    shared_speedup: float = 0.0  # Without Automatic: that of a step on all GPUs, by the measured jobs.
+    current: str = HERE  # The place of the workflow's previous single prompt.
+    run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
+    waiting: int = 0  # The number of prompts behind it.
+    queue_position: int = 0  # The number of prompts of its queue that ran before it.
+    has_waited: bool = False  # It was queued while the previous prompt ran.
+
+
+@dataclasses.dataclass(frozen=True)
+class Route:
+    place: str = HERE
+    reason: str = ""  # A clause. It is empty if the queue's schedule decides.
+    cause: Cause = Cause.SPEED
+    engine: Engine = Engine.COMFYUI
+    is_required: bool = False  # It has no fallback to ComfyUI's models, and waits for an absent PC.
+    is_needed: bool = False  # ComfyUI lacks a file or the memory, whatever has caused this route.
+    warning: str = ""  # A clause.
+    cold_gpu: str = ""  # This GPU would be faster with loaded models, so it loads them meanwhile.
+    times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
+
+    @property
+    def gpu(self) -> str:
+        """The only GPU that computes instead of ComfyUI's, or ""."""
+        return "" if self.place == TOGETHER else self.place
+
+
+def name_place(place: str) -> str:
+    return {HERE: "this GPU", TOGETHER: "all GPUs together"}.get(place, place)
+
+
+def choose_route(situation: Situation) -> Route:
+    route = _choose(situation)
+    timings = {place: option.timing for place, option in situation.options.items() if option.timing}
+    others = [place for place in timings if place != HERE and not situation.options[place].obstacle]
+    alternative = HERE if route.place != HERE else min(others, key=lambda place: timings[place].seconds, default=HERE)
+    shown = (route.place,) if situation.need and route.place != HERE else (route.place, alternative)
+    return dataclasses.replace(
+        route,
+        is_required=situation.is_required and route.place != HERE,
+        is_needed=bool(situation.need),
+        warning=route.warning or situation.warning,
+        times={place: timings[place] for place in shown if place in timings},
+    )
+
+
+def _choose(situation: Situation) -> Route:
+    pin = situation.pin
+    if situation.obstacle:
+        return Route(HERE, situation.obstacle)
+    if pin is not None and pin.place == HERE and situation.lacks_files:
+        warning = f"this GPU cannot compute it alone, because {situation.need}"
+        return dataclasses.replace(_choose_fitting(situation), warning=warning)
+    if pin is not None:
+        reason = "you chose that in the tab" if pin.cause is Cause.CHOICE else "this image had that route before"
+        return _make_route(situation, pin.place, reason, pin.cause, pin.engine)
+    if situation.need:
+        return _choose_fitting(situation)
+    if not situation.is_automatic:
+        return _choose_without_automatic(situation)
+    if (repeats := situation.repeats) is not None:
+        # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
+        place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
+        return _make_route(situation, place, "ComfyUI has its result already", Cause.CACHE, repeats.engine)
+    if not situation.allows_single_images:
+        return Route(HERE, "" if situation.has_waited else SINGLE_IMAGES_OFF)
+    route = _choose_fastest(situation)
+    return dataclasses.replace(route, cold_gpu=_find_cold_gpu(situation, route))
+
+
+def _find_cold_gpu(situation: Situation, route: Route) -> str:
+    """Returns the GPU that a single prompt would take instead of its route if every GPU had the models, or ""."""
+    if route.place == TOGETHER or situation.waiting or situation.has_waited:
+        return ""
+    warm = {
+        place: dataclasses.replace(option, timing=option.timing and Timing(option.timing.seconds))
+        for place, option in situation.options.items()
+        if place != TOGETHER
+    }
+    gpu = _choose_fastest(dataclasses.replace(situation, options=warm)).gpu
+    return "" if gpu == route.gpu else gpu
+
+
+def _make_route(situation: Situation, place: str, reason: str, cause: Cause, engine: Engine | None = None) -> Route:
+    return Route(place, reason, cause, engine or situation.options.get(place, Option()).engine)
+
+
+def _choose_without_automatic(situation: Situation) -> Route:
+    if situation.shared_speedup >= MIN_SHARED_SPEEDUP and TOGETHER in situation.options:
+        return Route(TOGETHER, "the GPUs share the images of this workflow", engine=Engine.AGENT)
+    return Route()
+
+
+def _cost(situation: Situation, place: str, prompts: float = 1.0) -> float:
+    """Returns a prompt's seconds if so many prompts share the setup. A copy always counts in full."""
+    option = situation.options[place]
+    timing = option.timing
+    if timing is None:
+        return math.inf
+    return timing.seconds + timing.setup_seconds / prompts + timing.copy_seconds + option.busy_seconds
+
+
+def _find_best(situation: Situation, gpus: list[str]) -> str:
+    """Returns the fastest of some GPUs. The current one stays unless another is clearly faster."""
+
+    def rank(gpu: str) -> tuple[float, float, int]:
+        option = situation.options[gpu]
+        margin = MIN_SPEEDUP if gpu == situation.current else 1.0
+        return _cost(situation, gpu) / margin, option.busy_seconds, -option.memory_bytes
+
+    return min(gpus, key=rank, default=HERE)
+
+
+def _choose_fitting(situation: Situation) -> Route:
+    """Prefers one GPU, because all GPUs together include the one that lacks the memory or the files."""
+    fitting = {place: option for place, option in situation.options.items() if place != HERE and not option.obstacle}
+    if not situation.is_required and not situation.has_failed_here:
+        fitting = {place: option for place, option in fitting.items() if not option.has_failed}
+    gpus = [place for place in fitting if place != TOGETHER]
+    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or gpus)
+    if place == HERE and TOGETHER in fitting:
+        place = TOGETHER
+    elif place == HERE and situation.is_required:  # The cluster then waits for the absent PC, or says what would fit.
+        route = _make_route(situation, situation.awaited or TOGETHER, situation.need, Cause.NEED)
+        return route if situation.awaited else dataclasses.replace(route, warning=situation.advice.removesuffix("."))
+    if place == HERE:
+        return Route(HERE, "no other GPU can take it now", warning=situation.need)
+    return _make_route(situation, place, situation.need, Cause.NEED)
+
+
+def _choose_fastest(situation: Situation) -> Route:
+    options = situation.options
+    timed = {place: option for place, option in options.items() if option.timing and not option.obstacle}
+    usable = [place for place, option in timed.items() if place != HERE and not option.doubt]
+    if HERE not in timed:
+        return Route(HERE, _explain_staying(situation))
+    gpus = [place for place in usable if place != TOGETHER]
+    best = _find_best(situation, gpus)
+    if best != HERE and not _is_clearly_faster(situation, best, HERE, _find_min_speedup(situation, best, gpus)):
+        best = HERE
+    may_share = TOGETHER in usable and _may_share(situation, [HERE, *gpus])
+    if may_share and _is_clearly_faster(situation, TOGETHER, best, MIN_SHARED_SPEEDUP):
+        best = TOGETHER
+    if best == HERE:
+        return Route(HERE, _explain_staying(situation))
+    return _make_route(situation, best, _describe_gain(situation, best), Cause.SPEED)
+
+
+def _describe_gain(situation: Situation, place: str) -> str:
+    """Only two measurements give a ratio."""
+    here = situation.options[HERE].timing
+    there = situation.options[place].timing
+    subject = f"{name_place(place)} {'are' if place == TOGETHER else 'is'}"
+    if here and there and here.is_measured and there.is_measured:
+        return f"{subject} about {here.seconds / there.seconds:.1f} times as fast"
+    return f"{subject} expected to be faster"
+
+
+def _seconds(situation: Situation, place: str) -> float:
+    timing = situation.options[place].timing
+    return timing.seconds if timing else math.inf
+
+
+def _find_min_speedup(situation: Situation, best: str, gpus: list[str]) -> float:
+    """In a queue, ComfyUI's GPU stays idle only if the other GPUs finish all prompts before it would finish one."""
+    if situation.has_waited:
+        return max(MIN_SPEEDUP, 1.0 + situation.waiting)
+    if not situation.waiting:
+        return MIN_SPEEDUP
+    capacity = sum(_seconds(situation, best) / _seconds(situation, gpu) for gpu in gpus)
+    return min(MAX_QUEUE_SPEEDUP, max(MIN_QUEUE_SPEEDUP, (1 + situation.waiting) / capacity))
+
+
+def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:
+    """The current place of a single prompt only has to be faster at all, so that the route does not alternate."""
+    # One GPU can get ready in the background, but all together need ComfyUI's GPU for that.
+    prompts = min(MAX_REPAYING_PROMPTS, situation.run_length) if place == TOGETHER else 1.0
+    cost = _cost(situation, place, prompts)
+    other_cost = _cost(situation, other, prompts)
+    if _seconds(situation, place) >= _seconds(situation, other):  # A setup alone is no reason to move.
+        return False
+    if place == situation.current and (place == TOGETHER or not situation.waiting):
+        return cost < other_cost
+    busy_seconds = situation.options[place].busy_seconds
+    is_lasting = min_speedup * _seconds(situation, place) + busy_seconds <= _seconds(situation, other)
+    return is_lasting and other_cost - cost >= MIN_SAVED_SECONDS
+
+
+def _may_share(situation: Situation, gpus: list[str]) -> bool:
+    """A queue is faster with one prompt on each GPU. It stays together only if loading the models would cost more."""
+    if situation.options[TOGETHER].busy_seconds:
+        return False
+    if not situation.waiting and not situation.has_waited:
+        return True
+    timings = {place: option.timing for place, option in situation.options.items() if option.timing}
+    if timings[TOGETHER].setup_seconds or situation.current != TOGETHER:
+        return False
+    apart_seconds = 1 / sum(1 / timings[gpu].seconds for gpu in gpus)
+    # A client such as SwarmUI keeps only one prompt waiting, so the earlier ones tell the length of its queue.
+    lost_seconds = (situation.queue_position + 1 + situation.waiting) * (timings[TOGETHER].seconds - apart_seconds)
+    return lost_seconds <= max(timings[gpu].setup_seconds for gpu in gpus)
+
+
+def _explain_staying(situation: Situation) -> str:
+    """Returns why the most promising other place is not used."""
+    others = {place: option for place, option in situation.options.items() if place != HERE}
+    if situation.has_waited:
+        return ""
+    if not others:
+        return "no other GPU is ready"
+    fitting = [place for place, option in others.items() if not option.obstacle]
+    if not fitting:
+        return next(iter(others.values())).obstacle
+    place = min(fitting, key=lambda each: _seconds(situation, each))
+    option = others[place]
+    name = name_place(place)
+    if option.timing is None or situation.options[HERE].timing is None:
+        return option.doubt or "the GPUs have no forecast for this workflow yet, so its first prompt measures them"
+    min_speedup = MIN_SHARED_SPEEDUP if place == TOGETHER else MIN_SPEEDUP
+    local_seconds = _seconds(situation, HERE)
+    if min_speedup * option.timing.seconds > local_seconds:
+        return "neither another GPU nor all GPUs together would make one image clearly faster"
+    if local_seconds - option.timing.seconds < MIN_SAVED_SECONDS:
+        return f"{name} would save less than a second"
+    if option.doubt:
+        return option.doubt
+    if situation.waiting or option.busy_seconds:
+        return "the other GPUs sample the prompts that wait"
+    return f"{name} would first have to {'copy' if option.timing.copy_seconds else 'load'} the models"

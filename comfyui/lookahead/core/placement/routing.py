@@ -1,0 +1,76 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The facts that only the choice of routes needs. They last until ComfyUI restarts."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import math
+import statistics
+from typing import NamedTuple
+
+from ....prompts.plan import Plan
+from ..timing.estimates import Estimates, Subject
+from ..timing.pace import Loaded
+from .routes import MAX_REPAYING_PROMPTS
+
+MAX_SUBJECTS = 64
+RECENT_PROMPTS = 12
+ANNOUNCEMENT_SECONDS = 10.0  # An announced queue is forgotten if none of its prompts has begun by then.
+
+
+class Reading(NamedTuple):
+    estimates: Estimates
+    time: float  # Of the request.
+    gpus: tuple[str, ...]  # Those that were usable then.
+    answer_seconds: float = 0.0
+
+
+class Routing:
+    def __init__(self) -> None:
+        self.start = 0.0  # The time of ComfyUI's start.
+        self.listing_end = math.inf  # After this time, no prompt waits for the first list of the cluster's GPUs.
+        self.queue_position = 0  # The number of prompts of the present queue that have begun.
+        self.readings: dict[Subject, Reading] = {}  # The latest one is last.
+        self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
+        self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
+        self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
+        self._announced_count = 0
+        self._announcement_end = 0.0
+        self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)
+
+    def answer(self, now: float, subject: Subject, estimates: Estimates) -> None:
+        if (request := self.requests.pop(subject, None)) is not None:
+            self.readings.pop(subject, None)
+            self.readings[subject] = request._replace(estimates=estimates, answer_seconds=now - request.time)
+            self.readings = dict(list(self.readings.items())[-MAX_SUBJECTS:])
+
+    @property
+    def is_before_first_prompt(self) -> bool:
+        return not self._recent
+
+    def announce_queue(self, now: float, count: int) -> None:
+        self._announced_count = count
+        self._announcement_end = now + ANNOUNCEMENT_SECONDS
+
+    def count_waiting(self, now: float, queue_length: int) -> int:
+        """Returns the number of prompts behind the next one, including those that a client has not posted yet."""
+        return max(queue_length, self._announced_count - 1 if now < self._announcement_end else 0)
+
+    def note_prompt(self, plan: Plan, is_single: bool, has_waited: bool) -> None:
+        """A whole queue counts as one interruption of the single prompts."""
+        self._announced_count = 0
+        self.queue_position = self.queue_position + 1 if has_waited else 1
+        if is_single:
+            self._recent.append(plan.files)
+        elif not self._recent or self._recent[-1] is not None:
+            self._recent.append(None)
+
+    def expect_run_length(self, plan: Plan) -> float:
+        """Returns how many single prompts with a plan's models probably follow each other. It is 1 if two alternate."""
+        runs = [(files, len(list(run))) for files, run in itertools.groupby(self._recent)]
+        open_length = runs.pop()[1] if runs and runs[-1][0] == plan.files else 0
+        lengths = [length for files, length in runs if files == plan.files]
+        return max(statistics.mean(lengths), open_length + 1) if lengths else MAX_REPAYING_PROMPTS

@@ -1,0 +1,153 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Turns the state into the input of routes.py."""
+
+from __future__ import annotations
+
+import math
+
+from ....prompts.plan import Plan
+from .. import options, reasons
+from ..queued import Queued
+from ..retries import backoffs
+from ..state import State
+from ..timing import route_times
+from ..timing.estimates import TOGETHER, Estimates, Subject
+from ..timing.forecast import HERE
+from ..workers.job import Purpose
+from . import filters, pins
+from .routes import Cause, Engine, Option, Pin, Situation
+
+OUT_OF_MEMORY = "this GPU has run out of memory with this size"
+
+
+def is_routed(state: State, item: Queued) -> bool:
+    """Returns False if the switch is off, or if the prompt itself says where it runs."""
+    return state.settings.uses_other_gpus and bool(item.plan.moves) and not item.run_on
+
+
+def is_automatic(state: State, item: Queued) -> bool:
+    """Returns whether a prompt follows the menu. Automatic also decides if the chosen GPU is absent."""
+    return is_routed(state, item) and pins.find_choice(state.settings, item.plan) != options.UNCHOSEN
+
+
+def find_subject(state: State, item: Queued) -> Subject | None:
+    """Returns the estimates that a prompt's route needs, or None."""
+    if not is_automatic(state, item) or not item.plan.targets:
+        return None
+    plan = route_times.unshare(item.plan)
+    if not state.household.others and state.origins.find_current(plan).key == HERE:
+        return None
+    return route_times.make_subject(state, plan, pins.find_choice(state.settings, plan) == options.ALL_TOGETHER)
+
+
+def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = False) -> Situation:
+    """Without is_at_turn, it describes the prompt as if an idle ComfyUI were to run it alone."""
+    plan = route_times.unshare(item.plan)
+    subject = find_subject(state, item)
+    estimates = route_times.find_estimates(state, subject) if subject else Estimates()
+    pin, warning = state.find_pin(item)
+    has_waited = is_at_turn and state.records.has_waited(item.id)
+    by_place = _list_options(state, item, estimates, pin, is_at_turn)
+    if obstacle := state.explain_no_taker(plan) if plan.targets else plan.obstacle or reasons.NO_LOADER:
+        if not plan.targets:
+            warning = obstacle if pin and pin.place != HERE else ""
+        return Situation(by_place, obstacle=obstacle, warning=warning)
+    if not is_automatic(state, item):
+        return Situation(by_place, is_automatic=False, shared_speedup=_find_shared_speedup(state, plan, has_waited))
+    if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
+        pin = pin._replace(engine=None)
+        cause = state.explain_agent(plan, pin.place) or "the models exceed this PC's memory"
+        warning = f"this image may differ from the earlier one: distorch's agent now computes there, because {cause}"
+    exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
+    return Situation(
+        options=by_place,
+        pin=pin,
+        warning=warning,
+        need=_find_need(state, plan, estimates),
+        advice=estimates.advice,
+        has_failed_here=route_times.has_run_out_of_memory(state, plan),
+        lacks_files=bool(plan.remote_files),
+        is_required=bool(plan.remote_files) or exceeds_ram and not estimates.reads_from_disk,
+        awaited=_find_awaited(state, plan),
+        repeats=_find_repeated(state, item),
+        allows_single_images=state.settings.shares_images is not False,
+        current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
+        run_length=state.routing.expect_run_length(plan),
+        waiting=waiting,
+        queue_position=state.routing.queue_position if has_waited else 0,
+        has_waited=has_waited,
+    )
+
+
+def _find_shared_speedup(state: State, plan: Plan, has_waited: bool) -> float:
+    if not state.settings.shares_images:
+        return 0.0
+    if state.switch.is_shared(plan):
+        return math.inf
+    return 0.0 if has_waited else state.switch.forecast_sharing(plan, state.forecast)
+
+
+def _list_options(
+    state: State, item: Queued, estimates: Estimates, pin: Pin | None, is_at_turn: bool
+) -> dict[str, Option]:
+    plan = route_times.unshare(item.plan)
+    engines = {HERE: Engine.COMFYUI}
+    for gpu in state.household.others:
+        engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and not estimates.exceeds_ram else Engine.AGENT
+    if state.household.others:
+        engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else Engine.AGENT
+    jobs = state.list_computing_jobs() if is_at_turn else []
+    waiting_keys = {other.plan.key for other in state.window} - {item.plan.key}
+    serving = (job for job in jobs if job.plan.key in waiting_keys and job.purpose is not Purpose.TRIAL)
+    busy = {job.gpu: state.now - job.pace.start + state.ready_in(job) for job in serving}
+    own_job = state.jobs.get(item.plan.key)
+    if busy or own_job is not None and not own_job.is_loading and not own_job.error:
+        busy[TOGETHER] = math.inf
+    by_place = {}
+    for place, engine in engines.items():
+        listed = state.household.find(place)
+        doubt = filters.check_move(state, plan, place, engine) if place != HERE else None
+        by_place[place] = Option(
+            timing=route_times.time_place(state, plan, place, engine, estimates),
+            engine=engine,
+            obstacle=reasons.describe_rejection(filters.check_fit(state, plan, place, estimates), place),
+            doubt=reasons.describe_rejection(doubt, place),
+            has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
+            busy_seconds=busy.get(place, 0.0),
+            memory_bytes=listed.memory_bytes if listed else 0,
+        )
+    return by_place
+
+
+def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:
+    for name, pcs in plan.remote_files.items():
+        return f"{name} is only on {' and '.join(pcs)}"
+    if route_times.has_run_out_of_memory(state, plan):
+        return OUT_OF_MEMORY
+    if estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE):
+        return "the models exceed this PC's GPU and RAM"
+    return reasons.describe_rejection(filters.check_fit(state, plan, HERE, estimates), HERE)
+
+
+def _find_awaited(state: State, plan: Plan) -> str:
+    """Returns the absent GPU that had a workflow's previous prompt, or else an absent PC with its files."""
+    current = state.origins.find_current(plan)
+    names = [] if current.key == HERE or current.key.startswith(TOGETHER) else [current.name]
+    names += [pc for pcs in plan.remote_files.values() for pc in pcs]
+    household = state.household
+    present = {*household.others, *(gpu.node for gpu in household.usable), *household.excluded}
+    unwanted = {name for gpu in household.gpus if gpu.is_withheld for name in (gpu.name, gpu.node)}
+    return next((name for name in names if name not in present | unwanted), "")
+
+
+def _find_repeated(state: State, item: Queued) -> Pin | None:
+    digests = item.plan.sampler_digests
+    if state.is_next_seed(item) or not digests <= state.held.keys() & state.origins.cached.keys():
+        return None
+    if pins.may_change(item):
+        return None
+    origin = state.origins.cached[min(digests)]
+    place = pins.find_place(state.household, origin)
+    return Pin(HERE, Cause.CACHE, Engine.COMFYUI) if place is None else Pin(place, Cause.CACHE, origin.engine)

@@ -1,0 +1,33 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Remembers which GPUs have passed their readiness job.
+
+A proof lasts until ComfyUI ends, because a new ComfyUI, driver or pack needs a restart. It also ends when the GPU's
+hardware, driver or software changes, when the children get other packs, and when a child cannot start.
+"""
+
+from __future__ import annotations
+
+from ....prompts.plan import Plan
+from ..gpus import Identity
+from ..options import Permissions
+
+PLAN = Plan()  # The plan of every readiness job.
+
+Subject = tuple[Identity, Permissions, bool]  # A proof is about these, and about whether its job was direct.
+
+
+class Proofs:
+    def __init__(self) -> None:
+        self.gpus_to_release: set[str] = set()  # They may still hold the demo model.
+        self._proven: set[object] = set()
+
+    def is_proven(self, subject: Subject) -> bool:
+        return subject in self._proven
+
+    def prove(self, subject: object) -> None:
+        self._proven.add(subject)
+
+    def revoke_all(self) -> None:
+        self._proven = set()

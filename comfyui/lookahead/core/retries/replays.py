@@ -1,0 +1,46 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Decides which workflows need a replay of single forwards, because ComfyUI cannot find their whole calls."""
+
+from __future__ import annotations
+
+from ....prompts.plan import Mode, Plan
+from ..actions import Outbox, Topic
+from .backoffs import Attempt, Backoffs, Scope
+
+OWN_LOADERS = "distorch's loaders"
+
+
+class Replays:
+    def __init__(self, outbox: Outbox, table: Backoffs) -> None:
+        self._outbox = outbox
+        self._backoffs = table
+
+    def find_reason(self, plan: Plan) -> str:
+        """Returns why a job would be replayed, or "" if ComfyUI can keep its loaders. It completes "because of"."""
+        if plan.mode is not Mode.OTHER_PCS:
+            return OWN_LOADERS
+        if plan.remote_files:
+            return f"{min(plan.remote_files)}, which this PC lacks"
+        if plan.unknown_node:
+            return f"{plan.unknown_node}, which may change a model"
+        return self._backoffs.explain(Scope(Attempt.WHOLE_CALLS, work=plan.structure))
+
+    def require(self, plan: Plan, reason: str) -> None:
+        scope = Scope(Attempt.WHOLE_CALLS, work=plan.structure)
+        if self._backoffs.is_suspended(scope):
+            return
+        self._backoffs.count(scope, reason)
+        effect = "stay in ComfyUI" if plan.agent_obstacle else "from other GPUs take more of ComfyUI's time"
+        self._outbox.log(f"this workflow's prompts {effect}, because of {reason}", Topic.SETBACK)
+
+    def count_wrong_inputs(self, plan: Plan) -> bool:
+        """Records that a call had other input tensors than in its job. Returns True for the second time in a row.
+
+        A repeated miss suggests that ComfyUI's own model rounds a node's output differently, which a replay avoids.
+        """
+        return self._backoffs.count(Scope(Attempt.EQUAL_INPUTS, work=plan.kind), "a call had other inputs")
+
+    def count_hit(self, plan: Plan) -> None:
+        self._backoffs.forget(Scope(Attempt.EQUAL_INPUTS, work=plan.kind))

@@ -1,0 +1,106 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Records where a prompt was sampled and how long it took, for the routes of later prompts."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ....prompts.plan import Mode
+from .. import events
+from ..placement import origins, situations
+from ..placement.routes import Cause, Engine, name_place
+from ..queued import Running
+from ..retries import backoffs, failures
+from ..retries.backoffs import Attempt, Scope
+from ..state import State
+from . import route_times
+from .estimates import TOGETHER
+from .forecast import HERE
+from .pace import Loaded
+
+
+def record_work(state: State, running: Running, event: events.WorkCounted) -> None:
+    if running.item.plan.mode is Mode.OTHER_PCS:
+        route_times.record_work(state, running.item.plan, event.work)
+
+
+def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:
+    """An earlier origin stays if only a setback has kept the sampling from returning there."""
+    item = running.item
+    digest = item.name_sampling(event.node)
+    origin = origins.make_origin(state.household, event.place, event.engine)
+    running.origins[event.node] = origin
+    known = running.wanted.get(event.node) or state.origins.find(digest)
+    is_run_on = bool(item.run_on) and event.place != HERE
+    is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
+    is_automatic = situations.is_automatic(state, item)
+    if known is None or known == origin or is_run_on or is_chosen or not is_automatic and not item.run_on:
+        state.origins.record(digest, origin)
+    elif is_automatic and not running.route.warning:
+        running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
+        state.notes.report(running.route.warning)
+    if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
+        state.origins.note_cached(digest, origin, running.members.get(event.node, set()))
+
+
+def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
+    cause = "other code has computed it" if known.key == origin.key else f"{origin.name} has sampled it"
+    return f"this image may differ from the earlier one, which {known.name} made, because {cause}"
+
+
+def learn(state: State, running: Running, event: events.PromptEnded) -> None:
+    """Learns from a prompt that has ended."""
+    item = running.item
+    route = running.route
+    plan = route_times.unshare(item.plan)
+    if not situations.is_routed(state, item) or running.is_rescued:
+        return
+    if route.place != HERE and event.fallback_reason:
+        state.backoffs.count(backoffs.identify_route(plan, route.place), event.fallback_reason)
+        state.routing.loaded.pop(route.place, None)
+    if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
+        return
+    if running.taken_job is not None and running.taken_job.gpu != route.place:
+        return  # It was sampled ahead.
+    if route.place == TOGETHER and len(running.list_members()) == 1 and route_times.find_work(state, plan).tiles == 1:
+        _note_unshared(state, running)
+        return
+    # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
+    is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
+    if is_typical and route.engine is not Engine.MIXED:
+        route_times.record_total(state, plan, route.place, state.now - running.began)
+    elif route.place == TOGETHER and route.engine is not Engine.MIXED and running.pace.is_timed:
+        # No job measures this place, and a user who alternates between models has only prompts that load them.
+        step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
+        route_times.record_total(state, plan, TOGETHER, step_seconds + state.now - running.pace.last_step)
+    if route.place == HERE:
+        route_times.record_local_success(state, plan)
+        _plan_trials(state, running)
+        return
+    state.backoffs.forget(backoffs.identify_route(plan, route.place))
+    if running.taken_job is None:
+        state.routing.loaded[route.place] = Loaded.of(plan)
+    if running.taken_job is None and route.gpu:
+        state.switch.note_computed(plan, route.gpu)
+
+
+def _note_unshared(state: State, running: Running) -> None:
+    """The time of one GPU says nothing about all together, so a backoff ends that route instead of a measurement."""
+    plan = running.item.plan
+    state.routing.loaded[TOGETHER] = Loaded.of(plan)
+    if running.route.cause is Cause.SPEED:
+        failure = failures.Failure(failures.UNSHARED, f"only {name_place(min(running.list_members()))} computed", "")
+        state.backoffs.count(backoffs.identify_route(plan, TOGETHER), failure)
+
+
+def _plan_trials(state: State, running: Running) -> None:
+    """Has an idle GPU repeat the prompt if it may be faster than its times say."""
+    plan = running.item.plan
+    if running.is_single and running.route.cause is Cause.SPEED and situations.is_automatic(state, running.item):
+        for gpu in route_times.list_promising(state, plan):
+            scope = Scope(Attempt.TRIAL, gpu, plan.shape)
+            if not state.backoffs.is_suspended(scope):
+                state.backoffs.count(scope, "it was measured recently")
+                state.switch.request_warm_up(plan, gpu)

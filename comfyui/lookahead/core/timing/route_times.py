@@ -1,0 +1,282 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Tells how long one prompt takes at each place. Estimates come first, and measurements replace or correct them.
+
+All plans here have Mode.OTHER_PCS, whichever route their prompts take. The measurements are in Forecast.times.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+
+from ....prompts.plan import Mode, Plan
+from ..actions import ReadEstimates
+from ..placement import schedule
+from ..placement.routes import MIN_SAVED_SECONDS, MIN_SPEEDUP, Engine, Timing
+from ..placement.routing import Reading
+from ..queued import Queued
+from ..state import State
+from .estimates import TOGETHER, Estimates, Subject, Work
+from .forecast import ANY_WORK, CORRECTION, HERE, TOTAL, name_models
+from .pace import Change, Loaded
+from .times import Key, Series
+
+CHILD_START_SECONDS = 20.0  # A direct child starts like ComfyUI. This is a guess.
+REQUEST_SECONDS = 60.0  # After this time, a request for estimates counts as lost.
+RETRY_SECONDS = 5.0  # Between two requests that give no estimates.
+QUICK_SECONDS = 1.0  # A coordinator that fails more slowly hangs, so no prompt waits for the next request.
+REFRESH_SECONDS = 60.0  # Copies and free memory change, so older estimates are read again at the next prompt.
+DOUBT_SECONDS = 600.0  # ComfyUI's GPU gets a second try this long after a single slow or failed prompt.
+TOTAL_SAMPLES = 2
+SHARED_SAMPLES = 6  # Of the total of all GPUs together, whose mean counts.
+CORRECTION_SAMPLES = 3
+
+# These quantities are kept for a model with a size.
+SLOW_COUNT = "slow prompts"  # Of ComfyUI, in a row. They took much longer than estimated.
+MEMORY_COUNT = "prompts out of memory"  # The same.
+FORWARDS = "forwards per step"
+TILES = "tiles"
+TILE_SECONDS = "tile seconds"
+
+
+def unshare(plan: Plan) -> Plan:
+    """Returns the plan under which a prompt is timed."""
+    return dataclasses.replace(plan, mode=Mode.OTHER_PCS) if plan.mode is Mode.SHARED else plan
+
+
+def _find(state: State, place: str, work: str, quantity: str) -> float | None:
+    series = state.forecast.times.find(place, work, quantity)
+    return series.best if series else None
+
+
+def _add(state: State, key: Key, value: float, max_values: int = 1) -> None:
+    state.forecast.times.add(key, Series((value,), state.now, object()), max_values)
+
+
+# The following functions are about estimates.
+
+
+def find_work(state: State, plan: Plan) -> Work:
+    """Returns the work that ComfyUI has counted, and until then the one that the prompt's inputs suggest."""
+    forwards, tiles, tile_seconds = (_find(state, HERE, plan.kind, name) for name in (FORWARDS, TILES, TILE_SECONDS))
+    return Work(int(forwards or plan.forwards_per_step), int(tiles or 1), tile_seconds or 0.0)
+
+
+def record_work(state: State, plan: Plan, work: Work) -> None:
+    for quantity, value in zip((FORWARDS, TILES, TILE_SECONDS), work):
+        _add(state, Key(HERE, plan.kind, quantity), value)
+
+
+def make_subject(state: State, plan: Plan, mixes_numerics: bool = False) -> Subject:
+    return Subject(plan.shape, find_work(state, plan).forwards_per_step, mixes_numerics)
+
+
+def find_estimates(state: State, subject: Subject) -> Estimates:
+    """Until the counted work has its estimates, those of the same shape apply."""
+    readings = state.routing.readings
+    similar = (reading for other, reading in reversed(readings.items()) if other.shape == subject.shape)
+    reading = readings.get(subject) or next(similar, None)
+    return reading.estimates if reading else Estimates()
+
+
+def request_estimates(state: State, item: Queued, subject: Subject, is_at_turn: bool = False) -> float:
+    """Asks for missing or outdated estimates. Returns the age of a request that is worth waiting for, or infinity."""
+    routing = state.routing
+    reading = routing.readings.get(subject)
+    is_missing = reading is None or reading.gpus != state.household.others
+    age = state.now - reading.time if reading else 0.0
+    has_failed = reading is not None and not reading.estimates.by_place and age > RETRY_SECONDS
+    request = routing.requests.get(subject)
+    is_requested = request is not None and state.now - request.time < REQUEST_SECONDS
+    if not is_requested and (is_missing or is_at_turn and (has_failed or age > REFRESH_SECONDS)):
+        routing.requests[subject] = Reading(Estimates(), state.now, state.household.others)
+        state.outbox.add(ReadEstimates(subject, item, state.household))
+    may_succeed = has_failed and reading is not None and reading.answer_seconds < QUICK_SECONDS
+    request = routing.requests.get(subject)
+    return state.now - request.time if request is not None and (is_missing or may_succeed) else math.inf
+
+
+def _estimate_seconds(estimates: Estimates, place: str) -> float | None:
+    estimate = estimates.by_place.get(place)
+    return estimate.seconds if estimate and not estimate.obstacle and estimate.seconds > 0 else None
+
+
+def list_estimated_seconds(estimates: Estimates) -> dict[str, float]:
+    return {place: seconds for place in estimates.by_place if (seconds := _estimate_seconds(estimates, place))}
+
+
+# The following functions learn from prompts.
+
+
+def record_total(state: State, plan: Plan, place: str, seconds: float) -> None:
+    _add(state, Key(place, plan.kind, TOTAL), seconds, SHARED_SAMPLES if place == TOGETHER else TOTAL_SAMPLES)
+    estimated = _estimate_seconds(find_estimates(state, make_subject(state, plan)), place)
+    if estimated:
+        for work in (name_models(plan.models), ANY_WORK):
+            _add(state, Key(place, work, CORRECTION), seconds / estimated, CORRECTION_SAMPLES)
+
+
+def record_local_success(state: State, plan: Plan) -> None:
+    estimated = _estimate_seconds(find_estimates(state, make_subject(state, plan)), HERE)
+    measured = state.forecast.measure_total(plan, HERE)
+    _count(state, plan, SLOW_COUNT, bool(estimated and measured and measured > schedule.SLOW * estimated))
+    _count(state, plan, MEMORY_COUNT, False)
+
+
+def record_out_of_memory(state: State, plan: Plan) -> None:
+    _count(state, plan, MEMORY_COUNT, True)
+
+
+def _count(state: State, plan: Plan, quantity: str, has_happened: bool) -> None:
+    count = _find(state, HERE, plan.kind, quantity) or 0
+    if has_happened or count:
+        _add(state, Key(HERE, plan.kind, quantity), count + 1 if has_happened else 0)
+
+
+def forget_failures(state: State) -> None:
+    """Lets ComfyUI and all GPUs together try again. Only an idle GPU can be measured without a user's prompt."""
+    state.forecast.times.forget(lambda key: key.quantity == MEMORY_COUNT or key.gpu == TOGETHER)
+
+
+def _is_doubted(state: State, plan: Plan, quantity: str) -> bool:
+    """Returns whether a single setback of ComfyUI is so old that another program may have caused it."""
+    series = state.forecast.times.find(HERE, plan.kind, quantity)
+    return series is not None and series.best == 1 and state.now - series.time > DOUBT_SECONDS
+
+
+# The following functions forecast.
+
+
+def has_run_out_of_memory(state: State, plan: Plan) -> bool:
+    return bool(_find(state, HERE, plan.kind, MEMORY_COUNT)) and not _is_doubted(state, plan, MEMORY_COUNT)
+
+
+def has_disappointed_together(state: State, plan: Plan) -> bool:
+    """Returns whether all GPUs together were measured to be much slower than estimated."""
+    estimates = find_estimates(state, make_subject(state, plan))
+    timing = _time_together(state, plan, estimates)
+    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
+    return timing is not None and timing.is_measured and timing.seconds > schedule.SLOW * expected
+
+
+def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
+    estimated = _estimate_seconds(estimates, HERE)
+    measured = state.forecast.measure_total(plan, HERE)
+    if measured and estimated and _is_doubted(state, plan, SLOW_COUNT):
+        return Timing(estimated)
+    if measured:
+        return Timing(measured, is_measured=True)
+    expected = state.forecast.correct_estimate(plan, HERE)
+    return Timing(expected) if estimated and expected else None
+
+
+def _expect_elsewhere(state: State, plan: Plan, place: str, estimates: Estimates) -> float | None:
+    """A GPU's speed with other models is enough for a queue, but not for moving a single prompt."""
+    here = _time_here(state, plan, estimates)
+    has_estimate = _estimate_seconds(estimates, place) is not None
+    if here and (has_estimate and _estimate_seconds(estimates, HERE) or state.forecast.find_slowdown(plan, place)):
+        return here.seconds * state.forecast.slowdown(plan, place)
+    return state.forecast.correct_estimate(plan, place) if has_estimate else None
+
+
+def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | None:
+    """The estimates know no tiles, which the GPUs divide like the forwards of a step."""
+    estimated = _estimate_seconds(estimates, TOGETHER)  # It also depends on the counted forwards.
+    seconds = estimated and estimated * state.forecast.find_correction(plan, TOGETHER)
+    here = _time_here(state, plan, estimates)
+    work = find_work(state, plan)
+    if seconds is None or here is None or _find(state, TOGETHER, name_models(plan.models), CORRECTION):
+        return seconds
+    tile_seconds = min(work.tile_seconds, here.seconds)
+    fitting = (gpu for gpu in state.household.others if _estimate_seconds(estimates, gpu))
+    speedup = state.forecast.shared_speedup(plan, work.tiles, fitting)
+    return seconds * (1 - tile_seconds / here.seconds) + tile_seconds / speedup
+
+
+def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> float:
+    """Returns the estimate of all GPUs together, corrected by the sum of their measured speeds.
+
+    It is 0 unless each GPU has been measured, and if the GPUs divide tiles, which the estimates do not know.
+    """
+    places = (HERE, *state.household.others)
+    measured = [1 / seconds for place in places if (seconds := state.forecast.measure_total(plan, place))]
+    estimated = [1 / seconds for place in places if (seconds := _estimate_seconds(estimates, place))]
+    if not len(measured) == len(estimated) == len(places) or find_work(state, plan).tiles > 1:
+        return 0.0
+    return (_estimate_seconds(estimates, TOGETHER) or 0.0) * sum(estimated) / sum(measured)
+
+
+def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
+    """One slow prompt is no verdict, because a replica may still have been loading.
+
+    Later ones are no disturbance: the encoder of each new text may evict a model that fills all GPUs.
+    """
+    total = state.forecast.times.find(TOGETHER, plan.kind, TOTAL)
+    if total is None:
+        expected = _expect_together(state, plan, estimates)
+        return Timing(max(expected, _scale_to_measurements(state, plan, estimates))) if expected else None
+    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
+    if len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
+        return Timing(expected)
+    return Timing(statistics.mean(total.values), is_measured=True)
+
+
+def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: Estimates) -> Timing | None:
+    """Returns None if there is neither a measurement nor an estimate."""
+    estimate = estimates.by_place.get(place)
+    if place == HERE:
+        timing = _time_here(state, plan, estimates)
+    elif engine is Engine.MIXED:  # It is never measured, because Automatic must not take its time for another engine's.
+        estimated = _estimate_seconds(estimates, place)
+        timing = Timing(estimated) if estimated else None
+    elif place == TOGETHER:
+        timing = _time_together(state, plan, estimates)
+    elif measured := state.forecast.measure_total(plan, place):
+        timing = Timing(measured, is_measured=True)
+    else:
+        expected = _expect_elsewhere(state, plan, place, estimates)
+        timing = Timing(expected) if expected else None
+    if timing is None:
+        return None
+    setup_seconds = CHILD_START_SECONDS * _count_child_starts(state, plan, place, engine)
+    if estimate is None or find_change(state, plan, place, engine) is not Change.FILES:
+        return timing._replace(setup_seconds=setup_seconds)
+    gpus = state.household.others if place == TOGETHER else [place]
+    has_files = all(state.switch.is_warm(plan, gpu) for gpu in gpus)
+    copy_seconds = 0.0 if has_files else estimate.copy_seconds
+    return timing._replace(setup_seconds=setup_seconds + estimate.load_seconds, copy_seconds=copy_seconds)
+
+
+def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) -> int:
+    gpu = state.household.find(place)
+    if gpu is None:
+        return 0
+    if engine is not Engine.COMFYUI:
+        return int(not state.pool.ready_count and bool(state.switch.find_untried_node(plan)))
+    if gpu.accepts_guests:  # A guest starts after its child on this PC.
+        lacks_guest = place not in state.pool.open_guests | state.pool.standby_guests
+        return int(lacks_guest) + int(not state.pool.list_relaying())
+    return int(not any(child.gpu == place and child.is_ready for child in state.pool.list_direct()))
+
+
+def find_change(state: State, plan: Plan, place: str, engine: Engine) -> Change:
+    """Returns what a place must load for a plan."""
+    wanted = Loaded.of(plan)
+    if place == HERE:
+        return state.own_models.compare(wanted)
+    is_direct = engine is Engine.COMFYUI
+    of_jobs = state.pool.find_loaded(place, state.epoch) if is_direct == (place in state.pool.direct_gpus) else Loaded()
+    of_comfyui = Loaded() if is_direct else state.routing.loaded.get(place, Loaded())
+    return min(of_jobs.compare(wanted), of_comfyui.compare(wanted))
+
+
+def list_promising(state: State, plan: Plan) -> list[str]:
+    """Returns the GPUs whose uncorrected estimate beats ComfyUI's measurement, as when ComfyUI's GPU pages."""
+    estimates = find_estimates(state, make_subject(state, plan))
+    local_seconds = state.forecast.measure_total(plan, HERE) or 0.0
+    limit = min(local_seconds / MIN_SPEEDUP, local_seconds - MIN_SAVED_SECONDS)
+    uncertain = (gpu for gpu in state.household.others if not state.forecast.is_certain(state.now, plan, gpu))
+    return [gpu for gpu in uncertain if (_estimate_seconds(estimates, gpu) or local_seconds) < limit]

@@ -1,0 +1,234 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Handles the events about children and their jobs."""
+
+from __future__ import annotations
+
+import dataclasses
+import textwrap
+
+from .. import events
+from ..actions import DiscardJob
+from ..options import Imports
+from ..retries import backoffs, failures
+from ..state import State
+from ..timing.pace import Loaded
+from . import idle_jobs, jobs
+from .job import Job, Phase, Purpose
+from .pool import Loss
+
+MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
+UNDELIVERED = failures.Failure("connection", "its decoded result was lost on its way", "")
+
+
+def note_import(state: State, event: events.ChildImporting) -> None:
+    if child := state.pool.children.get(event.child):
+        state.pool.note_import(state.now, child, event.pack)
+
+
+def note_ready(state: State, event: events.ChildReady) -> None:
+    if child := state.pool.children.get(event.child):
+        state.pool.note_ready(state.now, child)
+        _set_imports(state, dataclasses.replace(event.imports, failed={**state.imports.failed, **event.imports.failed}))
+        for failure in event.import_failures:
+            state.failures.keep(state.now, "", failure)
+        state.outbox.tick_soon()
+
+
+def note_failed_start(state: State, event: events.ChildStartFailed) -> None:
+    if child := state.pool.children.get(event.child):
+        apply_loss(state, state.pool.fail_start(state.now, child, event.failure))
+        state.outbox.tick_soon()
+
+
+def note_exit(state: State, event: events.ChildExited) -> None:
+    if child := state.pool.children.get(event.child):
+        apply_loss(state, state.pool.note_exit(state.now, child, event.code, event.output))
+        state.outbox.tick_soon()
+
+
+def refuse_guests(state: State, event: events.GuestRefused) -> None:
+    jobs.count_direct_failure(state, None, event.gpu, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
+
+
+def note_closed_guest(state: State, event: events.GuestClosed) -> None:
+    state.pool.open_guests.discard(event.gpu)
+    state.pool.standby_guests.discard(event.gpu)
+    if child := state.pool.find_own(event.gpu):
+        child.loaded = Loaded()
+
+
+def apply_loss(state: State, loss: Loss) -> None:
+    if state.backoffs.find_cause(backoffs.CHILD) is not None:
+        state.proofs.revoke_all()
+    if loss.broken_pack:
+        failed = {**state.imports.failed, loss.broken_pack: loss.pack_reason}
+        _set_imports(state, dataclasses.replace(state.imports, failed=failed))
+    if loss.failure is not None:
+        state.failures.keep(state.now, loss.direct_gpu, loss.failure)
+        reason = textwrap.shorten(loss.failure.text, MAX_ERROR_CHARACTERS)
+        jobs.count_direct_failure(state, None, loss.direct_gpu, reason, loss.failure.stage)
+    if loss.job is not None:
+        _conclude(state, loss.job)
+
+
+def _set_imports(state: State, imports: Imports) -> None:
+    if imports != state.imports:
+        state.imports = imports
+        state.outdate_plans()
+
+
+def send_job(state: State, event: events.JobPrepared) -> None:
+    child = state.pool.find_holder(event.job)
+    if child is None or child.job is None:  # The job was cancelled meanwhile.
+        return
+    job = child.job
+    job.phase = Phase.STARTING
+    job.pace.last_report = state.now
+    state.pool.send(state.now, child, job, state.caps.find(job.plan.kind, job.plan.own_model_bytes))
+
+
+def refuse_job(state: State, event: events.JobNotPrepared) -> None:
+    child = state.pool.find_holder(event.job)
+    if child is None or child.job is None:
+        return
+    job = child.job
+    job.failure = event.failure
+    if event.needs_agent:
+        jobs.fail_direct(state, job, event.error, failures.CHILD_MEMORY)
+    elif job.purpose.is_for_prompt:
+        jobs.count_failure(state, job)
+        jobs.fail(state, job, f"cannot start: {event.error}")
+    else:
+        idle_jobs.postpone(state, job, event)
+    state.outbox.tick_soon()
+
+
+def _find_delivering(state: State, job_id: int) -> Job | None:
+    return next((job for job in state.list_active_jobs() if job.id == job_id and job.is_delivering), None)
+
+
+def _note_progress(state: State, job_id: int) -> Job | None:
+    """Extends the deadline of a job's child. Returns the job, unless it has been cancelled."""
+    if delivering := _find_delivering(state, job_id):
+        delivering.pace.last_report = state.now
+        return delivering
+    child = state.pool.find_holder(job_id)
+    if child is None or child.job is None or not child.is_working:
+        return None
+    state.pool.note_progress(state.now, child)
+    child.job.pace.last_report = state.now
+    return child.job
+
+
+def note_activity(state: State, event: events.JobActive) -> None:
+    _note_progress(state, event.job)
+
+
+def note_step(state: State, event: events.JobStepped) -> None:
+    job = _note_progress(state, event.job)
+    if job is not None:
+        job.pace.last_advance = state.now
+    if job is None or not job.purpose.is_for_prompt or event.node not in job.plan.loaders:
+        return
+    job.pace.record_step(state.now, event.node, event.value, event.total, job.plan.steps_at_once)
+    state.forecast.record_pace(job.plan, job.gpu, job.pace)
+    child = state.pool.find_holder(job.id)
+    if child is not None and job.pace.done and job.phase is Phase.STARTING:  # Regular ticks follow the later steps.
+        job.phase = Phase.SAMPLING
+        child.loaded = Loaded.of(job.plan)
+        child.loaded_epoch = state.epoch
+        state.switch.record(job)
+        state.outbox.tick_soon()
+
+
+def note_memory(state: State, event: events.JobMemoryRaised) -> None:
+    if job := _note_progress(state, event.job):
+        state.caps.record(job.plan.kind, event.gpu_bytes)
+        state.outbox.tick_soon()
+
+
+def note_answer(state: State, event: events.AnswerReceived) -> None:
+    job = _note_progress(state, event.job)
+    if job is None:
+        return
+    job.answer_bytes = event.answer_bytes
+    job.cluster_fault = event.fault
+    if event.storage_error and job.purpose.is_for_prompt:
+        jobs.fail(state, job, f"cannot be stored: {event.storage_error}")
+
+
+def require_replay(state: State, event: events.ReplayNeeded) -> None:
+    job = _note_progress(state, event.job)
+    if job is not None and job.is_guest:
+        jobs.distrust_guest(state, job, event.reason)
+    elif job is not None:
+        jobs.require_replay(state, job.plan, event.reason)
+
+
+def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
+    if job := _note_progress(state, event.job):
+        state.notes.report(f"ComfyUI decodes an image of {job.gpu} itself, because {event.reason}")
+
+
+def note_check_result(state: State, event: events.CheckAnswered) -> None:
+    """Lets a check end by itself. Cancelling it now would abort the request that ends its run on the cluster."""
+    job = _note_progress(state, event.job)
+    if job is not None and job in state.tests:
+        job.phase = Phase.SAMPLING
+
+
+def note_computed(state: State, event: events.JobComputed) -> None:
+    """Frees the child of a queued prompt's job. That prompt's turn then limits the wait for the results."""
+    child = state.pool.find_holder(event.job)
+    job = child.job if child else None
+    if child is not None and job is not None and job.purpose is Purpose.QUEUED and job.phase is Phase.SAMPLING:
+        job.is_delivering = True
+        state.pool.release(state.now, child)
+        state.outbox.tick_soon()
+
+
+def note_end(state: State, event: events.JobEnded) -> None:
+    child = state.pool.find_holder(event.job)
+    job = child.job if child else _find_delivering(state, event.job)
+    if job is None:
+        return
+    if job.is_delivering and event.failure is not None:  # The cause may be the next job. All samplings have arrived.
+        event = events.JobEnded(job.id, UNDELIVERED, finished_nodes=frozenset(job.cut.prompt))
+    was_cancelled = job.is_done
+    if not was_cancelled:
+        _record_end(job, event)
+    if child is not None:
+        state.pool.release(state.now, child)
+    if not was_cancelled:
+        _conclude(state, job)
+    state.outbox.tick_soon()
+
+
+def _record_end(job: Job, event: events.JobEnded) -> None:
+    has_check_result = job.purpose is Purpose.CHECK and job.phase is Phase.SAMPLING
+    if event.failure is None or has_check_result:
+        job.phase = Phase.FINISHED
+        return
+    job.failure = dataclasses.replace(event.failure, prompt=job.item.prompt)
+    job.error = textwrap.shorten(job.failure.text, MAX_ERROR_CHARACTERS)
+    job.failed_node = event.failed_node
+    job.finished_nodes = event.finished_nodes
+    job.phase = Phase.FAILED if event.finished_nodes.isdisjoint(job.plan.loaders) else Phase.FINISHED_IN_PART
+
+
+def _conclude(state: State, job: Job) -> None:
+    if job.is_direct and job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
+        state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
+        if job.purpose.is_for_prompt:
+            state.backoffs.forget(backoffs.identify_direct(job.plan, job.gpu))
+    if job.failure is not None and jobs.could_agent_succeed(job):
+        jobs.fail_direct(state, job, job.error, job.failure.stage)
+    elif job.purpose.is_for_prompt:
+        idle_jobs.accept_as_proof(state, job)
+        jobs.finish(state, job)
+    elif job.purpose is Purpose.LOADERS:
+        state.outbox.add(DiscardJob(job, "it has ended"))
+    else:
+        idle_jobs.conclude(state, job)

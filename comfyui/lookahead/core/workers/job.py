@@ -1,0 +1,124 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A job: the work that one child does on one GPU."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from typing import TYPE_CHECKING
+
+from ....prompts.graph import Link, ancestors
+from ....prompts.plan import Cut, Plan
+from ..retries.failures import Failure
+from ..timing.pace import Pace
+
+if TYPE_CHECKING:
+    from ..queued import Queued
+
+
+class Purpose(enum.Enum):
+    QUEUED = enum.auto()
+    WARM_UP = enum.auto()  # Its GPU may first have to copy and load the files, so it continues without its prompt.
+    GUESS = enum.auto()  # Its prompt is the one that Run would queue next.
+    TRIAL = enum.auto()  # It is forecast to be late, and measures its GPU again.
+    CHOSEN = enum.auto()  # The user has chosen its GPU for the running prompt.
+    ROUTED = enum.auto()  # The running prompt's route leads to its GPU.
+    LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
+    READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
+    CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it has begun at its prompt's turn, instead of ahead."""
+        return self in (Purpose.CHOSEN, Purpose.ROUTED)
+
+    @property
+    def is_for_prompt(self) -> bool:
+        """Whether a prompt can use its answers. No forecast learns from the other jobs."""
+        return self not in (Purpose.LOADERS, Purpose.READINESS, Purpose.CHECK)
+
+
+class Phase(enum.Enum):
+    """A job passes through the first three phases in order, and can go from each of them to one of the last four."""
+
+    PREPARING = enum.auto()  # The driver makes its request. Its child is reserved.
+    STARTING = enum.auto()  # The child has it, and has made no step yet.
+    SAMPLING = enum.auto()
+    FINISHED = enum.auto()
+    FINISHED_IN_PART = enum.auto()  # It has failed after all steps of at least one sampler.
+    FAILED = enum.auto()
+    CANCELLED = enum.auto()
+
+
+class ClusterFault(enum.Enum):
+    NONE = enum.auto()
+    REFUSAL = enum.auto()  # A PC has answered with an error.
+    OUTAGE = enum.auto()  # A PC or the coordinator is lost or paused, which says nothing about the model.
+
+
+@dataclasses.dataclass(eq=False)
+class Job:
+    id: int
+    item: Queued
+    cut: Cut
+    gpu: str
+    purpose: Purpose
+    reason: str  # A clause on why this GPU got it.
+    pace: Pace
+    phase: Phase = Phase.PREPARING
+    excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
+    is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
+    is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
+    returns_outputs: bool = False  # It is direct, and ComfyUI takes node outputs from it instead of whole calls.
+    is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
+    device: str = ""  # The name of its GPU on that GPU's PC.
+    returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
+    has_other_class: bool = False  # The GPU rounds differently from the first replica.
+    replay_reason: str = ""  # See Replays.find_reason.
+    subject: object = None  # What a readiness job or a check is about. The core only compares it.
+    answer_bytes: int = 0  # Of the answers that ComfyUI has stored.
+    cluster_fault: ClusterFault = ClusterFault.NONE  # Of its latest forward.
+    error: str = ""
+    failure: Failure | None = None  # The cause of an error that its child has reported.
+    failed_node: str = ""
+    finished_nodes: frozenset[str] = frozenset()  # Those that had run when it failed.
+
+    @property
+    def plan(self) -> Plan:
+        return self.item.plan
+
+    @property
+    def own_plan(self) -> Plan:
+        """The plan from which its cut was made."""
+        return self.plan.output_plan if self.returns_outputs and self.plan.output_plan else self.plan
+
+    @property
+    def is_done(self) -> bool:
+        return self.phase not in (Phase.PREPARING, Phase.STARTING, Phase.SAMPLING)
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether its child is working on it."""
+        return self.phase in (Phase.STARTING, Phase.SAMPLING)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether nothing is known about the time until its first step."""
+        return self.purpose is Purpose.WARM_UP and self.phase in (Phase.PREPARING, Phase.STARTING)
+
+    @property
+    def has_sampled(self) -> bool:
+        return self.phase in (Phase.FINISHED, Phase.FINISHED_IN_PART)
+
+    @property
+    def has_failed_here(self) -> bool:
+        """Whether a guest's job has failed in one of the nodes that prepare its data on ComfyUI's PC."""
+        prompt = self.plan.child_prompt
+        return self.failed_node in ancestors(prompt, self.plan.guest_inputs)
+
+    def list_nodes(self) -> list[str]:
+        """Returns the nodes that the child has run, or is expected to."""
+        own_nodes = (node for node in self.cut.prompt if node not in self.cut.sent)
+        return [node for node in own_nodes if not self.error or node in self.finished_nodes]

@@ -1,0 +1,259 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Starts and ends jobs, and learns from their ends."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ....prompts import graph
+from ....prompts.plan import Cut, Mode, Plan
+from ..actions import DiscardJob, PrepareJob, Topic
+from ..queued import Held, Queued
+from ..retries import backoffs, failures, stalls
+from ..retries.backoffs import Attempt, Scope
+from ..state import State
+from ..timing.pace import Change, Loaded, Pace
+from .job import ClusterFault, Job, Phase, Purpose
+from .pool import Child
+
+
+def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, reason: str) -> Job:
+    change = state.pool.find_loaded(gpu, state.epoch).compare(Loaded.of(item.plan))
+    job = Job(next(state.job_ids), item, cut, gpu, purpose, reason, Pace(state.now, change, is_job=True))
+    chosen = state.household.find(gpu)
+    if chosen is not None and (item.plan.mode is Mode.OTHER_PCS or purpose is Purpose.READINESS):
+        job.excludes = chosen.excludes
+    else:
+        job.excludes = state.household.shared_excludes
+    job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
+    job.is_direct = gpu in state.pool.direct_gpus
+    job.is_guest = gpu in state.pool.guest_gpus
+    job.device = chosen.device if chosen else ""
+    job.returns_outputs = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
+    if job.is_direct:
+        job.cut = cut if job.returns_outputs else cut.with_loaders(item.plan.users_loaders)
+    else:
+        job.replay_reason = state.replays.find_reason(item.plan)
+    return job
+
+
+def prepare(state: State, job: Job, child: Child, held: Mapping[str, Held]) -> None:
+    """Reserves a child for a job, and has the driver make its request."""
+    sent = {node: held[job.plan.digests[node]].outputs for node in job.cut.sent}
+    state.pool.reserve(child, job)
+    state.outbox.add(PrepareJob(job, sent, state.epoch))
+
+
+def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, reason: str) -> None:
+    """Gives a prompt to a GPU, unless the job lacks data that only ComfyUI can compute."""
+    plan = item.plan
+    held = state.held
+    is_repeated = item is state.latest or purpose is Purpose.CHOSEN
+    if is_repeated:
+        state.switch.note_idle_warm_up(plan, gpu)
+    if is_repeated and purpose is not Purpose.ROUTED:  # A repetition must sample again.
+        results = {plan.digests[node] for node in plan.sampled}
+        held = {digest: outputs for digest, outputs in held.items() if digest not in results}
+    cut = state.cut_job(item, gpu, held)
+    if cut.missing:
+        return
+    job = create(state, item, cut, gpu, purpose, reason)
+    state.jobs[plan.key] = job
+    prepare(state, job, child, held)
+
+
+def drop(state: State, job: Job, reason: str) -> None:
+    """Cancels a job if it runs, and discards its answers."""
+    state.pool.cancel(state.now, job, reason)
+    state.outbox.add(DiscardJob(job, reason))
+    if state.jobs.get(job.plan.key) is job:
+        del state.jobs[job.plan.key]
+    if job in state.tests:
+        state.tests.remove(job)
+
+
+def drop_kind(state: State, kind: str, reason: str) -> None:
+    for job in [job for job in state.jobs.values() if job.plan.kind == kind]:
+        drop(state, job, reason)
+
+
+def require_replay(state: State, plan: Plan, reason: str) -> None:
+    """Has ComfyUI replay the present and later jobs of a workflow with the cluster's loaders."""
+    state.replays.require(plan, reason)
+    for job in [job for job in state.jobs.values() if job.plan.structure == plan.structure]:
+        job.replay_reason = job.replay_reason or reason
+        if job.is_direct and not job.returns_outputs:  # It has no answers to single forwards.
+            _withdraw(state, job, f"its calls have no keys, because of {reason}")
+
+
+def _withdraw(state: State, job: Job, reason: str) -> None:
+    """Ends a direct job so that a new child or the agent can take its prompt at once."""
+    state.switch.forget_gpu(job.plan, job.gpu)
+    if child := state.pool.find_own(job.gpu):
+        child.loaded = Loaded()
+    if state.running is not None and state.running.job is job:
+        state.pool.cancel(state.now, job, reason)  # The prompt can use the results that have arrived.
+    else:
+        drop(state, job, reason)
+    state.outbox.tick_soon()
+
+
+def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str, stage: str = "") -> None:
+    """Counts a failure of a GPU's direct child with one plan, or with all plans if that is None."""
+    if state.explain_direct_backoff(plan, gpu):
+        return
+    if state.backoffs.count(backoffs.identify_direct(plan, gpu), failures.Failure(stage, reason, "")):
+        subject = "this workflow" if plan else "all jobs"
+        state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", Topic.SETBACK)
+    else:
+        state.notes.report(f"ComfyUI's own code starts again on {gpu}, because {reason}")
+
+
+def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
+    """Ends a direct job that has failed. A finished sampling is still used.
+
+    The failure's stage decides whether the next such job goes to a new child or to the agent.
+    """
+    count_direct_failure(state, None if job.purpose is Purpose.READINESS else job.plan, job.gpu, reason, stage)
+    if job.failure is not None:
+        state.failures.keep(state.now, job.gpu, job.failure)
+    if job.phase is Phase.FINISHED_IN_PART:
+        state.switch.forget_gpu(job.plan, job.gpu)
+    else:
+        _withdraw(state, job, reason)
+
+
+def distrust_guest(state: State, job: Job, reason: str) -> None:
+    """Leaves a workflow to the agent, because a guest's calls have no keys or other ones. That PC may be the cause."""
+    for other in list(state.jobs.values()):
+        if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
+            fail_direct(state, other, f"of {reason}")
+
+
+def _has_failed_in_pack(job: Job) -> bool:
+    """Returns whether a job with node outputs has failed in a pack's node, which a plan without that node avoids."""
+    kind = job.plan.classes.get(job.failed_node)
+    is_node_failure = job.failure is not None and job.failure.stage == failures.NODE
+    return job.returns_outputs and is_node_failure and kind is not None and not kind.is_builtin
+
+
+def could_agent_succeed(job: Job) -> bool:
+    """Returns whether a direct job has failed, other than in a node that uses no model and so fails in any child."""
+    if not job.is_direct or job.failure is None or _has_failed_in_pack(job):
+        return False
+    if job.is_guest and not job.has_failed_here:  # Any node may fail only on that PC.
+        return job.failure.stage not in failures.OUTAGE_STAGES
+    value = job.cut.prompt.get(job.failed_node)
+    if value is None or job.failed_node in job.plan.moves:
+        return True
+    return not job.plan.objects.isdisjoint(graph.links(value).values())
+
+
+def give_up(state: State, job: Job, reason: str) -> None:
+    """Drops the running prompt's job. It counts as a failure if that job has stalled."""
+    if job.is_sent and stalls.has_stalled(state, job):
+        fail(state, job, "is slower than forecast")
+    drop(state, job, reason)
+
+
+def fail(state: State, job: Job, outcome: str, keeps_answers: bool = False) -> None:
+    """Leaves a job's prompt to ComfyUI, unless its GPU has left. outcome completes "its job on attic ..."."""
+    reason = f"its job on {job.gpu} {outcome}"
+    state.backoffs.count(Scope(Attempt.ANY_JOB, job.gpu), reason)
+    state.notes.report(f"ComfyUI computes a queued prompt itself, because {reason}")
+    for item in state.items:
+        if item.plan.key == job.plan.key:
+            item.is_refused = job.plan.mode is not Mode.OTHER_PCS or job.gpu in state.household.others
+            state.records.note_reason(item.id, reason)
+    is_replayed = state.running is not None and state.running.job is job
+    if is_replayed or keeps_answers and job.answer_bytes:
+        state.pool.cancel(state.now, job, reason)  # The replay can use the answers that have arrived.
+    else:
+        drop(state, job, reason)
+
+
+def finish(state: State, job: Job) -> None:
+    """Learns from the end of a prompt's job."""
+    state.switch.record(job)
+    has_loaded = job.purpose is Purpose.WARM_UP and job.pace.change is Change.FILES  # Also between its steps.
+    if not job.error and not has_loaded:
+        state.forecast.record_end(state.now, job.plan, job.gpu, job.pace)
+    if _retry_with_more_memory(state, job):
+        return
+    has_new_input = _leave_failed_node_to_comfyui(state, job)
+    if job.has_sampled:
+        state.backoffs.clear(Attempt.ANY_JOB, gpu=job.gpu)
+        state.backoffs.forget(backoffs.identify_work(job.plan, job.gpu))
+        if job.failure is not None:
+            state.failures.keep(state.now, job.gpu, job.failure)
+        if job.error:
+            state.notes.report(f"a queued prompt is not sampled ahead whole: {job.error}")
+    elif has_new_input:
+        state.switch.forget_idle_warm_up(job.plan, job.gpu)
+        drop(state, job, "it starts again with an output of ComfyUI")
+    elif state.switch.keep_refused_encoders(job):
+        state.notes.report(f"ComfyUI encodes this workflow's texts for {job.gpu}, because {job.error}")
+        drop(state, job, "its text encoder stays in ComfyUI")
+        state.outdate_plans(includes_latest=True)
+    else:
+        count_failure(state, job)
+        has_outage = job.cluster_fault is ClusterFault.OUTAGE
+        outcome = "ended when that PC or the coordinator became unavailable" if has_outage else f"ended: {job.error}"
+        fail(state, job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+
+
+def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
+    """Returns whether a job has failed in a data node, or in a pack's node that it could do without.
+
+    Later plans then leave that class to ComfyUI.
+    Such a node may read something that only ComfyUI's process has, such as an upload. The next prompt has another one.
+    """
+    node = job.failed_node
+    is_avoidable = job.plan.is_data_node(node) or _has_failed_in_pack(job)
+    if job.failure is None or job.failure.stage != failures.NODE or not is_avoidable:
+        return False
+    name = job.item.prompt[node]["class_type"]
+    state.backoffs.count(Scope(Attempt.DATA_NODE, work=job.plan.digests[node]), name)
+    state.outdate_plans(includes_latest=True)
+    if not job.has_sampled:
+        is_input = job.plan.is_data_node(node)
+        effect = f"ComfyUI runs {name} for the other GPUs" if is_input else f"ComfyUI runs {name} itself"
+        state.failures.keep(state.now, job.gpu, job.failure)
+        state.notes.report(f"{effect} from now on, because {job.error}")
+    return True
+
+
+def count_failure(state: State, job: Job) -> None:
+    """Counts the failure that a job's child has reported. An outage is only kept for the report.
+
+    So is a refused forward of a job that is bound to a replica, because the coordinator adds and removes replicas.
+    """
+    if job.failure is None:
+        return
+    is_outage = job.cluster_fault is ClusterFault.OUTAGE or job.failure.stage in failures.OUTAGE_STAGES
+    is_bound = bool(job.plan.loaders) and not job.plan.moves
+    has_lost_replica = is_bound and job.cluster_fault is ClusterFault.REFUSAL and job.failure.stage == failures.NODE
+    if is_outage or has_lost_replica:
+        state.failures.keep(state.now, job.gpu, job.failure)
+    else:
+        state.count_failure(backoffs.identify_work(job.plan, job.gpu), job.failure)
+
+
+def _retry_with_more_memory(state: State, job: Job) -> bool:
+    """Raises the cap of a job that has exceeded it. Returns whether its prompt can get a new job."""
+    if job.failure is None or job.failure.stage != failures.CHILD_MEMORY:
+        return False
+    scope = Scope(Attempt.LARGER_CAP, work=job.plan.kind)
+    if state.backoffs.is_suspended(scope):
+        state.caps.forget(job.plan.kind)
+        return False
+    state.backoffs.count(scope, job.failure)
+    state.caps.double(job.plan.kind)
+    if job.has_sampled or state.running is not None and state.running.job is job:
+        return False
+    state.failures.keep(state.now, job.gpu, job.failure)
+    state.switch.forget_idle_warm_up(job.plan, job.gpu)
+    drop(state, job, "it starts again with more memory")
+    return True

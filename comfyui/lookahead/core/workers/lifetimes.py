@@ -1,0 +1,104 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Decides when an idle child ends, and has it return with the user."""
+
+from __future__ import annotations
+
+from .. import events, options
+from ..placement import schedule
+from ..state import State
+from ..timing.pace import Loaded
+from . import idle_jobs
+from .pool import Child
+
+MIN_IDLE_SECONDS = 600.0  # A child stays this long after its last job, even if no further one is expected.
+AGENT_IDLE_SECONDS = 600.0  # This is the default of coordinator.idle_model_timeout.
+
+
+def note_presence(state: State, event: events.UserPresent) -> None:
+    if state.is_user_away:
+        state.pool.has_started = False
+        state.due_standby_gpus = set(state.standby_gpus)
+        state.outbox.tick_soon()
+    state.last_use = state.now
+
+
+def stop_idle(state: State, tick: events.Tick) -> None:
+    """Ends the unused children. A GPU that loses its models in the user's absence loads them again afterwards."""
+    for child in state.pool.list_idle():
+        if state.now - child.idle_since <= MIN_IDLE_SECONDS:
+            continue
+        if child.is_direct and tick.is_ram_low:
+            state.pool.stop(child, "it is idle, and this PC is short of RAM")
+        elif state.is_user_away:
+            if child.loaded.files and state.latest is not None:
+                state.switch.request_warm_up(state.latest.plan, child.gpu)
+            state.pool.stop(child, "ComfyUI has not been used for an hour")
+        elif not _could_serve(state, child):
+            state.pool.stop(child, "it is idle, and its GPU is not in use")
+
+
+def forget_agents_models(state: State) -> None:
+    """Counts an agent as cold once the coordinator has probably unloaded its idle models."""
+    if not state.is_comfyui_idle or state.now - state.last_prompt_end <= AGENT_IDLE_SECONDS:
+        return
+    state.routing.loaded = {}
+    for child in state.pool.list_idle():
+        if child.gpu not in state.pool.direct_gpus and state.now - child.idle_since > AGENT_IDLE_SECONDS:
+            child.loaded = Loaded()
+
+
+def _could_serve(state: State, child: Child) -> bool:
+    is_listed = child.gpu in state.household.others if child.gpu else bool(state.household.others)
+    return is_listed and state.settings.uses_other_gpus and state.settings.route != options.THIS_GPU
+
+
+def yield_ram(state: State, tick: events.Tick) -> None:
+    """Ends the idle direct children if a single prompt lacks RAM. No warm-up or check starts them again.
+
+    It waits for that prompt's first step, because the first prompt of a queue also begins with none behind it.
+    """
+    running = state.running
+    is_queued = any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
+    if is_queued or running and running.chosen_gpu or idle_jobs.list_due_proofs(state):
+        state.has_yielded_ram = False
+    elif tick.is_ram_low and running and running.is_single and running.pace.done and not running.is_delegated:
+        for child in state.pool.list_direct():
+            if child.job is None:
+                state.pool.stop(child, "ComfyUI needs its RAM")
+                state.has_yielded_ram = True
+
+
+def list_fastest_first(state: State) -> dict[str, float]:
+    """Returns the GPUs that may take the latest workflow, each with its time relative to ComfyUI's."""
+    if state.latest is None:
+        return {}
+    plan = state.latest.plan
+    gpus = (gpu for gpu in state.household.others if state.may_serve(state.latest, gpu))
+    return dict(sorted(((gpu, state.forecast.slowdown(plan, gpu)) for gpu in gpus), key=lambda pair: pair[1]))
+
+
+def list_without_child(state: State) -> list[str]:
+    """Returns such GPUs that lack a child, the fastest first. The relaying children serve the fastest of theirs."""
+    gpus = list_fastest_first(state)
+    served = {child.gpu for child in state.pool.list_direct()}
+    served.update([gpu for gpu in gpus if gpu not in state.pool.local_direct_gpus][: len(state.pool.list_relaying())])
+    return [gpu for gpu in gpus if gpu not in served]
+
+
+def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
+    """Ends an idle child if a clearly faster GPU lacks the RAM for one. A direct child cannot change its GPU."""
+    if not tick.ram_shortage or tick.is_ram_exhausted or not state.pool.may_start():
+        return
+    lacking = list_without_child(state)
+    if not lacking or state.running is not None and state.running.chosen_gpu not in ("", lacking[0]):
+        return
+    if tick.is_gpu_full and lacking[0] not in state.pool.local_direct_gpus:
+        return
+    slowdowns = list_fastest_first(state)
+    slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in lacking), lacking[0])
+    child = state.pool.choose_child(slowest)
+    if child is not None and slowdowns[slowest] > schedule.SLOW * slowdowns[lacking[0]]:
+        state.pool.stop(child, f"{lacking[0]} is faster, and the RAM holds no further child")
+        state.outbox.tick_soon()

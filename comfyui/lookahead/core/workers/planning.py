@@ -1,0 +1,223 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Handles a tick: it starts and ends children and jobs, and says when the next tick is due."""
+
+from __future__ import annotations
+
+import math
+
+from ....prompts import plan as plans
+from ....prompts.plan import Cut, Mode
+from .. import events
+from ..actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
+from ..gpus import GPU
+from ..placement import binding, choices, inputs, route_events
+from ..placement.routes import Engine
+from ..retries import backoffs, caps, stalls
+from ..state import State
+from ..timing.pace import Loaded
+from . import child_events, idle_jobs, jobs, lifetimes, ownership, standby
+from .job import Purpose
+
+# These are the times between two ticks without an event.
+BUSY_SECONDS = 0.25
+QUEUED_SECONDS = 5.0  # A GPU may join or leave while no event comes.
+IDLE_SECONDS = 30.0
+FULL_GPU = "this PC's GPU is too full to start the child process"
+
+
+def plan(state: State, tick: events.Tick) -> None:
+    if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
+        state.outbox.add(TickAfter(BUSY_SECONDS))
+        return
+    for child in list(state.pool.children.values()):
+        child.note_status(state.now, tick.children.get(child.id, events.ChildStatus()))
+        if stalls.is_hanging(state, child):
+            child_events.apply_loss(state, state.pool.kill_hanging(state.now, child))
+    stalls.leave_stalled_agent(state)
+    idle_jobs.cancel_unwanted(state)
+    lifetimes.forget_agents_models(state)
+    route_events.prepare(state)
+    inputs.give_up_impossible(state)
+    _report_obstacle(state)
+    choices.yield_to_running(state)
+    ownership.update(state)
+    _resize_pool(state, tick)
+    binding.update(state)
+    early_copies = choices.list_early_copies(state)
+    choices.start_jobs(state)
+    idle_jobs.start_due(state, tick.checks)
+    _run_loaders(state)
+    _free_unused_gpus(state)
+    _tidy_after_queue(state)
+    loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose.is_awaited]
+    state.outbox.add(FollowCopies(early_copies, loading))
+    state.outbox.add(TickAfter(_choose_interval(state)))
+
+
+def _free_unused_gpus(state: State) -> None:
+    """The cluster unloads only idle models, so a GPU's cancelled job must have ended."""
+    in_use = {child.job.gpu for child in state.pool.children.values() if child.job is not None}
+    for gpu in sorted(state.gpus_to_free - in_use):
+        state.gpus_to_free.remove(gpu)
+        if (listed := state.household.find(gpu)) is not None:
+            state.outbox.add(FreeGPU(listed.path, "it is switched off"))
+        if child := state.pool.find_own(gpu):
+            child.loaded = Loaded()
+
+
+def _tidy_after_queue(state: State) -> None:
+    """Frees the memory that was kept for queued prompts, and stores what has been learned."""
+    if not state.is_comfyui_idle:
+        return
+    if state.deferred_free is not None:
+        state.outbox.add(FreeCluster(state.deferred_free, "no queued prompt needs the models any more"))
+        state.pool.unload()
+        state.deferred_free = None
+        state.epoch += 1
+    if state.forecast.times.has_changed and not state.list_active_jobs():
+        state.outbox.add(SaveTimes(state.forecast.times.export()))
+
+
+def _choose_interval(state: State) -> float | None:
+    if state.pool.is_busy or state.window and state.candidates.spare_count:
+        return BUSY_SECONDS
+    has_pending_proof = idle_jobs.list_unproven(state) and not state.backoffs.is_suspended(backoffs.CHILD)
+    if state.window or state.list_open_guess() or state.running or has_pending_proof:
+        return QUEUED_SECONDS
+    return IDLE_SECONDS if state.pool or state.follows_gpus else None
+
+
+def _report_obstacle(state: State) -> None:
+    has_spare = state.candidates.spare_count > 0
+    gpu = next(iter(state.household.others), "")
+    plans = (state.find_output_plan(item.plan, gpu) or item.plan for item in state.list_waiting())
+    obstructed = [plan for plan in plans if plan.obstacle]
+    skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
+    untaken = next(filter(None, (state.explain_no_taker(item.plan) for item in state.list_waiting())), "")
+    if untaken and has_spare:
+        state.notes.report(f"a queued prompt is not sampled ahead: {untaken}")
+    elif obstructed and has_spare:
+        extent = " whole" if obstructed[0].targets else ""
+        state.notes.report(f"queued prompts are not sampled ahead{extent}: {obstructed[0].obstacle}")
+    elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
+        state.notes.report(f"a queued prompt is not sampled ahead: {skipped[0].obstacle}")
+
+
+def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
+    """Returns how many children are wanted now, and how many may stay.
+
+    A child needs seconds of CPU time to start, so a single prompt starts one only for a faster GPU. With the
+    switch, the first one starts with ComfyUI, so that the first queue need not wait for it. A child does not wait for a
+    replica. The child of a lost GPU stays until its idle timeout, because that GPU may return.
+    """
+    is_before_first = state.latest is None and state.settings.uses_other_gpus
+    due_proofs = idle_jobs.list_due_proofs(state)
+    has_proof = tick.has_cache and not all(idle_jobs.is_too_full(state, gpu) for gpu in due_proofs)
+    candidates = state.household.candidates if is_before_first or has_proof else state.candidates
+    has_work = (
+        has_proof
+        or any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
+        or any(map(state.needs_idle_warm_up, state.household.others))
+        or idle_jobs.find_due_check(state, tick.checks) is not None
+    )
+    is_early = is_before_first and state.running is None and tick.has_cache and not state.pool.has_started
+    wanted = max(1, candidates.replica_count) if has_work else int(is_early)
+    allowed = max(candidates.spare_count, len(state.pool)) if state.settings.samples_ahead else 0
+    return min(wanted, candidates.spare_count, allowed), allowed
+
+
+def _resize_pool(state: State, tick: events.Tick) -> None:
+    """Starts at most one child, so that the next tick sees the memory that remains."""
+    pool = state.pool
+    wanted, allowed = _count_children(state, tick)
+    if not wanted or state.is_user_away and not pool.may_start():
+        lifetimes.stop_idle(state, tick)
+    for loss in pool.shrink(allowed):
+        child_events.apply_loss(state, loss)
+    lifetimes.yield_ram(state, tick)
+    direct_gpus = _list_wanted_direct(state, wanted)
+    standby.hand_over(state, direct_gpus)
+    with_child = {child.gpu for child in pool.list_direct()}
+    without_child = [gpu for gpu in direct_gpus if gpu.name not in with_child and not state.has_yielded_ram]
+    wanted_relaying = max(int(_awaits_relaying_child(state)), wanted - len(direct_gpus))
+    if without_child and wanted_relaying > len(pool.list_relaying()) and _is_relaying_first(state, tick):
+        without_child = []
+    if without_child:
+        state.shortage = tick.ram_shortage
+    elif wanted_relaying > len(pool.list_relaying()):
+        state.shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
+    else:
+        state.shortage = ""
+    if state.shortage:
+        lifetimes.yield_to_faster_gpu(state, tick)
+    elif pool.may_start():
+        if without_child:
+            _start_direct_child(state, without_child[0])
+        elif wanted_relaying > len(pool.list_relaying()):
+            pool.start(state.now, "a GPU can take a job")
+        else:
+            standby.start_due(state, tick)
+    cannot_grow = bool(state.shortage and tick.ram_shortage) or state.backoffs.is_suspended(backoffs.CHILD)
+    _reserve_memory(state, max(0 if cannot_grow else wanted_relaying, len(pool.list_relaying())))
+    if state.shortage != FULL_GPU:
+        state.has_asked_for_space = False
+    elif state.is_comfyui_idle and not state.has_asked_for_space:  # Asking again cannot help against another program.
+        state.has_asked_for_space = True
+        state.outbox.add(EvictWeights())
+
+
+def _is_relaying_first(state: State, tick: events.Tick) -> bool:
+    """Returns whether the most urgent GPU without a child needs a relaying one. The RAM may hold only one child."""
+    chosen = state.running.chosen_gpu if state.running else ""
+    first = chosen or next(iter(lifetimes.list_without_child(state)), "")
+    return bool(first) and first not in state.pool.local_direct_gpus and not tick.is_gpu_full
+
+
+def _awaits_relaying_child(state: State) -> bool:
+    running = state.running
+    if running is None or not running.chosen_gpu:
+        return False
+    is_for_agent = running.chosen_gpu == running.route.gpu and running.route.engine is Engine.AGENT
+    return is_for_agent or running.chosen_gpu in state.pool.guest_gpus
+
+
+def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
+    """Returns the GPUs that need a direct child now. One that the running prompt waits for always does."""
+    chosen = state.running.chosen_gpu if state.running else ""
+    listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.local_direct_gpus]
+    slowdowns = lifetimes.list_fastest_first(state) if len(listed) > 1 else {}
+    listed.sort(key=lambda gpu: (gpu.name != chosen, slowdowns.get(gpu.name, math.inf)))
+    return listed[: max(max_count, int(chosen in state.pool.local_direct_gpus))]
+
+
+def _start_direct_child(state: State, gpu: GPU) -> None:
+    if gpu.holds_agents_model:  # The child needs free memory to open the GPU.
+        state.outbox.add(FreeGPU(gpu.name, standby.TAKEN))
+    state.pool.start(state.now, f"{gpu.name} can run ComfyUI's own models", gpu)
+
+
+def _reserve_memory(state: State, children: int) -> None:
+    """children is the number of relaying ones."""
+    items = [*state.list_waiting(), *state.list_open_guess(), *(job.item for job in state.list_active_jobs())]
+    needed = (state.caps.find(item.plan.kind, item.plan.own_model_bytes) for item in items)
+    starting = children - sum(child.is_ready for child in state.pool.list_relaying())
+    job_bytes = max(needed, default=caps.WORKING_BYTES)
+    reserve = ReserveMemory(starting, children, job_bytes, state.pool.count_loaded_direct())
+    if reserve != state.reserve:
+        state.reserve = reserve
+        state.outbox.add(reserve)
+
+
+def _run_loaders(state: State) -> None:
+    """Has each new, idle child run a workflow's distorch loaders, so that its first job need not."""
+    latest = state.latest
+    if latest is None or not latest.plan.targets or latest.plan.mode is not Mode.EXPLICIT:
+        return
+    for child in state.pool.list_relaying():
+        if child.is_idle and not child.has_had_job and not state.backoffs.is_suspended(backoffs.LOADERS):
+            loaders = plans.find_plain_cluster_loaders(latest.plan.child_prompt)
+            cut = Cut(loaders, list(loaders), [], [])
+            job = jobs.create(state, latest, cut, "", Purpose.LOADERS, "its child is new")
+            jobs.prepare(state, job, child, {})

@@ -1,0 +1,105 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The GPUs of ComfyUI's process, and how to recognise them among the agents' devices.
+
+Numbers are never compared. --cuda-device and CUDA_VISIBLE_DEVICES change ComfyUI's, and an agent has its own order.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import comfy.model_management
+import torch
+
+from .... import sharing
+
+KINDS = ("cuda", "rocm", "xpu", "mps")  # No GPU belongs to two of these.
+MIN_HELD_BYTES = 256 << 20  # The workspaces of libraries are smaller, and stay after all models are unloaded.
+
+
+class Traits(NamedTuple):
+    """The properties of a GPU that are the same in every program. Each is "" if it is unknown."""
+
+    kind: str = ""
+    model: str = ""
+    uuid: str = ""
+    is_integrated: bool = False
+
+
+def normalise_uuid(uuid: object) -> str:
+    """Returns "" for a UUID of zeros, which some drivers report for all GPUs."""
+    plain = sharing.plain_uuid(uuid)
+    return plain if plain.strip("0-") else ""
+
+
+def list_matches(wanted: Traits, listed: Sequence[Traits]) -> list[int]:
+    """Returns the indexes of the listed GPUs that may be the wanted one.
+
+    Two versions of PyTorch may spell a UUID or a model differently. So a difference rules a GPU out only if another
+    GPU matches, or between two of NVIDIA's UUIDs.
+    """
+    has_uuid_match = bool(wanted.uuid) and any(gpu.uuid == wanted.uuid for gpu in listed)
+    trusts_uuids = has_uuid_match or bool(wanted.uuid) and wanted.kind == "cuda"
+    # Drivers give generic names to integrated GPUs, and to discrete ones that they do not know.
+    has_model_match = any(gpu.model == wanted.model and not gpu.is_integrated for gpu in listed)
+    trusts_models = bool(wanted.model) and (has_uuid_match or has_model_match)
+
+    def may_match(gpu: Traits) -> bool:
+        if trusts_uuids and gpu.uuid:
+            return gpu.uuid == wanted.uuid
+        if wanted.kind in KINDS and gpu.kind in KINDS and wanted.kind != gpu.kind:
+            return False
+        return not trusts_models or gpu.model in ("", wanted.model)
+
+    return [index for index, gpu in enumerate(listed) if may_match(gpu)]
+
+
+class ComfyUIGPUs:
+    """Create it before the first prompt, because ComfyUI-MultiGPU's nodes change the result of get_torch_device.
+
+    Any thread may use it. It creates no context on a GPU.
+    """
+
+    def __init__(self) -> None:
+        self._device = comfy.model_management.get_torch_device()
+        self._backend: Any = getattr(torch, self._device.type, None)
+
+    @functools.cached_property
+    def own(self) -> Traits | None:
+        """The GPU on which ComfyUI computes by default, or None for the CPU."""
+        traits = self._read_traits(self._device)
+        return None if self._device.type == "cpu" and not traits.uuid else traits
+
+    @functools.cached_property
+    def others(self) -> dict[int, Traits]:
+        """The further GPUs that a workflow can choose, by ComfyUI's numbers."""
+        count = self._backend.device_count() if hasattr(self._backend, "device_count") else 0
+        indexes = (index for index in range(count) if index != (self._device.index or 0))
+        return {index: self._read_traits(torch.device(self._device.type, index)) for index in indexes}
+
+    def find_default(self) -> int | None:
+        """Returns the further GPU that another pack has made the default, if any. ComfyUI-MultiGPU makes this slow."""
+        device = comfy.model_management.get_torch_device()
+        return device.index if device.type == self._device.type and device.index in self.others else None
+
+    def holds_memory(self, index: int) -> bool:
+        """PyTorch does not count the weights of dynamic VRAM, so the loaded models are checked too."""
+        device = torch.device(self._device.type, index)
+        models = filter(None, comfy.model_management.loaded_models())
+        if any(model.load_device == device and model.loaded_size() for model in models):
+            return True
+        return hasattr(self._backend, "memory_reserved") and self._backend.memory_reserved(device) >= MIN_HELD_BYTES
+
+    def _read_traits(self, device: torch.device) -> Traits:
+        try:
+            properties = self._backend.get_device_properties(device)
+        except (AttributeError, AssertionError, RuntimeError):  # MPS and DirectML have no such function.
+            properties = None
+        model = str(getattr(properties, "name", ""))
+        kind = "rocm" if device.type == "cuda" and torch.version.hip else device.type
+        is_emulated = "ZLUDA" in model  # It presents an AMD GPU as one of NVIDIA.
+        return Traits("" if is_emulated else kind, model, normalise_uuid(getattr(properties, "uuid", "")))

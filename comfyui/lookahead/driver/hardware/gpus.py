@@ -1,0 +1,292 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Reads the cluster's list of nodes, and decides which of their GPUs can take jobs."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from .... import boundary, nodes
+from ....endpoint import state as endpoint_state
+from ...core.gpus import GPU, SWITCHED_OFF, Identity
+from .comfyui_gpus import Traits, list_matches, normalise_uuid
+
+TIMEOUT_SECONDS = 3.0
+STABLE_FIELDS = ("uuid", "kind", "model", "class", "driver", "integrated")  # A lost device is listed without them.
+
+# These are the reasons for which a GPU is left out.
+INTEGRATED = "it is an integrated GPU"
+NO_GPU = "it has no GPU"
+MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
+OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update distorch"
+# These are the reasons for which the agent computes on a GPU of this PC.
+NOT_NVIDIA = "ComfyUI's own code runs on another GPU only if both GPUs are NVIDIA's and report a UUID"
+# These are the same for another PC, by its field direct_jobs.
+GUEST_OBSTACLES = {
+    "not_allowed": 'that PC does not allow ComfyUI jobs. They are faster, so press "Allow ComfyUI jobs" in its distorch tab',
+    "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
+}
+OLD_AGENT = "distorch is too old for ComfyUI's own code there or on the coordinator. An update makes it faster"
+NO_WHOLE_CALLS = "this ComfyUI is too new or too old for whole calls"
+BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
+OTHER_USE_SECONDS = 150.0  # The agent keeps that code for two minutes, and needs some seconds to notice a change.
+OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
+CONDITIONS = {
+    "paused": "its PC is paused",
+    "unreachable": "the coordinator cannot reach its PC",
+    "gpu_unused": "its PC cannot use its GPU",
+}
+
+Answer = Mapping[str, Any]  # Of /v1/nodes.
+Node = dict[str, Any]
+Device = dict[str, Any]
+
+
+class Usage(NamedTuple):
+    """The GPUs that ComfyUI uses itself."""
+
+    own: Traits | None = None  # None if it computes on the CPU.
+    claims: tuple[tuple[Traits, str], ...] = ()  # The further ones, each with a clause on the reason.
+    of_children: frozenset[str] = frozenset()  # The UUIDs of those whose other_use may come from a direct child.
+
+
+class _LocalGPU(NamedTuple):
+    node: Node
+    device: Device
+    traits: Traits
+
+    @property
+    def name(self) -> str:
+        return f"{self.node['name']}/{self.device['name']}"
+
+
+def read_nodes(previous: Answer) -> Answer:
+    """Returns the answer of /v1/nodes, or raises ClusterError. Lost devices are completed from a previous answer."""
+    answer = endpoint_state.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS)
+    known = {(node["name"], d["name"]): d for node in previous.get("nodes", ()) for d in node.get("devices") or []}
+    listed = nodes.listed(answer, "nodes")
+    for node in listed:
+        for device in node.get("devices") or []:
+            before = known.get((node["name"], device["name"]), {})
+            if device.get("lost") and device.get("uuid") in (None, before.get("uuid")):
+                device.update({field: before[field] for field in STABLE_FIELDS if field in before})
+    return {**answer, "nodes": listed}
+
+
+def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tuple[GPU, ...]:
+    """Returns all GPUs except ComfyUI's own. choices are the user's, by GPU.key."""
+    has_gpu = any(map(list_accelerators, answer["nodes"]))
+    gpus = _list_local(answer, choices, usage)
+    for node in answer["nodes"]:
+        accelerators = list_accelerators(node)
+        if endpoint_state.machine.is_local(node) or not node.get("devices"):
+            continue
+        if len(accelerators) == 1:
+            listed = [dataclasses.replace(_describe_gpu(answer, node, accelerators[0], choices), name=node["name"])]
+        elif accelerators and answer.get("excludes_devices"):
+            listed = [_describe_gpu(answer, node, device, choices) for device in accelerators]
+        else:
+            listed = [_describe_pc(answer, node, choices, has_gpu)]
+        for gpu in listed:
+            obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
+            gpus.append(dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle))
+    return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
+
+
+def list_accelerators(node: Node) -> list[Device]:
+    """An older coordinator lists a lost device without its kind."""
+    devices = node.get("devices") or []
+    return [device for device in devices if (device.get("kind") or device["name"].partition(":")[0]) != "cpu"]
+
+
+def identify_pc(node: Node) -> Identity:
+    devices = [device for device in node.get("devices") or [] if not device.get("lost")]
+    return _identify(node, [device for device in devices if device.get("kind") != "cpu"] or devices)
+
+
+def _identify(node: Node, devices: Sequence[Device]) -> Identity:
+    """Stored checks have this form, so it must not change."""
+    models = sorted(f"{device.get('model', '')} {device.get('uuid', '')}".strip() for device in devices)
+    drivers = sorted({device["driver"] for device in devices if device.get("driver")})
+    classes = sorted({numerics for device in devices for numerics in device.get("class") or []})
+    version = " ".join([node.get("version", ""), *classes]).strip()
+    return Identity(node["name"], ", ".join(models), ", ".join(drivers), version)
+
+
+def _identify_gpu(node: Node, device: Device) -> Identity:
+    identity = _identify(node, [device])
+    is_unique = all(_identify(node, [other]).device != identity.device for other in _list_neighbours(node, device))
+    return identity if is_unique else identity._replace(device=f"{identity.device} {device['name']}")
+
+
+def _list_neighbours(node: Node, device: Device) -> list[Device]:
+    return [other for other in list_accelerators(node) if other["name"] != device["name"]]
+
+
+def _read_traits(node: Node, device: Device) -> Traits:
+    """A device without a UUID reports its name in that place."""
+    uuid = device.get("uuid")
+    is_unique = uuid != device["name"] and all(other.get("uuid") != uuid for other in _list_neighbours(node, device))
+    plain = normalise_uuid(uuid) if is_unique else ""
+    return Traits(device.get("kind", ""), device.get("model", ""), plain, bool(device.get("integrated")))
+
+
+def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> list[GPU]:
+    local_nodes = sorted(filter(endpoint_state.machine.is_local, answer["nodes"]), key=lambda node: node["name"])
+    local = [_LocalGPU(node, d, _read_traits(node, d)) for node in local_nodes for d in list_accelerators(node)]
+    traits = [each.traits for each in local]
+    own = usage.own
+    if own is None:
+        may_be_own = [0] if len(local) == 1 else []  # The user has kept ComfyUI off the PC's only GPU.
+    else:
+        may_be_own = list_matches(own, traits)
+    with_own_uuid = [index for index in may_be_own if own and own.uuid and traits[index].uuid == own.uuid]
+    surely_own = may_be_own if len(may_be_own) == 1 else with_own_uuid
+    claims = {index: reason for claimed, reason in usage.claims for index in list_matches(claimed, traits)}
+    gpus = []
+    for index, each in enumerate(local):
+        if index in surely_own:
+            continue
+        is_own_use = each.traits.uuid in usage.of_children and each.device.get("other_use") == BUSY_GPU
+        device = each.device
+        if is_own_use and not device.get("lost"):
+            device = {**device, "other_use": ""}
+        gpu = _describe_gpu(answer, each.node, device, choices)
+        obstacle = _find_direct_obstacle(each.traits, [traits[own_index] for own_index in with_own_uuid])
+        gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
+        is_excludable = bool(answer.get("excludes_devices"))
+        gpu = dataclasses.replace(gpu, is_local=True, is_excludable=is_excludable)
+        uuid = each.traits.uuid
+        original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
+        if index in claims:  # The agent takes ComfyUI's work for that of another program.
+            is_on = _find_choice(each.node, each.device, choices)
+            is_on = not each.traits.is_integrated if is_on is None else is_on
+            gpu = dataclasses.replace(gpu, absence=claims[index], is_claimed=True, is_on=is_on)
+        if index in may_be_own:
+            gpu = dataclasses.replace(gpu, absence=MAY_BE_OWN, is_claimed=False)
+        elif original is not None:
+            gpu = dataclasses.replace(gpu, absence=f"it is the same GPU as {original.name}", is_duplicate=True)
+        elif not is_excludable and _list_neighbours(each.node, each.device):
+            gpu = dataclasses.replace(gpu, absence=OLD_COORDINATOR)
+        gpus.append(gpu)
+    return gpus
+
+
+def _find_direct_obstacle(gpu: Traits, own: Sequence[Traits]) -> str:
+    """own has the agents' entries for ComfyUI's GPU. Only CUDA selects a GPU by the UUID that PyTorch reports."""
+    if not own or any(each.kind != "cuda" or not each.uuid for each in (gpu, *own)):
+        return NOT_NVIDIA
+    return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
+
+
+def _find_guest_obstacle(node: Node, name: str, own: Traits | None) -> str:
+    """A guest needs ComfyUI's kind of device, because the samplers of each kind draw other noise."""
+    device = next(each for each in node["devices"] if each["name"] == name)
+    if device not in list_accelerators(node):
+        is_alike = own is None
+    else:
+        is_alike = own is not None and own.kind in ("cuda", "cpu") and device.get("kind") == "cuda"
+    if not is_alike:
+        return NOT_NVIDIA
+    if node.get("direct_jobs") != "accepted":
+        return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), OLD_AGENT)
+    return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
+
+
+def list_node_names(answer: Answer) -> tuple[str, ...]:
+    """Absent nodes count too. A deployment is named after its excludes, so it would load again when a PC leaves."""
+    return tuple(sorted({node["name"] for node in (*answer["nodes"], *(answer.get("absent") or ()))}))
+
+
+def _list_other_nodes(answer: Answer, node: Node) -> list[str]:
+    return [name for name in list_node_names(answer) if name != node["name"]]
+
+
+def _describe_gpu(answer: Answer, node: Node, device: Device, choices: Mapping[str, bool]) -> GPU:
+    neighbours = sorted(f"{node['name']}/{other['name']}" for other in _list_neighbours(node, device))
+    choice = _find_choice(node, device, choices)
+    default_absence = _find_default_absence(node, device)
+    absence = _find_obstacle(node, device) or ("" if choice else default_absence)
+    return GPU(
+        name=f"{node['name']}/{device['name']}",
+        identity=_identify_gpu(node, device),
+        excludes=(*_list_other_nodes(answer, node), *neighbours),
+        absence=SWITCHED_OFF if choice is False else absence,
+        key=_choose_key(node, device),
+        device=device["name"],
+        model=device.get("model", ""),
+        is_on=not default_absence if choice is None else choice,
+        memory_bytes=int(device.get("memory") or 0),
+        free_bytes=int(device.get("free") or 0),
+        is_full=bool(device.get("full")),
+        lost_cause=_find_lost_cause(device),
+    )
+
+
+def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluster_has_gpu: bool) -> GPU:
+    """Describes a PC without a GPU, or one whose GPUs an older coordinator cannot tell apart."""
+    accelerators = list_accelerators(node)
+    device = max(accelerators or node["devices"], key=lambda each: (not each.get("lost"), each.get("memory") or 0))
+    is_on = choices.get(node["name"], True)
+    absence = _find_obstacle(node, device) or (NO_GPU if cluster_has_gpu and not accelerators else "")
+    return GPU(
+        name=node["name"],
+        identity=identify_pc(node),
+        excludes=tuple(_list_other_nodes(answer, node)),
+        absence=absence if is_on else SWITCHED_OFF,
+        key=node["name"],
+        device=device["name"],
+        model=", ".join(filter(None, (each.get("model") for each in accelerators or [device]))),
+        is_on=is_on,
+        memory_bytes=int(device.get("memory") or 0),
+        free_bytes=max((int(each.get("free") or 0) for each in accelerators), default=0),
+        is_full=any(each.get("full") for each in accelerators),
+        lost_cause=_find_lost_cause(device),
+    )
+
+
+def _choose_key(node: Node, device: Device) -> str:
+    """A GPU's number is used only if neither its UUID nor its model identifies it."""
+    traits = _read_traits(node, device)
+    has_unique_model = all(other.get("model") != traits.model for other in _list_neighbours(node, device))
+    label = device["uuid"] if traits.uuid else traits.model if traits.model and has_unique_model else device["name"]
+    return f"{node['name']}/{label}"
+
+
+def _find_choice(node: Node, device: Device, choices: Mapping[str, bool]) -> bool | None:
+    """A GPU stays switched off when its key changes with an update of PyTorch or of the coordinator."""
+    former_keys = (f"{node['name']}/{device.get('model')}", node["name"])
+    was_off = any(choices.get(key) is False for key in former_keys)
+    return choices.get(_choose_key(node, device), False if was_off else None)
+
+
+def _name_other_program(device: Device) -> str:
+    return OTHER_PROGRAMS.get(device["other_use"], "a game or another program")
+
+
+def _find_default_absence(node: Node, device: Device) -> str:
+    """Returns why a GPU is not taken unless the user has switched it on, or "". That does not end a pause."""
+    if device.get("integrated"):
+        return INTEGRATED
+    if device.get("other_use") and not _find_obstacle(node, device):
+        return f"{_name_other_program(device)} has used it in the last minutes"
+    return ""
+
+
+def _find_lost_cause(device: Device) -> str:
+    """A paused GPU is listed as lost too, but has no fault."""
+    return "" if device.get("other_use") else str(device.get("lost", ""))
+
+
+def _find_obstacle(node: Node, device: Device) -> str:
+    """Returns why the cluster cannot use a device now, or ""."""
+    if cause := _find_lost_cause(device):
+        return f"it cannot be opened ({cause})"
+    if device.get("lost"):
+        return f"it is paused while {_name_other_program(device)} uses it"
+    if condition := node.get("condition"):
+        return CONDITIONS.get(condition, f"its PC cannot help now ({condition})")
+    return ""

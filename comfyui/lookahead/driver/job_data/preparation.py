@@ -1,0 +1,132 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Prepares jobs. That asks the cluster and encodes tensors, so it has a thread of its own."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections.abc import Callable, Sequence
+
+import folder_paths
+
+from ....endpoint import demo_model
+from ....endpoint import state as endpoint_state
+from ....errors import ClusterError
+from ....prompts.call_planner import WEIGHT_TYPES
+from ....prompts.plan import Mode
+from ...core import events
+from ...core.actions import PrepareJob
+from ...core.gpus import GPU
+from ...core.timing.pace import Change
+from ...core.workers.job import Job, Purpose
+from ...protocol import payload
+from ...protocol.messages import JobRequest
+from ..checks import Checks
+from ..hardware import claims, memory
+from ..planning import files
+from ..processes import job_errors
+from . import readiness_job, requests
+from .answers import Answers, RecentParts
+from .call_results import CallResults
+
+
+@dataclasses.dataclass
+class JobData:
+    """The parts of a job that the core does not know."""
+
+    job: Job
+    answers: Answers = dataclasses.field(default_factory=Answers)
+    calls: CallResults | None = None  # It is set if the job sends the results of whole calls.
+    revisions: dict[str, str] = dataclasses.field(default_factory=dict)  # Of the cluster's files, before its start.
+    request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
+    payloads: requests.Payloads = dataclasses.field(default_factory=dict)
+    child: int = 0  # The core's id of the child to which it was sent.
+
+
+class Preparer:
+    """One thread calls prepare."""
+
+    def __init__(self, checks: Checks, read_gpus: Callable[[], Sequence[GPU]]) -> None:
+        self._checks = checks
+        self._read_gpus = read_gpus
+        self._epoch = 0
+        self._parts = RecentParts()
+        self._payloads = payload.Cache()
+
+    def forget_payloads(self) -> None:
+        """Frees the outputs that the latest job was sent."""
+        self._payloads = payload.Cache()
+
+    def prepare(self, action: PrepareJob, data: JobData) -> events.Event:
+        """Fills in a job's data, and returns the outcome."""
+        job = action.job
+        if action.epoch != self._epoch:  # Both caches may hold outdated or wrong data.
+            self._epoch = action.epoch
+            self._parts = RecentParts()
+            self.forget_payloads()
+        try:
+            if job.is_direct and (obstacle := self._find_direct_obstacle(job)):
+                return events.JobNotPrepared(job.id, obstacle, needs_agent=True)
+            if job.purpose is Purpose.READINESS:
+                return self._prepare_readiness(job, data)
+            if job.purpose is Purpose.LOADERS:
+                data.request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
+                data.request["epoch"] = str(action.epoch)
+                return events.JobPrepared(job.id)
+            return self._prepare_workflow(action, data)
+        except Exception as error:  # A check reads the code of other packs, and the job's child must not stay reserved.
+            is_passing = job.purpose is Purpose.READINESS and isinstance(error, ClusterError)
+            failure = None if is_passing else job_errors.describe_refusal(error, job.item.prompt)
+            return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
+
+    def _find_direct_obstacle(self, job: Job) -> str:
+        """Has the agent leave a direct job's GPU. Returns a clause on why that job cannot run, or ""."""
+        if job.purpose is Purpose.READINESS or job.is_guest:  # The coordinator frees a guest's GPU.
+            return ""
+        if claims.free_agents_models(self._read_gpus, [job.gpu], threading.Event()):
+            return "a model of the cluster stays on that GPU"
+        if job.pace.change is not Change.FILES:
+            return ""
+        plan = job.own_plan
+        file_bytes = files.measure_models(*plan.users_loaders.values())
+        is_compiled = any("TorchCompile" in node["class_type"] for node in job.cut.prompt.values())
+        # A pack's own type of model has no dynamic VRAM either.
+        loaders = plan.users_loaders.items()
+        own_types = (value for node, value in loaders if WEIGHT_TYPES.isdisjoint(plan.classes[node].outputs))
+        shortage = memory.find_model_ram_shortage(file_bytes, is_compiled)
+        shortage = shortage or memory.find_model_ram_shortage(files.measure_models(*own_types), is_static=True)
+        return shortage or memory.find_commit_shortage(
+            file_bytes, lambda: sum(gpu.memory_bytes for gpu in self._read_gpus() if gpu.name == job.gpu)
+        )
+
+    def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
+        if not job.is_direct and not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):
+            return events.JobNotPrepared(job.id, "", is_gpu_full=True)
+        prompt = readiness_job.DIRECT_PROMPT if job.is_direct else readiness_job.make_prompt(job.excludes)
+        data.request = requests.make_bare_request(job, prompt, [readiness_job.TARGET])
+        data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
+        return events.JobPrepared(job.id)
+
+    def _prepare_workflow(self, action: PrepareJob, data: JobData) -> events.Event:
+        job = action.job
+        data.revisions = files.read_revisions(job.cut.prompt)
+        if job.plan.moves:
+            files.check_copies(job.cut.prompt)
+        if job.purpose is not Purpose.CHECK:
+            request, data.payloads = requests.make_request(job, action.sent, self._payloads)
+            # Another GPU rounds an encoding differently, although its key is the same.
+            scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
+            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())
+            data.calls = CallResults(data.answers) if request["caches_calls"] else None
+        elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
+            request, data.payloads = completed
+        else:
+            return events.JobNotPrepared(job.id, "")
+        # RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others.
+        revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
+        # A cached node of a job with whole calls has no outputs to send, and the reverse.
+        request["epoch"] = " ".join([str(action.epoch), *revisions, *["outputs"] * job.returns_outputs])
+        data.request = request
+        return events.JobPrepared(job.id)

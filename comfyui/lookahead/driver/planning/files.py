@@ -1,0 +1,171 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the files that a node names: in ComfyUI's model folders, and on the cluster."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import folder_paths
+
+from .... import nodes
+from ....endpoint import state as endpoint_state
+from ....errors import ClusterError
+from ....node_classes import loaders
+from ....prompts import graph, moves, plan
+from ....prompts.moves import LORA_FOLDER
+
+MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
+EMBEDDING = re.compile(r"embedding:((?:\\[()]|[^\s,:()<\[])+)")
+ESCAPED_PARENTHESIS = re.compile(r"\\([()])")  # ComfyUI removes the backslash before it looks for an embedding.
+LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.
+EMBEDDING_FOLDER = "embeddings"
+EMBEDDING_ENDINGS = ("", ".safetensors", ".pt", ".bin")  # ComfyUI appends these to the name in a text.
+# Of nested lists and dictionaries. It reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
+MAX_INPUT_DEPTH = 3
+
+Stamps = dict[str, tuple[int, ...]]  # the size, times and inode of files, by path
+EntryFilter = Callable[[dict[Any, Any]], bool]  # It gets each dictionary in an input.
+
+
+class Reference(NamedTuple):
+    """A file as an input names it."""
+
+    folder: str  # the kind of folder for a name that may lack its extension, or "" for a file of any model folder
+    name: str
+
+
+def measure_models(*listed: graph.Node) -> int:
+    """Returns the bytes of the local model files that nodes name. LoRAs do not count, because they stay in RAM.
+
+    A file counts once, because each of its loaders keeps another part, as with LTX-2's checkpoint.
+    """
+    texts = {text for node in listed for text in _find_texts(node["inputs"].values())}
+    names = [name for name in texts if MODEL_FILE.fullmatch(name)]
+    names = [name for name in names if not any(_find_files(name, [LORA_FOLDER]))]
+    return sum(max((status.st_size for _, status in _find_files(name)), default=0) for name in names)
+
+
+def list_references(values: Iterable[Any], is_skipped: EntryFilter | None = None) -> set[Reference]:
+    """Returns the model files, embeddings and LoRA tags in the values of inputs, except those in skipped entries."""
+    references = set()
+    for text in _find_texts(values, is_skipped):
+        if MODEL_FILE.fullmatch(text):
+            references.add(Reference("", text))
+        embeddings = (ESCAPED_PARENTHESIS.sub(r"\1", name) for name in EMBEDDING.findall(text))
+        references.update(Reference(EMBEDDING_FOLDER, name) for name in embeddings)
+        references.update(Reference(LORA_FOLDER, name) for name in LORA_TAG.findall(text))
+    return references
+
+
+def stamp_reference(reference: Reference) -> Stamps:
+    """Returns the stamp of each local file that a reference may mean."""
+    statuses: list[tuple[str, os.stat_result]] = []
+    stem = os.path.basename(reference.name)
+    if reference.folder == EMBEDDING_FOLDER:
+        for folder in folder_paths.get_folder_paths(EMBEDDING_FOLDER):
+            pattern = os.path.join(glob.escape(folder), "**", glob.escape(stem) + "*")
+            statuses += _read_status(glob.glob(pattern, recursive=True))
+    elif reference.folder == LORA_FOLDER:
+        for name in folder_paths.get_filename_list(LORA_FOLDER):
+            if matches_tag(name, reference.name):
+                statuses += _find_files(name, [LORA_FOLDER])
+    else:
+        statuses += _find_files(reference.name)
+    return {path: (s.st_size, s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for path, s in statuses if stat.S_ISREG(s.st_mode)}
+
+
+def matches_tag(file: str, tag: str) -> bool:
+    """Returns whether the name in a LoRA tag may mean a file. Packs accept it without its folder and its ending."""
+    name, wanted = (text.replace("\\", "/").rpartition("/")[2] for text in (file, tag))
+    return wanted in (name, os.path.splitext(name)[0])
+
+
+def is_local(reference: Reference) -> bool:
+    """Returns whether ComfyUI has a file that a reference means."""
+    if reference.folder != EMBEDDING_FOLDER:
+        return bool(stamp_reference(reference))
+    folders = folder_paths.get_folder_paths(EMBEDDING_FOLDER)
+    subfolders = (path for folder in folders for path, _, _ in os.walk(folder, followlinks=True))
+    names = [_make_relative(reference.name + ending) for ending in EMBEDDING_ENDINGS]
+    return any(os.path.isfile(os.path.join(path, name)) for path in subfolders for name in names)
+
+
+def stamp(node: graph.Node) -> Stamps:
+    """Returns the stamp of each local file that a node may read."""
+    references = list_references(node["inputs"].values())
+    return {path: value for reference in references for path, value in stamp_reference(reference).items()}
+
+
+def identify_reference(reference: Reference) -> str:
+    """Returns a digest of the stamps of the files that a reference may mean, or "" if there is none."""
+    stamps = stamp_reference(reference)
+    return graph.digest(stamps) if stamps else ""
+
+
+def identify(node: graph.Node) -> list[str]:
+    """Identifies a node's files for the key of a call. It has no path, because a guest child on another PC gets it."""
+    return sorted(filter(None, map(identify_reference, list_references(node["inputs"].values()))))
+
+
+def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
+    """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError.
+
+    The digest of a request has only a sample of each file, so a job's answers are valid only while these stay equal.
+    """
+
+    def read(node: graph.Node) -> str:
+        inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}
+        if node["class_type"] == moves.MODEL_LOADER:
+            return str(nodes.LoadDiffusionModel.read_revision(inputs))
+        return loaders.NODES[node["class_type"]][0].read_revision(inputs)
+
+    return {node: read(value) for node, value in plan.find_cluster_loaders(prompt).items()}
+
+
+def check_copies(prompt: graph.Prompt) -> None:
+    """Raises ClusterError if read_revisions has found that the PCs have different files of a name.
+
+    Another PC would use its own file, and a comparison with ComfyUI's file only samples it.
+    """
+    for value in plan.find_cluster_loaders(prompt).values():
+        for name in _find_texts(value["inputs"].values()):
+            if warning := endpoint_state.cluster.find_warning(name):
+                raise ClusterError(warning, "conflict")
+
+
+def _find_texts(
+    values: Iterable[Any], is_skipped: EntryFilter | None = None, depth: int = MAX_INPUT_DEPTH
+) -> Iterator[str]:
+    for value in values:
+        if isinstance(value, str):
+            yield value
+        elif is_skipped is not None and isinstance(value, dict) and is_skipped(value):
+            continue
+        elif depth and isinstance(value, (dict, list, tuple)):  # as in the loaders and stacks of several LoRAs
+            yield from _find_texts(value.values() if isinstance(value, dict) else value, is_skipped, depth - 1)
+
+
+def _find_files(name: str, kinds: Iterable[str] | None = None) -> Iterator[tuple[str, os.stat_result]]:
+    listed = dict(folder_paths.folder_names_and_paths)
+    folders = {folder for kind in kinds or listed if kind in listed for folder in listed[kind][0]}
+    return _read_status(os.path.join(folder, _make_relative(name)) for folder in folders)
+
+
+def _make_relative(name: str) -> str:
+    """Drops a drive or a network path, so that a prompt cannot make this process contact another host."""
+    return os.path.splitdrive(name)[1].lstrip("/\\")
+
+
+def _read_status(paths: Iterable[str]) -> Iterator[tuple[str, os.stat_result]]:
+    for path in paths:
+        try:
+            yield path, os.stat(path)
+        except (OSError, ValueError):
+            continue

@@ -1,0 +1,129 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Adds the files of other PCs to the menus of ComfyUI's own loaders, against which ComfyUI also validates prompts.
+
+ComfyUI's listing of its folders stays as it is, because other packs open the files in it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import nodes
+
+from .... import connection
+from ....endpoint import state as endpoint_state
+from ....prompts import moves
+from ...core.options import UNCHOSEN
+from .. import settings
+
+log = logging.getLogger("distorch")
+
+REFRESH_SECONDS = 10.0  # Between two readings of the cluster's files.
+MIN_REFRESH_SECONDS = 2.0  # The same while ComfyUI reads its menus.
+
+AddNames = Callable[[str, Sequence[Any]], list[Any]]  # Takes an input's name and options, and returns new options.
+
+
+class Menus:
+    """A background thread reads the cluster, so that no menu waits for it."""
+
+    def __init__(self, on_refresh: Callable[[], None]) -> None:
+        self._on_refresh = on_refresh
+        self._settings = settings.DEFAULTS
+        self._wake = threading.Event()
+
+    def install(self, server: Any) -> None:
+        """Begins at the server's start, when ComfyUI has imported the loaders of all packs."""
+
+        async def start(_: Any) -> None:
+            endpoint_state.remote_files.load()
+            self.extend_loaders()
+            threading.Thread(target=self._refresh_forever, name="distorch-remote-files", daemon=True).start()
+
+        if not server.app.frozen:  # It is if this pack is reloaded while ComfyUI runs.
+            server.app.on_startup.append(start)
+
+    def extend_loaders(self) -> None:
+        for name, cls in list(nodes.NODE_CLASS_MAPPINGS.items()):
+            if folders := moves.find_folders(name):
+                add_names = functools.partial(self._add_names, name, folders)
+                if hasattr(cls, "define_schema"):
+                    _extend_method(cls, "define_schema", functools.partial(_extend_schema, add_names))
+                else:
+                    _extend_method(cls, "INPUT_TYPES", functools.partial(_extend_input_types, add_names))
+
+    def _is_enabled(self) -> bool:
+        current = settings.read(self._settings)
+        self._settings = current
+        return current.uses_other_gpus and current.route != UNCHOSEN and connection.given()
+
+    def _add_names(self, loader: str, folders: Mapping[str, str], name: str, options: Sequence[Any]) -> list[Any]:
+        """Returns an input's own options, followed by the other PCs' files with this system's separator."""
+        if name not in folders or not self._is_enabled():
+            return list(options)
+        self._wake.set()
+        known = {option.replace("\\", "/") for option in options if isinstance(option, str)}
+        remote = (file for file in endpoint_state.remote_files.list_names(folders[name]) if file not in known)
+        return [*options, *(file.replace("/", os.sep) for file in remote if moves.offers_file(loader, file))]
+
+    def _refresh_forever(self) -> None:
+        while True:
+            timeout = 0.0
+            try:
+                if self._is_enabled():
+                    timeout = REFRESH_SECONDS - MIN_REFRESH_SECONDS
+                    endpoint_state.remote_files.refresh(endpoint_state.cluster.client())
+                    self._on_refresh()
+            except Exception as error:  # The menus keep the remembered files, and the tab shows an outage.
+                log.debug("distorch: cannot list the files of the other PCs: %r", error)
+            time.sleep(MIN_REFRESH_SECONDS)
+            self._wake.wait(timeout)
+            self._wake.clear()
+
+
+def _extend_method(cls: type, name: str, extend: Callable[[Any], Any]) -> None:
+    """Passes the result of a class method through extend. A subclass, which may load differently, is not affected."""
+    original = inspect.getattr_static(cls, name, None)
+    if not hasattr(original, "__get__"):
+        return
+
+    @functools.wraps(getattr(original, "__func__", original))
+    def call_and_extend(owner: type, *args: Any, **kwargs: Any) -> Any:
+        result = original.__get__(None, owner)(*args, **kwargs)
+        return extend(result) if owner is cls else result
+
+    setattr(cls, name, classmethod(call_and_extend))
+
+
+def _extend_schema(add_names: AddNames, schema: Any) -> Any:
+    """Extends the schema of one of ComfyUI's newer nodes, which builds it again for each call."""
+    for declared in schema.inputs:
+        if isinstance(getattr(declared, "options", None), list):
+            declared.options = add_names(declared.id, declared.options)
+    return schema
+
+
+def _extend_input_types(add_names: AddNames, groups: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a copy, because a class may return the same dictionary each time."""
+
+    def extend(name: str, declared: Any) -> Any:
+        if not isinstance(declared, (list, tuple)) or not declared:
+            return declared
+        kind, *rest = declared
+        if isinstance(kind, list):
+            return (add_names(name, kind), *rest)
+        if kind == "COMBO" and rest and "options" in rest[0]:
+            return (kind, {**rest[0], "options": add_names(name, rest[0]["options"])})
+        return declared
+
+    shown = (group for group in ("required", "optional") if group in groups)
+    return {**groups, **{group: {name: extend(name, each) for name, each in groups[group].items()} for group in shown}}

@@ -1,0 +1,93 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Makes and keeps the plans of queued prompts. Planning reads the model folders, so it happens outside the core."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from ....prompts import graph, planner
+from ....prompts.graph import Node, Prompt
+from ....prompts.plan import Mode, Plan
+from ...core import queued
+from ...core.options import Imports, Permissions, PlanRules
+from ...core.queued import Queued
+from ...core.state import WINDOW
+from .catalog import Catalog
+
+MAX_ITEMS = 2 * WINDOW
+
+
+class Entry(NamedTuple):
+    """The first fields of an entry of ComfyUI's queue."""
+
+    number: float
+    id: str
+    prompt: Prompt
+    extra_data: dict[str, Any]
+    outputs: Sequence[str]
+
+
+class Plans:
+    """Any thread may use it. Its lock is not held while a plan is made."""
+
+    def __init__(self, is_shared: Callable[[Plan], bool], digest_inputs: Callable[[Node], str] = lambda _: "") -> None:
+        """digest_inputs returns a digest of the input files that a node names, or "" if there are none."""
+        self._digest_inputs = digest_inputs
+        self._is_shared = is_shared
+        self._lock = threading.Lock()
+        self._catalog = Catalog(Permissions(), Imports())
+        self._items: dict[tuple[int, int], Queued] = {}  # By version and prompt. The most recently used one is last.
+
+    def find_catalog(self, rules: PlanRules) -> Catalog:
+        catalog = self._catalog
+        if (catalog.permissions, catalog.imports) != (rules.permissions, rules.imports):
+            catalog = Catalog(rules.permissions, rules.imports)
+            self._catalog = catalog
+        return catalog
+
+    def find(self, entry: Entry, rules: PlanRules, is_shared: bool | None = None) -> Queued:
+        """Returns the same object for the same prompt and version. That object keeps the prompt's identity unique.
+
+        is_shared tells whether the prompt's route is together. It is None before that prompt's turn.
+        """
+        key = (rules.version, id(entry.prompt))
+        item = self._items.get(key)
+        is_replaced = item is not None and is_shared is not None and is_shared != (item.plan.mode is Mode.SHARED)
+        if item is None or is_replaced:
+            plan = self._make(entry, rules, is_shared)
+            item = Queued(entry.id, entry.number, entry.prompt, plan, entry.extra_data, entry.outputs)
+            item.input_digests = self._digest_samplers_inputs(entry.prompt, plan)
+        with self._lock:
+            known = self._items.pop(key, item)
+            item = item if is_replaced else known
+            self._items[key] = item
+            if len(self._items) > MAX_ITEMS:
+                del self._items[next(iter(self._items))]
+        return item
+
+    def _digest_samplers_inputs(self, prompt: Prompt, plan: Plan) -> dict[str, str]:
+        digests = {}
+        for sampler in plan.loaders if plan.moves else ():
+            readers = (node for node in graph.ancestors(prompt, [sampler]) if plan.classes[node].may_change)
+            if files := sorted(filter(None, (self._digest_inputs(prompt[node]) for node in readers))):
+                digests[sampler] = graph.digest(files)
+        return digests
+
+    def _make(self, entry: Entry, rules: PlanRules, is_shared: bool | None) -> Plan:
+        run_on = queued.find_run_on(entry.extra_data)
+        catalog = self.find_catalog(rules)
+
+        def make(mode: Mode) -> Plan:
+            return planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders, rules.failing_classes)
+
+        try:
+            plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)
+            if plan.mode is not Mode.OTHER_PCS or run_on:
+                return plan
+            return make(Mode.SHARED) if is_shared or is_shared is None and self._is_shared(plan) else plan
+        except Exception as error:  # A node of another pack may declare anything.
+            return Plan(obstacle=f"its nodes cannot be analysed ({error!r})")

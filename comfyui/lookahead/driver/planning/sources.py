@@ -1,0 +1,83 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Identifies the source code of ComfyUI and of node packs, so that two PCs can compare theirs."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import sys
+import time
+from collections.abc import Collection, Iterable, Iterator
+
+import comfy.model_management
+import folder_paths
+import nodes
+
+from ...calls import reviews
+from ...protocol import guest, messages
+from . import catalog
+
+# These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
+COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
+# In a clone, the pack's folder also holds the rest of the repository.
+OWN_PACKAGE = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../.."))
+UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
+SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
+
+
+@functools.cache
+def describe() -> messages.Sources:
+    """Reads some megabytes. The result is kept, because this process keeps running the code that it has imported."""
+    root = os.path.dirname(os.path.abspath(folder_paths.__file__))
+    paths = {name: catalog.find_class_path(nodes.NODE_CLASS_MAPPINGS.get(name)) for name in guest.read_node_classes()}
+    digests = {path: _digest(path, [""], (".py",)) for path in set(paths.values()) - {""}}
+    listed = (name for name in sorted(paths) if name in nodes.NODE_CLASS_MAPPINGS)
+    return {
+        "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
+        "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
+        "distorch": _digest(OWN_PACKAGE, [""], (".py",)),
+        "device": comfy.model_management.get_torch_device().type,
+        "classes": {name: digests.get(paths[name], "") for name in listed},
+    }
+
+
+def find_difference(own: messages.Sources, other: messages.Sources, classes: Collection[str] = ()) -> str:
+    """Returns a clause on why another PC would run other code for some node classes, with the remedy, or ""."""
+    if UPDATED in (own["distorch"], own["comfyui"], *(own["classes"].get(name) for name in classes)):
+        return "this PC's ComfyUI or a node pack has changed since its start. Restart ComfyUI"
+    if own["distorch"] != other["distorch"]:
+        return "its node pack distorch differs from this PC's. Install the same version on both"
+    if own["comfyui"] != other["comfyui"]:
+        versions = "" if own["version"] == other["version"] else f" ({other['version']} there, {own['version']} here)"
+        return f"its ComfyUI differs from this PC's{versions}. Update both"
+    if own["device"] != other["device"]:
+        return "its ComfyUI computes on another kind of device, whose noise is not that of this PC's"
+    for name in sorted(own["classes"].keys() & set(classes)):
+        if name not in other["classes"]:
+            return f"its ComfyUI lacks the node {name}. Install that node pack there"
+        if own["classes"][name] != other["classes"][name]:
+            return f"its node {name} differs from this PC's. Update that node pack on both"
+    return ""
+
+
+def _digest(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> str:
+    """Git on Windows changes the line ends, so they do not count."""
+    files = (file for path in paths for file in _list_files(os.path.normpath(os.path.join(root, path)), endings))
+    digest = hashlib.sha256()
+    for name, path in sorted((os.path.relpath(file, root).replace(os.sep, "/"), file) for file in files):
+        with open(path, "rb") as file:
+            if reviews.START_TIME < os.fstat(file.fileno()).st_mtime < time.time():
+                return UPDATED
+            digest.update(name.encode() + hashlib.sha256(file.read().replace(b"\r\n", b"\n")).digest())
+    return digest.hexdigest()
+
+
+def _list_files(path: str, endings: tuple[str, ...]) -> Iterator[str]:
+    if os.path.isfile(path):
+        yield path
+    for folder, subfolders, names in os.walk(path):
+        subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS and not name.startswith(".")]
+        yield from (os.path.join(folder, name) for name in names if name.endswith(endings))

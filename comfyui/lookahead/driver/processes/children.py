@@ -1,0 +1,207 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The running child processes. It turns their messages into events, and stores the answers to their forwards."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import dataclasses
+import functools
+import logging
+import sys
+import time
+from collections.abc import Callable, Mapping
+
+import comfy.model_management
+import folder_paths
+
+from ....cluster import memory_size
+from ....endpoint import state as endpoint_state
+from ....errors import ClusterError
+from ...core import events
+from ...core.actions import StartChild, StopChild
+from ...core.retries import failures
+from ...core.workers import pool
+from ...core.workers.job import ClusterFault
+from ...protocol import messages
+from .. import settings
+from ..checks import Checks
+from ..hardware.memory import Budget
+from ..job_data.preparation import JobData
+from ..planning import catalog
+from .noise import Noise
+from .process import Child
+from .relay import is_outage
+
+log = logging.getLogger("distorch")
+
+EXIT_SECONDS = 10.0  # The system has this long to free the GPU of a killed child.
+NORMAL_INTEGRITY = (
+    "the child process starts without Windows' low integrity level, because the GPU's driver may not "
+    "work with it. Native code of node packs can write files in that process until ComfyUI restarts"
+)
+
+
+class Children:
+    """Only the thread of the actions starts and stops children. Any thread may use the other methods."""
+
+    def __init__(
+        self, post: Callable[[events.Event], object], jobs: Mapping[int, JobData], budget: Budget, checks: Checks
+    ) -> None:
+        # By job: it gets the end of the nodes that a child runs for a guest, which is not the end of that job.
+        self.data_ends: dict[int, concurrent.futures.Future[messages.End]] = {}
+        # ComfyUI-MultiGPU's nodes change ComfyUI's device later.
+        self.noise = Noise(comfy.model_management.get_torch_device(), budget.execution_thread)
+        self._post = post
+        self._jobs = jobs
+        self._budget = budget
+        self._checks = checks
+        self._running: dict[int, Child] = {}  # By the core's ids.
+        self._direct_uuids: dict[int, str] = {}  # By the ids of the running direct children.
+        self._last_work: dict[str, float] = {}  # By UUID: the time of a direct child's latest message.
+
+    def find(self, child_id: int) -> Child | None:
+        return self._running.get(child_id)
+
+    def read_statuses(self) -> dict[int, events.ChildStatus]:
+        running = dict(self._running).items()
+        return {
+            child_id: events.ChildStatus(
+                child.awaits_cluster, tuple(child.output), child.read_cpu_seconds(), child.awaits_noise
+            )
+            for child_id, child in running
+        }
+
+    def list_used_gpus(self, seconds: float) -> frozenset[str]:
+        """Returns the UUIDs of the GPUs on which a direct child is working, or has worked within some seconds."""
+        now = time.monotonic()
+        recent = {uuid for uuid, last in dict(self._last_work).items() if now - last < seconds}
+        direct = dict(self._direct_uuids).items()
+        return frozenset(recent).union(uuid for number, uuid in direct if (child := self.find(number)) and child.has_job)
+
+    def start(self, action: StartChild, known: catalog.Catalog) -> None:
+        if not action.lowers_integrity and sys.platform == "win32":
+            log.warning("distorch: %s", NORMAL_INTEGRITY)
+        on_message = functools.partial(self._receive, action.child)
+        on_exit = functools.partial(self._note_exit, action.child)
+        try:
+            find_client = endpoint_state.cluster.client
+            setup = settings.describe_comfyui(known, find_client().connection.ca, action.lowers_integrity, action.gpu_uuid)
+            if action.gpu_uuid:
+                self._direct_uuids[action.child] = action.gpu_uuid
+            self._running[action.child] = Child(setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit)
+        except (ClusterError, OSError) as error:
+            failure = failures.Failure(failures.START, pool.START_SUMMARIES[failures.START], str(error))
+            self._post(events.ChildStartFailed(action.child, failure))
+
+    def stop(self, action: StopChild) -> None:
+        self._note_work(action.child)
+        self._direct_uuids.pop(action.child, None)
+        if child := self._running.pop(action.child, None):
+            child.stop()
+            if action.frees_gpu:
+                child.await_exit(EXIT_SECONDS)
+
+    def _note_work(self, child_id: int) -> None:
+        child = self.find(child_id)
+        if (uuid := self._direct_uuids.get(child_id)) and child is not None and child.has_job:
+            self._last_work[uuid] = time.monotonic()
+
+    def _note_exit(self, child_id: int, child: Child, code: int) -> None:
+        self._post(events.ChildExited(child_id, code, tuple(child.output)))
+
+    def _receive(self, child_id: int, child: Child, message: messages.FromChild, body: bytes) -> None:
+        self._note_work(child_id)
+        if message["type"] == "end":
+            child.has_job = False
+        if message["type"] == "draw":
+            self.noise.answer(message, body, child.send)
+        elif message["type"] == "abort":
+            child.relay.cancel(message["call"])
+        elif message["type"] == "request":
+            child.relay.start(message, body, functools.partial(self._keep_answer, message["id"]))
+        elif message["type"] == "importing":
+            self._post(events.ChildImporting(child_id, message["pack"]))
+        elif message["type"] == "ready":
+            self._note_ready(child_id, child, message)
+        elif message["type"] == "failed":
+            failure = failures.parse_failure({**message, "summary": pool.START_SUMMARIES[message["stage"]]})
+            self._post(events.ChildStartFailed(child_id, dataclasses.replace(failure, output=tuple(child.output))))
+        elif message["type"] == "end" and (end := self.data_ends.pop(message["id"], None)) is not None:
+            end.set_result(message)
+        else:
+            self.note_job_message(message, body)
+
+    def note_job_message(self, message: messages.AboutJob, body: bytes) -> None:
+        """Handles a report of a child, or of a guest child on another PC."""
+        if message["type"] == "active" or message["type"] == "call" or message["type"] == "part":
+            self._note_activity(message, body)
+        elif message["type"] == "step":
+            if (data := self._jobs.get(message["id"])) and data.calls is not None:
+                data.calls.note_step(message, body)
+        elif message["type"] == "replay":
+            self._post(events.ReplayNeeded(message["id"], message["reason"]))
+        elif message["type"] == "discarded":
+            self._post(events.ResultDiscarded(message["id"], message["reason"]))
+        elif message["type"] == "progress":
+            if (data := self._jobs.get(message["id"])) and data.calls is not None:
+                data.calls.note_progress(message)
+            self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
+        elif message["type"] == "computed":
+            self._post(events.JobComputed(message["id"]))
+        elif message["type"] == "memory":
+            self._post(events.JobMemoryRaised(message["id"], message["gpu_bytes"]))
+        elif message["type"] == "repeated":
+            self._note_check_result(message)
+        else:
+            cause = failures.parse_failure(message["failure"]) if message["failure"] else None
+            self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
+
+    def _note_ready(self, child_id: int, child: Child, message: messages.Ready) -> None:
+        self._budget.child_ram_bytes = message["ram_bytes"]
+        cost = f"after {time.monotonic() - child.start_time:.1f} s, with {memory_size(message['ram_bytes'])} of RAM"
+        log.info("distorch: process %d is ready to sample queued prompts on another GPU %s", child.pid, cost)
+        reasons = message["failed"].items()
+        causes = [failures.describe_import(pack, reason, message["tracebacks"][pack]) for pack, reason in reasons]
+        self._post(events.ChildReady(child_id, catalog.read_imports(message), causes))
+
+    def _note_activity(self, message: messages.Active | messages.CallState | messages.ResultPart, body: bytes) -> None:
+        """Records a job's progress or a part of a result, and wakes a prompt that waits for a call."""
+        data = self._jobs.get(message["id"])
+        event: events.Event = events.JobActive(message["id"])
+        if data is None or data.calls is None:
+            pass
+        elif message["type"] == "active":
+            data.calls.note_passed(message["passed"])
+        elif message["type"] == "call":
+            data.calls.note_call(message)
+        else:
+            try:
+                data.calls.add_part(message, body)
+                event = events.AnswerReceived(message["id"], data.answers.size)
+            except OSError as error:
+                event = events.AnswerReceived(message["id"], data.answers.size, storage_error=str(error))
+        self._post(event)
+
+    def _note_check_result(self, message: messages.CheckResult) -> None:
+        if data := self._jobs.get(message["id"]):
+            self._post(events.CheckAnswered(message["id"]))
+            self._checks.conclude(data.job.subject, message)
+
+    def _keep_answer(
+        self, job_id: int, key: str, answer: bytes | ClusterError, branch: int | None, begin: float, end: float
+    ) -> None:
+        data = self._jobs.get(job_id)
+        if data is None:
+            return
+        fault = ClusterFault.NONE
+        storage_error = ""
+        if isinstance(answer, ClusterError):
+            fault = ClusterFault.OUTAGE if is_outage(answer) else ClusterFault.REFUSAL
+        elif data.job.purpose.is_for_prompt and answer:
+            try:
+                data.answers.add(key, answer, branch, begin, end)
+            except OSError as error:
+                storage_error = str(error)
+        self._post(events.AnswerReceived(job_id, data.answers.size, fault, storage_error))

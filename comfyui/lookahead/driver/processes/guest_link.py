@@ -1,0 +1,171 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The connection to one guest child on another PC, whose agent has started it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import queue
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ....endpoint.guest import Stream
+from ...core.retries import failures
+from ...protocol import channel, guest, messages
+from ..planning import loader_host
+
+log = logging.getLogger("distorch")
+
+LOST = failures.Failure("connection", "the connection to that PC has ended", "")
+# These are by the code with which an agent ends a stream. Any other code is a fault.
+INTERRUPTIONS = {
+    "paused": failures.Failure("paused", "that PC is paused", ""),
+    "gpu_needed": failures.Failure("connection", "the cluster needs that GPU for other work", ""),
+    "replaced": LOST,
+    "stalled": LOST,
+}
+DELIVERY_REPORTS = ("part", "call", "end")  # Only these may follow a job's "computed".
+
+
+@dataclasses.dataclass
+class _OpenJob:
+    """A job whose end the guest has not reported."""
+
+    request: messages.GuestJob
+    report_count: int = 0
+    is_computed: bool = False
+
+
+class Link:
+    """Any thread may use it. The callbacks run on its own thread, and on_close is the last one."""
+
+    def __init__(
+        self, stream: Stream, on_message: Callable[[Link, messages.FromChild, bytes], None], on_close: Callable[[Link], None]
+    ) -> None:
+        self.sources: messages.Sources | None = None  # It is set when the guest is ready.
+        self.failure: failures.Failure | None = None  # It is set when the connection has ended.
+        self.is_on_standby = False  # The agent's models may be on its GPU, so it must get no message yet.
+        self.message_count = 0  # It includes the heartbeats.
+        self._jobs: dict[int, _OpenJob] = {}  # By id. The guest may only report about these.
+        self._is_reply_sent = threading.Event()  # A guest asks for one draw at a time.
+        self._is_reply_sent.set()
+        self._stream = stream
+        self._on_message = on_message
+        self._on_close = on_close
+        self._inputs: frozenset[str] = frozenset()  # The digests of the data that it has kept from its latest job.
+        self._outbox: queue.SimpleQueue[tuple[Mapping[str, Any], bytes] | None] = queue.SimpleQueue()
+        self._outbox.put((_make_hello(), b""))
+        for function in (self._write, self._read):
+            threading.Thread(target=function, name="distorch-lookahead-guest", daemon=True).start()
+
+    def send(self, message: messages.ToChild, payload: bytes = b"") -> None:
+        self._outbox.put((message, payload))
+
+    def send_job(self, job: messages.GuestJob, inputs: Mapping[str, bytes]) -> None:
+        """inputs are by the digests of their content."""
+        self._jobs[job["id"]] = _OpenJob(job)
+        for digest in inputs.keys() - self._inputs:
+            self.send({"type": "input", "digest": digest}, inputs[digest])
+        self._inputs = frozenset(inputs)
+        self._outbox.put(({**job, "inputs": sorted(inputs)}, b""))
+
+    def close(self) -> None:
+        """The agent ends the guest when the stream ends."""
+        self._stream.close()
+
+    def _write(self) -> None:
+        with contextlib.suppress(OSError, ValueError):  # _read reports the end.
+            while item := self._outbox.get():
+                if item[0]["type"] == "reply":
+                    self._is_reply_sent.set()
+                channel.send(self._stream.writer, *item)
+                del item  # frees the payload
+
+    def _read(self) -> None:
+        failure = LOST
+        try:
+            while (failure_or_none := self._receive()) is None:
+                pass
+            failure = failure_or_none
+        except (EOFError, OSError):
+            pass
+        except Exception as error:  # Another PC may send anything.
+            log.debug("distorch: cannot read a guest child's message", exc_info=True)
+            failure = failures.Failure(failures.PROCESS, "that PC has sent a malformed message", repr(error))
+        self.failure = failure
+        self._outbox.put(None)
+        self._stream.close()
+        self._on_close(self)
+
+    def _receive(self) -> failures.Failure | None:
+        """Handles one message. Returns the cause if it is the last one."""
+        is_control, message, payload = channel.receive_frame(self._stream.reader)
+        self.message_count += 1
+        kind = message["type"]
+        if is_control:
+            return INTERRUPTIONS.get(message["code"]) or _describe_exit(message)
+        if kind == "failed":
+            return failures.parse_failure({**message, "stage": failures.START, "summary": "ComfyUI's code cannot start there"})
+        if kind == "ready" and self.sources is None:
+            self.sources = _parse_sources(message["sources"])
+        elif kind == "draw":
+            self._check_draw()
+            self._on_message(self, message, payload)
+        elif kind not in ("abort", "heartbeat"):
+            self._check_report(message)
+            self._on_message(self, message, payload)
+        return None
+
+    def _check_draw(self) -> None:
+        if all(job.is_computed for job in list(self._jobs.values())):
+            raise guest.Refused("it asks for random numbers without a running job")
+        if not self._is_reply_sent.is_set():
+            raise guest.Refused("it asks for random numbers without reading them")
+        self._is_reply_sent.clear()
+
+    def _check_report(self, message: dict[str, Any]) -> None:
+        kind = message["type"]
+        job = self._jobs.get(message["id"]) if kind in guest.REPORTS else None
+        if job is None or job.is_computed and kind not in DELIVERY_REPORTS:
+            raise guest.Refused("a message is not about a running job")
+        guest.check_report(message, job.request["prompt"])
+        job.report_count += kind not in ("active", "progress", "step")
+        if job.report_count > guest.MAX_REPORTS:
+            raise guest.Refused("a job has too many results")
+        if kind == "computed":
+            if any(other.is_computed for other in list(self._jobs.values())):
+                raise guest.Refused("it withholds the results of two jobs")
+            job.is_computed = True
+        elif kind == "end":
+            del self._jobs[message["id"]]
+            if message["failure"] is not None:  # The guest has kept no data of a refused job.
+                self._inputs = frozenset()
+
+
+def _make_hello() -> messages.Hello:
+    fast = getattr(sys.modules["comfy.cli_args"].args, "fast", None) or ()
+    return {
+        "type": "hello",
+        "flags": sorted(loader_host.read_flags().intersection(guest.PRECISION_FLAGS)),
+        "fast": sorted(str(getattr(feature, "value", feature)) for feature in fast),
+    }
+
+
+def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
+    return {
+        "comfyui": str(fields["comfyui"]),
+        "version": str(fields["version"])[:32],
+        "distorch": str(fields["distorch"]),
+        "device": str(fields["device"]),
+        "classes": dict(fields["classes"]),
+    }
+
+
+def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:
+    error = f"exit code {int(message.get('exit_code') or 0)}" if message["code"] == "exited" else str(message["code"])[:32]
+    return failures.Failure(failures.PROCESS, "the process with ComfyUI's code has ended there (see its log)", error)

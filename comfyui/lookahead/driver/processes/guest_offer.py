@@ -1,0 +1,40 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Describes this ComfyUI in a file, from which this PC's agent starts a guest child, also while ComfyUI is closed."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+
+from .... import connection
+from ....host import private_file
+from ....setup import marker
+from .. import settings
+from ..planning.catalog import Catalog
+from . import process
+
+log = logging.getLogger("distorch")
+
+# ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
+VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "CUBLAS_WORKSPACE_CONFIG")
+
+
+def write(known: Catalog) -> None:
+    """Call it after ComfyUI has imported its packs. The file allows nothing by itself."""
+    setup = settings.describe_comfyui(known, "")
+    # The agent adds its own secrets, which lie beside the model copies.
+    setup["secret_files"] = [*connection.list_secret_files(), str(marker.find_kernels_folder())]
+    variables = {name: os.environ[name] for name in VARIABLES if name in os.environ} | process.VARIABLES
+    text = json.dumps({"setup": setup, "variables": variables}, indent=1)
+    path = str(marker.find_guest_file())
+    with contextlib.suppress(OSError, ValueError), open(path, encoding="utf-8") as file:
+        if file.read() == text:
+            return
+    try:
+        private_file.write(path, text)
+    except OSError as error:
+        log.debug("distorch: cannot write %s, so other PCs' jobs use the agent's own code: %s", path, error)

@@ -1,0 +1,93 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Divides a job between a guest child on another PC and a child on this PC, which prepares that guest's data."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import folder_paths
+
+from ....prompts import graph
+from ....prompts.graph import Prompt
+from ....prompts.plan import INPUT_NODE, Plan, make_stand_in
+from ...protocol import guest, messages
+from ...protocol.messages import JobRequest
+from ..planning import files
+
+
+class LocalFile(NamedTuple):
+    path: str
+    identity: str  # See files.identify_reference.
+
+
+def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
+    """Returns the job that computes the data which a guest cannot, or None if it needs no such data."""
+    prompt = request["prompt"]
+    needed = graph.ancestors(prompt, request["targets"], plan.guest_inputs.__contains__)
+    nodes = [node for node in needed if node in plan.guest_inputs and prompt[node]["class_type"] != INPUT_NODE]
+    if not nodes:
+        return None
+    return {
+        **request,
+        "prompt": {node: prompt[node] for node in graph.ancestors(prompt, nodes)},
+        "targets": nodes,
+        "returned": {node: sorted(plan.shareable[node]) for node in nodes},
+        "sampled": [],
+        "final": {},
+        "caches_calls": False,
+    }
+
+
+def make_prompt(request: JobRequest, plan: Plan, data: Mapping[str, str]) -> Prompt:
+    """Returns the nodes that a guest gets. data has the digests of the outputs of the nodes that have run here."""
+    prompt = request["prompt"]
+    sources = {source for value in prompt.values() for source, _ in graph.links(value).values()}
+    # A check's job also keeps the nodes that it does not run, so that their models stay in the guest's cache.
+    last_nodes = [*request["targets"], *(node for node in prompt if node not in sources)]
+    nodes = {}
+    for node in graph.ancestors(prompt, last_nodes, plan.guest_inputs.__contains__):
+        value = prompt[node]
+        if node in plan.guest_inputs and value["class_type"] != INPUT_NODE:
+            value = make_stand_in(INPUT_NODE, digest=data.get(node, ""))
+        nodes[node] = {"class_type": value["class_type"], "inputs": value["inputs"]}
+    return nodes
+
+
+def list_files(prompt: Prompt) -> dict[str, LocalFile]:
+    """Returns the files that a guest needs, by the names in its nodes. It raises guest.Refused."""
+    listed = {}
+    for reference in files.list_references(value for node in prompt.values() for value in node["inputs"].values()):
+        if reference.folder:
+            if files.stamp_reference(reference):
+                raise guest.Refused(f"a text names the file {reference.name}")
+            continue
+        kinds = list(folder_paths.folder_names_and_paths)
+        paths = {os.path.abspath(path) for kind in kinds if (path := folder_paths.get_full_path(kind, reference.name))}
+        if len(set(map(os.path.realpath, paths))) > 1:
+            raise guest.Refused(f"this PC has several files named {reference.name}")
+        if paths and not reference.name.lower().endswith(guest.FILE_EXTENSIONS):
+            raise guest.Refused(f"{reference.name} is no safetensors or GGUF file")
+        if paths:
+            listed[reference.name] = LocalFile(min(paths), files.identify_reference(reference))
+    return listed
+
+
+def make_job(request: JobRequest, prompt: Prompt, listed: Mapping[str, LocalFile], digests: Mapping[str, str]) -> messages.GuestJob:
+    """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths."""
+    return {
+        "type": "job",
+        "id": request["id"],
+        "epoch": request["epoch"],
+        "prompt": prompt,
+        "targets": request["targets"],
+        "inputs": [],
+        "sampled": [node for node in request["sampled"] if node in prompt],
+        "final": [node for node in request["final"] if node in prompt],
+        "returned": request["returned"],
+        "caches_calls": request["caches_calls"],
+        "files": {name: {"digest": digests[file.path], "identity": file.identity} for name, file in listed.items()},
+    }

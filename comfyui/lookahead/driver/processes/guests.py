@@ -1,0 +1,282 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Runs direct jobs on other PCs. Each has a thread that supplies its files and data, and then passes it to a guest child."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import dataclasses
+import functools
+import hashlib
+import logging
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from ....endpoint import guest as guest_routes
+from ....endpoint import state as endpoint_state
+from ....errors import ClusterError
+from ....prompts.graph import Prompt
+from ...core import events
+from ...core.actions import SendJob
+from ...core.gpus import GPU, find_node
+from ...core.retries import failures
+from ...protocol import guest, messages, payload
+from ...protocol.messages import JobRequest
+from ..hardware import claims
+from ..job_data.call_results import CallResults
+from ..job_data.preparation import JobData
+from ..job_data.requests import Payloads
+from ..planning import sources
+from . import guest_requests
+from .children import Children
+from .guest_link import LOST, Link
+from .relay import is_outage
+
+log = logging.getLogger("distorch")
+
+POLL_SECONDS = 0.05
+COPY_POLL_SECONDS = 1.0
+START_SECONDS = 600.0  # A guest has this long to start ComfyUI and import its packs.
+
+
+class _Ended(Exception):
+    def __init__(self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False, node: str = "") -> None:
+        """failure is None for a cancelled job."""
+        self.failure = failure
+        self.node = node  # This node has failed on this PC.
+        self.needs_agent_for_all = needs_agent_for_all
+
+
+@dataclasses.dataclass(eq=False)
+class _Run:
+    action: SendJob
+    data: JobData
+    request: JobRequest
+    payloads: Payloads
+    is_cancelled: threading.Event = dataclasses.field(default_factory=threading.Event)
+    link: Link | None = None  # It is set when the guest has the job.
+
+
+class Guests:
+    """Any thread may use it."""
+
+    def __init__(
+        self, post: Callable[[events.Event], object], children: Children, read_gpus: Callable[[], Sequence[GPU]]
+    ) -> None:
+        """read_gpus asks the cluster."""
+        self._read_gpus = read_gpus
+        self._post = post
+        self._children = children
+        self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
+        self._links: dict[str, Link] = {}  # By GPU.
+        self._opening: set[str] = set()  # The GPUs whose guest on standby is wanted, and has no link yet.
+        self._runs: dict[int, _Run] = {}  # By the id of each job whose end has not been reported.
+
+    def start(self, action: SendJob, data: JobData, request: JobRequest) -> None:
+        run = _Run(action, data, request, data.payloads)
+        with self._lock:
+            self._runs[action.job.id] = run
+        threading.Thread(target=self._begin, args=(run,), name="distorch-lookahead-guest-job", daemon=True).start()
+
+    def start_standby(self, gpu: str, device: str) -> None:
+        with self._lock:
+            self._opening.add(gpu)
+        threading.Thread(target=self._open_standby, args=(gpu, device), name="distorch-lookahead-standby", daemon=True).start()
+
+    def cancel(self, job_id: int) -> None:
+        with self._lock:
+            if run := self._runs.get(job_id):
+                run.is_cancelled.set()
+                if run.link is not None:
+                    run.link.send({"type": "cancel", "id": job_id})
+
+    def watch(self, job_id: int) -> None:
+        if (run := self._runs.get(job_id)) and run.link is not None:
+            run.link.send({"type": "watch", "id": job_id})
+
+    def count_messages(self) -> dict[int, int]:
+        """Returns the number of messages from each guest that has a job, by the id of that job's child on this PC."""
+        with self._lock:
+            return {run.action.child: run.link.message_count for run in self._runs.values() if run.link is not None}
+
+    def unload(self, gpu: str) -> None:
+        if (link := self._links.get(gpu)) and not link.is_on_standby:
+            link.send({"type": "unload"})
+
+    def close(self, gpu: str) -> None:
+        with self._lock:
+            link = self._links.pop(gpu, None)
+            self._opening.discard(gpu)
+            for run in self._runs.values():
+                if run.action.job.gpu == gpu:
+                    run.is_cancelled.set()
+        if link is not None:
+            link.close()
+
+    def _open_standby(self, gpu: str, device: str) -> None:
+        """A failure only means that the first job starts its own guest."""
+        try:
+            stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device, is_standby=True)
+        except ClusterError as error:
+            log.debug("distorch: %s gets no guest on standby: %s", gpu, error)
+            stream = None
+        with self._lock:
+            is_wanted = gpu in self._opening
+            self._opening.discard(gpu)
+            if is_wanted and stream is not None:
+                self._links[gpu] = Link(stream, self._receive, functools.partial(self._note_close, gpu))
+                self._links[gpu].is_on_standby = True
+                return
+        if stream is not None:
+            stream.close()
+        elif is_wanted:
+            self._post(events.GuestClosed(gpu))
+
+    def _begin(self, run: _Run) -> None:
+        failed_node = ""
+        try:
+            self._hand_over(run)
+            return
+        except _Ended as ended:
+            failure = ended.failure or LOST
+            failed_node = ended.node
+            if ended.needs_agent_for_all:
+                self._post(events.GuestRefused(run.action.job.gpu, failure.text))
+        except guest.Refused as refusal:
+            failure = failures.Failure(failures.PREPARE, str(refusal), "")
+        except ClusterError as error:
+            failure = failures.Failure("connection" if is_outage(error) else failures.COPY, "the job cannot be sent", str(error))
+        except Exception as error:  # The job's child must not stay reserved.
+            log.exception("distorch: cannot send a job to %s", run.action.job.gpu)
+            failure = failures.Failure(failures.PREPARE, "the job cannot be sent", repr(error))
+        self._end(run.action.job.id, failure, failed_node)
+
+    def _end(self, job_id: int, failure: failures.Failure, failed_node: str = "") -> None:
+        with self._lock:
+            run = self._runs.pop(job_id, None)
+        if run is not None:
+            self._post(events.JobEnded(job_id, failure, failed_node))
+
+    def _hand_over(self, run: _Run) -> None:
+        job = run.action.job
+        self._wait(run, 0.0)
+        outline = guest_requests.make_prompt(run.request, job.plan, {})
+        listed = guest_requests.list_files(outline)
+        link = self._connect(run)  # The guest starts while the files are copied.
+        digests = self._provide_files(run, listed)
+        prompt = guest_requests.make_prompt(run.request, job.plan, self._compute_data(run))
+        self._await_guest(run, link, prompt)
+        if guest_requests.list_files(outline) != listed:
+            raise _Ended(failures.Failure("connection", "a model file was replaced meanwhile", ""))
+        used = {node["inputs"].get("digest") for node in prompt.values() if isinstance(node["inputs"].get("digest"), str)}
+        inputs = {digest: data for digest, data in run.payloads.items() if digest in used}
+        with self._lock:
+            if run.is_cancelled.is_set() or link.failure is not None:
+                raise _Ended(link.failure)
+            run.link = link
+            link.is_on_standby = False
+            link.send_job(guest_requests.make_job(run.request, prompt, listed, digests), inputs)
+        run.payloads = {}
+
+    def _wait(self, run: _Run, seconds: float) -> None:
+        """Tells the core that a job does not hang, and waits. Raises _Ended if it is cancelled."""
+        self._post(events.JobActive(run.action.job.id))
+        if run.is_cancelled.wait(seconds):
+            raise _Ended
+
+    def _connect(self, run: _Run) -> Link:
+        gpu = run.action.job.gpu
+        with self._lock:
+            self._opening.discard(gpu)
+            link = self._links.get(gpu)
+        if link is not None and link.failure is None:
+            if link.is_on_standby:  # That PC's agent holds the job back until the models have left.
+                claims.free_agents_models(self._read_gpus, [gpu], run.is_cancelled)
+            return link
+        stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), run.action.job.device)
+        link = Link(stream, self._receive, functools.partial(self._note_close, gpu))
+        with self._lock:
+            if not run.is_cancelled.is_set():  # Otherwise close may have found no link.
+                self._links[gpu] = link
+                return link
+        link.close()
+        raise _Ended
+
+    def _provide_files(self, run: _Run, listed: Mapping[str, guest_requests.LocalFile]) -> Mapping[str, str]:
+        """Waits until the other PC has all files. Returns their digests, by their paths."""
+        paths = sorted({file.path for file in listed.values()})
+        seconds = POLL_SECONDS
+        while paths:
+            provision = guest_routes.provide_files(endpoint_state.cluster.client(), find_node(run.action.job.gpu), paths)
+            if provision.is_ready:
+                return provision.digests
+            self._wait(run, seconds)
+            seconds = min(2 * seconds, COPY_POLL_SECONDS)
+        return {}
+
+    def _compute_data(self, run: _Run) -> dict[str, str]:
+        """Has the job's child on this PC run the nodes that a guest may not. Returns the digests of their outputs."""
+        request = guest_requests.make_data_request(run.request, run.action.job.plan)
+        child = self._children.find(run.action.child)
+        if request is None:
+            return {}
+        if child is None:
+            raise _Ended
+        results = run.data.calls or CallResults(run.data.answers)
+        run.data.calls = results
+        end: concurrent.futures.Future[messages.End] = concurrent.futures.Future()
+        self._children.data_ends[request["id"]] = end
+        child.send_job(request, run.payloads)
+        is_cancelling = False
+        while not concurrent.futures.wait([end], POLL_SECONDS).done:  # The core watches this child's own messages.
+            if self._children.find(run.action.child) is None:
+                raise _Ended
+            if run.is_cancelled.is_set() and not is_cancelling:
+                is_cancelling = True
+                child.cancel(request["id"])
+        if failure := end.result()["failure"]:
+            raise _Ended(failures.parse_failure(failure), node=end.result()["failed_node"])
+        digests = {}
+        for node in request["returned"]:
+            if (outputs := results.read(messages.name_outputs(node))) is None:
+                raise _Ended(failures.Failure(failures.PREPARE, "the data of a node cannot be sent", ""))
+            data = payload.encode(outputs, "the data of a node")
+            digests[node] = hashlib.sha256(data).hexdigest()
+            run.payloads = {**run.payloads, digests[node]: data}
+        return digests
+
+    def _await_guest(self, run: _Run, link: Link, prompt: Prompt) -> None:
+        """Waits until the guest has started. Raises _Ended unless it has this PC's code for a prompt."""
+        own = sources.describe()
+        for _ in range(int(START_SECONDS / POLL_SECONDS)):
+            if link.failure is not None or link.sources is not None:
+                break
+            self._wait(run, POLL_SECONDS)
+        if link.sources is None:
+            failure = link.failure or failures.Failure(failures.START, "ComfyUI's code does not start there", "")
+            may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
+            raise _Ended(failure, needs_agent_for_all=not may_pass)
+        if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
+            raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, link.sources)))
+
+    def _receive(self, link: Link, message: Any, body: bytes) -> None:
+        if message["type"] == "draw":
+            self._children.noise.answer(message, body, link.send)
+            return
+        self._children.note_job_message(message, body)
+        if message["type"] == "end":
+            with self._lock:
+                self._runs.pop(message["id"], None)
+
+    def _note_close(self, gpu: str, link: Link) -> None:
+        with self._lock:
+            is_unexpected = self._links.get(gpu) is link
+            if is_unexpected:
+                del self._links[gpu]
+            job_ids = [job_id for job_id, run in self._runs.items() if run.link is link]
+        for job_id in job_ids:
+            self._end(job_id, link.failure or LOST)
+        if is_unexpected:
+            self._post(events.GuestClosed(gpu))

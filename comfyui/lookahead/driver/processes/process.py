@@ -1,0 +1,199 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Starts, feeds and ends one child process. Only await_exit blocks on the child."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import math
+import os
+import queue
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import IO, Any
+
+import psutil
+
+from .... import connection
+from ....client import Client
+from ....endpoint import machine
+from ....host import job_object
+from ....host.running_prompt import CHILD_VARIABLE
+from ...protocol import channel, messages
+from .relay import Relay
+
+PROGRAM = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../child/program.py"))
+# A child's environment. Libraries must not contact their makers, and a child cannot find out which nodes are local.
+VARIABLES = {
+    CHILD_VARIABLE: "1",
+    connection.VARIABLE: "",
+    machine.VARIABLE: "none",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_XET": "1",
+    "ORT_DISABLE_TELEMETRY": "1",
+}
+NO_COMPILERS = {"TORCH_DISABLE_NATIVE_JIT": "1"}  # PyTorch would start one for some operations. A guest's agent sets it too.
+MAX_OUTPUT_LINES = 200
+MAX_LINE_BYTES = 1000
+POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
+LISTING_SECONDS = 10.0  # Finding a child's compilers reads all processes of the PC, so it is done only this often.
+COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
+
+
+class Child:
+    """on_message is called on a thread of this object, and on_exit once after its last call."""
+
+    def __init__(
+        self,
+        setup: messages.Setup,
+        folder: str,
+        find_client: Callable[[], Client],
+        on_message: Callable[[Child, messages.FromChild, bytes], None],
+        on_exit: Callable[[Child, int], None],
+        program: str = PROGRAM,
+    ):
+        """The child's scratch folder is made inside folder. On Linux the child ends with the thread that calls this."""
+        os.makedirs(folder, exist_ok=True)
+        self._scratch = tempfile.mkdtemp(prefix="distorch-child-", dir=folder)
+        self._process = subprocess.Popen(
+            [sys.executable, "-B", *(["-s"] if sys.flags.no_user_site else []), program],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env={**os.environ, **VARIABLES, **(_select_gpu(setup["gpu_uuid"]) if setup["gpu_uuid"] else NO_COMPILERS)},
+            creationflags=job_object.CREATION_FLAGS,
+        )
+        self._close_job = job_object.add_process(self._process)
+        self.start_time = time.monotonic()
+        self.has_job = False  # The receiver of its messages clears it.
+        self.awaits_noise = False
+        self._compiler_seconds = 0.0
+        self._next_listing = 0.0
+        self._on_message = on_message
+        self._on_exit = on_exit
+        self._inputs: frozenset[str] = frozenset()  # the digests of the data that it has kept from its latest job
+        self._open_requests: set[int] = set()  # that the child has made to the cluster
+        self._last_reply = -math.inf
+        self.relay = Relay(find_client, self._reply)
+        self._outbox: queue.SimpleQueue[tuple[messages.Setup | messages.ToChild, bytes] | None] = queue.SimpleQueue()
+        self._output: collections.deque[str] = collections.deque(maxlen=MAX_OUTPUT_LINES)
+        self._log_reader = _start_thread(self._read_log, self._process.stderr)
+        _start_thread(self._write, self._process.stdin)
+        _start_thread(self._read, self._process.stdout)
+        self._outbox.put(({**setup, "scratch": self._scratch}, b""))
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def output(self) -> list[str]:
+        """The last lines that it has printed since the end of its latest job."""
+        return list(self._output.copy())
+
+    @property
+    def awaits_cluster(self) -> bool:
+        return bool(self._open_requests) or time.monotonic() - self._last_reply < POLL_SECONDS
+
+    def read_cpu_seconds(self) -> float | None:
+        """Returns the CPU time of the child and of its compilers, or None if it cannot be read."""
+        try:
+            process = psutil.Process(self.pid)
+            if self.has_job and time.monotonic() >= self._next_listing:
+                self._next_listing = time.monotonic() + LISTING_SECONDS
+                self._compiler_seconds = sum(map(_read_cpu_seconds, process.children(recursive=True)))
+            return _read_cpu_seconds(process) + self._compiler_seconds
+        except psutil.Error:  # One of them has ended.
+            return None
+
+    def send(self, message: messages.ToChild, payload: bytes = b"") -> None:
+        if message["type"] == "reply":
+            self.awaits_noise = False
+        self._outbox.put((message, payload))
+
+    def send_job(self, request: messages.JobRequest, inputs: Mapping[str, bytes]) -> None:
+        """inputs are by the digests of their content."""
+        for digest in inputs.keys() - self._inputs:
+            self.send({"type": "input", "digest": digest}, inputs[digest])
+        self._inputs = frozenset(inputs)
+        self.has_job = True
+        self.send({**request, "inputs": sorted(inputs)})
+
+    def cancel(self, job_id: int) -> None:
+        """Ends a job. Its forwards leave the cluster even if the child hangs."""
+        self.send({"type": "cancel", "id": job_id})
+        self.relay.cancel()
+
+    def stop(self) -> None:
+        self._process.kill()
+
+    def await_exit(self, seconds: float) -> None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(seconds)
+
+    def _reply(self, message: messages.Reply, payload: bytes) -> None:
+        self._last_reply = time.monotonic()
+        self._open_requests.discard(message["call"])
+        self.send(message, payload)
+
+    def _pass_on(self, message: messages.FromChild, payload: bytes) -> None:
+        if message["type"] == "request":
+            self._open_requests.add(message["call"])
+        elif message["type"] == "draw":
+            self.awaits_noise = True
+        elif message["type"] == "end":
+            self._output.clear()  # a later crash must not get the traceback of this job
+        self._on_message(self, message, payload)
+
+    def _write(self, pipe: IO[bytes]) -> None:
+        with contextlib.suppress(OSError), pipe:  # _read reports the child's end
+            while item := self._outbox.get():
+                channel.send(pipe, *item)
+                del item  # frees the payload
+
+    def _read_log(self, pipe: IO[bytes]) -> None:
+        with pipe:
+            while line := pipe.readline(MAX_LINE_BYTES):
+                if line.strip():
+                    self._output.append(COLOUR_CODE.sub("", line.decode(errors="replace")).rstrip())
+
+    def _read(self, pipe: IO[bytes]) -> None:
+        try:
+            with contextlib.suppress(EOFError, OSError, ValueError), pipe:
+                while True:
+                    self._pass_on(*channel.receive(pipe))
+            with contextlib.suppress(subprocess.TimeoutExpired):  # killing a process that is ending would hide its exit code
+                self._process.wait(1)
+        finally:
+            self._process.kill()
+            self.relay.cancel()
+            self._outbox.put(None)
+            code = self._process.wait()
+            self._close_job()
+            shutil.rmtree(self._scratch, ignore_errors=True)
+            self._log_reader.join(1)
+            self._on_exit(self, code)
+
+
+def _read_cpu_seconds(process: psutil.Process) -> float:
+    times = process.cpu_times()
+    return float(times.user + times.system)
+
+
+def _select_gpu(uuid: str) -> dict[str, str]:
+    """Returns the variables that hide all other GPUs from a direct child. Numbers would differ between programs."""
+    return {"CUDA_VISIBLE_DEVICES": f"GPU-{uuid}"}
+
+
+def _start_thread(function: Callable[[Any], None], pipe: IO[bytes] | None) -> threading.Thread:
+    thread = threading.Thread(target=function, args=(pipe,), name="distorch-lookahead-pipe", daemon=True)
+    thread.start()
+    return thread

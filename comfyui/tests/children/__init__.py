@@ -1,0 +1,4 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The processes that compute jobs, and their confinement."""

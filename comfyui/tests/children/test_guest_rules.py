@@ -1,0 +1,292 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What a guest child accepts from another PC, and how a job is divided between the two PCs."""
+
+import contextlib
+import copy
+import io
+import json
+import os
+import queue
+import random
+import tempfile
+import threading
+import types
+import unittest
+from unittest import mock
+
+import comfy.cli_args  # noqa: F401 (a link reads its flags)
+import folder_paths
+import nodes
+import prompts
+import torch
+from prompts import node, plan_of, sampler, unchanged
+
+from comfyui.lookahead.child import guest_gate, guest_setup
+from comfyui.lookahead.core.retries import failures
+from comfyui.lookahead.driver.planning import sources
+from comfyui.lookahead.driver.processes import guest_link, guest_requests
+from comfyui.lookahead.protocol import channel, guest
+from comfyui.prompts.plan import INPUT_NODE
+
+FILE = {"digest": "sha256:ab", "identity": "cd"}
+JOB = {
+    "type": "job",
+    "id": 1,
+    "epoch": "0",
+    "prompt": {
+        "loader": node("UNETLoader", unet_name="flux.safetensors", weight_dtype="default"),
+        "sampler": node("KSampler", model=["loader", 0], seed=1),
+    },
+    "targets": ["sampler"],
+    "inputs": ["ef"],
+    "sampled": ["sampler"],
+    "final": [],
+    "returned": {"sampler": [0]},
+    "caches_calls": True,
+    "files": {"flux.safetensors": FILE},
+}
+HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
+ODD_VALUES = (None, True, -1, 1.5, "", "../x.ckpt", "SaveImage", [], {}, [[]], ["loader", 0.0], ["absent", 0], {"a": []}, "x" * 2000)
+
+
+def with_node(value):
+    return {**JOB, "prompt": {**JOB["prompt"], "extra": value}}
+
+
+def mutate(value, rng):
+    """Replaces or deletes one value at any depth."""
+    if not isinstance(value, (dict, list)) or not value or rng.random() < 0.1:
+        return copy.deepcopy(rng.choice(ODD_VALUES))
+    changed = copy.copy(value)
+    key = rng.choice(list(value) if isinstance(value, dict) else range(len(value)))
+    if rng.random() < 0.1:
+        del changed[key]
+    else:
+        changed[key] = mutate(value[key], rng)
+    return changed
+
+
+class Messages(unittest.TestCase):
+    def test_a_job_may_not_reach_beyond_its_nodes_and_files(self):
+        guest.check_job(JOB, frozenset())
+        deep = json.loads("[" * 20 + "]" * 20)
+        for job, reason in (
+            (with_node(node("LoadImage", image="../../secret.png")), "LoadImage is not accepted"),
+            (with_node(node("SaveImage")), "SaveImage is not accepted"),
+            (with_node({**node("KSampler"), "is_changed": 1}), "other fields"),
+            (with_node(node("KSampler", model=["absent", 0])), "linked to an output"),
+            (with_node(node("KSampler", seed=deep)), "nested too deeply"),
+            ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),
+            ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
+            ({**JOB, "targets": ["absent"]}, "names a node"),
+            ({**JOB, "prompt": dict.fromkeys(map(str, range(guest.MAX_NODES + 1)), node("KSampler"))}, "more than"),
+        ):
+            with self.subTest(reason), self.assertRaisesRegex(guest.Refused, reason):
+                guest.check_job(job, frozenset())
+
+    def test_only_precision_flags_are_accepted(self):
+        guest.check_hello(HELLO)
+        for change in ({"flags": ["base_directory"]}, {"fast": ["--listen"]}, {"type": "job"}):
+            self.assertRaises(guest.Refused, guest.check_hello, {**HELLO, **change})
+
+    def test_the_agents_messages_cannot_be_imitated(self):
+        for kind in ("control", "paths", "host", "hello"):
+            self.assertRaises(guest.Refused, guest.check_envelope, {"type": kind})
+
+    def test_inputs_are_limited_together(self):
+        guest.check_inputs([guest.MAX_INPUT_BYTES])
+        self.assertRaises(guest.Refused, guest.check_inputs, [guest.MAX_INPUT_BYTES, 1])
+
+    def test_random_changes_of_a_message_are_refused_or_harmless(self):
+        rng = random.Random(int(os.environ.get("RAPID_SEED", 1)))
+        accepted = 0
+        for _ in range(5000):
+            job = mutate(JOB, rng)
+            with contextlib.suppress(guest.Refused):
+                guest.check_hello({**HELLO, "flags": mutate(HELLO["flags"], rng)})
+            with contextlib.suppress(guest.Refused):
+                guest.check_envelope(job if isinstance(job, dict) else {})
+                guest.check_job(job, frozenset())
+                accepted += 1
+                self.assertLessEqual({value["class_type"] for value in job["prompt"].values()}, guest.read_node_classes())
+                self.assertTrue(all(name.endswith(guest.FILE_EXTENSIONS) for name in job["files"]))
+        self.assertTrue(0 < accepted < 2500, accepted)
+
+    def test_random_changes_of_a_frame_give_a_message_or_a_known_error(self):
+        pipe = io.BytesIO()
+        channel.send(pipe, JOB, b"payload")
+        rng = random.Random(int(os.environ.get("RAPID_SEED", 1)))
+        deep = b"[" * 100_000
+        frames = [channel.LENGTHS.pack(len(deep), 0) + deep]
+        for _ in range(5000):
+            frame = bytearray(pipe.getvalue())
+            frame[rng.randrange(rng.choice((16, len(frame))))] = rng.randrange(256)
+            frames.append(frame[: rng.choice((None, rng.randrange(len(frame))))])
+        for frame in frames:
+            with contextlib.suppress(EOFError, ValueError):
+                self.assertIsInstance(channel.receive(io.BytesIO(frame))[0], dict)
+
+
+class Setup(unittest.TestCase):
+    def test_a_guest_has_none_of_its_owners_folders_or_precision_flags(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.dict(os.environ))
+        own = {
+            "flags": {"bf16_vae": True, "lowvram": True},
+            "model_folders": {"loras": [["/models"], [".sft"]], "custom_nodes": [["/packs"], []]},
+            "folders": {"input": "/input", "output": "/output", "user": "/user"},
+            "secret_files": ["/line"],
+            "path": ["/user/ComfyUI"],
+            "packs": {},
+        }
+        with open(offer := os.path.join(folder, "offer"), "w", encoding="utf-8") as file:
+            json.dump({"setup": own, "variables": {}}, file)
+        setup = guest_setup.build(offer, {"gpu_uuid": "GPU-AB", "scratch": folder, "secret_files": ["/key"]}, folder)
+        guest_setup.apply_precision(setup, HELLO, guest.PRECISION_FLAGS)
+        for path in (*setup["folders"].values(), *setup["model_folders"]["loras"][0]):
+            self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
+        self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
+        self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/input", "/output", "/key"]))
+
+
+class Gate(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(mock.patch.dict(vars(folder_paths)))
+        self.enterContext(mock.patch.object(torch, "load", torch.load))
+        self.paths = {FILE["digest"]: "/copies/1.safetensors", "sha256:other": "/copies/2.safetensors"}
+        self.gate = guest_gate.Gate(lambda _: self.gate.receive_control({"type": "paths", "paths": self.paths}))
+
+    def admit(self, **changes):
+        return self.gate.admit({**JOB, **changes}, frozenset())
+
+    def test_a_name_means_only_the_file_with_its_digest(self):
+        self.admit()
+        self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), "/copies/1.safetensors")
+        self.assertRaises(FileNotFoundError, folder_paths.get_full_path_or_raise, "loras", "/etc/passwd")
+
+    def test_a_missing_copy_or_a_pickle_is_refused(self):
+        for self.paths in ({}, {FILE["digest"]: "/copies/1.ckpt"}):  # noqa: B020
+            self.assertRaisesRegex(guest.Refused, "no verified copy of flux", self.admit)
+
+    def test_another_file_of_a_name_empties_the_cache(self):
+        epoch = self.admit()["epoch"]
+        self.assertEqual(self.admit()["epoch"], epoch)
+        self.assertNotEqual(self.admit(files={"flux.safetensors": {**FILE, "digest": "sha256:other"}})["epoch"], epoch)
+
+    def test_a_loader_that_the_owners_pack_has_wrapped_is_refused(self):
+        def wrapper(self):
+            pass
+
+        wrapper.__code__ = wrapper.__code__.replace(co_filename="/elsewhere/pack.py")
+        for cls, reason in ((nodes.UNETLoader, "changed by a node pack"), (nodes.KSampler, "unreviewed code")):
+            with mock.patch.object(cls, "run", wrapper):
+                self.assertRaisesRegex(guest.Refused, reason, self.admit)
+
+    def test_no_loader_reaches_the_pickle_reader(self):
+        self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
+
+
+class Reports(unittest.TestCase):
+    """The first PC's side of the connection."""
+
+    STEP = {"type": "progress", "id": 1, "node": "sampler", "value": 1, "total": 4}
+    END = {"type": "end", "id": 1, "failed_node": "", "finished": ["loader"], "failure": None}
+    COMPUTED = {"type": "computed", "id": 1}
+    DRAW = {"type": "draw", "call": 1, "function": "randn", "count": 4, "dtype": "float32"}
+
+    def receive(self, *reports, job_ids=(1,)):
+        """Returns the reports that a link passes on, and its failure. Nothing replies to them."""
+        pipe = io.BytesIO()
+        for report in reports:
+            channel.send(pipe, report)
+        pipe.seek(0)
+        links = queue.SimpleQueue()
+        has_job = threading.Event()
+        reader = types.SimpleNamespace(read=lambda size: has_job.wait() and pipe.read(size))
+        stream = types.SimpleNamespace(reader=reader, writer=io.BytesIO(), close=lambda: None)
+        passed = []
+        link = guest_link.Link(stream, lambda _, message, __: passed.append(message), links.put)
+        for job_id in job_ids:
+            link.send_job({**JOB, "id": job_id}, {})
+        has_job.set()
+        return passed, links.get(timeout=120).failure
+
+    def test_only_reports_about_the_running_job_pass(self):
+        self.assertEqual(self.receive(self.STEP, self.END), ([self.STEP, self.END], guest_link.LOST))
+        for *good, bad in (
+            ({**self.STEP, "id": 2},),
+            ({**self.STEP, "total": float("nan")},),
+            ({"type": "request", "id": 1},),
+            ({"type": "replay", "id": 1, "reason": "x" * 2000},),
+            (self.END, self.STEP),
+            (self.END, self.DRAW),
+            (self.DRAW, self.DRAW),
+            (self.COMPUTED, self.STEP),
+            (self.COMPUTED, self.DRAW),
+            (self.COMPUTED, self.COMPUTED),
+        ):
+            with self.subTest(bad):
+                passed, failure = self.receive(*good, bad)
+                self.assertEqual((passed, failure.summary), (good, "that PC has sent a malformed message"))
+
+    def test_a_heartbeat_needs_no_job_and_is_no_progress(self):
+        self.assertEqual(self.receive(self.END, {"type": "heartbeat"}), ([self.END], guest_link.LOST))
+
+    def test_only_one_jobs_results_may_arrive_during_the_next_job(self):
+        part = {"type": "part", "id": 1, "name": "image", "number": 0, "is_last": True, "is_reusable": False}
+        second = {**self.COMPUTED, "id": 2}
+        reports = [self.COMPUTED, {**self.STEP, "id": 2}, self.DRAW, part, self.END, second]
+        self.assertEqual(self.receive(*reports, job_ids=(1, 2)), (reports, guest_link.LOST))
+        self.assertEqual(self.receive(self.COMPUTED, second, job_ids=(1, 2))[0], [self.COMPUTED])
+
+    def test_random_changes_of_a_report_are_refused_or_valid(self):
+        rng = random.Random(int(os.environ.get("RAPID_SEED", 1)))
+        failed = {**self.END, "failure": dict.fromkeys(("stage", "summary", "error", "traceback"), "text")}
+        for _ in range(3000):
+            valid = copy.deepcopy(rng.choice((self.STEP, failed)))
+            report = mutate(valid, rng)
+            with contextlib.suppress(guest.Refused):
+                guest.check_report(report := {**(report if isinstance(report, dict) else {}), "type": valid["type"]}, JOB["prompt"])
+                self.assertGreaterEqual(report.get("total", 0) + report.get("value", 0), 0)
+                self.assertIsInstance(failures.parse_failure(report.get("failure") or failed["failure"]).text, str)
+
+
+class Code(unittest.TestCase):
+    def test_each_difference_is_named_with_its_remedy(self):
+        own = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": "", "Stack": "c"}}
+        for change, text in (
+            ({}, ""),
+            ({"comfyui": "x", "version": "0.46"}, "(0.46 there, 0.33 here). Update both"),
+            ({"distorch": "x"}, "Install the same version"),
+            ({"device": "cpu"}, "another kind of device"),
+            ({"classes": {"KSampler": ""}}, "lacks the node Stack"),
+            ({"classes": {"KSampler": "", "Stack": "x"}}, "its node Stack differs"),
+        ):
+            difference = sources.find_difference(own, {**own, **change}, ["KSampler", "Stack"])
+            self.assertEqual((bool(difference), text in difference), (bool(text), True), difference)
+        self.assertEqual(sources.find_difference(own, {**own, "classes": {"KSampler": ""}}, ["KSampler"]), "")
+
+
+class Division(unittest.TestCase):
+    WORDS = {"words": node("OtherWildcards", secret="x"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
+
+    def make_request(self, plan):
+        cut = plan.cut(lambda _: False).with_loaders(plan.users_loaders)
+        return {"prompt": cut.prompt, "targets": cut.targets}
+
+    def test_this_pc_runs_the_packs_that_prepare_data(self):
+        plan = plan_of(unchanged(**self.WORDS))
+        request = self.make_request(plan)
+        self.assertEqual((plan.guest_obstacle, guest_requests.make_data_request(request, plan)["prompt"].keys()), ("", {"words"}))
+        self.assertEqual(guest_requests.make_prompt(request, plan, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab"))
+
+    def test_comfyuis_own_nodes_need_no_part_here(self):
+        plan = plan_of(unchanged())
+        self.assertIsNone(guest_requests.make_data_request(self.make_request(plan), plan))
+
+    def test_an_unlisted_node_with_a_model_keeps_the_job_with_the_agent(self):
+        self.assertFalse(prompts.CLASSES["OtherCycler"].is_for_guests)
+        plan = plan_of(unchanged(other=node("OtherCycler", model=["model", 0]), sampler=sampler(model=["other", 0])))
+        self.assertEqual(plan.guest_obstacle, "node other (OtherCycler) may not run for another PC")

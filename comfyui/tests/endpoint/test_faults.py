@@ -1,0 +1,121 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The pack tells a PC's own failure from an outage, and does not repeat it."""
+
+import unittest
+from unittest import mock
+
+from case import Connected
+
+from comfyui import client, errors
+from comfyui.endpoint import agent_errors, faults, outage
+from comfyui.errors import ClusterError, Unreachable
+from comfyui.lookahead.driver.job_data import copies
+from comfyui.lookahead.driver.processes.relay import is_outage
+
+KERNEL_ERROR = {"stage": "compute", "node": "attic", "cause": "NotImplementedError: no kernel", "final": True}
+
+
+def describe(error):
+    fault = faults.describe_fault(error)
+    return fault.stage, fault.summary, fault.detail
+
+
+class Descriptions(unittest.TestCase):
+    def test_a_reported_fault_is_no_outage(self):
+        for stage in ("copy", "load", "compute", "memory", "device", "plan", "of a newer coordinator"):
+            error = ClusterError("other words", "unavailable", {"fault": {"stage": stage, "node": "attic", "cause": "boom"}})
+            fault = faults.describe_fault(error)
+            self.assertEqual((fault.stage, fault.node, fault.detail, fault.code), (stage, "attic", "boom", "unavailable"))
+            self.assertIn("attic", fault.summary)
+            self.assertFalse(is_outage(error), stage)
+
+    def test_outages(self):
+        lost = "deployment d: stage 0 on node attic (blocks 0-3): is gone: EOF"
+        for error in (Unreachable("x", "unavailable"), ClusterError(lost, "unavailable"), ClusterError("x", "deadline"), ClusterError("x", "paused")):
+            self.assertTrue(is_outage(error), error)
+        self.assertFalse(is_outage(b"answer") or is_outage(ClusterError("x", "bad_request")))
+
+    def test_messages_of_an_older_coordinator(self):
+        refusal = "deployment d is infeasible: deployment d: "
+        no_file = "needs 1 GB; attic cannot be used (no-file: it has no file of m, and could not copy it: timeout; that is tried again in a while)"
+        for message, code, want in (
+            ("deployment d: stage 0 on node attic (blocks 0-3): KeyError: 1", "unavailable", ("compute", "attic failed while computing", "KeyError: 1")),
+            (refusal + no_file, "conflict", ("copy", "attic could not copy the model", "timeout")),
+            (refusal + "no node can be used: attic (failed: no space), den (excluded)", "conflict", ("load", "attic could not load the model", "no space")),
+            ("deployment d is failed: attic: failed: stage 0 of d: no space", "conflict", ("load", "attic could not load the model", "no space")),
+            (refusal + "node attic lost device cuda:0: it hangs; without that: no node", "conflict", ("device", "attic cannot use its GPU", "it hangs")),
+            (refusal + "needs 9 GB", "conflict", ("plan", "the model does not fit on the cluster", "needs 9 GB")),
+        ):
+            self.assertEqual(describe(ClusterError(message, code, {"feasible": False} if message.startswith(refusal) else {})), want)
+
+    def test_other_exceptions_have_no_fault(self):
+        self.assertIsNone(faults.find_fault(RuntimeError("CUDA error")))
+
+    def test_a_fault_precedes_an_address_that_does_not_answer(self):
+        answered = ClusterError("not ready", "unavailable", {"fault": KERNEL_ERROR})
+        error = client._unreachable([(("a", 1), TimeoutError()), (("b", 1), answered)], "a file")
+        self.assertFalse(is_outage(error))
+
+
+class Retries(Connected):
+    def fail_forwards(self, fault, times):
+        attempts = []
+
+        def answer(handler, _):
+            attempts.append(None)
+            handler.fail(503, "unavailable", "other words", {"fault": fault})
+            return len(attempts) == times
+
+        self.server.fault = answer
+        self.enterContext(mock.patch.object(client, "AGAIN_SECONDS", 0))
+        return attempts
+
+    def test_a_kernel_error_is_not_repeated(self):
+        attempts = self.fail_forwards(KERNEL_ERROR, 2)
+        with self.assertRaises(RuntimeError) as raised:
+            self.sample(self.load())
+        self.assertEqual((len(attempts), faults.find_fault(raised.exception).detail), (1, KERNEL_ERROR["cause"]))
+        self.assertFalse(outage.may_lack_pc(getattr(raised.exception, errors.ORIGINAL)))
+
+    def test_a_crashed_worker_is_awaited(self):
+        attempts = self.fail_forwards({**KERNEL_ERROR, "stage": "device", "final": False}, 2)
+        self.sample(self.load())
+        self.assertEqual(len(attempts), 2)
+
+
+class OlderCoordinator(Connected):
+    def test_lost_devices_are_its_agents_errors(self):
+        own = self.cluster.client()
+        listed = {"nodes": [{"name": "attic", "devices": [{"name": "cpu"}, {"name": "cuda:0", "lost": "it hangs"}]}]}
+        get = own.get
+        with mock.patch.object(own, "get", lambda path, timeout: listed if path == "/v1/nodes" else get(path, timeout)):
+            (entry,) = agent_errors.list_agent_errors(own, 60)
+        self.assertEqual((entry["node"], entry["text"]), ("attic", "device cuda:0 is lost: it hangs"))
+
+
+class Copies(unittest.TestCase):
+    def test_progress(self):
+        for answer, want in (
+            ({"total_bytes": 0}, ""),
+            ({"copied_bytes": 0}, "attic is copying the models: 0 %"),
+            ({"seconds_left": 24.2}, "attic is copying the models: 43 %, about 25 s left"),
+            ({"seconds_left": 130, "error": "of another file"}, "attic is copying the models: 43 %, about 2 min left"),
+            ({"error": "no space"}, "attic could not copy the model: no space"),
+        ):
+            own = mock.Mock(**{"get.return_value": {"total_bytes": 1000, "copied_bytes": 439, "seconds_left": 0, **answer}})
+            copy = copies.read_progress(own, "attic")
+            self.assertEqual(copy.describe() if copy else "", want)
+        self.assertIsNone(copies.read_progress(mock.Mock(**{"get.side_effect": ClusterError("x", "not_found")}), "attic"))
+
+    def test_a_request_is_repeated_only_after_a_while(self):
+        clock = mock.Mock(return_value=0.0)
+        starter = copies.CopyStarter(clock)
+        prompt = {"1": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "v"}}}
+        with mock.patch.object(copies, "start_copies", side_effect=Unreachable("x", "unavailable")) as start:
+            for seconds, node in ((0, "attic"), (1, "attic"), (1, "cellar"), (copies.REPEAT_SECONDS, "attic")):
+                clock.return_value = seconds
+                if thread := starter.start({**prompt, "2": {"class_type": "KSampler", "inputs": {"seed": seconds}}}, node):
+                    thread.join()
+        self.assertEqual([call.args for call in start.call_args_list], [(prompt, "attic"), (prompt, "cellar"), (prompt, "attic")])

@@ -1,0 +1,157 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The second PC's errors, copies and demo model, on a real cluster. Only b has PyTorch, and only a has the files."""
+
+import os
+import pathlib
+import shutil
+import sys
+import time
+import unittest
+from unittest import mock
+
+import folder_paths
+import test_cluster
+import torch
+from case import HANG_SECONDS
+
+from comfyui import nodes, remote, same
+from comfyui.cluster import DEMO, Cluster
+from comfyui.endpoint import agent_errors, demo_model, faults
+from comfyui.endpoint import state as endpoint_state
+from comfyui.errors import ORIGINAL, ClusterError
+from comfyui.lookahead.driver.job_data import copies
+from comfyui.lookahead.driver.processes.relay import is_outage
+from endpoint.test_namesakes import TwoPCs, make_model, make_vae
+
+# Starts the agent's worker, which runs the file `fault` before each of its commands.
+PYTHON = """#!{python}
+import os, sys
+HOOK = '''
+def do_with_fault(self, session, cmd, do=m.Worker.do):
+    if os.path.exists({fault!r}):
+        exec(open({fault!r}).read())
+    do(self, session, cmd)
+m.Worker.do = do_with_fault
+m.main('''
+os.execv({python!r}, [{python!r}, *(argument.replace("\\nm.main(", HOOK) for argument in sys.argv[1:])])
+"""
+
+
+class Household(TwoPCs):
+    def run(self, name, *args):
+        self.fault = pathlib.Path(self.dir, "fault")
+        python = pathlib.Path(self.dir, "python")
+        python.write_text(PYTHON.format(python=sys.executable, fault=str(self.fault)))
+        python.chmod(0o700)
+        settings = {"DISTORCH_AGENT_ENGINE": "torch", "DISTORCH_AGENT_TORCH_PYTHON": str(python)} if name == "b" else {}
+        with mock.patch.dict(os.environ, settings):
+            return super().run(name, *args)
+
+
+class SecondPC(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.pcs = Household()
+        cls.addClassCleanup(cls.pcs.close)
+
+    def setUp(self):
+        self.enterContext(mock.patch.dict(os.environ, DISTORCH_CONNECTION=self.pcs.line))
+        self.enterContext(mock.patch.object(endpoint_state, "cluster", Cluster()))
+        self.client = endpoint_state.cluster.client()
+        self.addCleanup(self.client.close)
+        self.addCleanup(demo_model.release, self.client, "b")
+        self.addCleanup(self.pcs.fault.unlink, missing_ok=True)
+
+    def sample(self, model=DEMO, excludes="a"):
+        (loaded,) = nodes.LoadDiffusionModel().load(model, "f32", 0.0, "", excludes=excludes)
+        return test_cluster.sample(loaded, torch.zeros(1, 16, 8, 8), steps=2)
+
+    def find_fault(self, script):
+        self.pcs.fault.write_text(script)
+        with self.assertRaises(RuntimeError) as raised:
+            self.sample()
+        self.assertFalse(is_outage(getattr(raised.exception, ORIGINAL)), raised.exception)
+        return faults.find_fault(raised.exception)
+
+    def list_models(self):
+        return [(model["state_text"], model["text"]) for model in self.client.get("/v1/summary")["models"]]
+
+    def list_errors(self, text):
+        entries = agent_errors.list_agent_errors(self.client, HANG_SECONDS)
+        self.assertNotIn(self.client.connection.token, str(entries))
+        return [entry for entry in entries if entry["node"] == "b" and text in entry["text"]]
+
+    def wait_until(self, is_done):
+        end = time.monotonic() + HANG_SECONDS
+        while not is_done():
+            self.assertLess(time.monotonic(), end)
+            time.sleep(0.05)
+
+    def test_the_demo_runs_on_each_pc_and_is_released(self):
+        self.assertTrue(demo_model.has_free_memory(self.client, "b"))
+        self.sample(excludes="b")
+        self.sample(excludes="a")
+        self.assertEqual(sorted(self.list_models()), [("Ready", f"Diffusion model on {pc}") for pc in "ab"])
+        self.assertNotIn(DEMO, self.pcs.tell("models", "copies"))
+        with mock.patch.object(demo_model, "NEEDED_BYTES", 1 << 40):
+            self.assertFalse(demo_model.has_free_memory(self.client, "b"))
+        demo_model.release(self.client, "b")
+        self.assertEqual(self.list_models(), [("Ready", "Diffusion model on a")])
+        demo_model.release(self.client, "a")
+        self.assertEqual(self.client.get("/v1/deployments")["deployments"], [])
+
+    def test_a_kernel_error(self):
+        fault = self.find_fault("if cmd['op'] == 'run': raise NotImplementedError('no such kernel')")
+        self.assertEqual((fault.summary, fault.code), ("b failed while computing", "unavailable"))
+        self.assertTrue(fault.detail.endswith("NotImplementedError: no such kernel"), fault.detail)
+        (failed,) = self.list_errors("forward failed; error: " + fault.detail)
+        self.assertEqual(failed["count"], 3)  # the coordinator's attempts
+        self.assertTrue(any("do_with_fault" in entry.get("traceback", "") for entry in self.list_errors("no such kernel")))
+
+    def test_out_of_memory(self):
+        with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
+            fault = self.find_fault("if cmd['op'] == 'run': raise torch.cuda.OutOfMemoryError('CUDA out of memory')")
+        self.assertEqual(fault.summary, "b ran out of memory while computing")
+
+    def test_a_failed_load(self):
+        fault = self.find_fault("raise OSError('the driver has failed')")
+        self.assertEqual((fault.summary, fault.code), ("b could not load the model", "conflict"))
+        self.assertIn("OSError: the driver has failed", fault.detail)
+        self.assertNotIn("tests-", fault.detail)  # the deployment's name
+        self.assertNotIn("Does not fit", str(self.list_models()))
+
+    def test_worker_that_crashes(self):
+        with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
+            fault = self.find_fault("if cmd['op'] == 'run': print('Segmentation fault', flush=True); os._exit(139)")
+        self.assertEqual(fault.summary, "b cannot use its GPU")
+        self.assertIn("Segmentation fault", fault.detail)
+        self.assertIn("Segmentation fault", self.list_errors("torch worker lost")[0]["traceback"])
+        self.pcs.fault.unlink()
+        self.wait_until(lambda: "lost" not in str(self.client.get("/v1/nodes")))
+
+    def test_copies_begin_without_a_deployment(self):
+        local, folder = pathlib.Path(self.pcs.dir, "ComfyUI"), pathlib.Path(self.pcs.models, "a")
+        local.mkdir()
+        bodies = {"model.safetensors": make_model(1), "vae.safetensors": make_vae(1.0), "t5.safetensors": make_vae(2.0)}
+        for name, body in {**bodies, "unused.safetensors": make_vae(3.0)}.items():
+            (folder / name).write_bytes(body)
+            shutil.copy(folder / name, local)
+        pathlib.Path(self.pcs.models, "b", "vae.safetensors").write_bytes(make_vae(4.0))
+        paths = {"get_full_path": lambda _, name: str(local / name), "folder_names_and_paths": {}}
+        self.enterContext(mock.patch.multiple(folder_paths, create=True, **paths))
+        prompt = {
+            "1": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "vae.safetensors", "compare_files": True}},
+            "2": {"class_type": "DistorchLoadCLIP", "inputs": {"clip_name": "t5.safetensors", "compare_files": True}},
+            "3": {"class_type": "DistorchLoadDiffusionModel", "inputs": {"model": "model.safetensors", "instead_of": "diffusion_models/model.safetensors"}},
+            "4": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "missing.safetensors"}},
+        }
+        for _ in range(2):
+            copies.start_copies(prompt, "b")
+        self.wait_until(lambda: not copies.read_progress(self.client, "b"))
+        listed = self.pcs.tell("models", "copies", "-o", "json")
+        for name in (*bodies, "unused.safetensors"):
+            self.assertEqual(same.identity(str(local / name)) in listed, name in bodies, name)
+        self.assertEqual(self.client.get("/v1/deployments")["deployments"], [])
+        self.assertRaisesRegex(ClusterError, "no node", copies.start_copies, prompt, "cellar")

@@ -1,0 +1,58 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""ComfyUI takes a job's result only for the call that the job has made. A key alone does not prove that."""
+
+import unittest
+from unittest import mock
+
+import comfy.cli_args
+import comfy.local_flux
+import torch
+
+from comfyui.forwards import call_cache
+from comfyui.lookahead.calls import results
+from comfyui.lookahead.executor.adoption import Adoption
+from executor.test_call_keys import Process
+
+
+class Comparison(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(mock.patch.object(call_cache.Call, "run", lambda _: torch.ones(1)))
+        self.child = Process()
+        self.comfyui = Process()
+        self.key = self.child.keys.compute(self.child.sampling)
+        self.value, self.result = results.capture(self.child.sampling, self.key)
+        self.result["report"] = {"deployment": "", "workload": {}, "steps": 2, "notices": []}
+
+    def find_refusal(self):
+        """Makes ComfyUI's call. Returns why ComfyUI has computed it itself, or "" if it has taken the job's result."""
+        made = mock.Mock(key=self.key.whole, data_key=self.key.data, begin=0.0, end=1.0)
+        calls = mock.Mock(**{"find_call.return_value": made, "read.return_value": self.result})
+        replay = mock.Mock(has_missed=False, **{"job.gpu": "attic", "job.plan.sampled": {"sampler"}})
+        adoption = Adoption(mock.Mock(), self.comfyui.keys, replay, calls, keeps_loaders=True)
+        with mock.patch.object(Adoption, "_report_sampling"):
+            value = adoption.make_handler("sampler")(self.comfyui.sampling)
+        self.assertEqual(value is self.value, not adoption.reason)
+        return adoption.reason
+
+    def test_result_of_an_equal_call_is_taken(self):
+        self.assertEqual(self.find_refusal(), "")
+
+    def test_result_of_another_key_is_refused(self):
+        self.comfyui.text += 1
+        self.assertIn("a call that differed from its job on attic", self.find_refusal())
+
+    def test_result_of_other_code_is_refused(self):
+        with mock.patch.object(comfy.local_flux, "AXES", comfy.local_flux.AXES[::-1]):
+            self.assertIn("AXES, which differs", self.find_refusal())
+
+    def test_result_of_other_noise_is_refused(self):
+        self.comfyui.arguments["noise"] *= 2
+        self.assertIn("other noise", self.find_refusal())
+
+    def test_result_that_leaves_another_state_is_refused(self):
+        latent = torch.ones(1, 16, 4, 4)
+        self.result.update(last_step=[1, latent], denoised=[100 * latent])
+        with mock.patch.object(type(self.comfyui.model.model), "process_latent_out", torch.clone, create=True):
+            self.assertIn("converts its latents only after a sampling", self.find_refusal())

@@ -1,0 +1,236 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The key of a node changes with all that decides its outputs, and with nothing that only one process has."""
+
+import asyncio
+import copy
+import gc
+import types
+import unittest
+import weakref
+from unittest import mock
+
+import comfy.model_patcher
+import comfy.samplers
+import execution
+import torch
+from comfy_execution import caching
+
+from comfyui.lookahead.calls.description import NoKey
+from comfyui.lookahead.outputs import absent, description, lineage, model_changes, results, tracer
+from executor.test_call_keys import move_to
+
+PACK_FILE = "/custom_nodes/other/nodes.py"
+CPU = torch.device("cpu")
+
+
+def make_class(function, **members):
+    """Returns a node class of another pack."""
+    declared = {"hidden": {"prompt": "PROMPT"}}
+    members.update(
+        RETURN_TYPES=("MODEL",),
+        FUNCTION="run",
+        INPUT_TYPES=staticmethod(lambda: declared),
+        function=staticmethod(function),
+    )
+    return type(
+        function.__name__, (), {**members, "run": move_to(PACK_FILE, lambda self, **inputs: self.function(**inputs))}
+    )
+
+
+async def call_node(prompt_id, node, instance, inputs):
+    return [[instance.run(**{name: listed[0] for name, listed in inputs.items()})]], {}, False, False
+
+
+def load():
+    model = torch.nn.Sequential(torch.nn.Conv2d(2, 2, 3))
+    torch.nn.init.ones_(model[0].weight)
+    model.device = CPU
+    return comfy.model_patcher.ModelPatcher(model, CPU, CPU)
+
+
+def sample(**inputs):
+    return inputs
+
+
+class Traced(unittest.TestCase):
+    def setUp(self):
+        self.stamps = []
+        self.tracer = tracer.Tracer(lambda node: list(self.stamps))
+        self.enterContext(mock.patch.object(execution, "get_output_data", call_node))
+        self.enterContext(mock.patch.object(model_changes, "is_watched", lambda patcher: True))
+        self.tracer.install()
+
+    def run_node(self, function, members=(), **inputs):
+        """Returns the values of its only output."""
+        return asyncio.run(execution.get_output_data("", "", make_class(function, **dict(members))(), inputs))[0][0]
+
+    def make_key(self, **inputs):
+        return self.tracer.describe_inputs(make_class(sample), inputs).make_key()
+
+    def compare(self, own, of_child):
+        return lineage.find_difference(self.make_key(value=own), self.make_key(value=of_child))
+
+    def run_patch(self, change, model=None):
+        def patch(model):
+            patched = model.clone()
+            change(patched)
+            return patched
+
+        return self.run_node(patch, model=model or self.run_node(load))
+
+
+class Keys(Traced):
+    def test_data_counts_by_every_value(self):
+        image = torch.zeros(1, 64, 64, 3)
+        edited = image.clone()
+        edited[0, 3, 5, 1] = 1e-3
+        self.assertEqual(self.compare([{"image": image}], [{"image": image.clone()}]), "")
+        for other in ({"image": edited}, {"image": image.half()}, {"mask": image}, [image]):
+            self.assertEqual(self.compare([{"image": image}], [other]), "sample")
+
+    def test_a_schedule_may_differ_by_rounding(self):
+        sigmas = torch.tensor([14.6, 0.03, 0.0])
+        self.assertEqual(self.compare([sigmas], [sigmas.nextafter(2 * sigmas)]), "")
+        self.assertEqual(self.compare([sigmas], [torch.tensor([14.6, 0.03001, 0.0])]), "sample")
+
+    def test_hidden_inputs_do_not_count(self):
+        self.assertEqual(self.make_key(seed=[1], prompt=[{"a": 1}]), self.make_key(seed=[1], prompt=[object()]))
+
+    def test_each_effect_of_an_impure_patch_counts(self):
+        def set_option(make):
+            return lambda number: lambda model: model.model_options.update(option=make(number))
+
+        def add_lora(number):
+            weight = torch.zeros(64, 64)
+            weight[1, 2] = number
+            return lambda model: model.patches.update(weight=[(1.0, weight)])
+
+        changes = {
+            "number": set_option(float),
+            "closure": set_option(lambda number: move_to(PACK_FILE, lambda: number)),
+            "attribute": set_option(lambda number: types.SimpleNamespace(cfg=number)),
+            "tensor": set_option(lambda number: torch.full((64, 64), 1 + number / 1000)),
+            "generator": set_option(lambda number: torch.Generator().manual_seed(number)),
+            "LoRA": add_lora,
+        }
+        for name, make_change in changes.items():
+            with self.subTest(name):
+                first, equal, other = (self.run_patch(make_change(number)) for number in (1, 1, 2))
+                self.assertEqual((self.compare(first, equal), self.compare(first, other)), ("", "patch"))
+
+    def test_a_tensor_from_a_gpu_may_differ_by_its_rounding(self):
+        own, close, other = (
+            self.run_patch(lambda model, x=x: model.model_options.update(embedding=torch.full((8, 8), x)))
+            for x in (1.0, 1.01, 1.5)
+        )
+        close.lineage.has_used_gpu = other.lineage.has_used_gpu = True
+        self.assertEqual((self.compare(own, close), self.compare(own, other)), ("", "patch"))
+
+    def test_an_object_counts_by_the_inputs_and_files_of_its_maker(self):
+        def pick(name):
+            return load()
+
+        first = self.run_node(pick, name=["a"])
+        self.assertEqual(self.compare(first, self.run_node(pick, name=["b"])), "pick")
+        self.stamps = ["replaced"]
+        self.assertEqual(self.compare(first, self.run_node(pick, name=["a"])), "pick")
+
+    def test_state_from_using_an_object_changes_no_key(self):
+        used, unused = (
+            self.run_patch(lambda model: model.wrappers.update(cache=types.SimpleNamespace(steps=0))) for _ in range(2)
+        )
+        before = description.describe_state(used)
+        used[0].wrappers["cache"].steps = 20
+        self.assertNotEqual(description.describe_state(used), before)
+        self.assertEqual(self.compare(*(self.run_node(lambda model: model, model=each) for each in (used, unused))), "")
+
+    def test_the_input_that_a_node_picks_counts(self):
+        for make in (load, object):
+            inputs = {name: self.run_node(lambda make=make: make()) for name in "ab"}
+            first, second = (self.run_node(lambda name=name, **given: given[name], **inputs) for name in "ab")
+            self.assertEqual(self.compare(first, second), "<lambda>")
+
+    def test_a_value_that_a_node_sets_in_its_input_counts(self):
+        def run(cfg):
+            made = self.run_node(lambda: types.SimpleNamespace(cfg=1.0))
+            return self.run_node(lambda guider: setattr(guider, "cfg", cfg) or guider, guider=made)
+
+        self.assertEqual((self.compare(run(2.0), run(2.0)), self.compare(run(2.0), run(3.0))), ("", "<lambda>"))
+
+    def test_a_large_input_can_be_freed_and_then_counts_by_a_sample(self):
+        videos = [torch.full((2, 1024, 1024), value) for value in (0.0, 0.0, 1.0)]
+        freed, equal, other = (self.run_node(lambda video: object(), video=[video]) for video in videos)
+        first = weakref.ref(videos.pop(0))
+        gc.collect()
+        self.assertIsNone(first())
+        self.assertEqual((self.compare(freed, equal), self.compare(freed, other)), ("", "<lambda>"))
+
+    def test_a_switch_counts_only_by_its_chosen_input(self):
+        def switch(other):
+            lazy = {"check_lazy_status": lambda self: []}
+            return self.run_node(lambda chosen, other: chosen, lazy, chosen=self.run_node(load), other=other)
+
+        self.assertEqual(self.compare(switch((None,)), switch(self.run_node(load))), "")
+
+    def test_an_object_that_cannot_be_described_fails_no_node_and_has_no_key(self):
+        class Broken(list):
+            def __iter__(self):
+                raise RuntimeError
+
+        with self.assertRaisesRegex(NoKey, "the input value of sample"):
+            self.make_key(value=self.run_node(lambda: Broken()))
+
+    def test_a_lineage_keeps_no_model_alive(self):
+        patched = self.run_patch(lambda model: None)
+        kept = patched.lineage
+        model = weakref.ref(patched[0].model)
+        del patched
+        gc.collect()
+        self.assertIsNone(model())
+        self.assertTrue(kept.make_key())
+
+
+class Changes(Traced):
+    def test_a_change_of_a_module_counts_until_it_is_undone(self):
+        model = self.run_node(load)
+        for mode, expected in (("circular", ["patch"]), ("circular", ["patch"]), ("zeros", [])):
+            self.run_patch(lambda patched, mode=mode: setattr(patched.model[0], "padding_mode", mode), model)
+            self.assertEqual(list(self.tracer.describe_changes(model)), expected)
+
+    def test_a_packs_hook_counts_and_comfyuis_loading_does_not(self):
+        def imitate_loading(patched):
+            patched.model[0].comfy_cast_weights = True
+            patched.model[0].forward = move_to(PACK_FILE, lambda x: x)
+            model[0].object_patches_backup["0.forward"] = None
+
+        model = self.run_node(load)
+        self.run_patch(imitate_loading, model)
+        self.assertEqual(self.tracer.describe_changes(model), {})
+        self.run_patch(
+            lambda patched: patched.model[0].register_forward_hook(move_to(PACK_FILE, lambda *_: None)), model
+        )
+        self.assertEqual(list(self.tracer.describe_changes(model)), ["patch"])
+
+    def test_a_callback_of_comfyuis_cache_is_no_replacement(self):
+        stock = self.tracer.code.describe()
+        with mock.patch.object(comfy.samplers, "callback", caching.BasicCache.get_local, create=True):
+            self.assertEqual(self.tracer.code.describe(), stock)
+
+    def test_replaced_functions_count_with_their_closures(self):
+        def describe(scale):
+            with mock.patch.object(comfy.samplers.CFGGuider, "sample", move_to(PACK_FILE, lambda: scale)):
+                return self.tracer.code.describe()
+
+        stock = self.tracer.code.describe()
+        differences = [results.find_difference(describe(1), other) for other in (describe(1), describe(2), stock)]
+        self.assertEqual(differences, ["", *["comfy.samplers.CFGGuider.sample"] * 2])
+
+
+class Proxies(Traced):
+    def test_a_skipped_node_runs_once_when_comfyui_needs_its_object(self):
+        run = mock.AsyncMock(return_value=[["latent"], ["model"]])
+        proxy = copy.deepcopy([absent.Absent([absent.SkippedNode(run), 1])])
+        self.assertEqual([self.run_node(sample, model=proxy) for _ in range(2)], [[{"model": "model"}]] * 2)
+        run.assert_awaited_once()

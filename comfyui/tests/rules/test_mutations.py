@@ -1,0 +1,19 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Keeps the table of mutations.py applicable, without running its tests."""
+
+import unittest
+
+import mutations
+import selection
+
+
+class Table(unittest.TestCase):
+    def test_each_fault_applies_and_names_a_test(self):
+        for name, fault in mutations.FAULTS.items():
+            with self.subTest(name):
+                source = (mutations.PACK / "lookahead" / fault.file).read_text(encoding="utf-8")
+                compile(fault.apply(source), fault.file, "exec")
+                loader = unittest.TestLoader()
+                self.assertEqual((loader.loadTestsFromName(selection.add_folder(fault.test)).countTestCases(), loader.errors), (1, []))

@@ -1,0 +1,92 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Failed work is tried again by itself, and at once after Try again."""
+
+from scripted import KERNEL_ERROR, WITH_AGENTS, Script, make_household
+
+from comfyui.lookahead.core import events
+from comfyui.lookahead.core.retries import backoffs
+from comfyui.lookahead.core.retries.backoffs import Attempt, Scope
+from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.workers.job import Purpose
+from scheduler.test_direct_jobs import SecondGPU
+
+KILLED = Failure("process", "the process with ComfyUI's code has ended there", "exit code -1")
+
+
+class TryAgain(Script):
+    def test_it_clears_every_kind_of_backoff(self):
+        scopes = [Scope(attempt, "attic", "work") for attempt in Attempt]
+        for scope in scopes * 3:
+            self.state.backoffs.count(scope, "it has failed")
+        self.assertTrue(all(map(self.state.backoffs.is_suspended, scopes)))
+        self.post(events.RetryRequested())
+        self.assertFalse(any(map(self.state.backoffs.find_cause, scopes)))
+
+    def test_a_workflow_that_has_missed_gets_jobs_after_it_or_after_a_while(self):
+        for resume in (lambda: self.report(events.RetryRequested()), lambda: self.wait(61)):
+            self.setUp()
+            self.warm_up()
+            for seed in (10, 20):
+                self.start(self.prompts(1, seed))
+                self.step(there=True)
+                self.end_job()
+                self.assertIsNotNone(self.begin_next())
+                self.post(events.JobAbandoned(is_wrong=True))
+                self.end()
+            self.start(self.prompts(3))
+            self.assertIsNone(self.job)
+            resume()
+            self.assertIsNotNone(self.job)
+
+
+class Agents(Script):
+    SETTINGS = WITH_AGENTS
+
+    def test_a_workflow_that_always_fails_gets_one_more_job_after_an_hour(self):
+        self.tick()
+        self.make_ready()
+        self.fail_queues(KERNEL_ERROR, 4)
+        self.now += backoffs.HOUR
+        self.fail_queues(KERNEL_ERROR, 4)
+        self.assertEqual(len(self.list_sent()), 3 + 1)
+
+
+class Guests(Script):
+    def test_crashes_between_finished_jobs_never_change_the_backend(self):
+        self.start(self.prompts(20))
+        for _ in range(4):
+            self.end_job(KILLED)
+            self.assertIn("starts again on attic", self.read_tab()["note"])
+            self.step(there=True)
+            self.end_job()
+        self.assertEqual({job.is_guest for job in self.list_sent()}, {True})
+
+    def test_a_failed_start_beside_a_working_child_repeats_the_readiness_job_once(self):
+        self.tick()
+        self.make_ready()
+        second = self.state.pool.start(self.now, "a test needs it")
+        self.report(events.ChildExited(second.id, -11))
+        self.wait(10)
+        self.assertEqual(len(self.list_sent(Purpose.READINESS)), 2)
+
+    def test_ten_gpus_take_work(self):
+        self.household = make_household(*(f"pc{number}" for number in range(10)))
+        self.start(self.prompts(20))
+        for _ in range(10):
+            self.make_ready()
+        self.assertEqual({job.gpu for job in self.list_sent()}, set(self.household.others))
+
+
+class DirectChildren(SecondGPU):
+    def test_a_child_that_crashes_at_every_start_is_started_less_and_less_often(self):
+        minutes = []
+        for minute in range(60):
+            self.wait(60)
+            for child in self.state.pool.list_direct():
+                minutes.append(minute)
+                self.post(events.ChildExited(child.id, -11))
+            for child in self.state.pool.list_relaying():
+                self.post(events.ChildReady(child.id))
+        self.assertEqual(minutes, [0, 1, 2, 12, 32])

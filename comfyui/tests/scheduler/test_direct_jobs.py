@@ -1,0 +1,429 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Scripts for a second GPU in ComfyUI's PC, which belongs either to a direct child or to the agent."""
+
+import dataclasses
+
+from prompts import node, prompt, sampler
+from scripted import NO_RAM, STEPS, SWITCH_ON, Script, make_gpu
+
+from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.queued import RUN_ON_KEY
+from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.workers import ownership, pool
+from comfyui.lookahead.core.workers.job import Purpose
+
+NAME = "den/cuda:1"
+SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)
+COMPILER = Failure("node", "KSampler (node sampler) failed", "PermissionError: it tried to start the program gcc")
+# A local node gets the model of the pack's sampler, so ComfyUI cannot adopt that sampler's outputs.
+UNKNOWN_NODE = {
+    "stack": node("OtherStack", model=["model", 0], clip=["clip", 0]),
+    "detailer": node("OtherDetailer", model=["stack", 0], image=["decode", 0]),
+    "save": node("Save", images=["detailer", 0], model=["stack", 0]),
+}
+
+
+class SecondGPU(Script):
+    SETTINGS = SWITCH_ON
+
+    def setUp(self):
+        super().setUp()
+        self.household = Household((SECOND,))
+
+    def replayed_prompt(self, seed):
+        return self.prompt(seed, **UNKNOWN_NODE, sampler=sampler(seed=seed, model=["stack", 0]))
+
+    def list_children(self):
+        """Returns the UUID of each started child's GPU."""
+        return [action.gpu_uuid for action in self.list_actions(actions.StartChild)]
+
+    def read_engine(self):
+        (gpu,) = self.read_tab()["gpus"]
+        return gpu["engine_text"]
+
+    def post(self, event):
+        returned = super().post(event)
+        on_gpu = [child for child in self.state.pool.children.values() if child.gpu == NAME]
+        self.assertLessEqual(len(on_gpu), 1, "a GPU has two owners")
+        return returned
+
+
+class LowRAM(SecondGPU):
+    def setUp(self):
+        super().setUp()
+        self.warm_up()
+        self.facts["is_ram_low"] = True
+
+    def test_a_single_prompt_ends_the_idle_child_and_only_a_queue_starts_another(self):
+        self.begin(self.prompt(1))
+        self.step(steps=[1])
+        self.assertEqual([action.reason for action in self.list_actions(actions.StopChild)], ["ComfyUI needs its RAM"])
+        self.facts["is_ram_low"] = False
+        self.end()
+        self.run_alone(2, model=node("UNETLoader", unet_name="other.safetensors", weight_dtype="default"))
+        self.wait(60)
+        self.assertEqual(self.list_children(), ["second"])
+        self.start(self.prompts(3, first_seed=3))
+        self.assertEqual(self.list_children(), ["second"] * 2)
+        self.assertTrue(self.job.is_direct)
+
+    def test_the_first_prompt_of_a_queue_keeps_it(self):
+        self.begin(self.prompt(1))
+        self.tick()
+        self.enqueue(self.prompts(1, first_seed=2))
+        self.step()
+        self.assertEqual(self.list_actions(actions.StopChild), [])
+
+    def test_an_idle_child_ends_after_ten_minutes_and_does_not_return(self):
+        self.wait(601)
+        self.report(events.UserPresent())
+        self.assertEqual(len(self.state.pool), 0)
+
+    def test_it_stays_where_ram_is_ample(self):
+        self.facts["is_ram_low"] = False
+        self.run_alone(1)
+        self.assertEqual(self.list_actions(actions.StopChild), [])
+
+
+class Jobs(SecondGPU):
+    def test_a_job_has_the_users_loaders(self):
+        self.start(self.prompts(3))
+        self.assertEqual(self.list_children(), ["second"])
+        self.assertTrue(self.job.is_direct)
+        self.assertEqual(self.job.cut.prompt["model"], self.prompt(1)["model"])
+        self.assertEqual(self.read_engine(), "It computes with ComfyUI's own code.")
+
+    def test_it_needs_no_memory_on_comfyuis_gpu_but_shares_its_pinned_ram(self):
+        self.facts["is_gpu_full"] = True
+        self.start(self.prompts(3))
+        self.tick()
+        reserve = self.list_actions(actions.ReserveMemory)[-1]
+        self.assertEqual((reserve.starting_children, reserve.children, reserve.direct_children), (0, 0, 1))
+        self.assertEqual(self.list_actions(actions.SendJob)[-1].direct_children, 1)
+
+    def test_both_kinds_of_children_work_side_by_side(self):
+        self.household = Household((make_gpu("attic", accepts_guests=False), SECOND))
+        self.start(self.prompts(6))
+        self.tick()
+        self.make_ready()
+        self.assertEqual({job.gpu: job.is_direct for job in self.list_sent()}, {"attic": False, NAME: True})
+
+    def test_a_long_step_is_no_hang(self):
+        self.start(self.prompts(3))
+        self.report(events.JobActive(self.job.id))
+        self.wait(2 * pool.START_SECONDS)
+        self.assertEqual(self.list_actions(actions.StopChild), [])
+
+    def test_unload_models_frees_its_gpu_after_the_queue(self):
+        self.warm_up()
+        self.enqueue(self.prompts(1))
+        self.begin(self.prompt(0))
+        self.tick()
+        self.post(events.FreeRequested({"unload_models": True}))
+        self.assertEqual(self.list_actions(actions.UnloadChild), [])
+        self.begin_next()
+        self.end()
+        self.tick()
+        self.assertEqual(len(self.list_actions(actions.UnloadChild)), 1)
+
+
+class Ownership(SecondGPU):
+    def assert_freed(self):
+        self.assertEqual([action.frees_gpu for action in self.list_actions(actions.StopChild)], [True])
+
+    def test_the_agent_gets_a_workflow_that_needs_a_replay(self):
+        self.warm_up()
+        self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
+        self.begin(self.replayed_prompt(0))
+        self.tick()
+        self.make_ready()
+        self.assert_freed()
+        self.assertEqual(self.list_children(), ["second", ""])
+        self.assertFalse(self.job.is_direct)
+        self.assertIn("because of node stack (OtherStack)", self.read_engine())
+
+    def test_a_mixed_queue_does_not_restart_the_child_for_each_prompt(self):
+        self.warm_up()
+        self.enqueue((self.prompt if seed % 2 else self.replayed_prompt)(seed) for seed in range(1, 11))
+        self.begin(self.prompt(0))
+        self.tick()
+        for _ in range(4):
+            self.step(there=True)
+            self.end_job()
+        self.assertEqual(self.list_children(), ["second"])
+        self.assertEqual({job.plan.unknown_node for job in self.list_sent()}, {""})
+
+    def test_single_prompts_of_two_workflows_restart_no_child(self):
+        self.warm_up()
+        for seed in range(4):
+            self.begin((self.prompt if seed % 2 else self.replayed_prompt)(seed))
+            self.step()
+            self.end()
+            self.wait(30)
+        self.assertEqual(self.list_children(), ["second"])
+        self.begin(self.replayed_prompt(9))
+        self.end()
+        self.tick()
+        self.wait(ownership.SETTLE_SECONDS)
+        self.assertEqual(self.list_children(), ["second", ""])
+
+    def test_a_replay_takes_its_gpu_back(self):
+        self.warm_up()
+        self.take_prompt(self.replayed_prompt(1))
+        self.post(events.TurnPlaced(None, NAME, is_delegated=True))
+        self.assert_freed()
+
+    def test_a_prompt_with_distorchs_loaders_gets_the_gpu_before_it_runs(self):
+        self.run_alone()
+        self.assertTrue(self.job.is_sent)
+        self.take_prompt(prompt())
+        self.assert_freed()
+
+    def test_a_gpu_that_is_left_out_is_freed_without_a_tick(self):
+        self.warm_up()
+        self.household = Household((dataclasses.replace(SECOND, absence="it is switched off", is_on=False),))
+        self.read_cluster()
+        self.assert_freed()
+
+    def test_the_switch_frees_it(self):
+        self.warm_up()
+        self.configure(uses_other_gpus=False)
+        self.tick()
+        self.assert_freed()
+
+    def test_a_setting_leaves_it_to_the_agent(self):
+        self.configure(allows_direct_jobs=False)
+        self.start(self.prompts(3))
+        self.assertEqual(self.list_children(), [""])
+
+    def test_a_new_owner_prepares_for_the_next_queue(self):
+        self.warm_up()
+        self.configure(allows_direct_jobs=False)
+        self.tick()
+        self.make_ready()
+        self.assertEqual((self.job.purpose, self.job.is_direct), (Purpose.WARM_UP, False))
+
+    def test_only_a_prompt_evicts_the_agents_model(self):
+        self.household = Household((dataclasses.replace(SECOND, free_bytes=1),))
+        self.tick()
+        self.assertEqual((self.list_children(), self.list_actions(actions.FreeGPU)), ([""], []))
+        self.start(self.prompts(3))
+        self.assertEqual(self.list_children()[-1], "second")
+        self.assertEqual([action.gpu for action in self.list_actions(actions.FreeGPU)], [NAME])
+
+
+class Refusals(SecondGPU):
+    def assert_agent_takes_over(self, reason):
+        self.tick()
+        self.make_ready()
+        self.assertFalse(self.job.is_direct)
+        self.assertIn(reason, self.read_engine())
+        self.assertEqual(self.read_tab()["failures"], [])
+
+    def test_a_job_that_needs_a_compiler(self):
+        self.start(self.prompts(3))
+        item = self.job.item
+        self.end_job(COMPILER)
+        self.assert_agent_takes_over("start the program gcc")
+        self.assertIs(self.job.item, item)
+
+    def test_another_size_is_not_tried_again(self):
+        self.run_alone()
+        self.end_job(COMPILER)
+        self.start([self.prompt(seed, sampler=sampler(seed=seed, steps=9)) for seed in (1, 2, 3)])
+        self.assertEqual(self.list_children(), ["second", ""])
+
+    def test_a_lack_of_memory_is_retried_after_ten_minutes_and_then_later(self):
+        for is_retried in (True, False):
+            self.run_alone()
+            self.end_job(Failure("child_memory", "it ran out of memory", ""))
+            self.make_ready()
+            self.end_job()
+            self.now += 600
+            self.begin(self.prompt(1))
+            self.tick()
+            self.assertEqual("out of memory" not in self.read_engine(), is_retried)
+            self.end()
+            self.wait(ownership.SETTLE_SECONDS)
+
+    def test_a_sampling_stays_usable_if_its_decoder_fails(self):
+        self.start(self.prompts(3))
+        job = self.job
+        self.report(events.JobEnded(job.id, COMPILER, "decode", frozenset(["sampler"])))
+        self.assertIn(job, self.state.jobs.values())
+
+    def test_only_the_third_crash_in_a_row(self):
+        self.start(self.prompts(3))
+        for _ in range(3):
+            self.make_ready()
+            self.assertTrue(self.job.is_direct)
+            self.report(events.ChildExited(self.child, -11))
+        self.assert_agent_takes_over("crashes")
+
+    def test_a_job_that_cannot_be_prepared(self):
+        self.refusals = [{"error": "a model of the cluster stays on that GPU", "needs_agent": True}]
+        self.start(self.prompts(3))
+        self.assert_agent_takes_over("stays on that GPU")
+
+    def test_a_child_that_opens_another_gpu_twice(self):
+        self.enqueue(self.prompts(3))
+        self.begin(self.prompt(0))
+        self.tick()
+        for _ in range(2):
+            self.report(events.ChildStartFailed(self.child, Failure("gpu", "it cannot open it", "it has opened first")))
+        self.assert_agent_takes_over("it has opened first")
+        self.assertEqual(self.list_children(), ["second", "second", ""])
+        self.assertEqual([start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True])
+
+    def test_a_failed_data_node_becomes_an_input_of_the_agents_jobs(self):
+        words = {"words": node("OtherWildcards"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
+        self.start([self.prompt(seed, **words) for seed in (1, 2, 3)])
+        self.end_job(Failure("node", "OtherWildcards failed", ""), "words")
+        self.assertEqual(self.list_children(), ["second", ""])
+        reason = self.state.explain_agent(self.state.window[0].plan, self.state.household.others[0])
+        self.assertEqual(reason, "node words (OtherWildcards) fails in the child process")
+
+    def test_try_again_returns_to_a_direct_child(self):
+        self.run_alone()
+        self.end_job(COMPILER)
+        self.report(events.RetryRequested())
+        self.assertEqual(self.list_children()[-1], "second")
+
+
+class Guests(Script):
+    SETTINGS = SWITCH_ON
+
+    def setUp(self):
+        super().setUp()
+        self.household = Household((make_gpu(accepts_guests=True),))
+
+    def read_gpu(self):
+        return self.read_tab()["gpus"][0]
+
+    def test_its_child_on_this_pc_serves_both_owners(self):
+        self.start(self.prompts(3))
+        self.assertTrue(self.job.is_guest)
+        self.end_job(COMPILER)
+        self.assertFalse(self.job.is_direct)
+        self.assertEqual([action.gpu_uuid for action in self.list_actions(actions.StartChild)], [""])
+        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest("attic")])
+        self.assertTrue(self.read_gpu()["can_retry"])
+
+    def deliver_during_next_job(self):
+        """Returns a queued prompt's job whose results are on their way."""
+        self.configure(shares_images=False)  # attic would take the running prompt too.
+        self.warm_up(seconds=0.5)
+        self.start(self.prompts(6))
+        first = self.job
+        self.step(seconds=0.5, here=False, there=True)
+        self.report(events.JobComputed(first.id))
+        self.assertNotIn(self.job, (None, first))
+        self.assertFalse(first.is_done)
+        return first
+
+    def test_the_next_job_runs_while_results_arrive(self):
+        first = self.deliver_during_next_job()
+        second = self.job
+        self.report(events.AnswerReceived(first.id, 100))
+        self.report(events.JobEnded(first.id))
+        self.assertEqual((first.has_sampled, first.answer_bytes, self.job, second.is_done), (True, 100, second, False))
+
+    def test_a_crash_during_the_delivery_keeps_the_sampling_and_the_guest(self):
+        first = self.deliver_during_next_job()
+        self.report(events.JobEnded(first.id, Failure("process", "the process has ended there", "exit code -9")))
+        self.assertTrue(self.state.has_job(first.item) and first.has_sampled)
+        self.assertEqual(self.read_gpu()["engine"], "comfyui")
+
+    def test_a_prompt_does_not_wait_for_results_that_have_stalled(self):
+        first = self.deliver_during_next_job()
+        self.wait(60)
+        while self.queue[0].id != first.item.id:
+            self.begin_next()
+        self.assertIsNone(self.begin_next())
+
+    def test_a_warm_up_keeps_its_child_until_its_end(self):
+        self.run_alone()
+        job = self.job
+        self.step(here=False, there=True)
+        self.report(events.JobComputed(job.id))
+        self.assertIs(self.job, job)
+
+    def test_a_pause_is_no_reason_for_the_agent(self):
+        self.start(self.prompts(3))
+        self.end_job(Failure("paused", "that PC is paused", ""))
+        self.assertEqual(self.read_gpu()["engine"], "comfyui")
+
+    def test_a_missing_key_there_does_not_make_the_workflow_a_replay(self):
+        self.start(self.prompts(3))
+        self.report(events.ReplayNeeded(self.job.id, "the replaced comfy.lora.calculate_weight"))
+        self.end_job()
+        self.assertEqual((self.job.is_direct, self.job.replay_reason), (False, ""))
+
+    def test_another_comfyui_is_tried_again_when_its_pc_returns(self):
+        self.warm_up()
+        self.report(events.GuestRefused("attic", "its ComfyUI differs"))
+        self.assertIn("its ComfyUI differs", self.read_gpu()["engine_text"])
+        present = self.household
+        for self.household in (Household(), present):  # noqa: B020
+            self.tick()
+        self.assertEqual(self.read_gpu()["engine"], "comfyui")
+
+    def test_an_idle_guest_ends_with_its_child(self):
+        self.warm_up()
+        self.wait(pool.IDLE_SECONDS + 1)
+        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest("attic")])
+
+
+class RunOn(SecondGPU):
+    def choose(self, nodes=None):
+        self.take_prompt(nodes or self.prompt(1), extra_data={RUN_ON_KEY: NAME})
+        return self.ask_again()
+
+    def ask_again(self, returned=None):
+        decision = self.ask(events.GPUChosen(SECOND, returned), actions.Decision)
+        self.tick()
+        return decision.choice
+
+    def test_it_waits_for_a_new_child_even_with_the_switch_off(self):
+        self.configure(uses_other_gpus=False)
+        self.assertIs(self.choose(), actions.Choice.WAIT)
+        self.make_ready()
+        self.assertIs(self.ask_again(), actions.Choice.WAIT)
+        self.assertIs(self.job.purpose, Purpose.CHOSEN)
+        self.step(STEPS[:1], here=False, there=True)
+        self.assertIs(self.ask_again(), actions.Choice.USE_JOB)
+        self.post(events.TurnPlaced(self.job, is_delegated=True))
+        for choice in (actions.Choice.WAIT, actions.Choice.COMPUTE):
+            self.wait(30)
+            self.assertIs(self.ask(events.AnswerMissing(30), actions.Decision).choice, choice)
+
+    def test_a_check_waits_for_the_end(self):
+        self.warm_up()
+        self.take_prompt(self.prompt(1), extra_data={RUN_ON_KEY: NAME})
+        self.ask_again(("decode", 0))
+        self.assertEqual(self.job.returned, ("decode", 0))
+        self.step(here=False, there=True)
+        self.assertIs(self.ask_again(("decode", 0)), actions.Choice.WAIT)
+        self.end_job()
+        self.assertIs(self.ask_again(("decode", 0)), actions.Choice.USE_JOB)
+
+    def test_the_agent_repeats_the_images_that_it_has_made(self):
+        self.warm_up()
+        self.assertIs(self.choose(self.replayed_prompt(1)), actions.Choice.COMPUTE)
+        self.assertEqual(self.state.pool.list_direct(), [])
+
+    def test_the_agent_follows_a_failed_job(self):
+        self.warm_up()
+        self.choose()
+        self.end_job(COMPILER)
+        self.assertIs(self.ask_again(), actions.Choice.COMPUTE)
+
+    def test_it_does_not_wait_for_a_child_that_cannot_start(self):
+        self.facts["ram_shortage"] = NO_RAM
+        self.choose()
+        self.assertIn(actions.Choice.COMPUTE, [self.ask_again() for _ in range(3)])
+        self.assertIn(NO_RAM, self.read_tab()["note"])
+        self.assertEqual(self.read_tab()["gpus"][0]["engine"], "comfyui")

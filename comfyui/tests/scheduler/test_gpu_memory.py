@@ -1,0 +1,61 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The core's decisions about the memory of other GPUs and of their PCs."""
+
+from scripted import WITH_AGENTS, Script, make_gpu
+
+from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.retries import backoffs, failures
+
+
+class Memory(Script):
+    SETTINGS = WITH_AGENTS
+
+    def setUp(self):
+        super().setUp()
+        self.household = Household((make_gpu(device="cuda:0"),))
+        self.tick()
+        self.post(events.ChildReady(self.child))
+        self.tick()
+        self.enqueue(self.prompts(8))
+        self.begin(self.prompt(0))
+        self.tick()
+
+    def test_gpu_that_is_switched_off_is_emptied_once_its_job_has_ended(self):
+        job = self.job
+        self.household = Household((make_gpu(device="cuda:0", is_on=False, absence="it is switched off"),))
+        self.tick()
+        self.assertEqual(self.list_actions(actions.FreeGPU), [])
+        self.post(events.JobEnded(job.id))
+        self.tick()
+        self.wait(60)
+        self.assertEqual([action.gpu for action in self.list_actions(actions.FreeGPU)], ["attic/cuda:0"])
+
+    def test_gpu_whose_pc_lacked_ram_is_tried_again_after_a_minute(self):
+        for _ in range(3):
+            self.post(events.JobEnded(self.job.id, failures.Failure(failures.RAM, "attic has too little RAM", "")))
+            self.wait(10)
+        self.assertEqual(self.state.list_active_jobs(), [])
+        self.wait(backoffs.MINUTE)
+        self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
+
+    def test_one_failed_load_does_not_stop_a_gpu_although_several_jobs_get_its_error(self):
+        failure = failures.Failure("load", "attic could not load the model", "other programs hold 12 GB")
+        for _ in range(3):
+            self.post(events.JobEnded(self.job.id, failure))
+            self.wait(5)
+        self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
+
+    def test_free_waits_for_the_end_of_a_queue_that_needs_the_models(self):
+        job = self.job
+        self.end()
+        self.ask(events.FreeRequested({"free_memory": True}), actions.KeepModels)
+        self.post(events.CacheEmptied())
+        self.assertFalse(job.is_done)
+        self.assertEqual(self.list_actions(actions.FreeCluster), [])
+        self.queue = []
+        self.tick()
+        self.assertEqual([action.flags for action in self.list_actions(actions.FreeCluster)], [{"free_memory": True}])
+        self.assertEqual(self.post(events.FreeRequested({"free_memory": True})), [])

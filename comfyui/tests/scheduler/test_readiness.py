@@ -1,0 +1,161 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The readiness job, which proves that a child and another GPU work."""
+
+from scripted import KERNEL_ERROR, WITH_AGENTS, Script, make_gpu
+
+from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.options import Permissions
+from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.setup import readiness_screen
+
+
+class Readiness(Script):
+    SETTINGS = WITH_AGENTS
+    PASSES_READINESS = False
+
+    def setUp(self):
+        super().setUp()
+        self.tick()
+
+    def pass_test(self):
+        self.make_ready()
+        self.end_job()
+
+    def count_tests(self):
+        return len(self.list_sent(Purpose.READINESS))
+
+    def test_ready_only_after_the_job_has_passed(self):
+        self.assertIn("waiting: Waiting for distorch's child process", self.read_readiness())
+        self.make_ready()
+        self.assertEqual(self.read_readiness(), "waiting: Running a short test on attic.")
+        self.assertEqual(self.list_actions(actions.ReleaseDemoModel), [])
+        self.end_job()
+        self.assertRegex(self.read_readiness(), "^ready")
+        self.wait(600)
+        self.assertEqual(self.list_actions(actions.ReleaseDemoModel), [actions.ReleaseDemoModel("attic")])
+        self.assertEqual(self.count_tests(), 1)
+
+    def test_new_driver_is_tested(self):
+        self.pass_test()
+        self.household = Household((make_gpu(driver="610.0"),))
+        self.tick()
+        self.assertEqual(self.count_tests(), 2)
+        self.assertRegex(self.read_readiness(), "^waiting")
+
+    def test_other_packs_are_tested(self):
+        self.pass_test()
+        self.configure(permissions=Permissions(allowed=frozenset(["pack"])))
+        self.tick()
+        self.assertEqual(self.count_tests(), 2)
+
+    def test_prompt_goes_first_and_its_job_is_a_proof(self):
+        self.make_ready()
+        self.begin(self.prompt(0))
+        self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.READINESS))
+        self.end_job()
+        self.assertIn("Waiting for the end of the queue", self.read_readiness())
+        self.end()
+        self.tick()
+        self.assertIn("Waiting for attic to finish its first job", self.read_readiness())
+        self.end_job()
+        self.assertEqual((self.read_readiness()[:5], self.count_tests()), ("ready", 1))
+
+    def test_prompts_failed_job_is_no_proof(self):
+        self.make_ready()
+        self.begin(self.prompt(0))
+        self.end_job()  # This is the cancelled readiness job.
+        self.end()
+        self.tick()
+        self.assertEqual(len(self.list_sent()), 1)
+        self.end_job(Failure("node", "node 6 (KSampler) failed", "ValueError"))
+        self.assertEqual(self.read_readiness(), "waiting: Running a short test on attic.")
+
+    def test_job_evicts_no_model(self):
+        self.refusals = [{"error": "", "is_gpu_full": True}]
+        self.make_ready()
+        self.assertEqual(self.count_tests(), 0)
+        self.assertIn("The GPU of attic is too full", self.read_readiness())
+        self.wait(10)
+        self.assertEqual(self.count_tests(), 1)
+
+    def test_identical_failure_is_tried_three_times_and_again_on_request(self):
+        self.make_ready()
+        for _ in range(3):
+            self.end_job(KERNEL_ERROR)
+            self.assertEqual(self.read_readiness(), "failed: attic failed while computing.")
+            self.wait(20)
+        self.assertEqual(self.count_tests(), 3)
+        (failure,) = self.read_tab()["failures"]
+        self.assertEqual((failure["error"], failure["is_stopped"]), (KERNEL_ERROR.error, True))
+        self.report(events.RetryRequested())
+        self.end_job()
+        self.assertEqual((self.read_readiness()[:5], self.read_tab()["failures"]), ("ready", []))
+
+    def test_try_again_needs_a_new_proof(self):
+        self.pass_test()
+        self.fail_queues(KERNEL_ERROR, 1)
+        self.post(events.RetryRequested())
+        self.assertEqual((self.read_readiness()[:7], self.read_tab()["note"]), ("waiting", ""))
+
+    def test_child_that_cannot_start_ends_the_proof(self):
+        self.pass_test()
+        self.report(events.ChildExited(self.child, -9))
+        self.enqueue(self.prompts(1))
+        self.begin(self.prompt(0))
+        self.tick()
+        self.report(events.ChildStartFailed(self.child, Failure("gpu", "it cannot open the GPU", "busy")))
+        self.configure(prepares_next=True)  # Any change of the settings allows new attempts.
+        self.tick()
+        self.assertRegex(self.read_readiness(), "^waiting")
+
+    def test_gpu_that_never_answers_fails(self):
+        self.make_ready()
+        self.child_status = events.ChildStatus(awaits_cluster=True)
+        self.wait(301)
+        self.assertEqual(self.read_readiness(), "failed: attic does not finish its test job.")
+
+    def test_child_that_hangs_is_named_instead_of_the_gpu(self):
+        for _ in range(3):
+            self.make_ready()
+            self.now += 1
+            self.report(events.JobActive(self.job.id))
+            for seconds in (299.5, 1, 1, 20):
+                self.wait(seconds)
+        (failure,) = self.read_tab()["failures"]
+        self.assertEqual((failure["what"], failure["is_stopped"]), ("The child process hangs.", True))
+
+    def test_outage_is_named_while_the_job_is_repeated(self):
+        self.make_ready()
+        self.end_job(Failure("connection", "a PC became unavailable", "refused"))
+        self.assertRegex(self.read_readiness(), "^waiting: .* a PC became unavailable: refused")
+
+    def test_failed_node_of_the_job_is_not_the_users(self):
+        self.make_ready()
+        self.end_job(Failure("node", "node sampler (KSampler) failed", "TypeError: x"))
+        self.assertRegex(self.read_tab()["failures"][0]["fix"], "^Update distorch")
+
+    def test_death_of_an_idle_child_keeps_the_proof(self):
+        self.pass_test()
+        self.report(events.ChildExited(self.child, -9))
+        self.assertEqual(self.read_readiness(), "ready: attic has passed a test.")
+
+    def test_switch_that_is_off_tests_nothing(self):
+        self.configure(uses_other_gpus=False)
+        self.make_ready()
+        self.assertEqual((self.read_readiness()[:3], self.list_actions(actions.SendJob)), ("off", []))
+
+    def test_screen_says_ready_only_after_the_proof(self):
+        ready = {"state": "ready", "title": "Your PCs are ready", "text": "", "actions": [{"id": "remove-pc:attic"}]}
+
+        def apply(screen):
+            return readiness_screen.apply_readiness(screen, lambda: self.read_tab()["readiness"])
+
+        self.assertEqual((apply(ready)["state"], apply(ready)["title"]), ("waiting", "Testing your PCs"))
+        for other in ({**ready, "actions": [{"id": "pause"}]}, {**ready, "state": "paused"}):
+            self.assertEqual(apply(other), other)
+        self.pass_test()
+        self.assertEqual(apply(ready), ready)

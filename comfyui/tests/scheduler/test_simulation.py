@@ -1,0 +1,327 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The core's schedule in simulated households. python comfyui/tests/simulation runs many more of them."""
+
+import itertools
+import sys
+import unittest
+from unittest import mock
+
+from simulation import baselines, figures, household
+from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Outage, Prompt, make_queue
+from simulation.world import World
+
+from comfyui.host import user_settings
+from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.timing.forecast import STEP
+from comfyui.lookahead.core.timing.times import Key
+from comfyui.lookahead.driver import settings
+from comfyui.setup import switch
+
+MODEL = Model("model")
+FAULTY_VARIANTS = ("default", "agent", "default", "as-before", "default", "as-before-agent")
+MAX_FAULTY_EVENINGS = 60
+
+
+def run(world, name, models):
+    """Runs a queue and waits. Returns its seconds, and the GPU of each prompt, with "-" for ComfyUI's."""
+    prompts = make_queue(name, models)
+    seconds = world.run_queue(prompts)
+    world.wait(60)
+    return seconds, "".join(world.places[prompt.id] or "-" for prompt in prompts)
+
+
+def list_actions(world, kind):
+    return [action for action in world.actions if isinstance(action, kind)]
+
+
+def read_stored_steps(world):
+    """Returns the stored times of a step of MODEL on the GPU a."""
+    kind = world.find_item(Prompt("any", MODEL)).plan.kind
+    return world.stored_times.values.get(Key("a", kind, STEP), ())
+
+
+def count_calls(function, *args):
+    """Returns the number of Python calls, which unlike the CPU time is the same in every run."""
+    calls = []
+    sys.setprofile(lambda frame, event, argument: calls.append(1) if "core" in frame.f_code.co_filename else None)
+    try:
+        function(*args)
+    finally:
+        sys.setprofile(None)
+    return len(calls)
+
+
+class Simulated(unittest.TestCase):
+    VARIANT = "default"
+
+    def make_world(self, *slowdowns, **conditions):
+        """Returns a household whose GPUs have these multiples of ComfyUI's times. a is in its PC, b in another one."""
+        named = enumerate(zip("abcdefg", slowdowns))
+        others = [GPU(name, slowdown, is_local=index % 2 == 0) for index, (name, slowdown) in named]
+        return World(Household([GPU(OWN_GPU), *others], settings=VARIANTS[self.VARIANT], **conditions))
+
+
+class Households(Simulated):
+    def test_queues_are_as_fast_as_with_a_dispatcher_and_never_slower_than_alone(self):
+        ratios = figures.compare(range(1, 13), variant=self.VARIANT)
+        to_dispatcher = [each.to_dispatcher for each in ratios]
+        self.assertLessEqual(round(figures.find_percentile(to_dispatcher, 50), 3), 1.0)
+        self.assertLessEqual(figures.find_percentile(to_dispatcher, 95), 1.1)
+        self.assertLessEqual(max(each.to_alone for each in ratios), 1.03)
+
+    def test_noise_copies_pauses_and_losses_lose_no_prompt_and_leave_no_job(self):
+        for seed in range(1, 5):
+            with self.subTest(seed=seed):
+                drawn = household.draw(seed, is_rough=True, variant=self.VARIANT)
+                world = World(drawn)
+                self.assertLess(sum(world.run()), sum(baselines.run_alone(drawn)))
+                sampled = {prompt for prompt, place in world.places.items() if place is not None}
+                self.assertEqual(sampled, {prompt.id for queue in drawn.queues for prompt in queue})
+                world.rest()
+
+    def test_evenings_are_faster_than_alone(self):
+        ratios = figures.compare_evenings(range(1, 4), self.VARIANT)
+        self.assertLess(max(each.to_alone for each in ratios), 1.0)
+
+
+class Faults(unittest.TestCase):
+    def test_evenings_with_faults_keep_the_invariants_and_send_every_kind_of_event(self):
+        """It plays further evenings while a kind is missing, so that it does not depend on the luck of a few seeds."""
+        unsent = {kind for kind in vars(events).values() if isinstance(kind, type) and events.Event in kind.__mro__[1:]}
+        for seed, variant in zip(range(1, MAX_FAULTY_EVENINGS + 1), itertools.cycle(FAULTY_VARIANTS)):
+            with self.subTest(seed=seed, variant=variant):
+                unsent -= figures.play_faulty(seed, variant).sent.keys()
+            if not unsent and seed >= len(FAULTY_VARIANTS):
+                break
+        self.assertEqual(sorted(kind.__name__ for kind in unsent), [], "have tests/simulation send these events")
+
+
+class Defaults(Simulated):
+    def test_the_default_is_that_of_a_new_setup(self):
+        stored = {switch.USE_OTHER_PCS: True, **switch.NEW_SETUP_VALUES}
+        with mock.patch.object(user_settings, "read", lambda: stored):
+            self.assertEqual(settings.read(), VARIANTS["default"])
+
+    def test_direct_and_guest_children_compute(self):
+        world = self.make_world(1.0, 1.0)
+        run(world, "first", [MODEL] * 6)
+        jobs = [sent.job for sent in list_actions(world, actions.SendJob) if sent.job.purpose.is_for_prompt]
+        self.assertEqual({(job.gpu, job.is_direct, job.is_guest) for job in jobs}, {("a", True, False), ("b", True, True)})
+
+    def test_single_images_move_to_a_faster_gpu_and_a_picked_one_returns(self):
+        world = self.make_world(0.2)
+        self.assertEqual([run(world, name, [MODEL])[1] for name in ("first", "second", "third")][1:], ["a", "a"])
+        world.household.gpus[1].slowdown = 3.0
+        self.assertNotEqual([run(world, f"slow {number}", [MODEL])[1] for number in range(4)][-1], "a")
+        world.run_queue([Prompt("picked", MODEL, seed="second0")])
+        self.assertEqual(world.places["picked"], "a")
+
+    def test_equal_events_give_equal_actions_and_each_decision_has_a_reason(self):
+        worlds = [World(household.draw(3, is_rough=True)) for _ in range(2)]
+        self.assertEqual(*(world.run() for world in worlds))
+        self.assertEqual(*([type(action) for action in world.actions] for world in worlds))
+        reasons = [action.reason for action in worlds[0].actions if hasattr(action, "reason")]
+        reasons += [action.job.reason for action in list_actions(worlds[0], actions.PrepareJob)]
+        self.assertGreater(len(reasons), 20)
+        self.assertNotIn("", reasons)
+
+    def test_the_cores_work_does_not_grow_with_the_queue(self):
+        short, long = (count_calls(figures.run_long_queue, length) for length in (200, 2000))
+        self.assertEqual(long, short)
+
+
+class NoIdleGPU(Simulated):
+    UNEQUAL_GPUS = (((3.0, 0.8), "b"), ((3.0, 3.0, 0.8), "c"), ((0.8, 3.0), "a"))
+    SERVED_BY_FAST_GPU = 8
+    SERVED_AFTER_PAUSE = 2
+
+    def test_unequal_gpus_get_prompts_in_proportion_to_their_speeds(self):
+        world = self.make_world(0.5, 2.0)
+        run(world, "first", [MODEL] * 8)
+        _, places = run(world, "second", [MODEL] * 28)
+        self.assertEqual([places.count(gpu) for gpu in "-ab"], [8, 16, 4])
+
+    def test_six_prompts_with_six_models_are_shared(self):
+        world = self.make_world(1.0)
+        models = [Model(f"model {number}") for number in range(6)]
+        for name in ("first", "second"):
+            self.assertGreaterEqual(run(world, name, models)[1].count("a"), 2)
+
+    def test_each_gpu_keeps_one_of_two_alternating_models(self):
+        world = self.make_world(0.7)
+        models = [Model(name, load_seconds=8.0) for name in "xy"] * 8
+        run(world, "first", models)
+        world.loads.clear()
+        run(world, "second", models)
+        self.assertLessEqual(world.loads["a"], 3)
+
+    def test_slow_second_step_cancels_no_job(self):
+        world = self.make_world(1.0, slow_step_seconds=6.0)
+        run(world, "first", [MODEL] * 12)
+        self.assertEqual([action.reason for action in list_actions(world, actions.CancelJob)], [])
+        self.assertEqual([round(seconds, 6) for seconds in read_stored_steps(world)], [1.0, 1.0])
+
+    def test_one_slow_job_does_not_sideline_a_gpu(self):
+        for has_earlier_times in (False, True):
+            with self.subTest(has_earlier_times=has_earlier_times):
+                world = self.make_world(1.0)
+                if has_earlier_times:
+                    run(world, "earlier", [MODEL] * 6)
+                world.household.gpus[1].slowdown = 6.0
+                world.run_queue(make_queue("slow", [MODEL] * 6))
+                world.household.gpus[1].slowdown = 1.0
+                self.assertGreaterEqual(run(world, "next", [MODEL] * 4)[1].count("a"), 1)
+                self.assertEqual(run(world, "last", [MODEL] * 4)[1].count("a"), 2)
+
+    def test_gpu_that_was_slow_for_long_is_measured_again(self):
+        world = self.make_world(6.0)
+        run(world, "slow", [MODEL] * 24)
+        world.household.gpus[1].slowdown = 1.0
+        world.wait(300)
+        self.assertGreaterEqual(run(world, "next", [MODEL] * 4)[1].count("a"), 1)
+
+    def test_emptied_gpu_loads_its_model_although_that_exceeds_the_queue(self):
+        world = self.make_world(1.0)
+        model = Model("model", load_seconds=50.0)
+        run(world, "first", [model] * 8)
+        world.post(events.FreeRequested({"unload_models": True}))
+        run(world, "short", [model] * 4)
+        self.assertEqual(run(world, "next", [model] * 4)[1].count("a"), 2)
+
+    def test_useless_gpu_costs_no_time(self):
+        world = self.make_world(20.0, queues=[make_queue(name, [MODEL] * 6) for name in "ab"])
+        for seconds, alone in zip(world.run(), baselines.run_alone(world.household)):
+            self.assertLess(seconds, alone + 0.2, "it may wait only for the first estimates")
+
+    def test_child_stays_with_its_gpu(self):
+        world = self.make_world(0.6, 1.0, 1.7)
+        run(world, "first", [MODEL] * 24)
+        run(world, "second", [MODEL] * 24)
+        self.assertEqual(len({(sent.child, sent.job.gpu) for sent in list_actions(world, actions.SendJob)}), 3)
+
+    def test_only_child_goes_to_the_faster_gpu(self):
+        for slowdowns, fastest in self.UNEQUAL_GPUS:
+            world = self.make_world(*slowdowns, max_children=1)
+            run(world, "first", [MODEL] * 8)
+            self.assertEqual(set(run(world, "second", [MODEL] * 12)[1]), {"-", fastest})
+            self.assertLessEqual(len(list_actions(world, actions.StartChild)), 2)
+
+    def test_client_with_one_waiting_prompt_gains(self):
+        for slowdown, served in ((1.0, 4), (1 / 6, self.SERVED_BY_FAST_GPU)):
+            with self.subTest(slowdown=slowdown):
+                world = self.make_world(slowdown, max_waiting=1)
+                run(world, "first", [MODEL] * 4)
+                self.assertEqual(run(world, "second", [MODEL] * 8)[1].count("a"), served)
+
+    def test_paused_gpu_works_again_in_the_same_queue(self):
+        world = self.make_world(1.0)
+        run(world, "first", [MODEL] * 4)
+        world.household.gpus[1].outages = (Outage(4.0, 20.0, is_pause=True),)
+        _, places = run(world, "second", [MODEL] * 10)
+        self.assertEqual(places[:3], "---")
+        self.assertGreaterEqual(places.count("a"), self.SERVED_AFTER_PAUSE)
+
+
+class Changes(Simulated):
+    def test_a_short_queue_does_not_wait_for_a_gpu_that_has_become_much_slower(self):
+        for steps, slowdown, length in itertools.product((4, 20), (2.5, 4, 10), (2, 4, 6)):
+            with self.subTest(steps=steps, slowdown=slowdown, length=length):
+                model = Model("model", steps, step_seconds=4 / steps)
+                world = self.make_world(1.0, queues=[make_queue("a", [model] * 6), make_queue("b", [model] * length)])
+                world.run_queue(world.household.queues[0])
+                world.wait(20)
+                world.household.gpus[1].slowdown = slowdown
+                seconds = world.run_queue(world.household.queues[1])
+                self.assertLessEqual(seconds / baselines.run_alone(world.household)[1], 1.03)
+
+    def test_a_first_decoding_is_no_stall(self):
+        world = World(household.draw(38))  # Only jobs that have loaded it have computed its second queue's model.
+        world.run()
+        self.assertNotIn("slower than forecast", " ".join(each.reason for each in list_actions(world, actions.CancelJob)))
+
+    def test_ten_fast_images_are_shared_after_a_restart_and_one_image(self):
+        """The stored times are of another model. The dispatcher has loaded this one on both PCs."""
+        model = Model("SDXL", steps=20, step_seconds=0.13, load_seconds=5.0, forwards_per_step=2)
+        pcs = Household([GPU(OWN_GPU), GPU("a", is_local=False)], [make_queue(name, [model] * 10) for name in "ab"])
+        earlier = World(pcs)
+        run(earlier, "klein", [MODEL] * 6)
+        for pause in (0, 5, 30):
+            with self.subTest(pause=pause):
+                world = World(pcs, earlier.stored_times)
+                world.run_queue([Prompt("single", model)])
+                world.wait(pause)
+                self.assertGreaterEqual(baselines.run_dispatcher(pcs)[1] / world.run_queue(pcs.queues[1]), 0.8)
+
+
+class Breaks(Simulated):
+    """A laptop sends its single images to a much faster PC."""
+
+    def setUp(self):
+        self.world = World(Household([GPU(OWN_GPU, 3.0), GPU("a", 0.5, is_local=False)], settings=VARIANTS["default"]))
+        self.usual_seconds = [run(self.world, name, [MODEL])[0] for name in ("first", "second", "third")][-1]
+
+    def assert_as_fast_as_before(self):
+        self.assertLessEqual(run(self.world, "last", [MODEL])[0], 1.2 * self.usual_seconds)
+
+    def test_the_models_outlast_a_break_of_fifty_minutes(self):
+        self.world.wait(50 * 60)
+        self.assert_as_fast_as_before()
+
+    def test_the_models_return_with_the_user(self):
+        self.world.rest()
+        self.world.post(events.UserPresent())
+        self.world.wait(60)
+        self.assert_as_fast_as_before()
+
+    def test_unloaded_models_do_not_return_with_the_user(self):
+        self.world.post(events.FreeRequested({"unload_models": True}))
+        self.world.rest()
+        self.world.post(events.UserPresent())
+        self.world.wait(60)
+        self.assertNotIn("a", self.world.loaded)
+
+    def test_comfyui_computes_while_a_cold_gpu_gets_ready(self):
+        self.world.rest()
+        self.world.run_queue([Prompt("cold", MODEL)])
+        self.assertEqual(self.world.places["cold"], "")
+        self.world.wait(15)  # The two children alone need 30 s to start.
+        self.assert_as_fast_as_before()
+
+
+class Restart(Simulated):
+    def setUp(self):
+        earlier = self.make_world(2.0)
+        run(earlier, "first", [MODEL] * 12)
+        self.household = earlier.household
+        self.stored = earlier.stored_times
+
+    def read_step(self, world):
+        """Runs a prompt with another model, so that the times are stored again."""
+        run(world, "other", [Model("other")])
+        return min(read_stored_steps(world), default=None)
+
+    def test_times_are_known_before_the_first_job(self):
+        self.assertAlmostEqual(self.read_step(World(self.household, self.stored)), 2.0)
+
+    def test_times_of_other_hardware_are_forgotten(self):
+        stored = self.stored._replace(devices={**self.stored.devices, "a": "another GPU"})
+        self.assertIsNone(self.read_step(World(self.household, stored)))
+
+    def test_wrong_times_cost_nothing_and_are_corrected(self):
+        for factor in (0.001, 1000):
+            with self.subTest(factor=factor):
+                values = {key: tuple(factor * value for value in known) for key, known in self.stored.values.items() if key.gpu}
+                world = World(self.household, self.stored._replace(values={**self.stored.values, **values}))
+                self.assertGreaterEqual(run(world, "next", [MODEL] * 12)[1].count("a"), 3)
+                self.assertAlmostEqual(self.read_step(world), 2.0)
+
+
+class AsBeforeWithAgents(Households, NoIdleGPU):
+    """These settings are released too."""
+
+    VARIANT = "as-before-agent"
+    UNEQUAL_GPUS = NoIdleGPU.UNEQUAL_GPUS[:1]
+    SERVED_BY_FAST_GPU = 7  # A queue's first prompt stays in ComfyUI.
+    SERVED_AFTER_PAUSE = 3  # No child has to restart.
