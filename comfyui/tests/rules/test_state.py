@@ -86,7 +86,7 @@ def list_changed(function: ast.AST) -> Iterator[str]:
 def find_state(source: str, modules: Container[str] = ()) -> set[str]:
     """Returns the variables of modules and classes in which a source file keeps state.
 
-    modules are the names of the modules in its folder. Their functions may have the names of a container's methods.
+    modules are the names of the modules in its package. Their functions may have the names of a container's methods.
     """
     tree = ast.parse(source)
     nodes = list(ast.walk(tree))
@@ -120,7 +120,8 @@ class State(unittest.TestCase):
     def test_only_the_start_creates_state(self) -> None:
         found = set()
         for file, source in sources.read_files().items():
-            modules = {path.stem for path in (sources.PACK / file).parent.glob("*.py")}
+            pattern = f"{file.partition('/')[0]}/**/*.py" if "/" in file else "*.py"
+            modules = {path.stem for path in sources.PACK.glob(pattern)}
             found |= {f"{file}:{name}" for name in find_state(source, modules)}
         allowed = {name for names in EXCEPTIONS.values() for name in names}
         allowed |= {f"startup.py:{alias}.{name}" for alias, name in list_declared()}
