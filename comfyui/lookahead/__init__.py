@@ -21,4 +21,6 @@ The folders, each of which imports only earlier ones:
     driver    reads the queue and the cluster for the core, and carries out its actions
     executor  runs on ComfyUI's execution thread
     child     runs in a child process
+
+reasons.py has the words for the core's typed reasons.
 """

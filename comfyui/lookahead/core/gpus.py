@@ -9,6 +9,8 @@ import dataclasses
 import functools
 from typing import NamedTuple
 
+from ..reasons import Reason
+
 SWITCHED_OFF = "it is switched off"  # This is the absence of a GPU that the user has switched off.
 
 
@@ -169,8 +171,8 @@ class Household:
         """Returns a clause on why resolve finds no GPU for a name."""
         gpu = self.look_up(name)
         if gpu is None:
-            return f"{name} is unknown, paused, excluded or unreachable"
-        return f"{gpu.name} is left out, because {gpu.absence or 'it has failed a check'}"
+            return Reason.UNKNOWN_GPU(name=name)
+        return Reason.LEFT_OUT(gpu=gpu.name, absence=gpu.absence or Reason.FAILED_CHECK())
 
     def has_excluded_on_pc(self, name: str) -> bool:
         """Returns whether a GPU of the same PC is excluded. A replica's name does not always tell its device."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from ...prompts import graph
 from ...sentences import capitalise
+from ..reasons import Reason
 from .actions import Outbox, Topic
 from .workers.job import Job
 
@@ -38,8 +39,10 @@ class Notes:
 
     def report_miss(self, job: Job, reason: str) -> None:
         """reason completes "because of". It is empty if the difference is unknown."""
-        cause = f"of {reason}" if reason else f"it differed from its job on {job.gpu}: {_name_suspects(job)}"
-        self.report(f"a prompt was sampled again, because {cause}")
+        if reason:
+            self.report(Reason.MISSED_BY_CAUSE(cause=reason))
+        else:
+            self.report(Reason.MISSED_BY_SUSPECT(gpu=job.gpu, nodes=_name_suspects(job)))
 
 
 def _name_suspects(job: Job) -> str:
@@ -48,4 +51,4 @@ def _name_suspects(job: Job) -> str:
     suspects = [node for node in job.list_nodes() if not classes[node].is_pure and node not in job.plan.moves]
     suspects.sort(key=lambda node: not classes[node].may_change)
     names = " or ".join(graph.describe_node(job.cut.prompt, node) for node in suspects[:MAX_SUSPECTS])
-    return f"a file was replaced, or {names or 'a node'} counts, draws random numbers or depends on an earlier prompt"
+    return names or "a node"

@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Mapping
 
 from ...prompts.plan import Cut, Mode, Plan
+from ..reasons import Reason
 from . import options
 from .actions import Outbox, ReserveMemory
 from .events import Revision
@@ -34,7 +35,6 @@ from .workers.job import Job, Purpose
 from .workers.pool import IDLE_SECONDS, Pool
 
 WINDOW = 32  # So many queued prompts are considered.
-NO_DIRECT_JOBS = 'the setting "Run ComfyUI\'s own code on other GPUs" is off'
 
 
 class State:
@@ -64,7 +64,7 @@ class State:
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
         self.guess: Queued | None = None  # The prompt that Run would queue now, if it could be sampled ahead.
         self.preview: Queued | None = None  # The same, even if it cannot. The tab shows its route.
-        self.has_same_weights = True  # See reasons.Conditions.
+        self.has_same_weights = True  # The next prompt keeps the LoRAs and ControlNets of a recorded model.
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
         self.unkeyed_files: set[str] = set()  # The Plan.files of the cached models that an unknown node has received.
         self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
@@ -182,8 +182,8 @@ class State:
         is_direct = pin.engine in (None, Engine.COMFYUI) and self.is_direct(item.plan, pin.place)
         if is_direct:
             return finding
-        consequence = "this image may differ from the earlier one, because " if pin.cause is Cause.ORIGIN else ""
-        return pins.Finding(warning=consequence + item.plan.agent_obstacle)
+        cause = item.plan.agent_obstacle
+        return pins.Finding(warning=Reason.ORIGIN_REFUSED(cause=cause) if pin.cause is Cause.ORIGIN else cause)
 
     def _find_wanted_pin(self, item: Queued) -> pins.Finding:
         choice = pins.find_choice(self.settings, item.plan)
@@ -272,7 +272,7 @@ class State:
         return filters.check_gpu(self, plan, gpu) is None
 
     def has_engine(self, plan: Plan, gpu: str) -> bool:
-        return not plan.agent_obstacle or self.is_direct(plan, gpu)
+        return filters.check_backends(self, plan, gpu) is None
 
     def explain_no_taker(self, plan: Plan) -> str:
         """Returns a clause if only a direct child could compute a plan, and the other GPUs have only their agents."""
@@ -281,19 +281,7 @@ class State:
 
     def explain_agent(self, plan: Plan | None, gpu: str) -> str:
         """Returns a clause on why a GPU's agent computes a plan, or "" if a direct child does. None is any plan."""
-        listed = self.household.find(gpu)
-        if listed is None or not listed.takes_direct_jobs:
-            return listed.direct_obstacle if listed else "it is not listed"
-        if not self.settings.allows_direct_jobs or not self.settings.samples_ahead:
-            return NO_DIRECT_JOBS if self.settings.samples_ahead else "nothing is sampled ahead"
-        if plan is None:
-            return self.explain_direct_backoff(None, gpu)
-        if plan.output_plan is not None and not listed.accepts_guests:
-            return self.explain_direct_backoff(plan, gpu)
-        if cause := self.replays.find_reason(plan):
-            return f"of {cause}"
-        guest_obstacle = plan.guest_obstacle if listed.accepts_guests else ""
-        return plan.direct_obstacle or guest_obstacle or self.explain_direct_backoff(plan, gpu)
+        return filters.check_child(self, plan, gpu) or ""
 
     def explain_direct_backoff(self, plan: Plan | None, gpu: str) -> str:
         """Returns a clause on the failure that suspends a plan's direct jobs on a GPU, or ""."""
@@ -301,7 +289,7 @@ class State:
         return for_all_plans or self.backoffs.explain(backoffs.identify_direct(plan, gpu))
 
     def is_direct(self, plan: Plan | None, gpu: str) -> bool:
-        return not self.explain_agent(plan, gpu)
+        return filters.check_child(self, plan, gpu) is None
 
     def find_output_plan(self, plan: Plan, gpu: str) -> Plan | None:
         """Returns the plan of a GPU's job if that job returns node outputs, because whole calls do not suffice."""

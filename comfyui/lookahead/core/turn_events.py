@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 from ...prompts.plan import Mode
-from . import events, placements
+from ..reasons import Reason
+from . import events
 from .actions import Choice, ComputeInputs, ExpectQueue
-from .placement import binding, choices, inputs, route_events, waiting
+from .placement import binding, choices, explanations, inputs, route_events, waiting
 from .placement.routes import Cause
 from .queued import EVERY_GPU, Queued, Running
 from .records import Record
@@ -44,7 +45,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.queue_length = event.queue_length
     state.is_executing = True
     state.notes.begin_prompt()
-    state.running = Running(item, Pace(state.now), state.now, placements.explain_missing_job(state, item))
+    state.running = Running(item, Pace(state.now), state.now, explanations.explain_missing_job(state, item))
     state.running.is_new_workflow = state.latest is None or state.latest.plan.kind != item.plan.kind
     if state.latest is not None:
         state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
@@ -235,8 +236,8 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
             if state.is_paused(plan):
                 jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
-        state.notes.report(f"a prompt continued on ComfyUI's own model: {event.fallback_reason}")
-    place_name, reason = placements.explain_result(running, event)
+        state.notes.report(Reason.CONTINUED_IN_COMFYUI(error=event.fallback_reason))
+    place_name, reason = explanations.explain_result(running, event)
     record = Record(item.id, place_name, reason, event.is_success, state.now - running.began, state.now, item.prompt)
     state.records.add(record, event.waiting_ids)
     _judge_switch(state, running, event)

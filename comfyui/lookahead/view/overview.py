@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ..core import reasons
 from ..core.gpus import GPU, SWITCHED_OFF
 from ..core.placement import outlook
-from ..core.placements import find_idle_reason
+from ..core.placement.explanations import find_idle_reason
 from ..core.queued import Queued
 from ..core.retries import backoffs, stalls
 from ..core.state import State
-from . import activities, health, route_view
+from ..reasons import Clause, Reason
+from . import activities, health, packs, route_view
 
 MAX_RECORDS = 10  # The tab shows so many.
 DIRECT = "It computes with ComfyUI's own code."
@@ -52,7 +52,7 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
         "other_pcs": list(state.household.others),
         "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
         "returned": state.switch.list_returns() + route_view.list_notices(state),
-        "packs": reasons.describe_packs(state.imports, state.settings.declined_packs),
+        "packs": packs.describe(state.imports, state.settings.declined_packs),
     }
 
 
@@ -95,7 +95,7 @@ def _explain(state: State, texts: Texts) -> str:
         return ""
     if state.latest is None or state.running is not None and state.running.item.plan.is_empty:
         has_tried = state.settings.uses_other_gpus and state.running is not None
-        return f"Nothing is sampled ahead: {reasons.NO_LOADER}." if has_tried else ""
+        return f"Nothing is sampled ahead: {Reason.NO_LOADER()}." if has_tried else ""
     if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
         return ""  # A job is about to start.
     return f"Nothing is sampled ahead: {find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)}."
@@ -113,7 +113,7 @@ def _describe_idleness(state: State, texts: Texts) -> dict[str, Any]:
 
 def _explain_idle_gpu(state: State, texts: Texts) -> str:
     if state.latest is None or state.running is not None and state.running.item.plan.is_empty:
-        return reasons.NO_LOADER if state.running else ""
+        return Reason.NO_LOADER() if state.running else ""
     if state.window and all(map(state.has_job, state.window)):
         return "other GPUs have taken all queued prompts"
     if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
@@ -121,7 +121,8 @@ def _explain_idle_gpu(state: State, texts: Texts) -> str:
     if state.notes.latest:
         return state.notes.latest
     reason = find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)
-    return "the other GPUs are expected to finish sooner" if state.jobs and reason == reasons.SOONER_HERE else reason
+    is_sooner_here = isinstance(reason, Clause) and reason.reason is Reason.SOONER_HERE
+    return "the other GPUs are expected to finish sooner" if state.jobs and is_sooner_here else reason
 
 
 def _describe_prompt(state: State, item: Queued, label: str) -> dict[str, Any]:

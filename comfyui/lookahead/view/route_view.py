@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...prompts.plan import Mode, Plan
-from ..core import options, reasons
+from ..core import options
 from ..core.placement import pins, routes, situations
 from ..core.placement.origins import Origin
 from ..core.placement.routes import Engine, Route
@@ -17,6 +17,7 @@ from ..core.state import State
 from ..core.timing import route_times
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
+from ..reasons import Reason
 from . import health
 
 NOT_AUTOMATIC = "single images stay on this GPU until you choose another route"
@@ -57,7 +58,7 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
     if item.run_on or plan.mode is Mode.EXPLICIT and plan.loaders:  # Such a prompt says itself where it runs.
         return None
     if not plan.moves:
-        route = Route(HERE, plan.obstacle or reasons.NO_LOADER)
+        route = Route(HERE, plan.obstacle or Reason.NO_LOADER())
     else:
         route = routes.choose_route(situations.describe(state, item))
     job = state.jobs.get(plan.key)

@@ -10,9 +10,9 @@ import nodes
 import prompts
 
 from comfyui import boundary
-from comfyui.lookahead.core import reasons
 from comfyui.lookahead.core.options import Imports, Permissions
 from comfyui.lookahead.driver.planning import catalog
+from comfyui.lookahead.view import packs as packs_view
 
 
 def make_class(pack, **members):
@@ -78,8 +78,8 @@ class Classes(unittest.TestCase):
 
     def test_setup_asks_about_a_skipped_pack_until_it_is_declined(self):
         imports = Imports(gaps=("connection",), skipped=("My-Pack", "New"))
-        self.assertEqual(reasons.describe_packs(imports)["unanswered"], ["My-Pack", "New"])
-        packs = reasons.describe_packs(imports, {"my-pack"})
+        self.assertEqual(packs_view.describe(imports)["unanswered"], ["My-Pack", "New"])
+        packs = packs_view.describe(imports, {"my-pack"})
         self.assertEqual((packs["unanswered"], packs["skipped"]), (["New"], ["My-Pack", "New"]))
 
     def test_gaps_limit_the_packs_and_their_native_writers(self):
@@ -87,7 +87,7 @@ class Classes(unittest.TestCase):
         self.assertEqual(known.list_trusted_packs() - {""}, {"declared", "reviewed"})
         refused = [bool(known.classify(name).obstacle) for name in ("Styler", "Writer", "Declared")]
         self.assertEqual(refused, [True, True, False])
-        packs = reasons.describe_packs(known.imports)
+        packs = packs_view.describe(known.imports)
         self.assertEqual((packs["skipped"], "open connections" in packs["risk"]), (["My-Pack"], True))
         for options in ({"listed": ["styler"]}, {"allowed": ["my-pack"]}):
             self.assertIn("my-pack", make_catalog(**options).list_trusted_packs())

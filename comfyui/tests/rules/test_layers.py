@@ -6,12 +6,14 @@
 import ast
 import posixpath
 import re
+import string
 import unittest
 
 import sources
 
 from comfyui.endpoint import uploads
 from comfyui.host import values
+from comfyui.lookahead.reasons import Reason
 
 # Packages and root modules, the lowest layer first. A module may import its own layer and lower ones.
 LAYERS = (
@@ -164,12 +166,26 @@ class Lookahead(unittest.TestCase):
         self.assertEqual(set(map(find_folder, self.own_files)), {"lookahead", *ranks})
 
         def rank(path):
-            """installation.py is above all folders. The other two files beside it import nothing at run time."""
+            """installation.py is above all folders. The other files beside it import none of them at run time."""
             return len(ranks) if path == "lookahead/installation.py" else ranks.get(find_folder(path), -1)
 
         importers = (path for path in self.own_files if path != "lookahead/state.py")
         imports = {(path, name) for path in importers for name in resolve_imports(path, self.files)}
         self.assertEqual({(path, name) for path, name in imports if rank(name) > rank(path)}, set())
+
+    def test_each_reason_is_used_with_its_fields(self):
+        """A missing field would raise an error only in the rare situation that has this reason."""
+        used = set()
+        for path, source in self.own_files.items():
+            nodes = list(ast.walk(ast.parse(source)))
+            calls = {node.func: node for node in nodes if isinstance(node, ast.Call)}
+            for node in nodes:
+                if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "Reason":
+                    used.add(Reason[node.attr])
+                    fields = {field for _, field, _, _ in string.Formatter().parse(Reason[node.attr].value) if field}
+                    given = {keyword.arg for keyword in calls[node].keywords} if node in calls else set()
+                    self.assertEqual(given, fields, f"{path}:{node.lineno}")
+        self.assertEqual(set(Reason) - used, set())
 
     def test_no_line_of_the_core_is_too_long(self):
         core = {path: source.splitlines() for path, source in self.files.items() if path.startswith((f"{CORE}/", f"{VIEW}/"))}

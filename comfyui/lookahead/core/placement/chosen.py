@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from ....prompts.graph import Link
+from ...reasons import Reason
 from .. import events
 from ..actions import Choice, Decision
 from ..queued import EVERY_GPU, Running
@@ -13,7 +14,7 @@ from ..retries import backoffs, stalls
 from ..state import State
 from ..workers import jobs, ownership
 from ..workers.job import Phase, Purpose
-from ..workers.pool import CHILD, Child
+from ..workers.pool import Child
 from . import route_events
 from .routes import Cause
 
@@ -79,18 +80,18 @@ def explain_lost_child(state: State, running: Running, gpu: str) -> str:
         return ""
     scope = backoffs.identify_direct(running.item.plan, gpu)
     will_restart = state.backoffs.find_cause(scope) is not None and not state.backoffs.is_suspended(scope)
-    return f"its job on {gpu} has ended with its process" if will_restart else ""
+    return Reason.JOB_LOST(gpu=gpu) if will_restart else ""
 
 
 def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:
     running.chosen_obstacle = obstacle  # The GPU changes its owner at the next update.
     if not running.item.plan.agent_obstacle and (purpose is Purpose.CHOSEN or running.route.cause is not Cause.SPEED):
-        state.notes.report(f"distorch's agent computes this prompt, and rounds differently, because {obstacle}")
+        state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
 
 
 def _find_obstacle(state: State, running: Running, child: Child | None) -> str:
     if running.has_had_chosen_job:
-        return "its job has ended without a result"
+        return Reason.JOB_WITHOUT_RESULT()
     if child is not None or running.chosen_gpu in state.pool.guest_gpus and state.pool.list_relaying():
         return ""
-    return state.shortage if state.pool.may_start() else f"{CHILD} has failed repeatedly"
+    return state.shortage if state.pool.may_start() else Reason.CHILD_FAILS()

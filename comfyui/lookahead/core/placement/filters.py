@@ -1,98 +1,131 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Decides why a usable GPU is refused a prompt. Each filter returns a typed reason, which reasons.py puts into words.
+"""Decides why a GPU is refused a prompt. Each filter returns a typed reason, or None if it has no objection.
 
-A filter returns None if it has no objection. Household.usable has left out the absent and the excluded GPUs before.
+A *backend* is the code that computes on another GPU: a direct child in ComfyUI's PC, a guest child in another PC, or
+the agent. A child computes if it accepts the workflow, because it gives ComfyUI's own pixels. Household.usable has left
+out the absent and the excluded GPUs before.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import enum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from ....prompts.plan import Mode, Plan
+from ...reasons import Clause, Reason
 from ..queued import Queued
 from ..retries import backoffs
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE
-from .routes import Engine
+from .routes import Engine, name_place
 
 if TYPE_CHECKING:
     from ..state import State
 
 
-class Reason(enum.Enum):
-    NO_ENGINE = enum.auto()  # Only a direct child could compute the workflow, and this place has none.
-    TOO_LARGE = enum.auto()
-    FAILED_JOBS = enum.auto()
-    FAILED_ROUTE = enum.auto()
-    OTHER_OWNER = enum.auto()  # See ownership.py.
-    PINNED_ELSEWHERE = enum.auto()
-    WAS_SLOWER = enum.auto()
-    PARTIAL = enum.auto()  # Some nodes of the workflow cannot move.
-    MISPREDICTED = enum.auto()
-    PREPARES_NEXT = enum.auto()
-    UNTRIED_NODE = enum.auto()
-    COMFYUI_UNTIMED = enum.auto()
+# The following functions state which workflows each backend accepts.
 
 
-class Rejection(NamedTuple):
-    reason: Reason
-    detail: str = ""  # It is the name of a node, or a clause from the planner, the coordinator or a failure.
+def _check_whole_calls(state: State, plan: Plan) -> Clause | None:
+    if cause := state.replays.find_reason(plan):
+        return Reason.NEEDS_REPLAY(cause=cause)
+    return Reason.REFUSED_BY_CHILD(obstacle_for_child=plan.direct_obstacle) if plan.direct_obstacle else None
 
 
-def check_gpu(state: State, plan: Plan, gpu: str) -> Rejection | None:
+def _check_local_child(state: State, plan: Plan) -> Clause | None:
+    return None if plan.output_plan is not None else _check_whole_calls(state, plan)
+
+
+def _check_guest(state: State, plan: Plan) -> Clause | None:
+    if rejection := _check_whole_calls(state, plan):
+        return rejection
+    return Reason.REFUSED_BY_GUEST(obstacle_for_guest=plan.guest_obstacle) if plan.guest_obstacle else None
+
+
+def _check_agent(plan: Plan) -> Clause | None:
+    return Reason.REFUSED_BY_AGENT(obstacle_for_agent=plan.agent_obstacle) if plan.agent_obstacle else None
+
+
+# The following functions filter the GPUs.
+
+
+def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
+    """Filters the child that a GPU can have. A plan of None stands for any workflow."""
+    listed = state.household.find(gpu)
+    if listed is None:
+        return Reason.NOT_LISTED()
+    if not listed.takes_direct_jobs:
+        return Reason.NO_CHILD(inventory=listed.direct_obstacle)
+    if not state.settings.samples_ahead:
+        return Reason.SAMPLING_AHEAD_OFF()
+    if not state.settings.allows_direct_jobs:
+        return Reason.DIRECT_JOBS_OFF()
+    check_backend = _check_guest if listed.accepts_guests else _check_local_child
+    if plan is not None and (rejection := check_backend(state, plan)):
+        return rejection
+    failure = state.explain_direct_backoff(plan, gpu)
+    return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
+
+
+def check_backends(state: State, plan: Plan, place: str) -> Clause | None:
+    """Filters a place where neither the agent nor a child accepts a workflow."""
+    rejection = _check_agent(plan)
+    return rejection if rejection and check_child(state, plan, place) else None
+
+
+def check_gpu(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the jobs of a workflow, whichever owner the GPU has now."""
-    if not state.has_engine(plan, gpu):
-        return Rejection(Reason.NO_ENGINE, plan.agent_obstacle)
-    return Rejection(Reason.FAILED_JOBS) if state.backoffs.is_suspended(backoffs.identify_work(plan, gpu)) else None
+    if rejection := check_backends(state, plan, gpu):
+        return rejection
+    has_failed = state.backoffs.is_suspended(backoffs.identify_work(plan, gpu))
+    return Reason.FAILED_JOBS(place=name_place(gpu)) if has_failed else None
 
 
-def check_owner(state: State, plan: Plan, gpu: str) -> Rejection | None:
+def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters a job that would start now."""
     if state.is_direct(plan, gpu) != (gpu in state.pool.direct_gpus):
-        return Rejection(Reason.OTHER_OWNER)
+        return Reason.OTHER_OWNER(place=gpu)
     return check_gpu(state, plan, gpu)
 
 
-def check_prompt(state: State, item: Queued, gpu: str) -> Rejection | None:
+def check_prompt(state: State, item: Queued, gpu: str) -> Clause | None:
     """Also follows the menu and the origin of a picked image."""
     pin = state.find_pin(item).pin
     if pin is not None and pin.place != gpu:
-        return Rejection(Reason.PINNED_ELSEWHERE)
+        return Reason.PINNED_ELSEWHERE(place=gpu)
     return check_owner(state, item.plan, gpu)
 
 
-def check_fit(state: State, plan: Plan, place: str, estimates: Estimates) -> Rejection | None:
+def check_fit(state: State, plan: Plan, place: str, estimates: Estimates) -> Clause | None:
     """Filters the routes that cannot work. A measurement proves that a prompt fits."""
-    if place != HERE and not state.has_engine(plan, place):
-        return Rejection(Reason.NO_ENGINE, plan.agent_obstacle)
+    if place != HERE and (rejection := check_backends(state, plan, place)):
+        return rejection
     estimate = estimates.by_place.get(place)
     if estimate is None or not estimate.obstacle or state.forecast.has_run_at(plan, place):
         return None
-    return Rejection(Reason.TOO_LARGE, estimate.obstacle)
+    return Reason.TOO_LARGE(place=name_place(place), cause=estimate.obstacle)
 
 
-def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Rejection | None:
+def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
     """Filters the routes that are not worth a try if ComfyUI can compute the prompt."""
     shared = dataclasses.replace(plan, mode=Mode.SHARED)
     if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
-        return Rejection(Reason.WAS_SLOWER)
+        return Reason.WAS_SLOWER()
     if plan.obstacle:
-        return Rejection(Reason.PARTIAL, plan.obstacle)
-    if cause := state.backoffs.explain(backoffs.identify_route(plan, place)):
-        return Rejection(Reason.FAILED_ROUTE, cause)
+        return Reason.PARTIAL(obstacle=plan.obstacle)
+    if failure := state.backoffs.explain(backoffs.identify_route(plan, place)):
+        return Reason.FAILED_ROUTE(place=name_place(place), failure=failure)
     if state.is_paused(plan):
-        return Rejection(Reason.MISPREDICTED)
+        return Reason.MISPREDICTED()
     if rejection := check_gpu(state, plan, place):
         return rejection
     if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
-        return Rejection(Reason.PREPARES_NEXT)
+        return Reason.PREPARES_NEXT()
     can_have_job = place != TOGETHER and state.settings.samples_ahead
     if engine is not Engine.COMFYUI and not can_have_job and (node := state.switch.find_untried_node(plan)):
-        return Rejection(Reason.UNTRIED_NODE, node)
+        return Reason.UNTRIED_NODE(node=node)
     if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
-        return Rejection(Reason.COMFYUI_UNTIMED)
+        return Reason.COMFYUI_UNTIMED()
     return None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from ...reasons import Reason
 from ..queued import Queued
 from ..retries.backoffs import Attempt
 from ..state import State
@@ -48,7 +49,8 @@ def give_up(state: State, item: Queued, node: str, reason: str) -> None:
     item.unavailable.add(node)
     item.is_refused = item.plan.loaders.keys().isdisjoint(item.cut(state.held).prompt)
     state.records.note_reason(item.id, reason)
-    state.notes.report(f"a queued prompt is not sampled ahead{'' if item.is_refused else ' whole'}: {reason}")
+    note = Reason.NO_EARLY_INPUT(cause=reason) if item.is_refused else Reason.SOME_EARLY_INPUTS(cause=reason)
+    state.notes.report(note)
 
 
 def give_up_impossible(state: State) -> None:

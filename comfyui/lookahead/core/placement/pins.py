@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from ....prompts import graph
 from ....prompts.plan import Plan
+from ...reasons import Reason
 from .. import options
 from ..gpus import Household
 from ..options import Settings
@@ -20,7 +21,6 @@ from . import origins
 from .origins import Origin, Origins
 from .routes import Cause, Engine, Pin
 
-STRANGER = "this image may differ from the saved one, which was made on a GPU outside this household"
 MAX_NAME_CHARACTERS = 100  # Of a chosen GPU's name, which comes from the settings.
 
 
@@ -59,12 +59,12 @@ def follow_choice(choice: str, household: Household) -> Finding:
     if choice == options.ALL_TOGETHER and household.others:
         return Finding(Pin(TOGETHER, Cause.CHOICE, Engine.MIXED))
     if choice == options.ALL_TOGETHER:
-        return Finding(warning="you chose All together, but no other GPU is ready")
+        return Finding(warning=Reason.CHOICE_ABSENT(choice="All together", cause=Reason.NO_OTHER_GPU()))
     gpu = household.look_up(choice)
     if gpu is not None and gpu.name in household.others:
         return Finding(Pin(gpu.name, Cause.CHOICE))
     name = gpu.name if gpu else choice.partition("/")[0][:MAX_NAME_CHARACTERS]
-    return Finding(warning=f"you chose {name}, but {household.explain_absence(name)}")
+    return Finding(warning=Reason.CHOICE_ABSENT(choice=name, cause=household.explain_absence(name)))
 
 
 def list_wanted(item: Queued, known: Origins) -> dict[str, Origin]:
@@ -89,7 +89,8 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
     digests = item.plan.digests
     by_node = list_wanted(item, known)
     new_digests = [item.name_sampling(node) for node in item.plan.loaders if node not in by_node]
-    warning = STRANGER if any(origins.read_stamp(item.extra_data, digest) for digest in new_digests) else ""
+    is_foreign = any(origins.read_stamp(item.extra_data, digest) for digest in new_digests)
+    warning = Reason.FOREIGN_ORIGIN() if is_foreign else ""
     trusts_cache = bool(new_digests) or not may_change(item)
 
     def has_result(node: str, origin: Origin) -> bool:
@@ -100,16 +101,15 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
         return Finding(warning=warning)
     origin = wanted[0]
     place = find_place(household, origin)
-    differs = f"this image may differ from the earlier one, which {origin.name} made"
     if place is None:
         gpu = household.look_up(origin.key)
         is_shared = origin.key.startswith(TOGETHER)
-        absence = "no other GPU is ready" if is_shared else household.explain_absence(gpu.name if gpu else origin.name)
-        return Finding(warning=f"{differs}: {absence}")
+        absence = Reason.NO_OTHER_GPU() if is_shared else household.explain_absence(gpu.name if gpu else origin.name)
+        return Finding(warning=Reason.ORIGIN_ABSENT(origin=origin.name, cause=absence))
     if origin == origins.AFTER_FAILURE:
-        return Finding(Pin(HERE, Cause.ORIGIN), f"{differs} after another GPU had failed")
+        return Finding(Pin(HERE, Cause.ORIGIN), Reason.ORIGIN_WAS_FALLBACK(origin=origin.name))
     if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origin:
-        warning = f"{differs}: other GPUs are ready now"
+        warning = Reason.ORIGIN_HAS_OTHER_GPUS(origin=origin.name)
     elif len(set(wanted)) > 1:
-        warning = "this image may differ from the earlier one, whose samplers ran on different GPUs"
+        warning = Reason.SEVERAL_ORIGINS()
     return Finding(Pin(place, Cause.ORIGIN, origin.engine), warning)

@@ -9,6 +9,7 @@ import dataclasses
 import math
 
 from ....prompts.plan import Mode
+from ...reasons import Reason
 from .. import events, options
 from ..actions import Choice, Decision, RouteChosen, SaveOrigins
 from ..queued import Queued, Running
@@ -182,7 +183,7 @@ def note_placement(state: State, running: Running) -> None:
 def warn_of_fallback(running: Running, gpu: str, reason: str) -> None:
     """Adds a warning to the history if the user has chosen the GPU. A picked image gets one when it is sampled."""
     if running.route.cause is Cause.CHOICE or running.item.run_on:
-        warning = f"this image may differ from those of {gpu}, because {reason}"
+        warning = Reason.DIFFERS_FROM_CHOICE(gpu=gpu, cause=reason)
         running.route = dataclasses.replace(running.route, warning=warning)
 
 
@@ -190,7 +191,7 @@ def give_up(state: State, running: Running, reason: str) -> Decision:
     """Returns the running prompt to ComfyUI before it has begun."""
     gpu = running.route.gpu or running.chosen_gpu
     state.backoffs.count(backoffs.identify_route(running.item.plan, gpu), reason)
-    state.notes.report(f"ComfyUI computes this prompt itself, because {reason}")
+    state.notes.report(Reason.COMFYUI_COMPUTES(cause=reason))
     warn_of_fallback(running, gpu, reason)
     running.route = Route(HERE, reason, warning=running.route.warning)
     running.chosen_gpu = ""

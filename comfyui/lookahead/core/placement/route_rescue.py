@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from ...reasons import Reason
 from .. import events, options
 from ..actions import Refusal, RouteChosen
 from ..queued import Running
@@ -39,17 +40,17 @@ def rescue(state: State, running: Running, event: events.MemoryExhausted) -> Non
     route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
     if route.place == HERE:
         advice = route_times.find_estimates(state, subject).advice
-        state.outbox.add(Refusal(f"No other GPU can take it now. {advice}".strip()))
+        state.outbox.add(Refusal(Reason.NO_RESCUE(advice=advice).strip()))
     elif obstacle := event.obstacle or _explain_untried(state.switch.find_untried_node(plan)):
         name = routes.name_place(route.place)
-        state.outbox.add(Refusal(f"This prompt cannot continue, because {obstacle}. The next one starts on {name}."))
+        state.outbox.add(Refusal(Reason.CANNOT_CONTINUE(cause=obstacle, place=name)))
     else:
         _move(state, running, dataclasses.replace(route, engine=Engine.AGENT, is_required=True))
         state.outbox.add(RouteChosen(running.route))
 
 
 def _explain_untried(node: str) -> str:
-    return node and f"{node} would run twice, and may have side effects"
+    return node and Reason.WOULD_RUN_TWICE(node=node)
 
 
 def _move(state: State, running: Running, route: Route) -> None:
@@ -62,7 +63,7 @@ def _move(state: State, running: Running, route: Route) -> None:
     running.gpu = route.gpu
     running.chosen_gpu = "" if route.gpu else TOGETHER
     state.own_models = Loaded()
-    state.notes.report(f"this GPU ran out of memory, so the prompt continues on {routes.name_place(route.place)}")
+    state.notes.report(Reason.CONTINUES_ELSEWHERE(place=routes.name_place(route.place)))
     route_events.remember(state, running)
     choices.reserve_home(state)
     ownership.update(state)

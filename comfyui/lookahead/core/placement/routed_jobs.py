@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from ...reasons import Reason
 from ..actions import Choice, Decision
 from ..queued import Running
 from ..retries import stalls
@@ -39,9 +40,9 @@ def decide_turn(state: State, running: Running) -> Decision:
         return Decision(Choice.COMPUTE, route.reason)
     cut = state.cut_job(running.item, route.gpu, state.held)
     if cut.missing:
-        return route_events.give_up(state, running, "its job would need data that only ComfyUI can compute")
+        return route_events.give_up(state, running, Reason.NEEDS_LOCAL_DATA())
     if not cut.targets:
-        running.route = Route(HERE, "ComfyUI has its results already", Cause.CACHE)
+        running.route = Route(HERE, Reason.HAS_RESULT(), Cause.CACHE)
         return Decision(Choice.COMPUTE, running.route.reason)
     return _start_job(state, running)
 
@@ -63,7 +64,7 @@ def _start_job(state: State, running: Running) -> Decision:
     decision = chosen.decide_job(state, running, Purpose.ROUTED, is_direct=route.engine is Engine.COMFYUI)
     skips_agent = route.cause is Cause.SPEED or running.item.plan.agent_obstacle  # For speed, it would start too late.
     if decision.choice is Choice.COMPUTE and skips_agent:
-        return route_events.give_up(state, running, f"it gets no job on {route.gpu}: {decision.reason}")
+        return route_events.give_up(state, running, Reason.NO_JOB(gpu=route.gpu, cause=decision.reason))
     return decision
 
 
@@ -77,4 +78,4 @@ def find_delay(state: State, running: Running, job: Job | None) -> str:
         return ""
     here = route.times[HERE]
     is_slow = state.ready_in(job) > schedule.SLOW * (here.seconds + here.setup_seconds)
-    return f"{gpu} is much slower than expected" if is_slow else ""
+    return Reason.JOB_TOO_SLOW(gpu=gpu) if is_slow else ""

@@ -14,6 +14,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ...reasons import Clause, Reason
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
 
@@ -23,7 +24,6 @@ MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during whi
 MAX_QUEUE_SPEEDUP = 4.0  # From this on, that idle time costs so little that the early first image is worth it.
 MIN_SAVED_SECONDS = 1.0
 MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within so many prompts.
-SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
 
 
 class Engine(enum.Enum):
@@ -55,8 +55,8 @@ class Option:
 
     timing: Timing | None = None
     engine: Engine = Engine.AGENT
-    obstacle: str = ""  # A clause on why the prompt does not fit there.
-    doubt: str = ""  # A clause on why it is not worth a try if ComfyUI can compute the prompt.
+    obstacle: Clause | None = None  # Why the prompt does not fit there.
+    doubt: Clause | None = None  # Why it is not worth a try if ComfyUI can compute the prompt.
     has_failed: bool = False  # That doubt is a recent failure.
     busy_seconds: float = 0.0  # It samples another prompt of the queue, whose work would be lost.
     memory_bytes: int = 0
@@ -135,10 +135,10 @@ def _choose(situation: Situation) -> Route:
     if situation.obstacle:
         return Route(HERE, situation.obstacle)
     if pin is not None and pin.place == HERE and situation.lacks_files:
-        warning = f"this GPU cannot compute it alone, because {situation.need}"
+        warning = Reason.CHOICE_LACKS_FILES(need=situation.need)
         return dataclasses.replace(_choose_fitting(situation), warning=warning)
     if pin is not None:
-        reason = "you chose that in the tab" if pin.cause is Cause.CHOICE else "this image had that route before"
+        reason = Reason.CHOSEN_IN_TAB() if pin.cause is Cause.CHOICE else Reason.SAME_ROUTE()
         return _make_route(situation, pin.place, reason, pin.cause, pin.engine)
     if situation.need:
         return _choose_fitting(situation)
@@ -147,9 +147,9 @@ def _choose(situation: Situation) -> Route:
     if (repeats := situation.repeats) is not None:
         # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
         place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
-        return _make_route(situation, place, "ComfyUI has its result already", Cause.CACHE, repeats.engine)
+        return _make_route(situation, place, Reason.HAS_RESULT(), Cause.CACHE, repeats.engine)
     if not situation.allows_single_images:
-        return Route(HERE, "" if situation.has_waited else SINGLE_IMAGES_OFF)
+        return Route(HERE, "" if situation.has_waited else Reason.SINGLE_IMAGES_OFF())
     route = _choose_fastest(situation)
     return dataclasses.replace(route, cold_gpu=_find_cold_gpu(situation, route))
 
@@ -173,7 +173,7 @@ def _make_route(situation: Situation, place: str, reason: str, cause: Cause, eng
 
 def _choose_without_automatic(situation: Situation) -> Route:
     if situation.shared_speedup >= MIN_SHARED_SPEEDUP and TOGETHER in situation.options:
-        return Route(TOGETHER, "the GPUs share the images of this workflow", engine=Engine.AGENT)
+        return Route(TOGETHER, Reason.SHARED_WORKFLOW(), engine=Engine.AGENT)
     return Route()
 
 
@@ -210,7 +210,7 @@ def _choose_fitting(situation: Situation) -> Route:
         route = _make_route(situation, situation.awaited or TOGETHER, situation.need, Cause.NEED)
         return route if situation.awaited else dataclasses.replace(route, warning=situation.advice.removesuffix("."))
     if place == HERE:
-        return Route(HERE, "no other GPU can take it now", warning=situation.need)
+        return Route(HERE, Reason.NO_TAKER(), warning=situation.need)
     return _make_route(situation, place, situation.need, Cause.NEED)
 
 
@@ -236,10 +236,10 @@ def _describe_gain(situation: Situation, place: str) -> str:
     """Only two measurements give a ratio."""
     here = situation.options[HERE].timing
     there = situation.options[place].timing
-    subject = f"{name_place(place)} {'are' if place == TOGETHER else 'is'}"
+    verb = "are" if place == TOGETHER else "is"
     if here and there and here.is_measured and there.is_measured:
-        return f"{subject} about {here.seconds / there.seconds:.1f} times as fast"
-    return f"{subject} expected to be faster"
+        return Reason.MEASURED_FASTER(place=name_place(place), verb=verb, speedup=here.seconds / there.seconds)
+    return Reason.EXPECTED_FASTER(place=name_place(place), verb=verb)
 
 
 def _seconds(situation: Situation, place: str) -> float:
@@ -293,23 +293,23 @@ def _explain_staying(situation: Situation) -> str:
     if situation.has_waited:
         return ""
     if not others:
-        return "no other GPU is ready"
+        return Reason.NO_OTHER_GPU()
     fitting = [place for place, option in others.items() if not option.obstacle]
     if not fitting:
-        return next(iter(others.values())).obstacle
+        return next(iter(others.values())).obstacle or ""
     place = min(fitting, key=lambda each: _seconds(situation, each))
     option = others[place]
     name = name_place(place)
     if option.timing is None or situation.options[HERE].timing is None:
-        return option.doubt or "the GPUs have no forecast for this workflow yet, so its first prompt measures them"
+        return option.doubt or Reason.NO_ESTIMATES()
     min_speedup = MIN_SHARED_SPEEDUP if place == TOGETHER else MIN_SPEEDUP
     local_seconds = _seconds(situation, HERE)
     if min_speedup * option.timing.seconds > local_seconds:
-        return "neither another GPU nor all GPUs together would make one image clearly faster"
+        return Reason.NO_GAIN()
     if local_seconds - option.timing.seconds < MIN_SAVED_SECONDS:
-        return f"{name} would save less than a second"
+        return Reason.SMALL_GAIN(place=name)
     if option.doubt:
         return option.doubt
     if situation.waiting or option.busy_seconds:
-        return "the other GPUs sample the prompts that wait"
-    return f"{name} would first have to {'copy' if option.timing.copy_seconds else 'load'} the models"
+        return Reason.SERVES_QUEUE()
+    return Reason.MUST_COPY(place=name) if option.timing.copy_seconds else Reason.MUST_LOAD(place=name)

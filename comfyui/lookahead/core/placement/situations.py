@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 
 from ....prompts.plan import Plan
-from .. import options, reasons
+from ...reasons import Reason
+from .. import options
 from ..queued import Queued
 from ..retries import backoffs
 from ..state import State
@@ -18,8 +19,6 @@ from ..timing.forecast import HERE
 from ..workers.job import Purpose
 from . import filters, pins
 from .routes import Cause, Engine, Option, Pin, Situation
-
-OUT_OF_MEMORY = "this GPU has run out of memory with this size"
 
 
 def is_routed(state: State, item: Queued) -> bool:
@@ -50,7 +49,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     pin, warning = state.find_pin(item)
     has_waited = is_at_turn and state.records.has_waited(item.id)
     by_place = _list_options(state, item, estimates, pin, is_at_turn)
-    if obstacle := state.explain_no_taker(plan) if plan.targets else plan.obstacle or reasons.NO_LOADER:
+    if obstacle := state.explain_no_taker(plan) if plan.targets else plan.obstacle or Reason.NO_LOADER():
         if not plan.targets:
             warning = obstacle if pin and pin.place != HERE else ""
         return Situation(by_place, obstacle=obstacle, warning=warning)
@@ -58,8 +57,8 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         return Situation(by_place, is_automatic=False, shared_speedup=_find_shared_speedup(state, plan, has_waited))
     if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
         pin = pin._replace(engine=None)
-        cause = state.explain_agent(plan, pin.place) or "the models exceed this PC's memory"
-        warning = f"this image may differ from the earlier one: distorch's agent now computes there, because {cause}"
+        cause = state.explain_agent(plan, pin.place) or Reason.EXCEEDS_RAM()
+        warning = Reason.ORIGIN_HAS_AGENT(cause=cause)
     exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
     return Situation(
         options=by_place,
@@ -108,12 +107,11 @@ def _list_options(
     by_place = {}
     for place, engine in engines.items():
         listed = state.household.find(place)
-        doubt = filters.check_move(state, plan, place, engine) if place != HERE else None
         by_place[place] = Option(
             timing=route_times.time_place(state, plan, place, engine, estimates),
             engine=engine,
-            obstacle=reasons.describe_rejection(filters.check_fit(state, plan, place, estimates), place),
-            doubt=reasons.describe_rejection(doubt, place),
+            obstacle=filters.check_fit(state, plan, place, estimates),
+            doubt=filters.check_move(state, plan, place, engine) if place != HERE else None,
             has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
             busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
@@ -123,12 +121,12 @@ def _list_options(
 
 def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:
     for name, pcs in plan.remote_files.items():
-        return f"{name} is only on {' and '.join(pcs)}"
+        return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
     if route_times.has_run_out_of_memory(state, plan):
-        return OUT_OF_MEMORY
+        return Reason.OUT_OF_MEMORY()
     if estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE):
-        return "the models exceed this PC's GPU and RAM"
-    return reasons.describe_rejection(filters.check_fit(state, plan, HERE, estimates), HERE)
+        return Reason.EXCEEDS_RAM()
+    return filters.check_fit(state, plan, HERE, estimates) or ""
 
 
 def _find_awaited(state: State, plan: Plan) -> str:

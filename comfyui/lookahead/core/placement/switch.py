@@ -12,6 +12,7 @@ import dataclasses
 
 from ....prompts import graph
 from ....prompts.plan import Mode, Plan
+from ...reasons import Reason
 from ..actions import Outbox
 from ..retries import backoffs
 from ..retries.backoffs import Attempt, Backoffs, Scope
@@ -199,7 +200,7 @@ class Switch:
         if not has_failed and sharing.slow_images < MAX_SLOW_IMAGES:
             return False
         sharing.slow_images = 0
-        cause = "failed" if has_failed else f"was no faster {MAX_SLOW_IMAGES} times in a row"
+        cause = "failed" if has_failed else Reason.NO_FASTER(count=MAX_SLOW_IMAGES)
         return self._count_loss(_identify_sharing(plan), plan, cause)
 
     def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
@@ -215,7 +216,7 @@ class Switch:
         count = backoffs.POLICIES[Attempt.SPEEDUP].any_failures
         for plan, seconds, alone in times.values():
             scope = _identify_speedup(plan)
-            cause = f"was slower {count} times in a row. It last took {seconds:.1f} s instead of {alone:.1f} s"
+            cause = Reason.SLOWER(count=count, seconds=seconds, alone=alone)
             is_shared = plan.mode is Mode.SHARED and plan.forwards_per_step in self._find(plan).sharing
             if self.has_returned(plan) or is_shared and self._backoffs.is_suspended(_identify_sharing(plan)):
                 continue
@@ -246,8 +247,10 @@ class Switch:
         """Returns whether a workflow now returns to ComfyUI. cause completes the sentence "the cluster ..."."""
         loaders = {node for listed in plan.loaders.values() for node in listed}
         files = " and ".join(sorted({plan.moves[node].name for node in loaders & plan.moves.keys()}))
-        subject = "single images of the workflow" if plan.mode is Mode.SHARED else "the workflow"
-        notice = f"ComfyUI computes {subject} with {files} itself again, because the cluster {cause}."
+        if plan.mode is Mode.SHARED:
+            notice = Reason.IMAGES_RETURN(files=files, cause=cause)
+        else:
+            notice = Reason.WORKFLOW_RETURNS(files=files, cause=cause)
         if not self._backoffs.count(scope, notice):
             return False
         self._outbox.log(f"{notice} To undo that, press Try my other GPUs again in the distorch tab.")

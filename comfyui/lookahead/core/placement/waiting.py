@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from ....prompts.plan import Mode
+from ...reasons import Reason
 from ..actions import Choice, Decision
 from ..queued import Running
 from ..retries import stalls
@@ -54,16 +55,16 @@ def _decide_about_job(state: State, running: Running) -> Decision:
     if job is None:
         return Decision(Choice.COMPUTE, running.local_reason)
     if state.has_slow_replay(job.plan):
-        return Decision(Choice.COMPUTE, "using finished steps takes as long as computing them")
+        return Decision(Choice.COMPUTE, Reason.SLOW_REPLAY())
     if job.has_sampled:
         return Decision(Choice.USE_JOB, f"{job.gpu} has sampled it", job)
     replaces_loaders = job.plan.mode is Mode.OTHER_PCS
     if job.answer_bytes and not replaces_loaders and not job.has_other_class:
         return Decision(Choice.USE_JOB, "any replica can compute the steps that its job lacks", job)
     if job.error:
-        return Decision(Choice.COMPUTE, f"its job on {job.gpu} ended: {job.error}")
+        return Decision(Choice.COMPUTE, Reason.JOB_FAILED(gpu=job.gpu, error=job.error))
     if job.phase is not Phase.SAMPLING and replaces_loaders and not _may_await_first_step(state, running, job):
-        return Decision(Choice.COMPUTE, f"{job.gpu} had not made its first step by this prompt's turn")
+        return Decision(Choice.COMPUTE, Reason.JOB_NOT_BEGUN(gpu=job.gpu))
     max_wait = schedule.GUESS_WAIT if job.purpose is Purpose.GUESS else schedule.MAX_WAIT
     if obstacle := _find_wait_obstacle(state, running, job, max_wait):
         return Decision(Choice.COMPUTE, obstacle)
@@ -104,10 +105,10 @@ def _find_wait_obstacle(state: State, running: Running, job: Job, max_wait: floa
         return stalls.describe(job.gpu)
     saved_seconds = _count_saved_seconds(state, running)
     if not schedule.is_worth_waiting(saved_seconds, _forecast_wait(state, job), max_wait):
-        return f"ComfyUI was expected to finish it sooner than {job.gpu}"
+        return Reason.JOB_TOO_LATE(gpu=job.gpu)
     waited_seconds = running.waited_seconds if running.is_placed else state.now - running.began
     local_seconds = state.forecast.seconds(job.plan, running.route.gpu)
-    return f"{job.gpu} took much longer than forecast" if waited_seconds > 2 * local_seconds else ""
+    return Reason.JOB_OVERDUE(gpu=job.gpu) if waited_seconds > 2 * local_seconds else ""
 
 
 def _count_saved_seconds(state: State, running: Running) -> float:
@@ -140,5 +141,5 @@ def decide_after_miss(state: State, running: Running) -> Decision:
         return Decision(Choice.USE_JOB, "a node that builds its model would run again", job)
     remaining = 1 - running.pace.done / max(1, running.pace.count_steps(plan))
     if remaining * state.forecast.seconds(plan, job.gpu) > schedule.SLOW * state.forecast.seconds(plan, HERE):
-        return Decision(Choice.COMPUTE, f"the prompt differs from its job, and {job.gpu} is slower than ComfyUI's GPU")
+        return Decision(Choice.COMPUTE, Reason.JOB_DIFFERS(gpu=job.gpu))
     return Decision(Choice.USE_JOB, f"{job.gpu} is not much slower than ComfyUI", job)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 
 from ....prompts.plan import Mode
+from ...reasons import Reason
 from .. import events
 from ..placement import origins, situations
 from ..placement.routes import Cause, Engine, name_place
@@ -46,8 +47,9 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
 
 
 def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
-    cause = "other code has computed it" if known.key == origin.key else f"{origin.name} has sampled it"
-    return f"this image may differ from the earlier one, which {known.name} made, because {cause}"
+    if known.key == origin.key:
+        return Reason.OTHER_CODE(origin=known.name)
+    return Reason.OTHER_PLACE(origin=known.name, place=origin.name)
 
 
 def learn(state: State, running: Running, event: events.PromptEnded) -> None:

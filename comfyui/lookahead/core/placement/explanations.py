@@ -1,0 +1,111 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the reason why a prompt has run at its place, and why the other GPUs have no job."""
+
+from __future__ import annotations
+
+from ....prompts.plan import Mode, Plan
+from ...reasons import Reason
+from .. import options, records
+from ..events import PromptEnded
+from ..queued import Queued, Running
+from ..retries import backoffs
+from ..state import State
+from ..timing.forecast import HERE
+from ..workers.job import Purpose
+from . import pins
+
+JOB_REASONS = {Purpose.GUESS: Reason.PREPARED, Purpose.CHOSEN: Reason.CHOSEN_GPU}
+
+
+def explain_missing_job(state: State, item: Queued) -> str:
+    """Returns why no other GPU has a job for the prompt that is about to begin."""
+    plan = item.plan
+    if plan.is_empty and not state.settings.uses_other_gpus and not item.run_on:
+        return Reason.SWITCH_OFF()
+    if not plan.targets:
+        return plan.obstacle or Reason.NO_LOADER()
+    if reason := state.explain_no_taker(plan):
+        return reason
+    if reason := state.records.find_reason(item.id):
+        return reason
+    if not state.records.has_waited(item.id):
+        return Reason.WAS_IDLE()
+    if loading := next((job for job in state.jobs.values() if job.is_loading), None):
+        return Reason.WAS_LOADING(gpu=loading.gpu)
+    if state.jobs:
+        return Reason.WERE_BUSY()
+    if state.latest is None:
+        return Reason.FIRST_PROMPT()
+    return find_idle_reason(state, state.latest.plan)  # The tab had this during the previous prompt.
+
+
+def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
+    """Returns the place where a finished prompt was sampled, and the reason."""
+    plan = running.item.plan
+    job = running.taken_job
+    route = running.route
+    if running.is_rescued:
+        return route.gpu or records.CLUSTER, Reason.RESCUED()
+    if end.fallback_reason:
+        return records.COMFYUI, Reason.FELL_BACK(error=end.fallback_reason)
+    if plan.loaders and not end.has_run_sampler:
+        return records.COMFYUI, Reason.NO_SAMPLING()
+    if job is not None and end.has_hits:
+        reason = route.reason if job.purpose is Purpose.ROUTED else JOB_REASONS.get(job.purpose, Reason.SAMPLED_AHEAD)()
+        return job.gpu, reason if running.job else Reason.PARTLY_USED(cause=reason)
+    if running.gpu:
+        reason = route.reason if route.gpu else Reason.CHOSEN_GPU()
+        return running.gpu, Reason.SAMPLED_AGAIN() if job else reason
+    if plan.mode is Mode.SHARED and end.is_substituted:
+        return records.CLUSTER, route.reason
+    if plan.mode is Mode.EXPLICIT and plan.loaders:
+        return records.CLUSTER, Reason.EXPLICIT_LOADER()
+    return records.COMFYUI, running.local_reason
+
+
+def _find_blocking_failure(state: State, plan: Plan) -> str:
+    if (failure := state.backoffs.find_cause(backoffs.CHILD)) is not None and not state.pool.ready_count:
+        return failure.summary
+    by_gpu = [state.backoffs.find_cause(backoffs.identify_work(plan, gpu)) for gpu in state.household.others]
+    return by_gpu[0].summary if by_gpu and by_gpu[0] and all(by_gpu) else ""
+
+
+def _explain_choice(state: State, plan: Plan) -> str:
+    choice = pins.find_choice(state.settings, plan)
+    if choice == options.THIS_GPU:
+        return Reason.THIS_GPU_ONLY()
+    if obstacle := state.explain_no_taker(plan):
+        return obstacle
+    return Reason.ALL_SHARE_IMAGES() if choice != options.UNCHOSEN and plan.mode is Mode.SHARED else ""
+
+
+def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
+    """Returns a clause about why the other GPUs get no job with this plan."""
+    candidates = state.candidates
+    has_own_models = plan.mode is Mode.OTHER_PCS
+    absent = next((gpu for gpu in state.household.gpus if gpu.absence and has_own_models), None)
+    has_replica = candidates.replica_count
+    has_child = state.pool.ready_count
+    checks = (  # The first one that applies counts.
+        not state.settings.samples_ahead and Reason.EARLY_START_OFF(),
+        _explain_choice(state, plan),
+        state.switch.has_returned(plan) and Reason.WAS_SLOWER(),
+        _find_blocking_failure(state, plan),
+        state.is_paused(plan) and Reason.MISPREDICTED(),
+        not state.has_same_weights and Reason.OTHER_WEIGHTS(),
+        not state.window and Reason.OTHER_MODELS(),
+        all(item.plan.sampler_digests <= plan.sampler_digests for item in state.window) and Reason.SAME_SAMPLERS(),
+        not candidates.spare_count and absent and Reason.LEFT_OUT(gpu=absent.name, absence=absent.absence),
+        not candidates.spare_count and Reason.NO_SECOND_GPU(),
+        not candidates.home and not has_own_models and Reason.NO_FIRST_STEP(),
+        not has_replica and not candidates.has_idle and Reason.ALL_SHARE_STEPS(),
+        not has_replica and (copy_progress or Reason.NO_REPLICA()),
+        not candidates.seconds and Reason.REPLICA_LOADS(),
+        not has_child and (state.shortage or Reason.CHILD_STARTS()),
+        not any(map(state.has_inputs, state.window)) and Reason.TEXTS_PENDING(),
+        not state.forecast.seconds(plan, HERE) and Reason.BEING_TIMED(),
+        state.has_slow_replay(plan) and Reason.SLOW_REPLAY(),
+    )
+    return next((reason for reason in checks if reason), Reason.SOONER_HERE())

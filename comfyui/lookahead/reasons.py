@@ -1,0 +1,162 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The typed reasons for the scheduler's decisions, with the words that the user reads.
+
+The core chooses a Reason, and fills in its fields: Reason.FAILED_JOBS(place="attic"). The result is a Clause.
+"""
+
+from __future__ import annotations
+
+import enum
+
+DIFFERS = "this image may differ from the earlier one"
+DIFFERS_FROM = DIFFERS + ", which {origin} made"
+
+
+class Clause(str):
+    """The wording of a reason. Code decides by its reason, and never by its text."""
+
+    reason: Reason
+
+
+@enum.unique
+class Reason(enum.Enum):
+    """Each value is a clause that can follow "because", unless it begins with a capital letter."""
+
+    def __call__(self, **fields: object) -> Clause:
+        clause = Clause(self.value.format(**fields))
+        clause.reason = self
+        return clause
+
+    # These say why a GPU or its backend is refused a prompt. core/placement/filters.py chooses them.
+    NOT_LISTED = "it is not listed"
+    UNKNOWN_GPU = "{name} is unknown, paused, excluded or unreachable"
+    FAILED_CHECK = "it has failed a check"
+    NO_CHILD = "{inventory}"
+    DIRECT_JOBS_OFF = 'the setting "Run ComfyUI\'s own code on other GPUs" is off'
+    SAMPLING_AHEAD_OFF = "nothing is sampled ahead"
+    NEEDS_REPLAY = "of {cause}"
+    REFUSED_BY_CHILD = "{obstacle_for_child}"
+    REFUSED_BY_GUEST = "{obstacle_for_guest}"
+    REFUSED_BY_AGENT = "{obstacle_for_agent}"
+    FAILED_DIRECT_JOBS = "{failure}"
+    FAILED_JOBS = "{place} has failed repeatedly with this workflow"
+    FAILED_ROUTE = "the last attempt on {place} has failed: {failure}"
+    TOO_LARGE = "it does not fit {place} ({cause})"
+    OTHER_OWNER = "{place} is reserved for another workflow"
+    PINNED_ELSEWHERE = "the prompt must run on another GPU than {place}"
+    WAS_SLOWER = "the other GPUs made this workflow slower"
+    PARTIAL = "{obstacle}"
+    MISPREDICTED = "earlier jobs of this workflow differed from their prompts"
+    PREPARES_NEXT = "the other GPUs prepare the next image instead"
+    UNTRIED_NODE = "{node} must first run once in the background, to show that it has no side effects"
+    COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share an image"
+
+    # These say why a prompt has its route.
+    CHOSEN_IN_TAB = "you chose that in the tab"
+    SAME_ROUTE = "this image had that route before"
+    HAS_RESULT = "ComfyUI has its result already"
+    SHARED_WORKFLOW = "the GPUs share the images of this workflow"
+    MEASURED_FASTER = "{place} {verb} about {speedup:.1f} times as fast"
+    EXPECTED_FASTER = "{place} {verb} expected to be faster"
+    REMOTE_FILE = "{name} is only on {pcs}"
+    OUT_OF_MEMORY = "this GPU has run out of memory with this size"
+    EXCEEDS_RAM = "the models exceed this PC's GPU and RAM"
+    NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
+    SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
+    NO_TAKER = "no other GPU can take it now"
+    NO_OTHER_GPU = "no other GPU is ready"
+    NO_ANSWER = "no other GPU answers"
+    NO_ESTIMATES = "the GPUs have no forecast for this workflow yet, so its first prompt measures them"
+    NO_GAIN = "neither another GPU nor all GPUs together would make one image clearly faster"
+    SMALL_GAIN = "{place} would save less than a second"
+    SERVES_QUEUE = "the other GPUs sample the prompts that wait"
+    MUST_COPY = "{place} would first have to copy the models"
+    MUST_LOAD = "{place} would first have to load the models"
+
+    # These say why ComfyUI computes a prompt that another GPU was to compute.
+    SLOW_REPLAY = "ComfyUI needs as long to run this workflow with finished steps as to compute them"
+    JOB_FAILED = "its job on {gpu} ended: {error}"
+    JOB_LOST = "its job on {gpu} has ended with its process"
+    JOB_WITHOUT_RESULT = "its job has ended without a result"
+    JOB_NOT_BEGUN = "{gpu} had not made its first step by this prompt's turn"
+    JOB_TOO_LATE = "ComfyUI was expected to finish it sooner than {gpu}"
+    JOB_OVERDUE = "{gpu} took much longer than forecast"
+    JOB_TOO_SLOW = "{gpu} is much slower than expected"
+    JOB_DIFFERS = "the prompt differs from its job, and {gpu} is slower than ComfyUI's GPU"
+    NO_JOB = "it gets no job on {gpu}: {cause}"
+    NEEDS_LOCAL_DATA = "its job would need data that only ComfyUI can compute"
+    CHILD_FAILS = "the child process has failed repeatedly"
+    FILES_UNCONFIRMED = "the cluster has not confirmed that {gpu} used the current model files"
+    FILE_REPLACED = "a model of this prompt was replaced after it was sampled ahead"
+
+    # These say why a GPU has no job, in a prompt's record or in the tab.
+    SWITCH_OFF = "the switch Use my other GPUs is off"
+    EARLY_START_OFF = 'the setting "Start queued prompts early" is off'
+    THIS_GPU_ONLY = "you chose This GPU only"
+    ALL_SHARE_IMAGES = "the GPUs compute each image together"
+    WAS_IDLE = "ComfyUI was idle when it was queued"
+    WAS_LOADING = "{gpu} was still copying and loading the models"
+    WERE_BUSY = "the other GPUs had other prompts to sample"
+    FIRST_PROMPT = "it was the first prompt with a sampler"
+    OTHER_WEIGHTS = "the next prompt changes a LoRA, merge or ControlNet. Queue prompts with equal ones together"
+    OTHER_MODELS = "the next prompt must load another diffusion model. Queue the prompts of one model together"
+    SAME_SAMPLERS = "the queued prompts repeat the running sampler"
+    LEFT_OUT = "{gpu} is left out, because {absence}"
+    NO_SECOND_GPU = "the cluster has no second GPU that can run the model"
+    NO_FIRST_STEP = "the model has not made its first step yet"
+    ALL_SHARE_STEPS = "the GPUs share each step instead"
+    NO_REPLICA = "no other GPU has the model. One loads it if it has the file and the memory"
+    REPLICA_LOADS = "the other GPU is loading the model"
+    CHILD_STARTS = "distorch is still starting, which takes about as long as the start of ComfyUI"
+    TEXTS_PENDING = "ComfyUI encodes the queued texts before its next sampler"
+    BEING_TIMED = "the first steps of this workflow are being timed"
+    SOONER_HERE = "ComfyUI is expected to finish the queued prompts sooner itself"
+
+    # These say why a finished prompt has run where it has.
+    SAMPLED_AHEAD = "it was sampled ahead"
+    PREPARED = "it was prepared as the next image"
+    CHOSEN_GPU = "you chose this GPU"
+    PARTLY_USED = "{cause} in part, and then differed from its job"
+    SAMPLED_AGAIN = "it differed from its job, and was sampled again"
+    RESCUED = "it continued there after this GPU had run out of memory"
+    FELL_BACK = "it continued on ComfyUI's own model after an error: {error}"
+    NO_SAMPLING = "no sampler ran, because ComfyUI had the result or the prompt ended early"
+    EXPLICIT_LOADER = "the workflow has one of distorch's loaders"
+
+    # These warn that a choice is not followed, or that an image may differ.
+    CHOICE_ABSENT = "you chose {choice}, but {cause}"
+    CHOICE_LACKS_FILES = "this GPU cannot compute it alone, because {need}"
+    DIFFERS_FROM_CHOICE = "this image may differ from those of {gpu}, because {cause}"
+    FOREIGN_ORIGIN = "this image may differ from the saved one, which was made on a GPU outside this household"
+    ORIGIN_REFUSED = DIFFERS + ", because {cause}"
+    ORIGIN_HAS_AGENT = DIFFERS + ": distorch's agent now computes there, because {cause}"
+    SEVERAL_ORIGINS = DIFFERS + ", whose samplers ran on different GPUs"
+    ORIGIN_ABSENT = DIFFERS_FROM + ": {cause}"
+    ORIGIN_WAS_FALLBACK = DIFFERS_FROM + " after another GPU had failed"
+    ORIGIN_HAS_OTHER_GPUS = DIFFERS_FROM + ": other GPUs are ready now"
+    OTHER_CODE = DIFFERS_FROM + ", because other code has computed it"
+    OTHER_PLACE = DIFFERS_FROM + ", because {place} has sampled it"
+
+    # These are notes in the tab, and sentences for ComfyUI's error after a lack of memory.
+    COMFYUI_COMPUTES = "ComfyUI computes this prompt itself, because {cause}"
+    AGENT_COMPUTES = "distorch's agent computes this prompt, and rounds differently, because {cause}"
+    CONTINUED_IN_COMFYUI = "a prompt continued on ComfyUI's own model: {error}"
+    CONTINUES_ELSEWHERE = "this GPU ran out of memory, so the prompt continues on {place}"
+    MISSED_BY_CAUSE = "a prompt was sampled again, because of {cause}"
+    MISSED_BY_SUSPECT = (
+        "a prompt was sampled again, because it differed from its job on {gpu}: a file was replaced, "
+        "or {nodes} counts, draws random numbers or depends on an earlier prompt"
+    )
+    NO_EARLY_INPUT = "a queued prompt is not sampled ahead: {cause}"
+    SOME_EARLY_INPUTS = "a queued prompt is not sampled ahead whole: {cause}"
+    IMAGES_RETURN = (
+        "ComfyUI computes single images of the workflow with {files} itself again, because the cluster {cause}."
+    )
+    WORKFLOW_RETURNS = "ComfyUI computes the workflow with {files} itself again, because the cluster {cause}."
+    NO_FASTER = "was no faster {count} times in a row"
+    SLOWER = "was slower {count} times in a row. It last took {seconds:.1f} s instead of {alone:.1f} s"
+    NO_RESCUE = "No other GPU can take it now. {advice}"
+    CANNOT_CONTINUE = "This prompt cannot continue, because {cause}. The next one starts on {place}."
+    WOULD_RUN_TWICE = "{node} would run twice, and may have side effects"
