@@ -74,8 +74,8 @@ class CheckTurn(Turn):
         self._wanted: set[str] = set()  # the repeated nodes and their sources
         self._cached: dict[str, Outputs] = {}  # outputs of earlier prompts, which ComfyUI may evict during this one
 
-    def _choose_placement(self, job: object) -> None:
-        return None
+    def prepare(self, must_stay: bool = False) -> graph.Prompt:
+        return super().prepare(must_stay=True)
 
     def begin(self) -> None:
         super().begin()

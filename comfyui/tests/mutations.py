@@ -49,8 +49,8 @@ FAULTS = {
     "no-replay": Fault("executor/replay.py", "forward_cache.handler = self", "forward_cache.handler = None", REPLAYED),
     "replaced-model": Fault(
         "executor/turn.py",
-        "return data if revisions == data.revisions else None",
-        "return data",
+        "if revisions == data.revisions else",
+        "if True else",
         f"{WRONG_JOBS}.test_the_answers_of_a_replaced_model_are_not_used",
     ),
     "no-fallback": Fault(

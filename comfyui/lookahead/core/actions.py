@@ -10,11 +10,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from .placement.routes import Engine, Route
+
 if TYPE_CHECKING:
     from ...prompts.plan import Plan
     from .gpus import Household
     from .placement.origins import StoredOrigins
-    from .placement.routes import Route
     from .placement.workflows import Demand
     from .queued import Outputs, Queued
     from .timing.estimates import Subject
@@ -48,6 +49,30 @@ class RouteChosen(Reply):
     route: Route
     is_final: bool = True  # Otherwise the sender asks again after the next event, or after a moment.
     discards_cache: bool = False  # ComfyUI's cache may have this prompt's samplings from another place.
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The nodes of a prompt that leave ComfyUI, and their place."""
+
+    gpu: str  # The only GPU that computes, or "" for all.
+    excludes: tuple[str, ...]  # The other nodes and devices.
+    on_cluster: frozenset[str]
+    is_forced: bool = False  # The user has chosen that GPU, so its samplers run even if ComfyUI has their outputs.
+    keeps_loaders: bool = False  # ComfyUI takes the results of a job, so it needs no model of the cluster.
+    is_direct: bool = False  # That GPU runs the user's own loaders.
+    mixes_numerics: bool = False  # GPUs that round differently may share a forward.
+    adoptable: frozenset[str] | None = None  # If it is set, ComfyUI may take the outputs of these nodes from that GPU.
+
+    @property
+    def engine(self) -> Engine:
+        return Engine.COMFYUI if self.is_direct else Engine.MIXED if self.mixes_numerics else Engine.AGENT
+
+
+@dataclass(frozen=True)
+class Placed(Reply):
+    placement: Placement | None  # None if ComfyUI computes the whole prompt.
+    route: Route  # It has changed if its GPU could not begin the prompt.
 
 
 @dataclass(frozen=True)

@@ -319,6 +319,16 @@ class GPUChosen(Event):
 
 
 @dataclass(frozen=True)
+class PlacementAsked(Event):
+    """Asks which nodes of the running prompt leave ComfyUI. It follows the Decisions above. The reply is Placed."""
+
+    job: Job | None = None  # That of the last Decision, unless it has an obstacle.
+    job_obstacle: str = ""  # A clause on why the driver cannot use that job.
+    household: Household | None = None  # The cluster's present GPUs, for Run on and for all GPUs together.
+    must_stay: bool = False  # The prompt is cancelled, or another PC might load other weights.
+
+
+@dataclass(frozen=True)
 class TurnPlaced(Event):
     """Tells how the running prompt gets its forwards. Its job ends unless it is named here."""
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from . import cluster_events, events, queue_events, turn_events
 from .actions import Action
-from .placement import chosen, route_events, route_rescue
+from .placement import chosen, placements, route_events, route_rescue
 from .queued import Running
 from .retries import recovery
 from .state import State
@@ -59,6 +59,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
 TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] = {
     events.TurnReached: turn_events.decide_turn,
     events.GPUChosen: chosen.decide,
+    events.PlacementAsked: placements.decide,
     events.TurnPlaced: turn_events.place,
     events.OutputsHeld: turn_events.hold_outputs,
     events.SamplingBegan: turn_events.begin_sampling,

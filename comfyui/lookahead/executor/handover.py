@@ -21,8 +21,8 @@ import comfy.model_patcher
 from ...host import state as host_state
 from ...prompts import graph
 from ...prompts.plan import find_cluster_node
+from ..core.actions import Placement
 from ..driver.hardware import claims
-from .substitution import Placement
 
 MAX_ATTEMPTS = 3  # A failed handover is repeated by later prompts, which do not wait for it.
 MAX_OUTPUT_DEPTH = 8  # A conditioning holds the weights of its ControlNet at depth 6.

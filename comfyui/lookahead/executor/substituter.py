@@ -11,10 +11,11 @@ from typing import Any
 
 from ...prompts.graph import Prompt, Rewritten, links
 from ...prompts.plan import Plan
+from ..core.actions import Placement
 from ..core.queued import Queued
 from . import substitution
 from .served import Served
-from .substitution import Placement, Substitution
+from .substitution import Substitution
 
 
 class Substituter:

@@ -18,34 +18,10 @@ from ...prompts import graph
 from ...prompts.graph import Node, Prompt, ancestors, links
 from ...prompts.moves import place_loader
 from ...prompts.plan import Mode, Plan, replace_loader
-from ..core.gpus import GPU
-from ..core.placement.routes import Engine
+from ..core.actions import Placement
 
 GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key
-
-
-@dataclasses.dataclass(frozen=True)
-class Placement:
-    """Which nodes use the cluster's models, and where."""
-
-    gpu: str  # the only GPU that computes, or "" for all
-    excludes: tuple[str, ...]  # the other nodes and devices
-    on_cluster: frozenset[str]
-    chosen: GPU | None = None  # it is set if the user has chosen that GPU
-    keeps_loaders: bool = False  # ComfyUI takes the results of whole calls, so it needs no model of the cluster
-    is_direct: bool = False  # that GPU runs the user's own loaders
-    mixes_numerics: bool = False  # GPUs that round differently may share a forward
-    adoptable: frozenset[str] | None = None  # If it is set, ComfyUI may take the outputs of these nodes from that GPU.
-
-    @property
-    def engine(self) -> Engine:
-        return Engine.COMFYUI if self.is_direct else Engine.MIXED if self.mixes_numerics else Engine.AGENT
-
-    @property
-    def is_forced(self) -> bool:
-        """Whether its samplers run even if ComfyUI has their outputs from another PC."""
-        return self.chosen is not None
 
 
 @dataclasses.dataclass(frozen=True)

@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 import comfy.model_management
@@ -23,9 +23,10 @@ from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
 from ..core import actions, events
-from ..core.gpus import GPU, Household
+from ..core.actions import Placement
+from ..core.gpus import GPU
 from ..core.placement import origins, situations
-from ..core.placement.routes import Engine, Route
+from ..core.placement.routes import Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..core.state import State
 from ..core.timing.estimates import TOGETHER
@@ -37,6 +38,7 @@ from ..driver.hardware import memory, survey
 from ..driver.job_data.preparation import JobData
 from ..driver.planning import files
 from ..outputs.tracer import Tracer
+from ..reasons import Reason
 from ..view import route_view
 from . import adoption, counting, local
 from .adoption import Adoption
@@ -47,7 +49,7 @@ from .replay import INTERRUPT_SECONDS, Replay
 from .rescue import Rescue
 from .running import RunningPrompt
 from .substituter import Substituter
-from .substitution import Placement, Substitution
+from .substitution import Substitution
 
 log = logging.getLogger("distorch")
 
@@ -106,23 +108,10 @@ class Turn(progress.ProgressHandler):
 
     def prepare(self, must_stay: bool = False) -> graph.Prompt:
         """Takes the prompt's job, and returns the prompt that ComfyUI runs. must_stay keeps ComfyUI's loaders."""
-        data = self._take_job()
-        route = self._dispatcher.query(lambda state: state.running.route if state.running else Route())
-        self._running.route = route  # It has changed if its GPU could not begin the prompt.
-        if self._item.run_on and not self._plan.targets and self._plan.obstacle:
-            self._report_local(self._plan.obstacle)
-        can_move = self._plan.moves and self._plan.targets and not must_stay
-        placement = self._choose_placement(data.job if data else None) if can_move else None
-        if placement is not None and placement.is_forced and (chosen := self.request_direct_job(placement.chosen)):
-            data = chosen
-            placement = dataclasses.replace(placement, keeps_loaders=True, is_direct=True)
-        elif self._dispatcher.query(lambda state: state.running is not None and state.running.has_given_up_gpu):
-            placement = None
+        data, placement = self._ask_placement(must_stay)
+        route = self._running.route
         if placement is not None and data is not None and data.job.returns_outputs:
             placement = _adopt_outputs(placement, data)
-        if placement is not None and self._plan.agent_obstacle and not placement.is_direct:
-            self._report_local(self._plan.agent_obstacle)
-            placement = None
         if placement is not None:
             self._substitution = self._substituter.substitute(self._item, placement)
             has_fallback = not placement.keeps_loaders and not route.is_required
@@ -176,10 +165,7 @@ class Turn(progress.ProgressHandler):
             self._substitution = None
             self._fallback = None
             self._adoption = None
-            self._report_local(reason)
-
-    def _report_local(self, cause: str) -> None:
-        self._dispatcher.post(events.Noted(f"ComfyUI computes this prompt itself, because {cause}"))
+            self._dispatcher.post(events.Noted(Reason.COMFYUI_COMPUTES(cause=reason)))
 
     def _describe_difference(self) -> str:
         """Continues a line that ends with the name of the GPU that computed in ComfyUI's place."""
@@ -215,41 +201,23 @@ class Turn(progress.ProgressHandler):
                 log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
                 return decision.job
 
-    def _take_job(self) -> JobData | None:
+    def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, Placement | None]:
+        """Reads the facts that the core needs from the cluster. Returns the prompt's job and the core's placement."""
+        run_on = self._item.run_on
         job = self._await_decision(events.TurnReached())
-        data = self._dispatcher.effects.jobs.get(job.id) if job and not self._item.run_on else None
-        if job is None or data is None:
-            return None
-        revisions = _ask(lambda: files.read_revisions(job.cut.prompt))
-        if revisions is None:
-            self._report_local(f"the cluster has not confirmed that {job.gpu} used the current model files")
-        elif revisions != data.revisions:
-            self._report_local("a model of this prompt was replaced after it was sampled ahead")
-        return data if revisions == data.revisions else None
-
-    def _choose_placement(self, job: Job | None) -> Placement | None:
-        name = self._item.run_on
-        nodes = self._plan.child_prompt
-        route = self._running.route
-        if self._plan.mode is not Mode.SHARED and not name:
-            if job is None and route.gpu and not self._is_cancelled:
-                excludes = self._dispatcher.query(lambda state: state.household.list_excludes(route.gpu))
-                return Placement(route.gpu, excludes, _leave_out_inputs(nodes, nodes))
-            if job is None:
-                return None
-            on_cluster = _leave_out_inputs(job.list_nodes(), job.own_plan.child_prompt)
-            return Placement(job.gpu, job.excludes, on_cluster, keeps_loaders=job.is_direct or not job.replay_reason, is_direct=job.is_direct)
-        household = _ask(self._dispatcher.read_household) or Household()
-        if chosen := household.resolve(name):
-            return Placement(chosen.name, chosen.excludes, _leave_out_inputs(nodes, nodes), chosen=chosen)
-        if route.is_required and name:  # The cluster waits for that PC.
-            excludes = self._dispatcher.query(lambda state: state.household.list_excludes(name))
-            return Placement(name, excludes, _leave_out_inputs(nodes, nodes))
-        if route.is_required or household.others and not name:
-            is_mixed = route.engine is Engine.MIXED
-            return Placement("", household.shared_excludes, _leave_out_inputs(nodes, nodes), mixes_numerics=is_mixed)
-        self._report_local(household.explain_absence(name) if name else "no other GPU answers")
-        return None
+        data = self._dispatcher.effects.jobs.get(job.id) if job and not run_on else None
+        if job_obstacle := _check_revisions(data) if data else "":
+            data = None
+        can_move = self._plan.moves and self._plan.targets and not must_stay
+        needs_household = can_move and (run_on or self._plan.mode is Mode.SHARED)
+        household = _ask(self._dispatcher.read_household) if needs_household else None
+        if household is not None and (chosen := household.resolve(run_on)):
+            data = self.request_direct_job(chosen)
+        must_stay |= self._is_cancelled and data is None
+        question = events.PlacementAsked(data.job if data else None, job_obstacle, household, must_stay)
+        placed = self._dispatcher.ask(question, actions.Placed)
+        self._running.route = placed.route
+        return data, placed.placement
 
     def begin(self) -> None:
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
@@ -438,14 +406,17 @@ class Turn(progress.ProgressHandler):
 def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
     """Returns the placement for a job with node outputs. Its nodes before the first sampler have usually run by now."""
     assert data.calls is not None
-    plan = data.job.own_plan
-    nodes = _leave_out_inputs(data.job.list_nodes(), plan.child_prompt)
-    adoptable = frozenset(node for node in nodes & plan.adoptable if not data.calls.is_left_out(node))
-    return dataclasses.replace(placement, on_cluster=nodes, adoptable=adoptable)
+    nodes = placement.on_cluster & data.job.own_plan.adoptable
+    adoptable = frozenset(node for node in nodes if not data.calls.is_left_out(node))
+    return dataclasses.replace(placement, adoptable=adoptable)
 
 
-def _leave_out_inputs(nodes: Iterable[str], child_prompt: graph.Prompt) -> frozenset[str]:
-    return frozenset(node for node in nodes if child_prompt[node]["class_type"] != INPUT_NODE)
+def _check_revisions(data: JobData) -> str:
+    """Returns a clause if a job may have used other model files than its prompt would now."""
+    revisions = _ask(lambda: files.read_revisions(data.job.cut.prompt))
+    if revisions is None:
+        return Reason.FILES_UNCONFIRMED(gpu=data.job.gpu)
+    return "" if revisions == data.revisions else Reason.FILE_REPLACED()
 
 
 def _ask(request: Callable[[], T]) -> T | None:

@@ -21,11 +21,11 @@ from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.host import borrowing
 from comfyui.host import state as host_state
+from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.driver.hardware import claims
 from comfyui.lookahead.executor import handover
 from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.lookahead.executor.substituter import Substituter
-from comfyui.lookahead.executor.substitution import Placement
 from comfyui.lookahead.executor.turn import Turn
 
 GPU = torch.device("cuda", 0)

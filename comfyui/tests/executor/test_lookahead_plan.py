@@ -7,10 +7,9 @@ import copy
 import unittest
 
 from prompts import node, plan, plan_of, prompt, sampler, unchanged
-from scripted import make_gpu
 
+from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor import substitution
-from comfyui.lookahead.executor.substitution import Placement
 from comfyui.prompts import graph, moves
 from comfyui.prompts.plan import ABSENT_ENCODER_NODE, INPUT_NODE, Mode
 
@@ -186,7 +185,7 @@ class Substitutions(unittest.TestCase):
         found, before = plan_of(nodes, mode), copy.deepcopy(nodes)
         cut = found.cut(set(sent).__contains__)
         on_cluster = frozenset(n for n, value in cut.prompt.items() if value["class_type"] != INPUT_NODE and n not in without)
-        placement = Placement("attic", ("den",), on_cluster, make_gpu() if is_forced else None)
+        placement = Placement("attic", ("den",), on_cluster, is_forced)
         made = substitution.substitute(nodes, found, placement, set(found.digests.values()) if previous is None else previous, 0)
         self.assertEqual(nodes, before)
         return made, found

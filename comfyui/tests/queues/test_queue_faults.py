@@ -186,7 +186,7 @@ class LostJobs(Scene):
 
     def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
         before_sampling = ("RouteAsked", "PromptBegan", "TurnReached", "TurnPlaced", "OutputsHeld", "SamplingBegan")
-        for event in (*before_sampling, "StepMade", "SamplingEnded"):
+        for event in (*before_sampling, "PlacementAsked", "StepMade", "SamplingEnded"):
             with self.subTest(event):
                 self.comfyui.request("/probe/break", {"event": event})
                 self.assert_local(self.comfyui.run(make_prompt()))

@@ -75,7 +75,8 @@ class Exceptions(unittest.TestCase):
 
     def test_no_prompt_waits_for_a_chosen_gpu_while_one_kind_of_event_always_fails(self):
         kinds = (events.Tick, events.JobPrepared, events.JobStepped, events.JobEnded, events.TurnReached)
-        for kind in (*kinds, events.TurnPlaced, events.PromptBegan, events.PromptEnded, events.RouteAsked):
+        kinds += (events.PlacementAsked, events.TurnPlaced, events.PromptBegan, events.PromptEnded, events.RouteAsked)
+        for kind in kinds:
             with self.subTest(kind.__name__):
                 world = World(household.Household([household.GPU(household.OWN_GPU), household.GPU("a")]))
                 world.settings = dataclasses.replace(world.settings, route="a")

@@ -158,7 +158,8 @@ class DirectChild(Stalls):
             self.pass_time(2)
             return self.ask(question, actions.Decision)
 
-        dispatcher = mock.Mock(post=self.post, query=self.query, decide=decide, read_household=lambda: self.household)
+        dispatcher = mock.Mock(post=self.post, query=self.query, ask=self.ask, decide=decide)
+        dispatcher.read_household = lambda: self.household
         substituter = mock.MagicMock()
         with mock.patch.object(turn, "Replay"), mock.patch.object(turn, "Fallback"):
             turn.Turn(dispatcher, substituter, None, None, running, {}).prepare()

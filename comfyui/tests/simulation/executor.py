@@ -113,20 +113,23 @@ class Executor:
         world = self._world
         item = self._item
         job = yield from self._await_job(events.TurnReached())
-        running = world.scheduler.state.running
-        gpu = running.route.gpu if running else ""
+        household = world.read_household() if item.run_on or item.plan.mode is Mode.SHARED else None
         if item.run_on:
-            chosen = world.read_household().resolve(item.run_on)
+            chosen = household.resolve(item.run_on)
             job = (yield from self._await_job(events.GPUChosen(chosen))) if chosen else None
-            gpu = chosen.name if chosen and not running.has_given_up_gpu else ""
-            if not chosen:
-                world.post(events.Noted(f"ComfyUI computes this prompt itself, because {item.run_on} is absent"))
+        obstacle = "its model was replaced" if job and not item.run_on and world.draw_fault("replaced model") else ""
+        if obstacle:
+            world.post(events.Noted("a model file was replaced, and is loaded again"))
+            job = None
+        placement = self._ask(events.PlacementAsked(job, obstacle, household)).placement
+        job = job if placement or not item.plan.moves else None
+        gpu = placement.gpu if placement else ""
         has_replay = job is not None and not job.is_direct and bool(job.replay_reason)
         if job is not None:
             world.post(events.TurnPlaced(job, job.gpu if has_replay else "", is_delegated=True))
         else:
             world.post(events.TurnPlaced(None, gpu, is_delegated=bool(gpu)))
-        self._note(is_substituted=bool(job or gpu) or item.plan.mode is Mode.SHARED)
+        self._note(is_substituted=bool(job or placement))
         self._begin_sampling()
         digest = item.plan.digests.get(SAMPLER)
         if digest in self._cache and not item.run_on:
@@ -134,8 +137,8 @@ class Executor:
             return self._cache[digest]
         if job is not None:
             place, engine = yield from self._use_job(job, has_replay)
-        elif gpu or item.plan.mode is Mode.SHARED:
-            place, engine = yield from self._use_agents(gpu, running.route.engine if running and not gpu else Engine.AGENT)
+        elif placement is not None:
+            place, engine = yield from self._use_agents(gpu, placement.engine)
         else:
             place, engine = yield from self._compute_here()
         if item.plan.moves:

@@ -21,6 +21,7 @@ QUESTIONS = {
     events.RouteAsked: actions.RouteChosen,
     events.TurnReached: actions.Decision,
     events.GPUChosen: actions.Decision,
+    events.PlacementAsked: actions.Placed,
     events.SamplingBegan: actions.ComputeInputs,
     events.MemoryExhausted: (actions.RouteChosen, actions.Refusal),
     events.AnswerMissing: actions.Decision,

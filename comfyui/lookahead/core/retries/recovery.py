@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from .. import events
-from ..actions import Choice, ComputeInputs, Decision, Refusal, Reply, RouteChosen, TickAfter, TickSoon
+from ..actions import Choice, ComputeInputs, Decision, Placed, Refusal, Reply, RouteChosen, TickAfter, TickSoon
+from ..placement import placements
 from ..placement.routes import Route
 from ..queued import Running
 from ..state import State
@@ -39,7 +40,7 @@ def recover(state: State, event: events.Event) -> None:
     if state.running is not None and not state.running.is_placed:
         _stop_waiting(state.running)
     state.notes.report(f'{REASON}, and has ended its jobs. Press "Save a report" and report a bug')
-    if (reply := _choose_reply(event)) is not None:
+    if (reply := _choose_reply(state, event)) is not None:
         state.outbox.add(reply)
 
 
@@ -62,11 +63,15 @@ def _stop_waiting(running: Running) -> None:
         running.chosen_gpu = ""
 
 
-def _choose_reply(event: events.Event) -> Reply | None:
+def _choose_reply(state: State, event: events.Event) -> Reply | None:
     if isinstance(event, DECIDED):
         return Decision(Choice.COMPUTE, REASON)
     if isinstance(event, events.RouteAsked):
         return RouteChosen(Route(HERE, REASON, is_required=bool(event.item.plan.remote_files)))
+    if isinstance(event, events.PlacementAsked) and (running := state.running) is not None:
+        route = running.route
+        needed = placements.place_on_agent(running.item.plan, route.gpu, state.household) if route.is_required else None
+        return Placed(needed, route)
     if isinstance(event, events.MemoryExhausted):
         return Refusal("")
     if isinstance(event, events.SamplingBegan):

@@ -64,8 +64,8 @@ def measure(cache_type):
     import nodes
     import torch
 
+    from comfyui.lookahead.core.actions import Placement
     from comfyui.lookahead.executor.handover import Handover
-    from comfyui.lookahead.executor.substitution import Placement
 
     seen = types.SimpleNamespace()
     handover = Handover(lambda: Placement("", (), frozenset()))

@@ -1,0 +1,89 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Decides which nodes of the running prompt leave ComfyUI, once its route and its job are final."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable
+
+from ....prompts.plan import INPUT_NODE, Mode, Plan
+from ...reasons import Reason
+from .. import events
+from ..actions import Placed, Placement
+from ..gpus import Household
+from ..queued import Running
+from ..state import State
+from ..workers.job import Job
+from . import route_events
+from .routes import Engine
+
+
+def decide(state: State, running: Running, event: events.PlacementAsked) -> None:
+    if event.job_obstacle:
+        _reject_job(state, running, event.job_obstacle)
+    plan = running.item.plan
+    if running.item.run_on and not plan.targets and plan.obstacle:
+        _report_staying(state, running, plan.obstacle)
+    can_move = plan.moves and plan.targets and not event.must_stay and not running.has_given_up_gpu
+    placement = _choose(state, running, event.job, event.household or Household()) if can_move else None
+    if placement is not None and plan.agent_obstacle and not placement.is_direct:
+        _report_staying(state, running, plan.agent_obstacle)
+        placement = None
+    state.outbox.add(Placed(placement, running.route))
+
+
+def _reject_job(state: State, running: Running, obstacle: str) -> None:
+    """If a direct child owns the GPU of the route, the agent takes that GPU only for a prompt that needs it."""
+    route = running.route
+    if not route.gpu:
+        _report_staying(state, running, obstacle)
+    elif route.engine is Engine.COMFYUI and route.is_needed:
+        running.chosen_obstacle = obstacle  # The GPU changes its owner when the prompt is placed.
+        state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
+    elif route.engine is Engine.COMFYUI:
+        route_events.give_up(state, running, obstacle)
+
+
+def _report_staying(state: State, running: Running, cause: str) -> None:
+    running.local_reason = Reason.COMFYUI_COMPUTES(cause=cause)
+    state.notes.report(running.local_reason)
+
+
+def _choose(state: State, running: Running, job: Job | None, household: Household) -> Placement | None:
+    plan = running.item.plan
+    run_on = running.item.run_on
+    route = running.route
+    if plan.mode is not Mode.SHARED and not run_on:
+        if job is not None:
+            return _place_job(job)
+        return place_on_agent(plan, route.gpu, state.household) if route.gpu else None
+    if chosen := household.resolve(run_on):
+        placement = dataclasses.replace(place_on_agent(plan, chosen.name, household), is_forced=True)
+        if job is None:
+            return placement
+        nodes = _place_job(job).on_cluster if job.returns_outputs else placement.on_cluster
+        return dataclasses.replace(placement, on_cluster=nodes, keeps_loaders=True, is_direct=True)
+    if run_on and route.is_required:  # The cluster waits for that PC.
+        return place_on_agent(plan, run_on, state.household)
+    if not run_on and (route.is_required or household.others):
+        return dataclasses.replace(place_on_agent(plan, "", household), mixes_numerics=route.engine is Engine.MIXED)
+    _report_staying(state, running, household.explain_absence(run_on) if run_on else Reason.NO_ANSWER())
+    return None
+
+
+def place_on_agent(plan: Plan, gpu: str, household: Household) -> Placement:
+    """Returns the placement with the cluster's loaders. An empty gpu stands for all GPUs together."""
+    excludes = household.list_excludes(gpu) if gpu else household.shared_excludes
+    return Placement(gpu, excludes, _leave_out_inputs(plan, plan.child_prompt))
+
+
+def _place_job(job: Job) -> Placement:
+    nodes = _leave_out_inputs(job.own_plan, job.list_nodes())
+    keeps_loaders = job.is_direct or not job.replay_reason
+    return Placement(job.gpu, job.excludes, nodes, keeps_loaders=keeps_loaders, is_direct=job.is_direct)
+
+
+def _leave_out_inputs(plan: Plan, nodes: Iterable[str]) -> frozenset[str]:
+    return frozenset(node for node in nodes if plan.child_prompt[node]["class_type"] != INPUT_NODE)
