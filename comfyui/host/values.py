@@ -55,6 +55,22 @@ class Malformed(ValueError):
 
 def write(value: Any, file: BinaryIO, name: str = "value") -> None:
     """Writes a value. Raises DistorchLiveObject before the first byte, with a path that starts at name."""
+    header, blocks = _lay_out(value, name)
+    file.write(header)
+    for block in blocks:
+        if block.numel():
+            dense = block.cpu().resolve_conj().resolve_neg().contiguous()
+            file.write(dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy().data)
+
+
+def count_bytes(value: Any) -> int:
+    """Returns the size of the file that write makes, or raises DistorchLiveObject. It copies no tensor."""
+    header, blocks = _lay_out(value, "value")
+    return len(header) + sum(block.numel() * block.element_size() for block in blocks)
+
+
+def _lay_out(value: Any, name: str) -> tuple[bytes, list[torch.Tensor]]:
+    """Returns the bytes before a file's first block, and its blocks."""
     encoder = _Encoder()
     structure = json.dumps(encoder.encode(value, name, 0), separators=(",", ":"))
     header: dict[str, Any] = {"__metadata__": {METADATA_KEY: structure}}
@@ -68,11 +84,7 @@ def write(value: Any, file: BinaryIO, name: str = "value") -> None:
     text += b" " * (-len(text) % 8)
     if len(text) > MAX_HEADER_BYTES:
         raise DistorchLiveObject(f"{name} has more than {MAX_HEADER_BYTES} bytes of text and structure")
-    file.write(struct.pack("<Q", len(text)) + text)
-    for block in encoder.blocks:
-        if block.numel():
-            dense = block.cpu().resolve_conj().resolve_neg().contiguous()
-            file.write(dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy().data)
+    return struct.pack("<Q", len(text)) + text, encoder.blocks
 
 
 def is_data(value: Any) -> bool:

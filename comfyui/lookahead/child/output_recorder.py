@@ -15,6 +15,7 @@ from typing import Any
 import nodes
 import torch
 
+from ...cluster import memory_size
 from ...forwards import call_cache
 from ...forwards.call_cache import Call
 from ...host import speed, values
@@ -24,6 +25,7 @@ from ..calls import results as call_results
 from ..calls.description import COMPILE_WRAPPER, NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
+from ..driver.job_data import answers
 from ..outputs import description, lineage, replaced_code, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import messages
@@ -70,6 +72,7 @@ class OutputRecorder:
         self._job: messages.JobRequest
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
+        self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
     def begin_job(self, job: messages.JobRequest, cache: Any) -> list[str]:
@@ -77,6 +80,7 @@ class OutputRecorder:
         self._job = job
         self._kept_objects = set()
         self._used_models = set()
+        self._sent_bytes = 0
         self._is_seeded = False
         results.seed_generators()
         cached = self.entries.begin_job(job["prompt"], cache)
@@ -99,7 +103,7 @@ class OutputRecorder:
         run = _Run(node, inputs, tracer.list_patchers(inputs), tracer.may_run_pack_code(cls, inputs))
         if node in (self._job["adoptable"] or ()) or self._takes_kept_object(node):
             try:
-                run.conditions = results.read_conditions(self._tracer, cls, inputs)
+                run.conditions = results.read_conditions(self._tracer, node, cls, inputs)
             except NoKey as error:
                 raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
             self._send(node, results.name_conditions, run.conditions)
@@ -236,11 +240,19 @@ class OutputRecorder:
             "leaves_state": has_other_code or describe_objects(run.inputs.values()) != state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
         }
+        self._check_size(run.node, result)
         if is_sampled:
             check_finite(data)
         else:  # Only these nodes stay in the cache.
             entry.keep(run.conditions, result if run.activity.has_seeded else {**result, "generators_after": {}})
         self._send_result(run.node, result)
+
+    def _check_size(self, node: str, result: results.Result) -> None:
+        """Raises MustStay for a result that ComfyUI would refuse, because it would then discard the earlier ones."""
+        size = values.count_bytes(result) * len(self.entries.list_equal(node))
+        if self._sent_bytes + size > answers.MAX_BYTES:
+            limit = memory_size(answers.MAX_BYTES)
+            raise MustStay(f"returns {memory_size(size)}, and all results of a job together may have only {limit}")
 
     def _send_result(self, node: str, result: results.Result) -> None:
         sockets = [
@@ -254,6 +266,7 @@ class OutputRecorder:
         for each in self.entries.list_equal(node):
             name = make_name(each)
             send_in_parts(self._report, job_id, name, value)
+            self._sent_bytes += values.count_bytes(value)
             self._report(
                 {
                     "type": "call",

@@ -103,7 +103,7 @@ class Worker:
         self._steps = recorder.steps
         self._output_recorder: OutputRecorder | None = None
         if direct is not None and not is_guest:
-            tracer = Tracer(files.identify)
+            tracer = Tracer(files.identify, lambda: self._job["prompt"])
             tracer.install()
             watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]])
             self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report)

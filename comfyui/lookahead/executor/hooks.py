@@ -72,7 +72,7 @@ class Hooks:
         self._make_check_turn = make_check_turn
         self._substituter = Substituter()
         self._keys: Keys  # It is set by install.
-        self._tracer = Tracer(files.identify)
+        self._tracer = Tracer(files.identify, lambda: self._prompt)
         self._turn: Turn | None = None
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold

@@ -107,7 +107,7 @@ class OutputAdoption(JobReader):
 
     def _compare_conditions(self, node: str, cls: Any, inputs: Inputs, of_child: results.Conditions) -> None:
         try:
-            own = results.read_conditions(self._tracer, cls, inputs)
+            own = results.read_conditions(self._tracer, node, cls, inputs)
         except NoKey as error:
             raise Difference(str(error)) from None
         if source := lineage.find_difference(own["key"], of_child["key"]):

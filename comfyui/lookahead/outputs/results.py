@@ -46,11 +46,11 @@ def name_result(node: str) -> str:
     return f"result {node}"
 
 
-def read_conditions(node_tracer: tracer.Tracer, cls: Any, inputs: Inputs) -> Conditions:
+def read_conditions(node_tracer: tracer.Tracer, node: str, cls: Any, inputs: Inputs) -> Conditions:
     """It raises NoKey, or any error for an object that cannot be searched."""
     in_both = {name: each for name, each in inputs.items() if isinstance(each, Traced) and not each.lineage.is_adopted}
     return {
-        "key": node_tracer.describe_inputs(cls, inputs).make_key(),
+        "key": node_tracer.describe_inputs(node, cls, inputs).make_key(),
         "changes": node_tracer.describe_changes(tracer.list_patchers(in_both)),
         "code": node_tracer.code.describe(),
     }

@@ -46,8 +46,10 @@ class _Received(NamedTuple):
 class Tracer:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, stamp_files: Callable[[graph.Node], Any]) -> None:
+    def __init__(self, stamp_files: Callable[[graph.Node], Any], read_prompt: Callable[[], graph.Prompt]) -> None:
+        """read_prompt returns the running prompt, in whose nodes ComfyUI stores the results of IS_CHANGED."""
         self.code = ReplacedCode()
+        self._read_prompt = read_prompt
         self._stamp_files = stamp_files
         self._changes: weakref.WeakKeyDictionary[torch.nn.Module, dict[Place, Change]] = weakref.WeakKeyDictionary()
         self._weights: weakref.WeakKeyDictionary[torch.nn.Module, list[list[float]]] = weakref.WeakKeyDictionary()
@@ -70,12 +72,12 @@ class Tracer:
                 outputs = [] if any(result[2:]) else result[0]  # A node that expands or is pending has no outputs yet.
                 return result
             finally:
-                self._follow(obj, inputs, outputs, received)
+                self._follow(unique_id, obj, inputs, outputs, received)
 
         execution.get_output_data = get_output_data
 
-    def describe_inputs(self, cls: Any, inputs: Inputs) -> Lineage:
-        """Describes a node's inputs and the files that they name."""
+    def describe_inputs(self, node: str, cls: Any, inputs: Inputs) -> Lineage:
+        """Describes a node's inputs, the files that they name, and the result of its IS_CHANGED."""
         described = Lineage(cls.__name__)
         data = {}
         for name, listed in sorted(list_visible(cls, inputs).items()):
@@ -88,6 +90,9 @@ class Tracer:
             else:
                 described.obstacle = f"the input {name} of {cls.__name__}, which cannot be compared"
         Describer(described).add_data([data, self._stamp_files({"inputs": data})])
+        if (fingerprint := self._read_prompt().get(node, {}).get("is_changed")) is not None:
+            described.sources.append(Lineage(f"{cls.__name__}.IS_CHANGED"))  # A miss then names that method.
+            Describer(described.sources[-1]).add_data(fingerprint)
         return described
 
     def describe_changes(self, patchers: list[Any]) -> dict[str, str]:
@@ -114,14 +119,14 @@ class Tracer:
             return None
         return received
 
-    def _follow(self, instance: Any, inputs: Inputs, outputs: Outputs, received: _Received | None) -> None:
+    def _follow(self, node: str, instance: Any, inputs: Inputs, outputs: Outputs, received: _Received | None) -> None:
         """Replaces the lists of objects in outputs. After an error, those lists have no lineage and so no key."""
         if received is None:
             return
         try:
             self._note_changes(type(instance), outputs, received)
             sockets = [socket for socket, listed in enumerate(outputs) if not values.is_data(listed)]
-            given = self.describe_inputs(type(instance), inputs) if sockets else None
+            given = self.describe_inputs(node, type(instance), inputs) if sockets else None
             for socket in sockets:
                 assert given is not None
                 made = self._describe_output(instance, inputs, outputs[socket], given, received)

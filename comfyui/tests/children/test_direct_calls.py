@@ -220,7 +220,7 @@ class Resources(unittest.TestCase):
             self.assertEqual(find(4 * GIB), "")
             self.assertEqual(
                 find(5 * GIB - memory.SPARE_RAM_BYTES + 2**24),
-                "a second copy of its models needs 4.0 GiB of RAM, 16 MiB more than this PC can spare",
+                "a second copy of the models needs 4.0 GiB of RAM, 16 MiB more than this PC can spare",
             )
             with mock.patch.object(memory, "has_dynamic_vram", lambda: True):
                 self.assertEqual(find(13 * GIB), "")

@@ -8,7 +8,7 @@ import unittest
 from unittest import mock
 
 import torch
-from prompts import plan_of, unchanged
+from prompts import CATALOG, node, plan_of, unchanged
 from scripted import SWITCH_OFF, WITH_AGENTS, Script, make_gpu
 
 from comfyui.checking.automatic import Checker
@@ -19,11 +19,14 @@ from comfyui.forwards import replicas
 from comfyui.forwards import state as forwards_state
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Candidates, Household
-from comfyui.lookahead.core.workers.job import ClusterFault, Purpose
+from comfyui.lookahead.core.queued import Queued
+from comfyui.lookahead.core.timing.pace import Change
+from comfyui.lookahead.core.workers.job import ClusterFault, Job, Purpose
 from comfyui.lookahead.driver.effects import Effects
+from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.job_data import copies
 from comfyui.lookahead.driver.job_data.early_copies import EarlyCopies
-from comfyui.lookahead.driver.job_data.preparation import JobData
+from comfyui.lookahead.driver.job_data.preparation import JobData, Preparer
 from comfyui.lookahead.driver.planning import files
 from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.lookahead.executor.substituter import Substituter
@@ -146,6 +149,18 @@ class Prepared(Script):
             early_copies.follow(0.0, [(plan, "attic/cuda:1")], [])
         starter().start.assert_called_once_with(plan.child_prompt, "attic")
         self.assertEqual(early_copies.progress, (read.return_value,))
+
+
+class DirectObstacles(unittest.TestCase):
+    def test_ram_that_holds_the_models_only_once_names_the_largest_loader(self):
+        plan = plan_of(unchanged(clip=node("CLIPLoader", clip_name="t5.safetensors", type="flux")))
+        job = Job(1, Queued("", 0, {}, plan, {}), plan.cut(lambda _: False), "den/cuda:1", Purpose.QUEUED, "", mock.Mock())
+        job.is_direct = True
+        job.pace.change = Change.FILES
+        self.enterContext(mock.patch.object(files, "measure_models", lambda *nodes: sum(map(CATALOG.measure_models, nodes))))
+        self.enterContext(mock.patch.multiple(memory, has_dynamic_vram=lambda: False, measure_available_ram=lambda: 0))
+        outcome = Preparer(Checker(), list).prepare(actions.PrepareJob(job, {}, 0), JobData(job))
+        self.assertIn("node model (UNETLoader) must stay in ComfyUI: a second copy of the models needs 2.0 GiB", outcome.error)
 
 
 class Demands(Script):

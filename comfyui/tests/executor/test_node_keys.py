@@ -6,6 +6,7 @@
 import asyncio
 import copy
 import gc
+import math
 import types
 import unittest
 import weakref
@@ -57,7 +58,8 @@ def sample(**inputs):
 class Traced(unittest.TestCase):
     def setUp(self):
         self.stamps = []
-        self.tracer = tracer.Tracer(lambda node: list(self.stamps))
+        self.node = {}  # The running one, as it is in the prompt.
+        self.tracer = tracer.Tracer(lambda node: list(self.stamps), lambda: {"": self.node})
         self.enterContext(mock.patch.object(execution, "get_output_data", call_node))
         self.enterContext(mock.patch.object(model_changes, "is_watched", lambda patcher: True))
         self.tracer.install()
@@ -67,7 +69,7 @@ class Traced(unittest.TestCase):
         return asyncio.run(execution.get_output_data("", "", make_class(function, **dict(members))(), inputs))[0][0]
 
     def make_key(self, **inputs):
-        return self.tracer.describe_inputs(make_class(sample), inputs).make_key()
+        return self.tracer.describe_inputs("sampler", make_class(sample), inputs).make_key()
 
     def compare(self, own, of_child):
         return lineage.find_difference(self.make_key(value=own), self.make_key(value=of_child))
@@ -136,6 +138,15 @@ class Keys(Traced):
         self.assertEqual(self.compare(first, self.run_node(pick, name=["b"])), "pick")
         self.stamps = ["replaced"]
         self.assertEqual(self.compare(first, self.run_node(pick, name=["a"])), "pick")
+
+    def test_an_object_counts_by_the_fingerprint_of_its_maker(self):
+        def load_with(fingerprint):
+            self.node = {"is_changed": [fingerprint]}
+            return self.run_node(load)
+
+        for first, second in (("a1f", "b07"), (1.5, 2.5), (math.nan, "a1f"), ({"time": 1}, {"time": 2})):
+            self.assertEqual(self.compare(load_with(first), load_with(copy.deepcopy(first))), "")
+            self.assertEqual(self.compare(load_with(first), load_with(second)), "load.IS_CHANGED")
 
     def test_state_from_using_an_object_changes_no_key(self):
         used, unused = (

@@ -74,6 +74,21 @@ class DirectQueue(unittest.TestCase):
         self.assert_like_fresh(prompt, result)
         self.assertIn("(SamplerWithModel), which had other inputs", self.rig.read_status()["note"])
 
+    def test_node_outputs_need_the_same_result_of_is_changed(self):
+        self.assert_from_second_gpu(self.run_chosen(make_prompt(sampler=make_sampler("WatchingSampler"))))
+        result = self.run_chosen(make_prompt(sampler=make_sampler("WatchingSampler", cfg=2.0)))
+        self.assertEqual(result.local_steps, STEPS)
+        self.assertIn("another result of WatchingSampler.IS_CHANGED", self.rig.read_status()["note"])
+
+    def test_a_node_whose_output_exceeds_4_gib_stays_and_is_named(self):
+        large = make_sampler("RepeatingSampler", latent_image=["sampler", 0], copies=1 << 21)
+        save = node("SaveLatent", samples=["large", 0], filename_prefix="image")
+        prompt = make_prompt(large=large, save=save)
+        result = self.run_chosen(prompt)
+        self.assertEqual(result.local_steps, STEPS, "ComfyUI takes the first sampler's output, and runs the second")
+        self.assert_like_fresh(prompt, result)
+        self.assertIn("node large (RepeatingSampler) returns 8.0 GiB", self.rig.read_status()["note"])
+
     def test_a_child_reloads_a_model_that_an_earlier_job_has_changed(self):
         for shift in (0.5, 0.25):
             patch = node("ShiftInPlace", model=["model", 0], shift=shift)

@@ -115,7 +115,7 @@ def find_model_ram_shortage(file_bytes: int, is_static: bool = False) -> str:
     if needed <= available:
         return ""
     missing = memory_size(needed - available)
-    return f"a second copy of its models needs {memory_size(needed)} of RAM, {missing} more than this PC can spare"
+    return f"a second copy of the models needs {memory_size(needed)} of RAM, {missing} more than this PC can spare"
 
 
 def find_commit_shortage(file_bytes: int, read_gpu_bytes: Callable[[], int]) -> str:

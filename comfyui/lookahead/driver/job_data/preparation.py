@@ -14,6 +14,7 @@ import folder_paths
 from ....endpoint import demo_model
 from ....endpoint import state as endpoint_state
 from ....errors import ClusterError
+from ....prompts import graph
 from ....prompts.call_planner import WEIGHT_TYPES
 from ....prompts.plan import Mode
 from ...core import events
@@ -94,9 +95,8 @@ class Preparer:
         is_compiled = any("TorchCompile" in node["class_type"] for node in job.cut.prompt.values())
         # A pack's own type of model has no dynamic VRAM either.
         loaders = plan.users_loaders.items()
-        own_types = (value for node, value in loaders if WEIGHT_TYPES.isdisjoint(plan.classes[node].outputs))
-        shortage = memory.find_model_ram_shortage(file_bytes, is_compiled)
-        shortage = shortage or memory.find_model_ram_shortage(files.measure_models(*own_types), is_static=True)
+        own_types = {node: value for node, value in loaders if WEIGHT_TYPES.isdisjoint(plan.classes[node].outputs)}
+        shortage = _find_ram_shortage(plan.users_loaders, is_compiled) or _find_ram_shortage(own_types, is_static=True)
         return shortage or memory.find_commit_shortage(
             file_bytes, lambda: sum(gpu.memory_bytes for gpu in self._read_gpus() if gpu.name == job.gpu)
         )
@@ -130,3 +130,11 @@ class Preparer:
         request["epoch"] = " ".join([str(action.epoch), *revisions, *["outputs"] * job.returns_outputs])
         data.request = request
         return events.JobPrepared(job.id)
+
+
+def _find_ram_shortage(loaders: graph.Prompt, is_static: bool) -> str:
+    """Returns a clause that names the largest loader if the RAM cannot hold the models twice, and otherwise ""."""
+    if not (shortage := memory.find_model_ram_shortage(files.measure_models(*loaders.values()), is_static)):
+        return ""
+    largest = max(loaders, key=lambda node: files.measure_models(loaders[node]))
+    return f"{graph.describe_node(loaders, largest)} must stay in ComfyUI: {shortage}"

@@ -185,4 +185,23 @@ class NotedSampler(nodes.KSampler):
         return ({"samples": super().run(**inputs)[0]["samples"] + length},)
 
 
+class WatchingSampler(nodes.KSampler):
+    """Depends on something that only its IS_CHANGED shows. That differs between the processes with a cfg of 2."""
+
+    @classmethod
+    def IS_CHANGED(cls, cfg, **inputs):
+        return script.name_process() if cfg == 2 else float("nan")
+
+
+class RepeatingSampler(nodes.Node):
+    """Samples, and adds a view with many copies of its result. That view takes memory only when it is sent."""
+
+    INPUTS = {**nodes.KSampler.INPUTS, "copies": "INT"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, copies, **inputs):
+        (latent,) = nodes.KSampler().run(**inputs)
+        return ({**latent, "copies": latent["samples"].expand(copies, -1, -1, -1)},)
+
+
 NODE_CLASS_MAPPINGS = {name: value for name, value in globals().items() if hasattr(value, "RETURN_TYPES")}
