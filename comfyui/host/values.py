@@ -102,23 +102,64 @@ def read(read_into: Callable[[memoryview], object], size: int, device: torch.dev
     read_into fills a buffer with the file's next bytes. device replaces every device of the
     sender except the CPU, because the sender's GPU does not exist here.
     """
-    return read_tensors(read_into, size)(device)
-
-
-def read_tensors(read_into: Callable[[memoryview], object], size: int) -> Callable[[torch.device], Any]:
-    """Does the slow part of read, which needs no GPU. Returns a function for the rest. Both may raise Malformed."""
+    reader = Reader(size)
     with _reporting_invalid_header():
-        header, data_bytes = _read_header(read_into, size)
+        for buffer in reader.buffers:
+            read_into(buffer)
+    return reader.decode(device)
+
+
+class Reader:
+    """Reads a file of size bytes directly into its tensors. Its methods raise Malformed. Only decode needs a GPU."""
+
+    def __init__(self, size: int) -> None:
+        self.buffers = self._list_buffers(size)  # Each must be filled before the next one is taken.
+        self._unfilled = memoryview(b"")  # Of the buffer that feed has taken last.
+        self._structure = ""
+        self._blocks: list[torch.Tensor] = []
+
+    def feed(self, data: bytes) -> None:
+        """Takes the next bytes of the file."""
+        view = memoryview(data)
+        with _reporting_invalid_header():
+            while view:
+                self._unfilled = self._unfilled or next(filter(None, self.buffers), self._unfilled)
+                if not (count := min(len(view), len(self._unfilled))):
+                    raise Malformed("it has more bytes than it declares")
+                self._unfilled[:count] = view[:count]
+                self._unfilled, view = self._unfilled[count:], view[count:]
+
+    def decode(self, device: torch.device) -> Any:
+        """Returns the value. See read for device."""
+        with _reporting_invalid_header():
+            if self._unfilled or any(self.buffers):
+                raise Malformed("it has fewer bytes than it declares")
+            return _Decoder(self._blocks, device).decode(json.loads(self._structure), 0)
+
+    def _list_buffers(self, size: int) -> Iterator[memoryview]:
+        """Yields the memory for the header, and then for each block. The blocks must fill the file in order."""
+        if size < 8:
+            raise Malformed(f"it has only {size} bytes")
+        yield memoryview(prefix := bytearray(8))
+        length = int.from_bytes(prefix, "little")
+        if length > min(size - 8, MAX_HEADER_BYTES):
+            raise Malformed(f"it has {size} bytes and declares a header of {length} bytes")
+        yield memoryview(text := bytearray(length))
+        header = json.loads(text)
         metadata = header.pop("__metadata__", {})
         if METADATA_KEY not in metadata:
             raise Malformed(f"it has no {METADATA_KEY}. Install the same version of the node pack on all workers")
-        blocks = _read_blocks(read_into, header, data_bytes)
-
-    def decode(device: torch.device) -> Any:
-        with _reporting_invalid_header():
-            return _Decoder(blocks, device).decode(json.loads(metadata[METADATA_KEY]), 0)
-
-    return decode
+        data_bytes, offset = size - 8 - length, 0
+        for index in range(len(header)):
+            start, end = header[str(index)]["data_offsets"]
+            if start != offset or not start <= end <= data_bytes:
+                raise Malformed(f"tensor {index} lies at bytes {start} to {end} of {data_bytes}")
+            self._blocks.append(torch.empty(end - start, dtype=torch.uint8))
+            yield self._blocks[-1].numpy().data
+            offset = end
+        if offset != data_bytes:
+            raise Malformed(f"{data_bytes - offset} bytes follow its last tensor")
+        self._structure = metadata[METADATA_KEY]
 
 
 @contextlib.contextmanager
@@ -129,35 +170,6 @@ def _reporting_invalid_header() -> Iterator[None]:
         raise
     except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError, struct.error) as e:
         raise Malformed(f"its header is invalid ({type(e).__name__}: {str(e)[:200]})") from None
-
-
-def _read_header(read_into: Callable[[memoryview], object], size: int) -> tuple[dict[str, Any], int]:
-    """Returns the safetensors header and the number of bytes after it."""
-    if size < 8:
-        raise Malformed(f"it has only {size} bytes")
-    prefix = bytearray(8)
-    read_into(memoryview(prefix))
-    length = int.from_bytes(prefix, "little")
-    if length > min(size - 8, MAX_HEADER_BYTES):
-        raise Malformed(f"it has {size} bytes and declares a header of {length} bytes")
-    text = bytearray(length)
-    read_into(memoryview(text))
-    return json.loads(text), size - 8 - length
-
-
-def _read_blocks(read_into: Callable[[memoryview], object], header: dict[str, Any], size: int) -> list[torch.Tensor]:
-    """Returns each block's bytes in memory of its own. The blocks must fill size bytes in order."""
-    blocks, offset = [], 0
-    for index in range(len(header)):
-        start, end = header[str(index)]["data_offsets"]
-        if start != offset or not start <= end <= size:
-            raise Malformed(f"tensor {index} lies at bytes {start} to {end} of {size}")
-        blocks.append(torch.empty(end - start, dtype=torch.uint8))
-        read_into(blocks[-1].numpy().data)
-        offset = end
-    if offset != size:
-        raise Malformed(f"{size - offset} bytes follow its last tensor")
-    return blocks
 
 
 def _nested_tensor_class() -> Any:

@@ -24,8 +24,8 @@ from .direct_calls import DirectCalls, TiledFallback, check_finite
 from .pipe_client import Withheld
 from .step_sender import StepSender
 
-PART_BYTES = 32 << 20  # So a decoded video can pass from its tensor to a file without a whole copy.
-DEFERRED_PART_BYTES = 2 << 20  # The next job's messages wait for one such part.
+MAX_WHOLE_BYTES = 32 << 20  # A result of this size has one part. Only such a result is kept for later jobs.
+PART_BYTES = 2 << 20  # A part stays in the CPU's cache. The messages of a guest's next job wait for one part.
 
 Report = Callable[[messages.AboutJob, bytes], None]
 
@@ -133,7 +133,7 @@ class CallRecorder:
                 self._require_replay(job, obstacle)
             else:
                 name = messages.name_result(key.whole, self._node, number, is_reusable)
-                send_in_parts(report, job["id"], name, result, is_reusable, DEFERRED_PART_BYTES if defer else PART_BYTES)
+                send_in_parts(report, job["id"], name, result, is_reusable, is_deferred=defer is not None)
                 has_result = True
         report({**state, "key": key.whole if has_result else "", "has_ended": True}, b"")
         return value
@@ -163,39 +163,43 @@ def _describe_sampling(request: Request | None) -> dict[str, Any]:
 
 
 def send_in_parts(
-    report: Report, job_id: int, name: str, value: Any, is_reusable: bool = False, part_bytes: int = PART_BYTES
-) -> None:
-    writer = _PartWriter(report, job_id, name, is_reusable, part_bytes)
-    values.write(value, writer)  # type: ignore[arg-type]
-    writer.send(is_last=True)
+    report: Report, job_id: int, name: str, value: Any, is_reusable: bool = False, is_deferred: bool = False
+) -> int:
+    """Returns the bytes that it has sent. A payload may be a tensor's memory, so report must copy one that it keeps."""
+    size = values.count_bytes(value)
+    message = messages.ResultPart(
+        type="part", id=job_id, name=name, size=size, number=0, is_last=False, is_reusable=is_reusable
+    )
+    part_bytes = size if size <= MAX_WHOLE_BYTES and not is_deferred else PART_BYTES
+    values.write(value, _PartWriter(report, message, part_bytes))  # type: ignore[arg-type]
+    return size
 
 
 class _PartWriter:
-    """A file for values.write that sends its content in parts."""
+    """A file for values.write that sends its content in parts. A part that lies within one tensor needs no copy."""
 
-    def __init__(self, report: Report, job_id: int, name: str, is_reusable: bool, part_bytes: int) -> None:
+    def __init__(self, report: Report, message: messages.ResultPart, part_bytes: int) -> None:
         self._report = report
+        self._message = message
         self._part_bytes = part_bytes
-        self._message: messages.ResultPart = {
-            "type": "part",
-            "id": job_id,
-            "name": name,
-            "number": 0,
-            "is_last": False,
-            "is_reusable": is_reusable,
-        }
+        self._unsent_bytes = message["size"]
         self._part = bytearray()
 
     def write(self, data: Any) -> None:
         view = memoryview(data)
         while view:
-            if len(self._part) == self._part_bytes:
-                self.send(is_last=False)
-            space = self._part_bytes - len(self._part)
-            self._part += view[:space]
+            space = min(self._part_bytes, self._unsent_bytes) - len(self._part)
+            piece = view[:space]
             view = view[space:]
+            if len(piece) == space and not self._part:
+                self._send(piece)
+                continue
+            self._part += piece
+            if len(piece) == space:
+                self._send(self._part)
+                self._part = bytearray()
 
-    def send(self, is_last: bool) -> None:
-        self._report({**self._message, "is_last": is_last}, self._part)  # type: ignore[arg-type]
+    def _send(self, part: Any) -> None:
+        self._unsent_bytes -= len(part)
+        self._report({**self._message, "is_last": not self._unsent_bytes}, part)
         self._message["number"] += 1
-        self._part = bytearray()

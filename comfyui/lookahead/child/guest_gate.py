@@ -71,6 +71,7 @@ class Gate:
             "unexpandable": list(prompt),
             "caches_calls": job["caches_calls"],
             "adoptable": None,
+            "exported": {},
             "gpu_model": "",
             "has_fp16_accumulation": False,
             "expects_replay": False,

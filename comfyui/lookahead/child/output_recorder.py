@@ -72,6 +72,7 @@ class OutputRecorder:
         self._job: messages.JobRequest
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
+        self._forwardable: dict[graph.Link, lineage.Key] = {}  # The data that this job's sampled nodes have sent.
         self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
@@ -80,6 +81,7 @@ class OutputRecorder:
         self._job = job
         self._kept_objects = set()
         self._used_models = set()
+        self._forwardable = {}
         self._sent_bytes = 0
         self._is_seeded = False
         results.seed_generators()
@@ -103,7 +105,7 @@ class OutputRecorder:
         run = _Run(node, inputs, tracer.list_patchers(inputs), tracer.may_run_pack_code(cls, inputs))
         if node in (self._job["adoptable"] or ()) or self._takes_kept_object(node):
             try:
-                run.conditions = results.read_conditions(self._tracer, node, cls, inputs)
+                run.conditions = self._read_conditions(node, cls, inputs)
             except NoKey as error:
                 raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
             self._send(node, results.name_conditions, run.conditions)
@@ -124,6 +126,27 @@ class OutputRecorder:
                 self._adopt(run, entry, returned[0], state, generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
+
+    def _read_conditions(self, node: str, cls: Any, inputs: Inputs) -> results.Conditions:
+        """Hashes no adopted output that only this node receives. Hashing a video takes seconds in each process."""
+        links = graph.links(self._job["prompt"][node]).items()
+        forwarded = {
+            name: link
+            for name, link in links
+            if name in inputs and link in self._forwardable and self._is_only_receiver(node, link[0])
+        }
+        identified = {
+            name: results.identify_forwarded(inputs[name], self._forwardable[link], link[1])
+            for name, link in forwarded.items()
+        }
+        return {**results.read_conditions(self._tracer, node, cls, {**inputs, **identified}), "forwarded": forwarded}
+
+    def _is_only_receiver(self, node: str, source: str) -> bool:
+        """Another node could write into the outputs of source, in either process."""
+        sources = set(self.entries.list_equal(source))
+        others = (value for other, value in self._job["prompt"].items() if other != node)
+        received = (linked for value in others for linked, _ in graph.links(value).values())
+        return sources.isdisjoint(itertools.chain(self._job["exported"], received))
 
     async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
         job = self._job
@@ -204,12 +227,12 @@ class OutputRecorder:
             if node not in job["sampled"] and any(source in group for source, _ in graph.links(value).values()):
                 group.add(node)
         names = (job["prompt"][node]["class_type"] for node in group)
-        outside = (value for node, value in job["original"].items() if node not in job["prompt"])
-        is_needed = any(source in group for value in outside for source, _ in graph.links(value).values())
+        is_needed = not group.isdisjoint(job["exported"])
         return not is_needed and all(tracer.has_only_own_code(nodes.NODE_CLASS_MAPPINGS[name]) for name in names)
 
     def _list_connected(self, node: str, outputs: Outputs) -> Outputs:
-        links = {link for value in self._job["original"].values() for link in graph.links(value).values()}
+        links = {link for value in self._job["prompt"].values() for link in graph.links(value).values()}
+        links.update((node, socket) for socket in self._job["exported"].get(node, ()))
         return [listed for socket, listed in enumerate(outputs) if (node, socket) in links]
 
     def _adopt(self, run: _Run, entry: Entry, outputs: Outputs, state: str, generators: results.Generators) -> None:
@@ -243,6 +266,8 @@ class OutputRecorder:
         self._check_size(run.node, result)
         if is_sampled:
             check_finite(data)
+            sockets = (socket for socket, listed in enumerate(data) if listed is not None)
+            self._forwardable.update({(run.node, socket): run.conditions["key"] for socket in sockets})
         else:  # Only these nodes stay in the cache.
             entry.keep(run.conditions, result if run.activity.has_seeded else {**result, "generators_after": {}})
         self._send_result(run.node, result)
@@ -265,8 +290,7 @@ class OutputRecorder:
         job_id = self._job["id"]
         for each in self.entries.list_equal(node):
             name = make_name(each)
-            send_in_parts(self._report, job_id, name, value)
-            self._sent_bytes += values.count_bytes(value)
+            self._sent_bytes += send_in_parts(self._report, job_id, name, value)
             self._report(
                 {
                     "type": "call",

@@ -27,7 +27,10 @@ class _Frame(NamedTuple):
 
 
 class Sender:
-    """Any thread may use it. Deferred messages keep their order, and all others overtake them."""
+    """Any thread may use it. Deferred messages keep their order, and all others overtake them.
+
+    It copies a payload that must wait, because that may be the memory of a tensor into which a later node writes.
+    """
 
     def __init__(self, write: Callable[[Mapping[str, Any], bytes, bool], None]) -> None:
         """write is channel.send for the child's pipe."""
@@ -43,7 +46,7 @@ class Sender:
             if self._backlog_job is None:
                 self._write(message, payload, is_control)
             else:
-                self._urgent.append(_Frame(message, payload, is_control))
+                self._urgent.append(_Frame(message, bytes(payload), is_control))
 
     def send_heartbeats(self) -> None:
         """Returns only when the pipe is closed."""
@@ -57,7 +60,7 @@ class Sender:
         with self._changed:
             while self._backlog_job not in (None, message["id"]) or self._backlog_bytes >= MAX_BACKLOG_BYTES:
                 self._changed.wait()
-            self._backlog.append(_Frame(message, payload))
+            self._backlog.append(_Frame(message, bytes(payload)))
             self._backlog_bytes += len(payload)
             if self._backlog_job is None:
                 self._backlog_job = message["id"]

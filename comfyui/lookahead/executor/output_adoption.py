@@ -18,7 +18,7 @@ from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.call_results import CallResults
-from ..outputs import absent, file_stamps, lineage, results, tracer
+from ..outputs import absent, description, file_stamps, lineage, results, tracer
 from . import local
 from .fallback import Call
 from .job_reader import Difference, JobReader, Miss
@@ -37,14 +37,17 @@ class OutputAdoption(JobReader):
         self._nodes = set(self._job.cut.prompt) - set(self._job.cut.sent)
         self._samplers: dict[absent.SkippedNode, str] = {}  # The name of each adopted one.
         self._stateful: list[absent.SkippedNode] = []  # See results.Result.leaves_state.
+        self._keys: dict[str, lineage.Key] = {}  # The child's key of each adopted node.
+        self._unreceived: dict[str, list[Any]] = {}  # The outputs of each adopted node, until a node receives one.
 
     async def run(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of get_output_data."""
         proxies = absent.list_absent(inputs).values()
+        untouched = self._note_received(inputs)
         if (node in self._plan.adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
             found = None
             with self._missing_on_error():
-                found = self._find(node, type(instance), inputs)
+                found = self._find(node, type(instance), inputs, untouched)
             if found is not None:
                 return await self._adopt(node, call, instance, inputs, *found)
         samplers = [self._samplers[each.node] for each in proxies if each.node in self._samplers]
@@ -57,14 +60,23 @@ class OutputAdoption(JobReader):
                 await self._stateful.pop(0).run_once()
         return await call(instance, inputs)
 
-    def _find(self, node: str, cls: Any, inputs: Inputs) -> tuple[lineage.Key, results.Result] | None:
+    def _note_received(self, inputs: Inputs) -> dict[str, list[Any]]:
+        """Returns the outputs of the adopted nodes of which a node is the first receiver, by those nodes."""
+        given = set(map(id, inputs.values()))
+        sources = [source for source, outputs in self._unreceived.items() if not given.isdisjoint(map(id, outputs))]
+        return {source: self._unreceived.pop(source) for source in sources}
+
+    def _find(
+        self, node: str, cls: Any, inputs: Inputs, untouched: dict[str, list[Any]]
+    ) -> tuple[lineage.Key, results.Result] | None:
         """Returns None for a node that the job has left to ComfyUI. Raises Miss if the job is of no further use."""
         calls = self._calls
         self._wait(node, lambda: calls.has_reached(node, 0))
         if calls.is_left_out(node):
             return None
         conditions: results.Conditions = self._read(results.name_conditions(node))
-        self._compare_conditions(node, cls, inputs, conditions)
+        identified = self._identify_forwarded(node, inputs, conditions["forwarded"], untouched)
+        self._compare_conditions(node, cls, {**inputs, **identified}, conditions)
         callback = previews.make_callback(tracer.list_patchers(inputs)) if node in self._plan.samplers else None
         previewed = (0, callback) if callback and previews.are_on() else None
         self._wait(node, lambda: self._has_ended(node, 0) or calls.is_left_out(node), previewed)
@@ -79,6 +91,8 @@ class OutputAdoption(JobReader):
     async def _adopt(
         self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result
     ) -> Any:
+        self._keys[node] = key
+        self._unreceived[node] = result["outputs"]
         if result["is_repeated"]:
             own, *rest = await call(instance, inputs)
             return [ours if theirs is None else theirs for ours, theirs in zip(own, result["outputs"])], *rest
@@ -104,6 +118,26 @@ class OutputAdoption(JobReader):
         if (found := self._calls.read(name)) is None:
             raise Miss(f"a result of {self._job.gpu} is lost")
         return found
+
+    def _identify_forwarded(
+        self, node: str, inputs: Inputs, forwarded: dict[str, graph.Link], untouched: dict[str, list[Any]]
+    ) -> Inputs:
+        """Returns the inputs that the child has identified by their producers. Raises Difference for other values."""
+        identified: Inputs = {}
+        for source in {source for source, _ in forwarded.values()}:
+            if source in untouched:
+                key = self._keys[source]
+                outputs = untouched[source]
+            else:  # ComfyUI has that node's outputs from its cache.
+                self._wait(source, functools.partial(self._has_ended, source, 0))
+                key = self._read(results.name_conditions(source))["key"]
+                outputs = self._read(results.name_result(source))["outputs"]
+            for name, socket in ((name, link[1]) for name, link in forwarded.items() if link[0] == source):
+                if inputs[name] is not outputs[socket] and not description.is_same_data(inputs[name], outputs[socket]):
+                    cause = f"{self._name(node)}, which had other inputs on {self._job.gpu}"
+                    raise Difference(cause, has_other_data=True)
+                identified[name] = results.identify_forwarded(inputs[name], key, socket)
+        return identified
 
     def _compare_conditions(self, node: str, cls: Any, inputs: Inputs, of_child: results.Conditions) -> None:
         try:

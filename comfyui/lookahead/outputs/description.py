@@ -23,7 +23,7 @@ from comfy_execution.graph import DynamicPrompt
 from ...host import provenance
 from ..calls import model_state, reviews
 from ..calls.description import MEMORY_MARK
-from .lineage import Lineage, Sample
+from .lineage import Key, Lineage, Sample, find_difference
 
 MAX_ITEMS = 500_000
 MAX_SCHEDULE_VALUES = 1024  # A vector of this length may be a schedule, which a GPU rounds differently from a CPU.
@@ -245,9 +245,18 @@ def describe_state(value: Any) -> str:
 
 def describe_data(value: Any) -> str:
     """Returns a text that changes with each value of each tensor."""
-    lineage = Lineage("")
+    return repr(_make_data_key(value))
+
+
+def is_same_data(own: Any, of_child: Any) -> bool:
+    """Compares two values as the inputs of a node."""
+    return not find_difference(_make_data_key(own), _make_data_key(of_child))
+
+
+def _make_data_key(value: Any) -> Key:
+    lineage = Lineage("data")
     Describer(lineage).add_data(value)
-    return repr(lineage.make_key())
+    return lineage.make_key()
 
 
 def _make_sort_key(value: Any) -> str:

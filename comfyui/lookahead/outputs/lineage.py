@@ -54,7 +54,7 @@ class Lineage:
         self.samples: list[Sample] = []  # Of the tensors inside new objects.
         self.weights: list[list[float]] = []  # Samples of new models.
         self.has_used_gpu = False  # Only a child knows this, and its limits apply.
-        self.is_adopted = False  # Only the child has this object.
+        self.is_adopted = False  # The child has made this value, and ComfyUI has at most its data.
         self.obstacle = ""  # Why it has no description. It completes "because of".
         self._part: Part | None = None
 
@@ -109,7 +109,7 @@ def trace(values: Iterable[Any], lineage: Lineage) -> Traced:
 
 
 def of_adopted(key: Key, socket: int) -> Lineage:
-    """Returns the lineage of an object that only the child has. key is the child's key of the node that made it."""
+    """Returns the lineage of a value that the child has made. key is the child's key of the node that made it."""
     lineage = Lineage(key[-1]["name"])
     lineage.items = [key, socket]
     lineage.is_adopted = True

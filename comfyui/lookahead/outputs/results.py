@@ -11,6 +11,7 @@ from typing import Any, TypedDict
 import numpy as np
 import torch
 
+from ...prompts.graph import Link
 from ..calls import results as call_results
 from ..core.queued import Inputs
 from . import lineage, tracer
@@ -24,6 +25,7 @@ class Conditions(TypedDict):
     """All that decides a node's outputs. A child sends it before they exist, so that no prompt awaits a wrong job."""
 
     key: lineage.Key
+    forwarded: dict[str, Link]  # By input: the earlier result of this job whose data it has. See identify_forwarded.
     changes: dict[str, str]  # See Tracer.describe_changes.
     code: dict[str, str]  # See ReplacedCode.describe.
 
@@ -46,11 +48,20 @@ def name_result(node: str) -> str:
     return f"result {node}"
 
 
+def identify_forwarded(listed: list[Any], producers_key: lineage.Key, socket: int) -> Traced:
+    """Returns an adopted output so that it counts by the key of its node, and is not hashed.
+
+    That is valid only for the values that the child has sent in this job, before any other node has received them.
+    """
+    return lineage.trace(listed, lineage.of_adopted(producers_key, socket))
+
+
 def read_conditions(node_tracer: tracer.Tracer, node: str, cls: Any, inputs: Inputs) -> Conditions:
     """It raises NoKey, or any error for an object that cannot be searched."""
     in_both = {name: each for name, each in inputs.items() if isinstance(each, Traced) and not each.lineage.is_adopted}
     return {
         "key": node_tracer.describe_inputs(node, cls, inputs).make_key(),
+        "forwarded": {},
         "changes": node_tracer.describe_changes(tracer.list_patchers(in_both)),
         "code": node_tracer.code.describe(),
     }

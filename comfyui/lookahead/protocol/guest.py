@@ -31,7 +31,7 @@ REPORTS: dict[str, dict[str, type]] = {
     "progress": {"node": str, "value": float, "total": float},
     "step": {"node": str, "number": int},
     "call": {"node": str, "number": int, "key": str, "data_key": str, "has_ended": bool},
-    "part": {"name": str, "number": int, "is_last": bool, "is_reusable": bool},
+    "part": {"name": str, "size": int, "number": int, "is_last": bool, "is_reusable": bool},
     "replay": {"reason": str},
     "discarded": {"reason": str},
     "repeated": {"other_cause": str},

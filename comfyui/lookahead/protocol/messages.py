@@ -67,6 +67,7 @@ class JobRequest(TypedDict):
     unexpandable: list[str]
     caches_calls: bool  # Whether it sends the results of whole calls.
     adoptable: list[str] | None  # If it is set, it sends the outputs of the costly ones among these nodes instead.
+    exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
     has_fp16_accumulation: bool  # In ComfyUI's process, if adoptable is set.
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
@@ -267,6 +268,7 @@ class ResultPart(TypedDict):
     type: Literal["part"]
     id: int
     name: str  # See name_result.
+    size: int  # Of all its parts together, in bytes.
     number: int
     is_last: bool
     is_reusable: bool  # The child may keep this result for later jobs, and then does not send it again.

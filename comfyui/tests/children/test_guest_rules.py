@@ -235,7 +235,7 @@ class Reports(unittest.TestCase):
         self.assertEqual(self.receive(self.END, {"type": "heartbeat"}), ([self.END], guest_link.LOST))
 
     def test_only_one_jobs_results_may_arrive_during_the_next_job(self):
-        part = {"type": "part", "id": 1, "name": "image", "number": 0, "is_last": True, "is_reusable": False}
+        part = {"type": "part", "id": 1, "name": "image", "size": 0, "number": 0, "is_last": True, "is_reusable": False}
         second = {**self.COMPUTED, "id": 2}
         reports = [self.COMPUTED, {**self.STEP, "id": 2}, self.DRAW, part, self.END, second]
         self.assertEqual(self.receive(*reports, job_ids=(1, 2)), (reports, guest_link.LOST))

@@ -20,6 +20,7 @@ def make_end(job_id, failure=None):
 class Order(unittest.TestCase):
     def setUp(self):
         self.written = queue.SimpleQueue()
+        self.payloads = []
         self.may_continue = threading.Event()
         self.addCleanup(self.may_continue.set)
         self.sender = sender.Sender(self.write)
@@ -27,6 +28,7 @@ class Order(unittest.TestCase):
     def write(self, message, payload, is_control):
         self.written.put(f"{message['type']} {message['id']}")
         if payload:
+            self.payloads.append(bytes(payload))
             self.may_continue.wait(TIMEOUT)
 
     def read(self, count):
@@ -40,6 +42,17 @@ class Order(unittest.TestCase):
         self.defer_part(1)
         self.assertEqual(self.read(1), ["part 1"])
         self.defer_part(1)
+
+    def test_a_payload_that_waits_is_copied(self):
+        self.begin_sending()
+        tensor = bytearray(b"frames")
+        self.sender.defer({"type": "part", "id": 1}, memoryview(tensor))
+        self.sender.send({"type": "part", "id": 2}, memoryview(tensor))
+        tensor[:] = b"zeroed"
+        self.sender.end_job(make_end(1))
+        self.may_continue.set()
+        self.assertEqual(self.read(5)[-1], "end 1")
+        self.assertEqual(self.payloads, [b"pixels", b"frames", b"pixels", b"frames"])
 
     def test_the_next_job_overtakes_a_result(self):
         self.begin_sending()

@@ -15,6 +15,7 @@ from scripted import WITH_AGENTS, Script
 
 from comfyui import wire
 from comfyui.forwards import call_cache
+from comfyui.host import values
 from comfyui.lookahead.calls import digests, keys
 from comfyui.lookahead.calls.description import NoKey
 from comfyui.lookahead.child import call_recorder
@@ -25,6 +26,7 @@ from comfyui.lookahead.executor import substitution
 from comfyui.lookahead.protocol import messages, payload
 
 SAMPLED_NODE = "decode"
+SMALL_PARTS = {"MAX_WHOLE_BYTES": 0, "PART_BYTES": 1000}
 NAME = messages.name_result("key", SAMPLED_NODE, 0, is_reusable=False)
 
 
@@ -98,7 +100,7 @@ class Transport(unittest.TestCase):
 
     def test_a_large_result_travels_in_parts_and_is_verified(self):
         video = torch.rand(3, 5, 7, 11).movedim(1, -1)
-        with mock.patch.object(call_recorder, "PART_BYTES", 1000), mock.patch.object(answers, "MAX_RAM_BYTES", 0):
+        with mock.patch.multiple(call_recorder, **SMALL_PARTS), mock.patch.object(answers, "MAX_RAM_BYTES", 0):
             self.assertEqual(self.call(video).key, "key")
         self.assertGreater(len(self.answers), 4)
         self.assertEqual(self.unstored, [True], "the video would be stored twice")
@@ -112,12 +114,37 @@ class Transport(unittest.TestCase):
     def test_a_large_result_stays_in_spare_ram(self):
         self.answers._spare_ram_bytes = 1 << 20
         video = torch.rand(3, 5, 7, 11)
-        with mock.patch.object(call_recorder, "PART_BYTES", 1000), mock.patch.object(answers, "MAX_RAM_BYTES", 0):
+        with mock.patch.multiple(call_recorder, **SMALL_PARTS), mock.patch.object(answers, "MAX_RAM_BYTES", 0):
             self.call(video)
         self.assertIsNone(self.answers._file)
-        self.calls._assembled[NAME].result()
+        self.assertGreater(self.answers.size, video.nbytes)
         self.assertEqual(len(self.answers), 0, "its tensors are ready before its turn, and replace its parts")
         self.assertTrue(self.calls.read(NAME)["value"].equal(video))
+
+    def test_the_child_copies_only_the_part_that_spans_two_blocks(self):
+        parts = []
+        with mock.patch.multiple(call_recorder, **SMALL_PARTS):
+            size = call_recorder.send_in_parts(lambda _, part: parts.append(part), 1, NAME, torch.rand(1000))
+        self.assertEqual([type(part) for part in parts], [bytearray, *[memoryview] * 4])
+        self.assertEqual(sum(map(len, parts)), size)
+
+    def test_parts_of_any_size_give_the_same_value(self):
+        value = [torch.rand(3, 5), torch.empty(0), b"bytes", torch.arange(7), torch.empty(0, 2)]
+        for part_bytes in (1, 7, 8, 60, values.count_bytes(value) - 1, 1 << 20):
+            self.begin_job(1)
+            with mock.patch.multiple(call_recorder, MAX_WHOLE_BYTES=0, PART_BYTES=part_bytes):
+                call_recorder.send_in_parts(self.receive, 1, NAME, value)
+            self.assertEqual(payload.encode(self.calls.read(NAME), ""), payload.encode(value, ""), part_bytes)
+
+    def test_parts_must_have_their_declared_size(self):
+        data = payload.encode(torch.rand(100), "")
+        message = {"name": NAME, "size": len(data), "number": 0, "is_last": False, "is_reusable": False}
+        for rest, error in ((data[50:-1], "fewer bytes"), (data[50:] + b"x", "more bytes")):
+            self.begin_job(1)
+            self.calls.add_part(message, data[:50])
+            with self.assertRaisesRegex(values.Malformed, error):
+                self.calls.add_part({**message, "number": 1, "is_last": True}, rest)
+                self.calls.read(NAME)
 
     def test_a_guest_defers_only_a_decoded_result_and_its_end(self):
         deferred = []
@@ -126,11 +153,9 @@ class Transport(unittest.TestCase):
         image = torch.rand(3, 500, 500)
         self.assertIsNone(self.call(image).end)
         self.assertEqual([message["type"] for message, _ in deferred], ["part", "part", "call"])
-        expected = image.clone()
-        image.zero_()  # A later node may write into it.
         for frame in deferred:
             self.receive(*frame)
-        self.assertTrue(self.calls.read(NAME)["value"].equal(expected))
+        self.assertTrue(self.calls.read(NAME)["value"].equal(image))
 
     def test_two_calls_with_one_key_keep_their_own_results(self):
         self.job["sampled"].append("second")

@@ -16,6 +16,13 @@ def make_ancestral_prompt():
     return make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0], sampler_name="euler_ancestral"))
 
 
+def make_refined_prompt(denoise=0.5, **nodes):
+    """A pack's sampler continues the latent of another sampler."""
+    refiner = make_sampler("SamplerWithModel", latent_image=["sampler", 0], denoise=denoise)
+    save = node("SaveLatent", samples=["refiner", 0], filename_prefix="image")
+    return make_prompt(refiner=refiner, save=save, **nodes)
+
+
 class DirectQueue(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -73,6 +80,33 @@ class DirectQueue(unittest.TestCase):
         self.assertEqual(result.local_steps, STEPS)
         self.assert_like_fresh(prompt, result)
         self.assertIn("(SamplerWithModel), which had other inputs", self.rig.read_status()["note"])
+
+    def test_an_adopted_output_is_hashed_only_if_another_node_receives_it_too(self):
+        shown = {"show": node("SaveLatent", samples=["sampler", 0], filename_prefix="first")}
+        counts = []
+        for nodes in ({}, shown):
+            prompt = make_refined_prompt(**nodes)
+            result = self.run_chosen(prompt)
+            self.assert_from_second_gpu(result)
+            counts.append(sum(len(event["shape"]) == 4 for event in result.select("hash")))
+            if not nodes:
+                self.assert_like_fresh(prompt, result)
+        self.assertEqual(counts, [1, 2], "one is the empty latent")
+
+    def test_a_write_into_an_adopted_output_is_noticed(self):
+        prompt = make_refined_prompt(denoise=["scribble", 0], scribble=node("Scribble", samples=["sampler", 0]))
+        result = self.run_chosen(prompt)
+        self.assertEqual(result.local_steps, STEPS)
+        self.assert_like_fresh(prompt, result)
+
+    def test_a_cached_output_is_compared_with_the_one_that_the_child_has_passed_on(self):
+        first = make_refined_prompt()
+        self.run_chosen(first)
+        second = make_refined_prompt(denoise=0.25, sampler=first["sampler"])
+        result = self.run_chosen(second)
+        self.assertIn("sampler", result.messages["execution_cached"]["nodes"])
+        self.assert_from_second_gpu(result)
+        self.assert_like_fresh(second, result)
 
     def test_node_outputs_need_the_same_result_of_is_changed(self):
         self.assert_from_second_gpu(self.run_chosen(make_prompt(sampler=make_sampler("WatchingSampler"))))

@@ -12,7 +12,7 @@ import os
 import tempfile
 import threading
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import IO, TypeVar
 
 MAX_RAM_BYTES = 16 << 20  # A job keeps this much in RAM even if none is spare.
@@ -119,15 +119,27 @@ class Answers:
         with self._lock:
             if self._is_closed or key in self._answers:
                 return
-            if self.size + len(body) > MAX_BYTES:
-                raise Full(f"its answers have more than {MAX_BYTES >> 30} GiB")
-            fits_ram = self.size + len(body) <= max(MAX_RAM_BYTES, self._spare_ram_bytes)
+            fits_ram = self._fits_ram(len(body))
             place = bytes(body) if fits_ram else self._spill(body)
             checksum = 0 if fits_ram else zlib.crc32(body)
             self._answers[key] = Answer(next(self._numbers), branch, begin, end, len(body), checksum, place)
             self.size += len(body)
         if branch is None and is_shared:
             self._recent.add((*self._revisions, key), body)
+
+    def reserve_ram(self, size: int) -> bool:
+        """Counts a result that the caller keeps in RAM. Returns False if it does not fit there, or raises Full."""
+        with self._lock:
+            if self._is_closed or not self._fits_ram(size):
+                return False
+            self.size += size
+            return True
+
+    def _fits_ram(self, size: int) -> bool:
+        """Raises Full if further bytes do not fit into the file either."""
+        if self.size + size > MAX_BYTES:
+            raise Full(f"its answers have more than {MAX_BYTES >> 30} GiB")
+        return self.size + size <= max(MAX_RAM_BYTES, self._spare_ram_bytes)
 
     def _spill(self, body: bytes) -> int:
         if self._file is None:
@@ -165,16 +177,6 @@ class Answers:
             return answer.place
         answer_and_body = self.find(key, _copy_body)
         return None if answer_and_body is None else answer_and_body[1]
-
-    def is_in_ram(self, key: str) -> bool:
-        answer = self._answers.get(key)
-        return answer is not None and isinstance(answer.place, bytes)
-
-    def release(self, keys: Iterable[str]) -> None:
-        """Frees answers whose data the caller has copied. They still count in size."""
-        with self._lock:
-            for key in keys:
-                self._answers.pop(key, None)
 
     def has_passed(self, branch: int | None) -> bool:
         """Returns whether the child is beyond a forward that has no answer, so that waiting for one is useless.

@@ -6,9 +6,7 @@
 from __future__ import annotations
 
 import collections
-import concurrent.futures
 import time
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import comfy.model_management
@@ -35,7 +33,7 @@ class CallResults:
         self._progress: dict[str, tuple[int, int]] = {}  # By node.
         self._sizes: dict[str, list[int]] = {}  # Of the parts of each result, by its name.
         self._complete: set[str] = set()
-        self._assembled: dict[str, concurrent.futures.Future[Callable[[Any], Any]]] = {}  # By name.
+        self._readers: dict[str, values.Reader] = {}  # By name. They have the large results that fit into RAM.
         # It has the latest step that ComfyUI has not shown, with the node and the number of its call.
         self._steps: collections.deque[tuple[str, int, bytes]] = collections.deque(maxlen=1)
 
@@ -69,30 +67,21 @@ class CallResults:
         self._passed.update(nodes)
 
     def add_part(self, message: messages.ResultPart, body: bytes) -> None:
-        """Raises OSError if there is no space. Of two results with one name, the first one counts."""
+        """Raises OSError if there is no space, or values.Malformed. Of two results with one name, the first one counts."""
         name = message["name"]
         if name in self._complete:
             return
-        is_shared = message["is_reusable"] and message["is_last"] and not message["number"]
-        self._answers.add(_name_part(name, message["number"]), body, None, 0.0, 0.0, is_shared)
+        is_large = not message["is_reusable"] and not message["is_last"] and message["size"] > len(body)
+        if name not in self._sizes and is_large and self._answers.reserve_ram(message["size"]):
+            self._readers[name] = values.Reader(message["size"])
+        if reader := self._readers.get(name):  # A copy at the prompt's turn would keep ComfyUI's GPU waiting.
+            reader.feed(body)
+        else:
+            is_shared = message["is_reusable"] and message["is_last"] and not message["number"]
+            self._answers.add(_name_part(name, message["number"]), body, None, 0.0, 0.0, is_shared)
         self._sizes.setdefault(name, []).append(len(body))
-        if not message["is_last"]:
-            return
-        is_in_ram = all(map(self._answers.is_in_ram, self._list_parts(name)))
-        if message["number"] and not message["is_reusable"] and is_in_ram:
-            thread = concurrent.futures.ThreadPoolExecutor(1, "distorch-result")
-            self._assembled[name] = thread.submit(self._assemble, name)
-            thread.shutdown(wait=False)
-        self._complete.add(name)
-
-    def _list_parts(self, name: str) -> list[str]:
-        return [_name_part(name, number) for number in range(len(self._sizes[name]))]
-
-    def _assemble(self, name: str) -> Callable[[Any], Any]:
-        """Moves a large result into tensors before its turn, at which that would keep ComfyUI's GPU waiting."""
-        decode = values.read_tensors(_PartReader(self._answers, name).fill, sum(self._sizes[name]))
-        self._answers.release(self._list_parts(name))
-        return decode
+        if message["is_last"]:
+            self._complete.add(name)
 
     def find_call(self, node: str, number: int) -> JobCall | None:
         return self._calls.get((node, number))
@@ -118,8 +107,8 @@ class CallResults:
         if name not in self._complete:
             return None
         try:
-            if assembled := self._assembled.pop(name, None):
-                return assembled.result()(device)
+            if reader := self._readers.pop(name, None):
+                return reader.decode(device)
             return values.read(_PartReader(self._answers, name).fill, sum(self._sizes[name]), device)
         except OSError:
             return None

@@ -49,6 +49,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "unexpandable": [],
         "caches_calls": False,
         "adoptable": None,
+        "exported": {},
         "gpu_model": "",
         "has_fp16_accumulation": False,
         "expects_replay": True,
@@ -87,6 +88,18 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["expects_replay"] = bool(job.replay_reason)
     if job.returns_outputs:
         request["adoptable"] = sorted(planned.adoptable)
+        request["exported"] = _list_exported(job)
         request["gpu_model"] = memory.identify_gpu_model()
         request["has_fp16_accumulation"] = replaced_code.has_fp16_accumulation()
     return request, payloads
+
+
+def _list_exported(job: Job) -> dict[str, list[int]]:
+    """Returns the nodes and sockets of a job whose values go to nodes that its child does not run."""
+    in_child = {node for node, value in job.cut.prompt.items() if value["class_type"] != plan.INPUT_NODE}
+    outside = (job.item.prompt[node] for node in job.own_plan.digests.keys() - in_child)
+    exported: dict[str, list[int]] = {}
+    for source, socket in sorted({link for value in outside for link in graph.links(value).values()}):
+        if source in in_child:
+            exported.setdefault(source, []).append(socket)
+    return exported

@@ -3,7 +3,8 @@
 
 """Times queues with node outputs on two simulated GPUs. It needs an idle machine.
 
-Run it in comfyui/tests/real with ComfyUI's Python: python -m node_outputs.speed COMFYUI_DIR DISTORCH_BINARY
+Run it in comfyui/tests/real with ComfyUI's Python: python -m node_outputs.speed COMFYUI_DIR DISTORCH_BINARY [NAME]
+NAME is a part of the name of the only queue to time, such as video.
 The baseline is half of the queue with the switch off, which is the time of an ideal dispatcher with two ComfyUIs.
 """
 
@@ -58,14 +59,15 @@ def measure(pc, build):
 
 
 def main():
-    if len(sys.argv) != 3:
+    if len(sys.argv) not in (3, 4):
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory(prefix="distorch-speed-") as folder:
-        pc = PC(*(pathlib.Path(path).resolve() for path in (*sys.argv[1:], folder)), real_packs=[])
+        pc = PC(*(pathlib.Path(path).resolve() for path in (*sys.argv[1:3], folder)), real_packs=[])
         try:
             pc.write_models()
             for build in (detailer, video_with_interpolation):
-                measure(pc, build)
+                if "".join(sys.argv[3:]) in build.__name__:
+                    measure(pc, build)
         finally:
             pc.stop()
 

@@ -193,6 +193,17 @@ class WatchingSampler(nodes.KSampler):
         return script.name_process() if cfg == 2 else float("nan")
 
 
+class Scribble(nodes.Node):
+    """Writes into its input, and passes a number on."""
+
+    INPUTS = {"samples": "LATENT"}
+    RETURN_TYPES = ("FLOAT",)
+
+    def run(self, samples):
+        samples["samples"][0, 0, 0, 1] += script.name_process() == "parent"
+        return (0.5,)
+
+
 class RepeatingSampler(nodes.Node):
     """Samples, and adds a view with many copies of its result. That view takes memory only when it is sent."""
 

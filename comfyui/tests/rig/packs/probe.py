@@ -58,6 +58,17 @@ def record_forwards():
     client.call = record_and_call
 
 
+def record_hashes():
+    lineage = load("lookahead.outputs.lineage")
+    digest_tensor = lineage.digest_tensor
+
+    def record_and_digest(tensor):
+        script.record("hash", shape=list(tensor.shape))
+        return digest_tensor(tensor)
+
+    replace(lineage, "digest_tensor", record_and_digest)
+
+
 def change_noise():
     """Gives the device other random numbers, and changes the last bit of the CPU's."""
     original = torch.randn
@@ -187,4 +198,5 @@ if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
 if script.name_process() == "parent":
     record_forwards()
+    record_hashes()
     install(server.PromptServer.instance.routes)
