@@ -273,6 +273,7 @@ class ReadEstimates(Action):
     subject: Subject
     item: Queued
     household: Household
+    direct_gpus: frozenset[str]  # A child would compute the prompt there, and not the agent.
 
 
 @dataclass(frozen=True)

@@ -93,7 +93,7 @@ class Reading(unittest.TestCase):
             sampler=prompts.sampler(latent_image=["latent", 0], steps=steps),
         )
         item = Queued("id", 0, prompt, prompts.plan_of(prompt), {})
-        action = actions.ReadEstimates(Subject(item.plan.shape, forwards, False), item, self.household)
+        action = actions.ReadEstimates(Subject(item.plan.shape, forwards, False), item, self.household, frozenset())
         return estimates.read(action, usage)
 
     def test_a_file_that_only_the_other_pc_has(self):

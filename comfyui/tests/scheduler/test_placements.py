@@ -79,3 +79,12 @@ class Placements(Script):
         placement = self.place(household=household).placement
         self.assertEqual((placement.gpu, placement.excludes, placement.engine), ("", ("loft",), Engine.MIXED))
         self.assertIsNone(self.place().placement, "the cluster does not answer")
+
+    def test_the_coordinator_forecasts_the_backend_that_will_compute(self):
+        self.take_prompt(self.prompt(1))
+        self.assertEqual(self.list_actions(actions.ReadEstimates)[-1].direct_gpus, {ATTIC})
+        self.end()
+        self.wait(100)
+        self.configure(allows_direct_jobs=False)
+        self.take_prompt(self.prompt(2))
+        self.assertEqual(self.list_actions(actions.ReadEstimates)[-1].direct_gpus, set())

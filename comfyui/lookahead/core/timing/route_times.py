@@ -93,7 +93,8 @@ def request_estimates(state: State, item: Queued, subject: Subject, is_at_turn: 
     is_requested = request is not None and state.now - request.time < REQUEST_SECONDS
     if not is_requested and (is_missing or is_at_turn and (has_failed or age > REFRESH_SECONDS)):
         routing.requests[subject] = Reading(Estimates(), state.now, state.household.others)
-        state.outbox.add(ReadEstimates(subject, item, state.household))
+        direct_gpus = frozenset(gpu for gpu in state.household.others if state.is_direct(unshare(item.plan), gpu))
+        state.outbox.add(ReadEstimates(subject, item, state.household, direct_gpus))
     may_succeed = has_failed and reading is not None and reading.answer_seconds < QUICK_SECONDS
     request = routing.requests.get(subject)
     return state.now - request.time if request is not None and (is_missing or may_succeed) else math.inf

@@ -52,7 +52,7 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
         "forwards_per_step": forwards,
         "images": min(forwards, *(size.images for size in forward_sizes.values())),
         "comfyui": _describe_comfyui(usage.own, household),
-        "gpus": [{"device": _name_device(gpu), "direct": _is_direct(plan, gpu)} for gpu in household.usable],
+        "gpus": [{"device": _name_device(gpu), "direct": gpu.name in action.direct_gpus} for gpu in household.usable],
         "excludes": household.shared_excludes,
         "numerics": "any" if action.subject.mixes_numerics else "",
     }
@@ -78,11 +78,6 @@ def _read_estimate(fields: Mapping[str, Any]) -> Estimate:
 
 def _name_device(gpu: GPU) -> str:
     return f"{gpu.node}/{gpu.device}"
-
-
-def _is_direct(plan: Plan, gpu: GPU) -> bool:
-    has_obstacle = plan.direct_obstacle or plan.remote_files or plan.guest_obstacle and not gpu.is_local
-    return gpu.takes_direct_jobs and not has_obstacle
 
 
 def _list_loaders(plan: Plan) -> list[Node]:
