@@ -19,6 +19,7 @@ from comfyui.lookahead.core.gpus import GPU, Candidates, Household, Identity
 from comfyui.lookahead.core.options import Settings
 from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.core.retries import stalls
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
@@ -75,6 +76,8 @@ class Script(unittest.TestCase):
         self.facts = {}  # The fields of each Tick.
         self.child_status = events.ChildStatus()
         self.refusals = []  # The fields of the JobNotPrepared of each of the next jobs.
+        self.kept_memory = {}  # The fields of each ChildUnloaded, or None if no child answers.
+        self.unloading = set()  # The ids of the children that answer at the first tick after their jobs.
         self.actions = []  # All that the core has returned.
         self.scheduler = Scheduler()
         self.state = self.scheduler.state
@@ -103,6 +106,8 @@ class Script(unittest.TestCase):
             self.post(self.prepare(action))
         elif isinstance(action, actions.SendJob) and action.job.purpose is Purpose.READINESS and self.PASSES_READINESS:
             self.post(events.JobEnded(action.job.id))
+        elif isinstance(action, actions.UnloadChild):
+            self.unloading.add(action.child)
         elif isinstance(action, actions.ReadEstimates) and self.estimates is not None:
             self.post(events.EstimatesRead(action.subject, self.estimates))
 
@@ -140,6 +145,7 @@ class Script(unittest.TestCase):
         """Plans as often as the core asks for that. Returns the seconds until its next regular tick."""
         for _ in range(10):
             first = len(self.actions)
+            self.confirm_unloads()
             self.post(events.SettingsRead(self.settings))
             self.read_queue()
             self.read_cluster()
@@ -153,6 +159,12 @@ class Script(unittest.TestCase):
     def wait(self, seconds):
         self.now += seconds
         return self.tick()
+
+    def stay_awake(self, seconds):
+        """Is like wait, but ticks so often that the time does not count as a sleep of the PC."""
+        end = self.now + seconds
+        while self.now < end:
+            self.wait(min(stalls.MAX_READING_SECONDS, end - self.now))
 
     # The following methods stand for the user and for ComfyUI.
 
@@ -237,6 +249,12 @@ class Script(unittest.TestCase):
         for child in [child for child in self.state.pool.children.values() if not child.is_ready]:
             self.post(events.ChildReady(child.id))
         self.tick()
+
+    def confirm_unloads(self):
+        for child in self.state.pool.list_idle():
+            if child.id in self.unloading and self.kept_memory is not None:
+                self.unloading.remove(child.id)
+                self.post(events.ChildUnloaded(child.id, **self.kept_memory))
 
     def end_job(self, failure=None, failed_node="sampler"):
         self.report(events.JobEnded(self.job.id, failure, failed_node))

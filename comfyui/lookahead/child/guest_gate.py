@@ -95,12 +95,9 @@ class Gate:
 
     def report_usage(self, is_working: bool) -> None:
         """Tells the agent which load and memory of the GPU are not those of the owner's programs."""
-        device = comfy.model_management.get_torch_device()
-        gpu_bytes = 0
-        if device.type == "cuda":
-            models = filter(None, comfy.model_management.loaded_models()) if memory.has_dynamic_vram() else ()
-            gpu_bytes = memory.CONTEXT_BYTES + torch.cuda.memory_reserved(device) + sum(each.loaded_size() for each in models)
-        self._send_control({"type": "usage", "is_working": is_working, "gpu_bytes": int(gpu_bytes)})
+        has_context = comfy.model_management.get_torch_device().type == "cuda"
+        gpu_bytes = memory.CONTEXT_BYTES + memory.measure_own_gpu_memory() if has_context else 0
+        self._send_control({"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes})
 
 
 def _refuse_pickle(*args: Any, **kwargs: Any) -> NoReturn:

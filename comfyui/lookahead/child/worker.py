@@ -188,8 +188,9 @@ class Worker:
         """Runs one job after another until the process ends."""
         jobs: queue.SimpleQueue[tuple[messages.JobRequest | messages.Unload, dict[str, bytes]]] = queue.SimpleQueue()
         threading.Thread(target=self._read, args=(inbox, jobs), daemon=True).start()
+        ram_bytes = memory.measure_own_ram()
         if self._gate is None:
-            self.report({**ready, "ram_bytes": memory.measure_own_ram()})
+            self.report({**ready, "ram_bytes": ram_bytes})
         else:
             self.report(messages.GuestReady(type="ready", sources=sources.describe()))
             threading.Thread(target=self._sender.send_heartbeats, daemon=True).start()
@@ -198,6 +199,10 @@ class Worker:
             if job["type"] == "unload":
                 self._unload()
                 self._report_usage(is_working=False)
+                if self._gate is None:
+                    gpu_bytes = memory.measure_own_gpu_memory()
+                    growth = memory.measure_own_ram() - ram_bytes
+                    self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
                 continue
             if (admitted := self._admit(job)) is None:
                 continue
@@ -273,7 +278,7 @@ class Worker:
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
             elif message["type"] == "unload":
-                if jobs.qsize() < MAX_WAITING_JOBS:
+                if self._gate is None or jobs.qsize() < MAX_WAITING_JOBS:
                     jobs.put((message, {}))
             else:
                 if self._gate is not None and jobs.qsize() > MAX_WAITING_JOBS:

@@ -144,7 +144,7 @@ class StopChild(Action):
 
 @dataclass(frozen=True)
 class UnloadChild(Action):
-    """Has a direct child drop its models and its cache after its present job."""
+    """Has a direct child drop its models and its cache after its present job. It answers with ChildUnloaded."""
 
     child: int
 

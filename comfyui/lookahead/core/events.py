@@ -177,6 +177,15 @@ class ChildExited(Event):
 
 
 @dataclass(frozen=True)
+class ChildUnloaded(Event):
+    """A direct child has dropped its models and its cache, and still holds this memory."""
+
+    child: int
+    gpu_bytes: int = 0  # Without its CUDA context.
+    ram_bytes: int = 0  # Beyond that of a new child.
+
+
+@dataclass(frozen=True)
 class GuestRefused(Event):
     """A guest child cannot start, or has other code than this PC."""
 
@@ -335,6 +344,11 @@ class TurnPlaced(Event):
     job: Job | None = None
     gpu: str = ""  # The only GPU that its replaced loaders may use.
     is_delegated: bool = False
+
+
+@dataclass(frozen=True)
+class GPUsAwaited(Event):
+    """Asks whether the direct children have released the GPUs that the prompt's agents use. The reply is a Decision."""
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ def configure(state: State, event: events.SettingsRead) -> None:
     if settings == state.settings:
         return
     if settings.permissions != state.settings.permissions and state.imports.skipped:
-        for loss in state.pool.shrink(0):  # A new child imports the packs in order.
+        for loss in state.pool.shrink(state.now, 0):  # A new child imports the packs in order.
             child_events.apply_loss(state, loss)
         state.imports = dataclasses.replace(state.imports, skipped=())
     if not settings.shares_images or settings.route != state.settings.route:
@@ -47,7 +47,13 @@ def replan(state: State, event: events.FilesChanged) -> None:
 def retry(state: State, event: events.RetryRequested) -> None:
     """Lets the workflows that have returned to ComfyUI, and all failed work, use the other GPUs again."""
     rules = state.plan_rules
+    if state.backoffs.list_causes(Attempt.PACK):  # The running children lack those packs.
+        for loss in state.pool.shrink(state.now, 0):
+            child_events.apply_loss(state, loss)
+        state.pool.has_started = False
     state.backoffs.clear(*Attempt)
+    for item in state.items:
+        item.is_refused &= bool(item.unavailable)
     if state.plan_rules != rules:
         state.outdate_plans()
     route_times.forget_failures(state)

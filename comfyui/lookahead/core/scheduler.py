@@ -15,7 +15,7 @@ from .queued import Running
 from .retries import recovery
 from .state import State
 from .timing import route_learning
-from .workers import child_events, idle_jobs, lifetimes, planning
+from .workers import child_events, idle_jobs, lifetimes, ownership, planning
 
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
@@ -36,6 +36,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ChildReady: child_events.note_ready,
     events.ChildStartFailed: child_events.note_failed_start,
     events.ChildExited: child_events.note_exit,
+    events.ChildUnloaded: ownership.confirm_release,
     events.GuestRefused: child_events.refuse_guests,
     events.GuestClosed: child_events.note_closed_guest,
     events.JobPrepared: child_events.send_job,
@@ -53,6 +54,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.CacheEmptied: turn_events.empty_cache,
     events.RouteAsked: route_events.choose,
     events.PromptBegan: turn_events.begin,
+    events.GPUsAwaited: ownership.decide_wait,
     events.Noted: turn_events.note,
 }
 # These events are ignored unless a prompt is running.

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 from collections.abc import Mapping
 
@@ -88,8 +89,6 @@ class State:
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
         self.has_yielded_ram = False  # A direct child has ended for ComfyUI's sake, and no prompt has needed one since.
-        self.standby_gpus: set[str] = set()  # These GPUs may have a child on standby.
-        self.due_standby_gpus: set[str] = set()  # These GPUs still need one for the latest prompt.
         self.has_asked_for_space = False  # Since ComfyUI's GPU became too full for a child.
         self.reserve = ReserveMemory(0, 0, 0)
 
@@ -113,11 +112,12 @@ class State:
 
     @property
     def plan_rules(self) -> PlanRules:
+        crashed = {str(scope.work): cause.summary for scope, cause in self.backoffs.list_causes(Attempt.PACK).items()}
         return PlanRules(
             version=self.plan_version,
             uses_other_gpus=self.settings.uses_other_gpus,
             permissions=self.settings.permissions,
-            imports=self.imports,
+            imports=dataclasses.replace(self.imports, failed={**self.imports.failed, **crashed}),
             refused_loaders=frozenset(str(scope.work) for scope in self.backoffs.list_causes(Attempt.ENCODER)),
             failing_classes=frozenset(cause.summary for cause in self.backoffs.list_causes(Attempt.DATA_NODE).values()),
         )
@@ -264,7 +264,7 @@ class State:
 
     @property
     def may_need_child(self) -> bool:
-        serving_count = len(self.pool) - len(self.pool.list_standby())
+        serving_count = sum(map(self.pool.is_serving, self.pool.children.values()))
         return serving_count < max(self.candidates.spare_count, len(self.household.others))
 
     def may_try(self, plan: Plan, gpu: str) -> bool:

@@ -19,7 +19,7 @@ from .state import State
 from .timing import route_learning
 from .timing.forecast import HERE
 from .timing.pace import Change, Loaded, Pace
-from .workers import idle_jobs, jobs, ownership, standby
+from .workers import idle_jobs, jobs, ownership
 from .workers.job import Job, Phase, Purpose
 
 
@@ -55,9 +55,8 @@ def begin(state: State, event: events.PromptBegan) -> None:
         state.forecast.review_speed(state.now, job.plan, job.gpu, job.pace)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     route_events.begin(state, state.running, event.route)
-    standby.begin_prompt(state, state.running)
     idle_jobs.cancel_unwanted(state)
-    ownership.update(state)
+    ownership.begin_prompt(state, state.running)
     if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.
         binding.bind(state, "")
     state.outbox.tick_soon()

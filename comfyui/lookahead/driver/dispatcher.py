@@ -51,7 +51,14 @@ log = logging.getLogger("distorch")
 T = TypeVar("T")
 R = TypeVar("R", bound=actions.Reply)
 # The senders of these must not wake each other.
-QUESTIONS = (events.RouteAsked, events.MemoryExhausted, events.TurnReached, events.GPUChosen, events.AnswerMissing)
+QUESTIONS = (
+    events.RouteAsked,
+    events.MemoryExhausted,
+    events.TurnReached,
+    events.GPUChosen,
+    events.GPUsAwaited,
+    events.AnswerMissing,
+)
 ROUTE_SECONDS = 0.05  # Between two questions about a route, unless an event comes first.
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import logging
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -35,6 +36,7 @@ from .task_thread import TaskThread
 log = logging.getLogger("distorch")
 
 FREE_SECONDS = 10.0
+POLL_SECONDS = 0.02  # Between two questions while a child releases its models.
 
 
 class Forwards(Protocol):
@@ -48,7 +50,7 @@ class Forwards(Protocol):
 class Effects:
     def __init__(
         self,
-        post: Callable[[events.Event], object],
+        post: Callable[[events.Event], Sequence[actions.Reply]],
         find_catalog: Callable[[], Catalog],
         read_gpus: Callable[[], Sequence[GPU]],
         read_usage: Callable[[], Usage],
@@ -97,7 +99,10 @@ class Effects:
             self._actions.submit(self._gpus_freed.set)
 
     def await_freed_gpus(self) -> None:
-        """Waits until the direct children that the core has stopped hold no GPU memory any more."""
+        """Waits until the direct children have released the running prompt's GPUs, or have ended if they had to."""
+        while any(getattr(reply, "choice", None) is actions.Choice.WAIT for reply in self._post(events.GPUsAwaited())):
+            with self.budget.execution_thread.waiting():  # A cancelled job may still wait for noise.
+                time.sleep(POLL_SECONDS)
         self._gpus_freed.wait(EXIT_SECONDS)
 
     def read_statuses(self) -> dict[int, events.ChildStatus]:

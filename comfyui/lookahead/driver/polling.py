@@ -18,6 +18,7 @@ from ..core.gpus import Household
 from ..core.retries.backoffs import QUICK_RETRY
 from ..core.state import WINDOW, State
 from ..core.workers import planning
+from ..core.workers.worker import Stage
 from ..view.activities import Copy
 from . import settings, stored_origins, stored_times
 from .hardware import memory, survey
@@ -112,7 +113,7 @@ class Poller:
         demands = dispatcher.query(State.describe_demands)
         candidates = {}
         if dispatcher.query(lambda state: state.needs_cluster):
-            awaits_gpu = dispatcher.query(lambda state: any(child.awaits_gpu for child in state.pool.list_standby()))
+            awaits_gpu = dispatcher.query(lambda state: bool(state.pool.list_workers(Stage.HANDOVER)))
             self.survey.read_nodes(dispatcher.clock(), is_urgent=awaits_gpu)
             self._update_gpus()
             candidates = self.survey.read_replicas(dispatcher.clock(), demands)
@@ -129,7 +130,7 @@ class Poller:
         dispatcher = self._dispatcher
         may_need_child = dispatcher.query(lambda state: state.may_need_child)
         files = dispatcher.query(lambda state: state.latest.plan.files if state.latest else frozenset())
-        direct_gpus = dispatcher.query(lambda state: frozenset(state.pool.direct_gpus))
+        direct_gpus = dispatcher.query(lambda state: state.pool.direct_gpus)
         has_direct_child = dispatcher.query(lambda state: bool(state.pool.list_direct()))
         return events.Tick(
             children=dispatcher.effects.read_statuses(),

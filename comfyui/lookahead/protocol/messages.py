@@ -193,6 +193,14 @@ class StartFailed(TypedDict):
     traceback: str
 
 
+class Unloaded(TypedDict):
+    """The answer to Unload, with the memory that the child still holds. A guest sends none."""
+
+    type: Literal["unloaded"]
+    gpu_bytes: int
+    ram_bytes: int  # Beyond that in its Ready.
+
+
 class Active(TypedDict):
     """The child has received a job, or begins a node."""
 
@@ -336,4 +344,4 @@ class End(TypedDict):
 AboutJob = Union[
     Active, Progress, Step, Memory, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, Computed, End
 ]
-FromChild = Union[Importing, Ready, StartFailed, Abort, Draw, Request, AboutJob]
+FromChild = Union[Importing, Ready, StartFailed, Unloaded, Abort, Draw, Request, AboutJob]

@@ -52,7 +52,7 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
         "other_pcs": list(state.household.others),
         "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
         "returned": state.switch.list_returns() + route_view.list_notices(state),
-        "packs": packs.describe(state.imports, state.settings.declined_packs),
+        "packs": packs.describe(state.plan_rules.imports, state.settings.declined_packs),
     }
 
 

@@ -31,7 +31,8 @@ from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import Household, Identity
 from comfyui.lookahead.core.placement.workflows import Demand
 from comfyui.lookahead.core.scheduler import Scheduler
-from comfyui.lookahead.core.workers import pool
+from comfyui.lookahead.core.state import State
+from comfyui.lookahead.core.workers.worker import Trigger, Worker
 from comfyui.lookahead.driver import dispatcher
 from comfyui.lookahead.driver.hardware import claims, comfyui_gpus, gpus, survey, workflow_devices
 from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
@@ -444,14 +445,18 @@ class Claims(Case):
         self.assertFalse(self.dispatcher._may_have_job(["den/cuda:0"]))
 
     def test_each_plan_reads_the_gpus_while_a_child_on_standby_waits_for_one(self):
-        child = pool.Child(1, 0.0, gpu="den/cuda:0", is_direct=True, is_on_standby=True)
-        self.dispatcher.query(lambda state: state.pool.children.update({child.id: child}))
+        self.enterContext(mock.patch("comfyui.lookahead.core.workers.ownership.update"))
+        worker = Worker("den/cuda:0")
+        for trigger in (Trigger.EXPECT_QUEUE, Trigger.START_STANDBY, Trigger.CLAIM):
+            worker.apply(0.0, trigger)
+        self.dispatcher.query(lambda state: state.pool.workers.update({worker.gpu: worker}))
+        self.enterContext(mock.patch.object(State, "needs_cluster", True))
         self.dispatcher.clock = lambda: 0.0
         self.dispatcher.poller._read_cluster()
         with mock.patch.object(gpus, "read_nodes", wraps=gpus.read_nodes) as read_nodes:
             self.dispatcher.poller._read_cluster()
             self.assertEqual(read_nodes.call_count, 0)
-            child.handover_end = 10.0
+            worker.apply(0.0, Trigger.NEED_CHILD)
             self.dispatcher.poller._read_cluster()
             self.assertEqual(read_nodes.call_count, 1)
 

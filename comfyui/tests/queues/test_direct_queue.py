@@ -6,7 +6,7 @@
 import unittest
 
 import script
-from rig import SECOND_GPU, Rig, previews
+from rig import SECOND_GPU, SWITCH_ON, Rig, previews
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 
@@ -144,6 +144,31 @@ class DirectQueue(unittest.TestCase):
         self.comfyui.open_gate(gate)
         self.assertEqual(self.comfyui.wait_for_result(prompt_id).local_steps, STEPS)
         self.assertIn("note.txt, which has changed", self.rig.read_status()["note"])
+
+    def test_a_child_releases_its_models_for_a_shared_image_and_serves_again(self):
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "automatic"})
+        self.addCleanup(self.rig.write_settings, SWITCH_ON)
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
+        self.assert_from_second_gpu(self.comfyui.run(make_prompt(), distorch_run_on=SECOND_GPU))
+        self.rig.settle()
+        (pid,) = {event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"}
+
+        def list_events():
+            return [event for event in self.comfyui.read_child_events() if event["pid"] == pid]
+
+        start = len(list_events())
+        self.comfyui.request("/probe/share-single-images", {"is_on": True})
+        shared = self.comfyui.run(make_prompt())
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
+        self.assertEqual((shared.local_steps, shared.cluster_steps), (0, STEPS), self.comfyui.read_log())
+        self.assertEqual(self.rig.settle()["stages"], {SECOND_GPU: "STANDBY"})
+        self.assertEqual(list_events()[start:], [{"kind": "unloaded", "pid": pid, "gpu_bytes": 0}])
+
+        prompt = make_ancestral_prompt()
+        served = self.comfyui.run(prompt, distorch_run_on=SECOND_GPU)
+        self.assert_from_second_gpu(served)
+        self.assert_like_fresh(prompt, served)
+        self.assertLessEqual({"load", "step"}, {event["kind"] for event in list_events()[start:]})
 
     def test_a_waiting_prompt_shows_its_jobs_previews(self):
         previews.assert_live(self, self.rig, make_prompt())

@@ -63,7 +63,7 @@ class GuestOnStandby(GuestScene):
         self.comfyui.request("/probe/share-single-images", {"is_on": True})
         self.assertEqual(self.comfyui.run(make_guest_prompt()).local_steps, 0)
         self.comfyui.request("/probe/share-single-images", {"is_on": False})
-        self.assertEqual(self.rig.settle()["standby_guests"], [OTHER_PC])
+        self.assertEqual(self.rig.settle()["stages"], {OTHER_PC: "STANDBY"})
 
     def count_guests(self):
         return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")

@@ -7,7 +7,6 @@ import asyncio
 import collections
 import dataclasses
 import threading
-import types
 import unittest
 from unittest import mock
 
@@ -18,7 +17,8 @@ from simulation.world import World
 from comfyui.lookahead.core import actions, events, scheduler
 from comfyui.lookahead.core.placement.routes import Route
 from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.core.workers import pool
+from comfyui.lookahead.core.retries import stalls
+from comfyui.lookahead.core.workers.pool import Awaited
 from comfyui.lookahead.driver.dispatcher import Dispatcher
 from comfyui.lookahead.executor import hooks, turn
 from comfyui.lookahead.executor.running import RunningPrompt
@@ -39,10 +39,7 @@ def break_events(world, is_broken):
     """Has a world's core lose some events, as after an exception. The other invariants assume that it has got them."""
     step = world.scheduler.step
     world.scheduler.step = lambda now, event: world.scheduler.recover(event) if is_broken(event) else step(now, event)
-    ignore = mock.Mock()
-    world.invariants = types.SimpleNamespace(
-        check=lambda now, event, chosen: invariants.check_replies(event, chosen), check_tab=ignore, check_image=ignore
-    )
+    world.invariants = mock.Mock(check=lambda now, event, chosen: invariants.check_replies(event, chosen))
 
 
 class Exceptions(unittest.TestCase):
@@ -82,7 +79,7 @@ class Exceptions(unittest.TestCase):
                 world.settings = dataclasses.replace(world.settings, route="a")
                 break_events(world, lambda event, kind=kind: isinstance(event, kind))
                 seconds = world.run_queue(household.make_queue("p", [household.Model("model")] * 2))
-                self.assertLess(seconds, 60 + (pool.DIRECT_CANCEL_SECONDS if kind is events.JobEnded else 0))
+                self.assertLess(seconds, 60 + (stalls.DIRECT_LIMITS[Awaited.CANCELLATION] if kind is events.JobEnded else 0))
                 self.assertIn("internal error", " ".join(getattr(action, "text", "") for action in world.actions))
 
 

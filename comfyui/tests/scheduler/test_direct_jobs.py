@@ -14,6 +14,7 @@ from comfyui.lookahead.core.queued import RUN_ON_KEY
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import ownership, pool
 from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.lookahead.core.workers.worker import Stage
 
 NAME = "den/cuda:1"
 SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)
@@ -47,6 +48,7 @@ class SecondGPU(Script):
     def post(self, event):
         returned = super().post(event)
         on_gpu = [child for child in self.state.pool.children.values() if child.gpu == NAME]
+        on_gpu = list(filter(self.state.pool.is_serving, on_gpu))
         self.assertLessEqual(len(on_gpu), 1, "a GPU has two owners")
         return returned
 
@@ -114,7 +116,7 @@ class Jobs(SecondGPU):
     def test_a_long_step_is_no_hang(self):
         self.start(self.prompts(3))
         self.report(events.JobActive(self.job.id))
-        self.wait(2 * pool.START_SECONDS)
+        self.stay_awake(600)
         self.assertEqual(self.list_actions(actions.StopChild), [])
 
     def test_unload_models_frees_its_gpu_after_the_queue(self):
@@ -134,13 +136,18 @@ class Ownership(SecondGPU):
     def assert_freed(self):
         self.assertEqual([action.frees_gpu for action in self.list_actions(actions.StopChild)], [True])
 
+    def assert_released(self):
+        self.tick()
+        self.assertEqual((len(self.list_actions(actions.UnloadChild)), self.list_actions(actions.StopChild)), (1, []))
+        self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.STANDBY)
+
     def test_the_agent_gets_a_workflow_that_needs_a_replay(self):
         self.warm_up()
         self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
         self.begin(self.replayed_prompt(0))
         self.tick()
         self.make_ready()
-        self.assert_freed()
+        self.assert_released()
         self.assertEqual(self.list_children(), ["second", ""])
         self.assertFalse(self.job.is_direct)
         self.assertIn("because of node stack (OtherStack)", self.read_engine())
@@ -174,6 +181,38 @@ class Ownership(SecondGPU):
         self.warm_up()
         self.take_prompt(self.replayed_prompt(1))
         self.post(events.TurnPlaced(None, NAME, is_delegated=True))
+        self.assert_released()
+
+    def test_a_prompt_that_the_agent_has_begun_keeps_its_gpu_although_a_direct_job_could_run_again(self):
+        self.warm_up()
+        self.take_prompt(self.prompt(1), extra_data={RUN_ON_KEY: NAME})
+        self.post(events.GPUChosen(SECOND))
+        self.post(events.CacheEmptied(has_replaced_files=True))  # It drops the job.
+        self.post(events.TurnPlaced(None, NAME, is_delegated=True))
+        self.assertIs(self.ask(events.GPUsAwaited(), actions.Decision).choice, actions.Choice.WAIT)
+        self.end_job()
+        self.assert_released()
+
+    def test_a_cancelled_load_does_not_end_the_child_and_the_agents_jobs_wait_for_it(self):
+        self.run_alone(model=node("UNETLoader", unet_name="other.safetensors", weight_dtype="default"))
+        load = self.job
+        self.report(events.JobActive(load.id))
+        self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
+        self.begin(self.replayed_prompt(0))
+        self.tick()
+        self.make_ready()
+        self.stay_awake(300)
+        self.assertEqual((self.list_cancelled(), self.list_sent()), ([load], [load]))
+        self.end_job()
+        self.assert_released()
+        self.assertFalse(self.job.is_direct)
+
+    def test_a_child_on_standby_yields_its_ram_to_the_agents_jobs(self):
+        self.warm_up()
+        self.facts["ram_shortage"] = NO_RAM
+        self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
+        self.begin(self.replayed_prompt(0))
+        self.tick()
         self.assert_freed()
 
     def test_a_prompt_with_distorchs_loaders_gets_the_gpu_before_it_runs(self):
@@ -413,7 +452,7 @@ class RunOn(SecondGPU):
     def test_the_agent_repeats_the_images_that_it_has_made(self):
         self.warm_up()
         self.assertIs(self.choose(self.replayed_prompt(1)), actions.Choice.COMPUTE)
-        self.assertEqual(self.state.pool.list_direct(), [])
+        self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.STANDBY)
 
     def test_the_agent_follows_a_failed_job(self):
         self.warm_up()

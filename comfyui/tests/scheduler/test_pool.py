@@ -8,9 +8,13 @@ from scripted import SWITCH_OFF, SWITCH_ON, Script, make_household
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Candidates
-from comfyui.lookahead.core.retries import failures
+from comfyui.lookahead.core.retries import failures, stalls
 from comfyui.lookahead.core.workers import lifetimes, planning, pool
 from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.lookahead.core.workers.pool import Awaited
+
+START_SECONDS = stalls.LIMITS[Awaited.READINESS]
+PROGRESS_SECONDS = stalls.LIMITS[Awaited.PROGRESS]
 
 
 class Starts(Script):
@@ -89,13 +93,29 @@ class FirstChild(Script):
     def test_it_starts_again_without_a_pack_that_hangs_or_crashes_at_its_import(self):
         self.tick()
         self.report(events.ChildImporting(self.child, "slow"))
-        self.wait(pool.IMPORT_SECONDS + 1)
+        self.stay_awake(stalls.LIMITS[Awaited.IMPORT] + 1)
         self.report(events.ChildImporting(self.child, "native"))
         self.report(events.ChildExited(self.child, -11))
         self.wait(10)
         verbs = {pack: reason.split()[0] for pack, reason in self.state.plan_rules.imports.failed.items()}
         self.assertEqual((verbs, list(self.state.pool.children)), ({"slow": "hangs", "native": "crashes"}, [3]))
         self.assertEqual([action.is_warning for action in self.list_actions(actions.Log)], [True, True])
+
+    def test_try_again_imports_such_a_pack_again_in_a_new_child(self):
+        self.tick()
+        self.report(events.ChildImporting(self.child, "native"))
+        self.report(events.ChildExited(self.child, -11))
+        self.make_ready()
+        self.assertIn("native crashes", self.read_tab()["packs"]["failed"][0])
+        self.report(events.RetryRequested())
+        self.assertEqual((self.state.plan_rules.imports.failed, list(self.state.pool.children)), ({}, [3]))
+
+    def test_try_again_restores_the_low_integrity_level(self):
+        self.tick()
+        for _ in range(2):
+            self.report(events.ChildExited(self.child, -11))
+        self.report(events.RetryRequested())
+        self.assertEqual([start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True])
 
 
 class Overload(Script):
@@ -104,9 +124,10 @@ class Overload(Script):
     SETTINGS = SWITCH_OFF
 
     def run_child(self, seconds, cpu_share):
-        cpu_seconds = (self.child_status.cpu_seconds or 0.0) + cpu_share * seconds
-        self.child_status = events.ChildStatus(cpu_seconds=cpu_seconds)
-        self.wait(seconds)
+        for _ in range(20):
+            cpu_seconds = (self.child_status.cpu_seconds or 0.0) + cpu_share * seconds / 20
+            self.child_status = events.ChildStatus(cpu_seconds=cpu_seconds)
+            self.wait(seconds / 20)
 
     def begin_node(self):
         self.start(self.prompts(2))
@@ -115,21 +136,21 @@ class Overload(Script):
 
     def test_slowed_child_may_start_late(self):
         self.state.pool.start(self.now, "a test needs it")
-        for _ in range(pool.MAX_EXTENSIONS):
-            self.run_child(pool.START_SECONDS + 1, 0.1)
+        for _ in range(stalls.MAX_EXTENSIONS):
+            self.run_child(START_SECONDS + 1, 0.1)
         self.assertEqual((list(self.state.pool.children), self.list_actions(actions.StopChild)), ([1], []))
 
     def test_slowed_child_keeps_its_job_for_a_limited_time(self):
         job = self.begin_node()
-        for _ in range(pool.MAX_EXTENSIONS):
-            self.run_child(pool.START_SECONDS + 1, 0.1)
+        for _ in range(stalls.MAX_EXTENSIONS):
+            self.run_child(PROGRESS_SECONDS + 1, 0.1)
         self.assertEqual((job.error, self.list_actions(actions.StopChild)), ("", []))
-        self.run_child(pool.START_SECONDS + 1, 0.1)
+        self.run_child(PROGRESS_SECONDS + 1, 0.1)
         self.assertIn("hangs", job.error)
 
     def test_child_in_an_endless_loop_gets_no_more_time(self):
         job = self.begin_node()
-        self.run_child(pool.START_SECONDS + 1, 1.0)
+        self.run_child(PROGRESS_SECONDS + 1, 1.0)
         self.assertIn("hangs", job.error)
 
 
@@ -146,22 +167,22 @@ class Deadlines(Script):
         self.tick()
         self.assertEqual(self.list_cancelled(), [self.first_job])
         self.report(events.JobActive(self.first_job.id))
-        self.wait(pool.CANCEL_SECONDS + 1)
+        self.wait(stalls.LIMITS[Awaited.CANCELLATION] + 1)
         self.assertEqual(list(self.state.pool.children), [2])
         self.assertTrue(self.list_actions(actions.Log)[-1].is_warning)
 
     def test_child_that_does_not_accept_its_job_is_replaced(self):
-        self.wait(pool.ACCEPT_SECONDS + 1)
+        self.stay_awake(stalls.LIMITS[Awaited.ACCEPTANCE] + 1)
         self.assertIn("hangs", self.first_job.error)
 
     def test_silent_child_hangs_unless_it_waits_for_the_cluster(self):
         self.post(events.JobActive(self.first_job.id))
-        self.wait(pool.START_SECONDS)
+        self.stay_awake(PROGRESS_SECONDS)
         self.child_status = events.ChildStatus(awaits_cluster=True)
-        self.wait(9 * pool.START_SECONDS)
+        self.stay_awake(9 * PROGRESS_SECONDS)
         self.assertFalse(self.first_job.is_done)
         self.child_status = events.ChildStatus()
-        self.wait(pool.START_SECONDS + 1)
+        self.stay_awake(PROGRESS_SECONDS + 1)
         self.assertIn("hangs", self.first_job.error)
 
     def test_idle_time_counts_from_the_end_of_the_last_job(self):

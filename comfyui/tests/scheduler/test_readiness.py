@@ -124,7 +124,7 @@ class Readiness(Script):
             self.now += 1
             self.report(events.JobActive(self.job.id))
             for seconds in (299.5, 1, 1, 20):
-                self.wait(seconds)
+                self.stay_awake(seconds)
         (failure,) = self.read_tab()["failures"]
         self.assertEqual((failure["what"], failure["is_stopped"]), ("The child process hangs.", True))
 

@@ -4,6 +4,7 @@
 """The core's schedule in simulated households. python comfyui/tests/simulation runs many more of them."""
 
 import itertools
+import os
 import sys
 import unittest
 from unittest import mock
@@ -19,6 +20,7 @@ from comfyui.lookahead.core.timing.times import Key
 from comfyui.lookahead.driver import settings
 from comfyui.setup import switch
 
+CORE = os.path.dirname(events.__file__)
 MODEL = Model("model")
 FAULTY_VARIANTS = ("default", "agent", "default", "as-before", "default", "as-before-agent")
 MAX_FAULTY_EVENINGS = 60
@@ -45,7 +47,7 @@ def read_stored_steps(world):
 def count_calls(function, *args):
     """Returns the number of Python calls, which unlike the CPU time is the same in every run."""
     calls = []
-    sys.setprofile(lambda frame, event, argument: calls.append(1) if "core" in frame.f_code.co_filename else None)
+    sys.setprofile(lambda frame, event, argument: calls.append(1) if CORE in frame.f_code.co_filename else None)
     try:
         function(*args)
     finally:

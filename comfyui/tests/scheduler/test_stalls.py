@@ -15,8 +15,9 @@ from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.queued import RUN_ON_KEY
+from comfyui.lookahead.core.retries import stalls
 from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers import pool
+from comfyui.lookahead.core.workers.pool import Awaited
 from comfyui.lookahead.driver.processes import process
 from comfyui.lookahead.executor import turn
 from comfyui.lookahead.executor.running import RunningPrompt
@@ -77,7 +78,7 @@ class Guest(Stalls):
         self.end(fallback_reason="attic did not answer in time")
         self.take_prompt(self.prompt(1))
         self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))
-        self.pass_time(int(pool.DIRECT_CANCEL_SECONDS) + 2)
+        self.pass_time(int(stalls.DIRECT_LIMITS[Awaited.CANCELLATION]) + 2)
         self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest(ATTIC)])
         self.finish()
         self.assertEqual((self.run_image(), self.list_sent()[-1].is_guest), (ATTIC, True))
@@ -169,7 +170,7 @@ class DirectChild(Stalls):
     def test_a_compilation_outlasts_its_cancelled_prompt_until_the_limit(self):
         self.begin_cold_job()
         self.end(is_success=False)
-        self.pass_time(int(pool.DIRECT_PROGRESS_SECONDS), cpu_share=1.0)
+        self.pass_time(int(stalls.DIRECT_LIMITS[Awaited.PROGRESS]), cpu_share=1.0)
         self.assertEqual((len(self.list_cancelled()), self.count_stops()), (1, 0))
         self.pass_time(2, cpu_share=1.0)
         self.assertEqual(self.count_stops(), 1)
@@ -180,6 +181,32 @@ class DirectChild(Stalls):
         self.wait(900)
         self.pass_time(120, awaits_noise=True)
         self.assertEqual(self.count_stops(), 0)
+
+    def test_a_job_continues_after_a_sleep_that_exceeds_every_limit(self):
+        self.begin_cold_job()
+        job = self.job
+        self.pass_time(2, cpu_share=1.0)
+        self.wait(8 * 3600)
+        self.pass_time(10, cpu_share=1.0)
+        self.step(here=False, there=True)
+        self.end_job()
+        self.assertEqual((job.has_sampled, self.count_stops(), self.read_tab()["failures"]), (True, 0, []))
+
+    def test_a_first_step_of_ten_minutes_keeps_its_prompt_and_its_child(self):
+        self.begin_cold_job()
+        self.pass_time(600, cpu_share=1.0)
+        self.assertEqual((self.wait_for_decision(events.TurnReached(), 0)[0], self.count_stops()), (Choice.WAIT, 0))
+
+    def test_a_child_serves_again_after_a_compilation_that_has_outlasted_its_prompt(self):
+        self.begin_cold_job()
+        job = self.job
+        self.pass_time(1500, cpu_share=1.0)
+        self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))
+        self.post(events.TurnPlaced())
+        self.assertEqual(self.finish(), HERE)
+        self.report(events.JobEnded(job.id))
+        self.wait(60)
+        self.assertEqual((self.run_image(), self.list_sent()[-1].is_direct, self.count_stops()), (ATTIC, True, 0))
 
 
 class Agent(Stalls):

@@ -8,10 +8,11 @@ import dataclasses
 from scripted import NO_RAM
 
 from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.retries import failures
+from comfyui.lookahead.core.retries import failures, stalls
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate
 from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers import pool, standby
+from comfyui.lookahead.core.workers import ownership, pool
+from comfyui.lookahead.core.workers.worker import Stage
 from scheduler import test_routes
 from scheduler.test_routes import ATTIC, estimate
 
@@ -57,7 +58,7 @@ class AfterSharing(test_routes.Routes):
         self.assertEqual(self.run_image(**test_routes.OTHER_MODEL), TOGETHER)
 
 
-class OnePC(AfterSharing):
+class LocalGPU(AfterSharing):
     GPU_FIELDS = FIELDS
 
     def count_starts(self):
@@ -72,6 +73,8 @@ class OnePC(AfterSharing):
         self.wait(pool.IDLE_SECONDS + 1)
         self.assertEqual(self.state.pool.list_direct(), [])
 
+
+class OnePC(LocalGPU):
     def test_a_queue_uses_the_waiting_child_once_the_agents_model_has_left(self):
         self.share_image()
         self.assertEqual(self.count(actions.FreeGPU), 0)
@@ -87,25 +90,8 @@ class OnePC(AfterSharing):
     def test_a_model_that_never_leaves_only_delays_the_child(self):
         self.share_image()
         self.begin_queue()
-        self.wait(standby.HANDOVER_SECONDS)
+        self.wait(ownership.HANDOVER_SECONDS)
         self.assertEqual(len(self.list_sent()), 1)
-
-    def test_a_child_with_models_ends_and_a_new_one_starts_after_the_image(self):
-        self.begin_queue()
-        self.assertEqual(len(self.list_sent()), 1)
-        self.enqueue([])
-        self.finish()
-        self.finish_idle_job()
-        self.assertEqual(self.reach_turn().place, TOGETHER)
-        self.set_free(SHARED_FREE)
-        self.tick()
-        self.assertEqual((self.count_starts(), self.count_stops()), (1, 1))
-        self.finish()
-        self.tick()
-        self.make_ready()
-        self.assertEqual(self.count_starts(), 2)
-        self.assertEqual(self.count(actions.FreeGPU), 0)
-        self.assertEqual(self.begin_queue(), HERE)
 
     def test_single_images_keep_the_child_and_a_long_pause_ends_it(self):
         for _ in range(3):
@@ -131,7 +117,7 @@ class OnePC(AfterSharing):
         self.end_child()
         for _ in range(4):
             self.share_image()
-            (child,) = self.state.pool.list_standby()
+            (child,) = self.state.pool.list_direct()
             self.report(events.ChildStartFailed(child.id, failures.Failure(failures.GPU, "out of memory", "")))
         self.assertEqual(self.count_starts(), 5)
         self.assertEqual(self.state.explain_agent(None, ATTIC), "")
@@ -147,6 +133,93 @@ class OnePC(AfterSharing):
         self.change_gpu(absence="it is switched off", is_on=False)
         self.tick()
         self.assertEqual(self.state.pool.list_direct(), [])
+
+
+class Release(LocalGPU):
+    """The child has had models in a queue."""
+
+    ends_cancelled_jobs = True
+
+    def setUp(self):
+        super().setUp()
+        self.begin_queue()
+        self.assertEqual(len(self.list_sent()), 1)
+        self.enqueue([])
+        self.finish()
+
+    def carry_out(self, action):
+        if not isinstance(action, actions.CancelJob) or self.ends_cancelled_jobs:
+            super().carry_out(action)
+
+    def begin_shared_image(self):
+        self.assertEqual(self.reach_turn().place, TOGETHER)
+
+    def must_wait(self):
+        return self.ask(events.GPUsAwaited(), actions.Decision).choice is actions.Choice.WAIT
+
+    def read_stage(self):
+        return self.state.pool.find_worker(ATTIC).stage
+
+    def test_the_agent_waits_for_the_confirmation_and_the_same_child_serves_the_next_queue(self):
+        self.finish_idle_job()
+        self.begin_shared_image()
+        self.assertTrue(self.must_wait())
+        self.tick()
+        self.assertFalse(self.must_wait())
+        self.finish()
+        sent_before = len(self.list_sent())
+        self.assertEqual(self.begin_queue(), HERE)
+        self.wait(0.25)
+        self.assertEqual([job.is_direct for job in self.list_sent()[sent_before:]], [True])
+        self.assertEqual((self.count_starts(), self.count_stops()), (1, 0))
+
+    def test_a_child_that_keeps_memory_is_replaced_after_the_image(self):
+        for kept in ({"gpu_bytes": 1 << 30}, {"ram_bytes": 3 << 30}):
+            with self.subTest(kept):
+                self.setUp()
+                self.finish_idle_job()
+                self.kept_memory = kept
+                self.begin_shared_image()
+                self.tick()
+                self.assertEqual((self.must_wait(), self.count_starts(), self.count_stops()), (False, 1, 1))
+                self.finish()
+                self.tick()
+                self.assertEqual((self.count_starts(), self.read_stage()), (2, Stage.STANDBY))
+                self.assertEqual(self.read_tab()["failures"], [])
+
+    def test_a_child_that_does_not_confirm_is_ended_without_a_tick(self):
+        self.finish_idle_job()
+        self.begin_shared_image()
+        self.now += stalls.RELEASE_SECONDS
+        self.assertEqual((self.must_wait(), self.count_stops()), (True, 0))
+        self.now += 0.1
+        self.assertEqual((self.must_wait(), self.count_stops()), (False, 1))
+
+    def test_a_report_from_before_its_cancelled_job_is_no_confirmation(self):
+        self.ends_cancelled_jobs = False
+        self.step([1], here=False, there=True)
+        self.begin_shared_image()
+        (child,) = self.state.pool.list_direct()
+        self.post(events.ChildUnloaded(child.id))
+        self.assertTrue(self.must_wait())
+        self.end_job()
+        self.assertEqual((self.must_wait(), self.count_stops()), (False, 0))
+
+    def test_a_queue_takes_the_gpu_back_before_the_confirmation(self):
+        self.finish_idle_job()
+        self.kept_memory = None
+        self.begin_shared_image()
+        self.end(is_success=False)
+        self.begin_queue()
+        self.report(events.ChildUnloaded(self.state.pool.list_direct()[0].id))
+        self.assertEqual((self.read_stage(), self.count_stops()), (Stage.DIRECT, 0))
+
+    def test_it_ends_after_an_hour_and_returns_with_the_user(self):
+        self.finish_idle_job()
+        self.share_image()
+        self.end_child()
+        self.report(events.UserPresent())
+        self.assertEqual((self.count_starts(), self.read_stage()), (2, Stage.STANDBY))
 
 
 class TwoPCs(AfterSharing):

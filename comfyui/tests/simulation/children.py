@@ -19,6 +19,7 @@ GUEST = "guest"
 MESSAGE_SECONDS = 0.002  # For a thread to wake, or a message to arrive.
 CHILD_START_SECONDS = 15.0
 READINESS_SECONDS = 1.0
+UNLOAD_SECONDS = 0.3
 DELIVERY_SECONDS = 0.02  # For a guest's decoded image.
 RESULT_BYTES = 1 << 20
 LOST_GUEST = Failure("connection", "its connection has ended", "")
@@ -60,7 +61,7 @@ class Children:
         elif isinstance(action, actions.StopChild):
             self._end_child(action.child)
         elif isinstance(action, actions.UnloadChild):
-            world.unload(action.child)
+            world.spawn(self._unload(action.child))
         elif isinstance(action, actions.UnloadGuest):
             world.unload(GUEST, action.gpu)
         elif isinstance(action, actions.StartStandbyGuest):
@@ -101,6 +102,16 @@ class Children:
             yield CHILD_START_SECONDS / 2
             world.post(events.ChildImporting(child, ""))
             world.post(events.ChildReady(child))
+
+    def _unload(self, child):
+        world = self._world
+        fault = world.draw_fault("no answer", "kept memory")
+        while self._running.get(child) is not None and child not in self._hanging:
+            yield UNLOAD_SECONDS
+        world.unload(child)
+        yield UNLOAD_SECONDS
+        if child in self._running and child not in self._hanging and fault != "no answer":
+            world.post(events.ChildUnloaded(child, gpu_bytes=1 << 30 if fault else 0))
 
     def _crash(self, child):
         self._end_child(child)

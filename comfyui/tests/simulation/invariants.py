@@ -11,7 +11,6 @@ from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.prompts.plan import Mode
 
 from .workflows import SAMPLER
 
@@ -22,6 +21,7 @@ QUESTIONS = {
     events.TurnReached: actions.Decision,
     events.GPUChosen: actions.Decision,
     events.PlacementAsked: actions.Placed,
+    events.GPUsAwaited: actions.Decision,
     events.SamplingBegan: actions.ComputeInputs,
     events.MemoryExhausted: (actions.RouteChosen, actions.Refusal),
     events.AnswerMissing: actions.Decision,
@@ -102,6 +102,11 @@ class Invariants:
             is_repeated = self._images.setdefault(digest, place) == place
             require(is_repeated, f"the picked image {item.id} returns to its GPU, or has a warning")
 
+    def check_agents(self, gpus):
+        """The agents of these GPUs are about to compute."""
+        holders = [child for child, opened in self._children.items() if opened in gpus and child in self._with_models]
+        require(not holders, "an agent computes only on a GPU on which no direct child may hold a model")
+
     def check_rest(self):
         require(not self._jobs, "an idle ComfyUI keeps no job")
         require(not self._children, "an idle ComfyUI ends its children")
@@ -117,6 +122,8 @@ class Invariants:
             self._excluded = event.excluded
         elif isinstance(event, events.ChildReady):
             self._ready.add(event.child)
+        elif isinstance(event, events.ChildUnloaded) and not event.gpu_bytes and event.child not in self._sent:
+            self._with_models.discard(event.child)
         elif isinstance(event, events.JobPrepared):
             self._prepared.add(event.job)
         elif isinstance(event, (events.JobEnded, events.JobComputed)):
@@ -191,15 +198,12 @@ class Invariants:
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
         if not job.is_direct:
-            self._check_agent(job.gpu)
+            self.check_agents([job.gpu])
         elif job.purpose is not Purpose.READINESS:
             self._with_models.add(child)
         self._prepared.remove(job.id)
         self._sent[child] = job
 
-    def _check_agent(self, gpu):
-        holders = [child for child, opened in self._children.items() if opened == gpu and child in self._with_models]
-        require(not holders, "an agent computes only on a GPU on which no direct child has had a model")
 
     def _check_route(self, route):
         require(not route.gpu or route.is_required or self._is_usable(route.gpu), "a route leads to a usable GPU")
@@ -212,5 +216,3 @@ class Invariants:
             require(not kept, "the results of an excluded GPU are discarded at once")
         elif isinstance(event, events.TurnPlaced):
             require(event.job is None or event.job.id in self._jobs, "a prompt uses no discarded job")
-            for gpu in self._household.others if self._running.plan.mode is Mode.SHARED else filter(None, [event.gpu]):
-                self._check_agent(gpu)

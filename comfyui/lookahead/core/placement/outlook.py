@@ -108,7 +108,7 @@ def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
 def list_with_child(state: State) -> list[str]:
     """Returns the spare GPUs that get a child. If there are too few children, the most useful GPUs do."""
     listed = state.list_spare()
-    ready = (child for child in state.pool.list_direct() if child.is_ready and not child.is_on_standby)
+    ready = (child for child in state.pool.list_direct() if child.is_ready and state.pool.is_serving(child))
     direct = [child.gpu for child in ready if child.gpu in listed]
     spare = sorted(listed - state.pool.local_direct_gpus)
     ready_count = sum(child.is_ready for child in state.pool.list_relaying())

@@ -26,6 +26,8 @@ class Attempt(enum.Enum):
     """The kinds of attempt that a backoff can suspend."""
 
     RESTART = enum.auto()  # The pool starts a child after it has lost one.
+    LOW_INTEGRITY = enum.auto()  # A child starts at Windows' low integrity level. Relaying ones have no GPU here.
+    PACK = enum.auto()  # A child imports a node pack. The cause is the rest of a sentence about that pack.
     ANY_JOB = enum.auto()  # A GPU takes any queued prompt.
     WORK = enum.auto()  # A GPU takes one workflow, or a child starts. The tab lists these failures.
     DIRECT = enum.auto()  # A direct child computes on a GPU. The agent does so during the backoff.
@@ -58,6 +60,8 @@ class Policy(NamedTuple):
 QUICK_RETRY = Policy(2, 2, 2.0, 5 * MINUTE)
 POLICIES = {
     Attempt.RESTART: QUICK_RETRY,
+    Attempt.LOW_INTEGRITY: Policy(1, 1),
+    Attempt.PACK: Policy(1, 1),
     Attempt.ANY_JOB: QUICK_RETRY,
     Attempt.WORK: Policy(3, 6, HOUR, DAY),
     Attempt.DIRECT: Policy(1, 1, HOUR, DAY),
@@ -84,9 +88,10 @@ TRANSIENT_POLICIES = {
     (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
     (Attempt.READINESS, failures.PLAN): Policy(1, 1, 5.0, 5.0),
 }
-# These backoffs describe a workflow instead of a GPU or a child, so a change of the settings keeps them.
+# These backoffs describe a workflow or its nodes instead of a GPU or a child, so a change of the settings keeps them.
 ABOUT_WORKFLOWS = frozenset(
     {
+        Attempt.PACK,
         Attempt.PREDICTION,
         Attempt.EQUAL_INPUTS,
         Attempt.WHOLE_CALLS,

@@ -18,7 +18,7 @@ from ..workers.job import Purpose
 from .backoffs import Attempt, Scope
 
 REASON = "distorch's scheduler has had an internal error"
-DECIDED = (events.TurnReached, events.GPUChosen, events.AnswerMissing, events.ForwardDiffered)
+DECIDED = (events.TurnReached, events.GPUChosen, events.GPUsAwaited, events.AnswerMissing, events.ForwardDiffered)
 
 
 def recover(state: State, event: events.Event) -> None:

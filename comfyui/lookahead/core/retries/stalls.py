@@ -5,7 +5,8 @@
 
 Work is overdue when it has been silent for twice the forecast time to its next report. It has stalled when a grace
 period has passed too, which grows with the cost of giving up. ComfyUI then computes the prompt if it can.
-A stall alone ends no child, because a long step or a compilation looks the same.
+A stall alone ends no child, because a long step or a compilation looks the same. A child is ended if it is also
+inactive, if its next message exceeds a fixed limit, or if it does not release its GPU for the agent.
 """
 
 from __future__ import annotations
@@ -14,17 +15,35 @@ import enum
 
 from ....prompts.plan import Plan
 from ..actions import FailForwards
+from ..events import ChildStatus
 from ..placement.routes import Cause
 from ..queued import EVERY_GPU, Running
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Change, Pace
-from ..workers import pool
 from ..workers.job import Job
-from ..workers.pool import Child
+from ..workers.pool import Awaited, Child, Silence
+from ..workers.worker import Worker
 
 UNTIMED_SECONDS = 600.0  # A fixed GPU gets this much more time for a phase that it has never been timed in.
 INACTIVE_SECONDS = 60.0  # An overdue child hangs if it has used no CPU time, or sent no heartbeat, for so long.
+MIN_CPU_SECONDS = 0.1  # A child counts as inactive until it has used this much further CPU time.
+MAX_READING_SECONDS = 30.0  # A longer time between two readings of a child's status may be a sleep of this PC.
+RELEASE_SECONDS = 10.0  # For a child to free its GPU.
+LIMITS = {  # The seconds within which a child must send a message.
+    Awaited.READINESS: 300.0,
+    Awaited.IMPORT: 120.0,
+    Awaited.ACCEPTANCE: 30.0,
+    Awaited.PROGRESS: 300.0,  # A wait for the cluster counts as progress.
+    Awaited.CANCELLATION: 10.0,
+}
+# A direct child reports nothing during a step of a video, and cannot cancel a job while it loads a model.
+DIRECT_LIMITS = {**LIMITS, Awaited.PROGRESS: 1800.0, Awaited.CANCELLATION: 120.0}
+# A child that has used this share of a CPU during its limit is slowed by other programs, and gets that time again.
+# A waiting child uses less, and one in an endless loop more.
+MIN_STARVED_SHARE = 0.02
+MAX_STARVED_SHARE = 0.5
+MAX_EXTENSIONS = 3
 
 
 class Grace(enum.Enum):
@@ -105,17 +124,62 @@ def list_stalled_gpus(state: State) -> list[str]:
     return [job.gpu for job in held if job.purpose.is_for_prompt and has_stalled(state, job, Grace.FIXED)]
 
 
+def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
+    """Records a reading of a child's status. The CPU time of a guest is not known, so its heartbeats count instead."""
+    previous = child.status
+    child.status = status
+    if child.is_working and status.awaits_cluster:
+        child.silence = Silence(Awaited.PROGRESS, now)
+    if (silence := child.silence) is None:
+        return
+    seconds = min(now - silence.read_at, MAX_READING_SECONDS)
+    cpu_seconds = (status.cpu_seconds or 0.0) - (previous.cpu_seconds or 0.0)  # It is negative after a compiler's end.
+    silence.read_at = now
+    silence.seconds += seconds
+    silence.cpu_seconds += cpu_seconds
+    silence.inactive_seconds += seconds
+    silence.inactive_cpu_seconds += cpu_seconds
+    if child.job is not None and child.job.is_guest:
+        is_active = status.guest_messages is None or status.guest_messages != previous.guest_messages
+    else:
+        is_excused = child.job is None or status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
+        is_active = is_excused or abs(silence.inactive_cpu_seconds) >= MIN_CPU_SECONDS
+    if is_active:
+        silence.inactive_seconds = 0.0
+        silence.inactive_cpu_seconds = 0.0
+    if _is_over_limit(child, silence) and silence.extensions < MAX_EXTENSIONS:
+        if MIN_STARVED_SHARE <= silence.cpu_seconds / silence.seconds <= MAX_STARVED_SHARE:
+            child.silence = Silence(silence.awaited, now, extensions=silence.extensions + 1)
+
+
 def is_hanging(state: State, child: Child) -> bool:
     """Returns whether a child must be ended."""
-    job = child.job
-    if job is not None and child.inactive_seconds >= INACTIVE_SECONDS and has_stalled(state, job):
+    if (silence := child.silence) is None:
+        return False
+    if child.job is not None and silence.inactive_seconds >= INACTIVE_SECONDS and has_stalled(state, child.job):
         return True
-    return not (job is not None and _may_be_in_long_step(state, job)) and not child.check_deadline(state.now)
+    return _is_over_limit(child, silence) and not (child.job and _may_be_in_long_step(state, child.job))
+
+
+def _is_over_limit(child: Child, silence: Silence) -> bool:
+    limits = DIRECT_LIMITS if child.job is not None and child.job.is_direct else LIMITS
+    return silence.seconds > limits[silence.awaited]
 
 
 def _may_be_in_long_step(state: State, job: Job) -> bool:
     """A direct child notices a cancellation only after its present step, load or compilation."""
-    if not job.is_direct or not job.is_done or state.now - job.pace.last_report > pool.DIRECT_PROGRESS_SECONDS:
+    if not job.is_direct or not job.is_done or state.now - job.pace.last_report > DIRECT_LIMITS[Awaited.PROGRESS]:
         return False
     may_compile = not job.is_guest and not state.forecast.is_phase_timed(job.plan, job.gpu, job.pace)
     return may_compile or not has_stalled(state, job, Grace.FIXED)
+
+
+def is_release_late(state: State, worker: Worker, child: Child, is_awaited: bool) -> bool:
+    """Returns whether a child that releases its models must be ended instead. is_awaited means by the running prompt.
+
+    Otherwise, a cancelled job may first finish its step or its load, within the usual limits.
+    """
+    if (job := child.job) is None:
+        return state.now - max(worker.since, child.idle_since) > RELEASE_SECONDS
+    next_report = job.pace.last_report + state.forecast.report_seconds(job.plan, job.gpu, job.pace)
+    return is_awaited and max(state.now, next_report) - worker.since > RELEASE_SECONDS

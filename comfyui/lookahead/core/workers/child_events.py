@@ -10,7 +10,6 @@ import textwrap
 
 from .. import events
 from ..actions import DiscardJob
-from ..options import Imports
 from ..retries import backoffs, failures
 from ..state import State
 from ..timing.pace import Loaded
@@ -30,7 +29,10 @@ def note_import(state: State, event: events.ChildImporting) -> None:
 def note_ready(state: State, event: events.ChildReady) -> None:
     if child := state.pool.children.get(event.child):
         state.pool.note_ready(state.now, child)
-        _set_imports(state, dataclasses.replace(event.imports, failed={**state.imports.failed, **event.imports.failed}))
+        imports = dataclasses.replace(event.imports, failed={**state.imports.failed, **event.imports.failed})
+        if imports != state.imports:
+            state.imports = imports
+            state.outdate_plans()
         for failure in event.import_failures:
             state.failures.keep(state.now, "", failure)
         state.outbox.tick_soon()
@@ -53,8 +55,7 @@ def refuse_guests(state: State, event: events.GuestRefused) -> None:
 
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
-    state.pool.open_guests.discard(event.gpu)
-    state.pool.standby_guests.discard(event.gpu)
+    state.pool.note_closed_guest(state.now, state.pool.find_worker(event.gpu))
     if child := state.pool.find_own(event.gpu):
         child.loaded = Loaded()
 
@@ -62,21 +63,14 @@ def note_closed_guest(state: State, event: events.GuestClosed) -> None:
 def apply_loss(state: State, loss: Loss) -> None:
     if state.backoffs.find_cause(backoffs.CHILD) is not None:
         state.proofs.revoke_all()
-    if loss.broken_pack:
-        failed = {**state.imports.failed, loss.broken_pack: loss.pack_reason}
-        _set_imports(state, dataclasses.replace(state.imports, failed=failed))
+    if loss.has_broken_pack:
+        state.outdate_plans()
     if loss.failure is not None:
         state.failures.keep(state.now, loss.direct_gpu, loss.failure)
         reason = textwrap.shorten(loss.failure.text, MAX_ERROR_CHARACTERS)
         jobs.count_direct_failure(state, None, loss.direct_gpu, reason, loss.failure.stage)
     if loss.job is not None:
         _conclude(state, loss.job)
-
-
-def _set_imports(state: State, imports: Imports) -> None:
-    if imports != state.imports:
-        state.imports = imports
-        state.outdate_plans()
 
 
 def send_job(state: State, event: events.JobPrepared) -> None:

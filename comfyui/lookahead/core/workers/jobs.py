@@ -42,7 +42,7 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
 def prepare(state: State, job: Job, child: Child, held: Mapping[str, Held]) -> None:
     """Reserves a child for a job, and has the driver make its request."""
     sent = {node: held[job.plan.digests[node]].outputs for node in job.cut.sent}
-    state.pool.reserve(child, job)
+    state.pool.reserve(state.now, child, job)
     state.outbox.add(PrepareJob(job, sent, state.epoch))
 
 

@@ -5,38 +5,44 @@
 
 from __future__ import annotations
 
+from ....prompts.plan import Mode
 from .. import events, options
 from ..placement import schedule
 from ..state import State
 from ..timing.pace import Loaded
 from . import idle_jobs
 from .pool import Child
+from .worker import Stage, Trigger
 
 MIN_IDLE_SECONDS = 600.0  # A child stays this long after its last job, even if no further one is expected.
 AGENT_IDLE_SECONDS = 600.0  # This is the default of coordinator.idle_model_timeout.
+AWAY = "ComfyUI has not been used for an hour"
 
 
 def note_presence(state: State, event: events.UserPresent) -> None:
     if state.is_user_away:
         state.pool.has_started = False
-        state.due_standby_gpus = set(state.standby_gpus)
         state.outbox.tick_soon()
     state.last_use = state.now
 
 
 def stop_idle(state: State, tick: events.Tick) -> None:
     """Ends the unused children. A GPU that loses its models in the user's absence loads them again afterwards."""
+    for worker in state.pool.list_workers(Stage.STANDBY) if state.is_user_away else ():
+        state.pool.end_direct(state.now, worker, AWAY)
+        worker.apply(state.now, Trigger.EXPECT_QUEUE)
     for child in state.pool.list_idle():
-        if state.now - child.idle_since <= MIN_IDLE_SECONDS:
+        last_use = child.idle_since if state.pool.is_serving(child) else max(child.idle_since, state.last_prompt_end)
+        if state.now - last_use <= MIN_IDLE_SECONDS:
             continue
         if child.is_direct and tick.is_ram_low:
-            state.pool.stop(child, "it is idle, and this PC is short of RAM")
+            state.pool.stop(state.now, child, "it is idle, and this PC is short of RAM")
         elif state.is_user_away:
             if child.loaded.files and state.latest is not None:
                 state.switch.request_warm_up(state.latest.plan, child.gpu)
-            state.pool.stop(child, "ComfyUI has not been used for an hour")
+            state.pool.stop(state.now, child, AWAY)
         elif not _could_serve(state, child):
-            state.pool.stop(child, "it is idle, and its GPU is not in use")
+            state.pool.stop(state.now, child, "it is idle, and its GPU is not in use")
 
 
 def forget_agents_models(state: State) -> None:
@@ -66,7 +72,7 @@ def yield_ram(state: State, tick: events.Tick) -> None:
     elif tick.is_ram_low and running and running.is_single and running.pace.done and not running.is_delegated:
         for child in state.pool.list_direct():
             if child.job is None:
-                state.pool.stop(child, "ComfyUI needs its RAM")
+                state.pool.stop(state.now, child, "ComfyUI needs its RAM")
                 state.has_yielded_ram = True
 
 
@@ -82,9 +88,20 @@ def list_fastest_first(state: State) -> dict[str, float]:
 def list_without_child(state: State) -> list[str]:
     """Returns such GPUs that lack a child, the fastest first. The relaying children serve the fastest of theirs."""
     gpus = list_fastest_first(state)
-    served = {child.gpu for child in state.pool.list_direct()}
+    served = {child.gpu for child in state.pool.list_direct()} & state.pool.direct_gpus
     served.update([gpu for gpu in gpus if gpu not in state.pool.local_direct_gpus][: len(state.pool.list_relaying())])
     return [gpu for gpu in gpus if gpu not in served]
+
+
+def yield_standby(state: State, tick: events.Tick) -> bool:
+    """Ends a child on standby if one with work lacks the RAM. Returns whether it has. A shared image needs no child."""
+    is_shared = state.latest is not None and state.latest.plan.mode is Mode.SHARED
+    local = [worker for worker in state.pool.list_workers(Stage.STANDBY) if not worker.is_guest]
+    if not tick.ram_shortage or is_shared or not local:
+        return False
+    state.pool.end_direct(state.now, local[0], "a child with work needs its RAM")
+    state.outbox.tick_soon()
+    return True
 
 
 def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
@@ -100,5 +117,5 @@ def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
     slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in lacking), lacking[0])
     child = state.pool.choose_child(slowest)
     if child is not None and slowdowns[slowest] > schedule.SLOW * slowdowns[lacking[0]]:
-        state.pool.stop(child, f"{lacking[0]} is faster, and the RAM holds no further child")
+        state.pool.stop(state.now, child, f"{lacking[0]} is faster, and the RAM holds no further child")
         state.outbox.tick_soon()

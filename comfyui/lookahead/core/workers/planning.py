@@ -17,8 +17,9 @@ from ..placement.routes import Engine
 from ..retries import backoffs, caps, stalls
 from ..state import State
 from ..timing.pace import Loaded
-from . import child_events, idle_jobs, jobs, lifetimes, ownership, standby
+from . import child_events, idle_jobs, jobs, lifetimes, ownership
 from .job import Purpose
+from .worker import Stage
 
 # These are the times between two ticks without an event.
 BUSY_SECONDS = 0.25
@@ -32,7 +33,7 @@ def plan(state: State, tick: events.Tick) -> None:
         state.outbox.add(TickAfter(BUSY_SECONDS))
         return
     for child in list(state.pool.children.values()):
-        child.note_status(state.now, tick.children.get(child.id, events.ChildStatus()))
+        stalls.measure_silence(state.now, child, tick.children.get(child.id, events.ChildStatus()))
         if stalls.is_hanging(state, child):
             child_events.apply_loss(state, state.pool.kill_hanging(state.now, child))
     stalls.leave_stalled_agent(state)
@@ -134,11 +135,11 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
     wanted, allowed = _count_children(state, tick)
     if not wanted or state.is_user_away and not pool.may_start():
         lifetimes.stop_idle(state, tick)
-    for loss in pool.shrink(allowed):
+    for loss in pool.shrink(state.now, allowed):
         child_events.apply_loss(state, loss)
     lifetimes.yield_ram(state, tick)
     direct_gpus = _list_wanted_direct(state, wanted)
-    standby.hand_over(state, direct_gpus)
+    ownership.hand_over(state, direct_gpus)
     with_child = {child.gpu for child in pool.list_direct()}
     without_child = [gpu for gpu in direct_gpus if gpu.name not in with_child and not state.has_yielded_ram]
     wanted_relaying = max(int(_awaits_relaying_child(state)), wanted - len(direct_gpus))
@@ -150,7 +151,9 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         state.shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
     else:
         state.shortage = ""
-    if state.shortage:
+    if state.shortage and lifetimes.yield_standby(state, tick):
+        state.shortage = ""
+    elif state.shortage:
         lifetimes.yield_to_faster_gpu(state, tick)
     elif pool.may_start():
         if without_child:
@@ -158,7 +161,7 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
         elif wanted_relaying > len(pool.list_relaying()):
             pool.start(state.now, "a GPU can take a job")
         else:
-            standby.start_due(state, tick)
+            _start_standby(state, tick)
     cannot_grow = bool(state.shortage and tick.ram_shortage) or state.backoffs.is_suspended(backoffs.CHILD)
     _reserve_memory(state, max(0 if cannot_grow else wanted_relaying, len(pool.list_relaying())))
     if state.shortage != FULL_GPU:
@@ -194,8 +197,28 @@ def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
 
 def _start_direct_child(state: State, gpu: GPU) -> None:
     if gpu.holds_agents_model:  # The child needs free memory to open the GPU.
-        state.outbox.add(FreeGPU(gpu.name, standby.TAKEN))
+        state.outbox.add(FreeGPU(gpu.name, ownership.TAKEN))
     state.pool.start(state.now, f"{gpu.name} can run ComfyUI's own models", gpu)
+
+
+def _start_standby(state: State, tick: events.Tick) -> None:
+    """Starts at most one child beside the agent's models. A single prompt must have ended."""
+    pool = state.pool
+    is_running_single = state.running is not None and state.running.is_single
+    if is_running_single or state.is_user_away or tick.ram_shortage or state.has_yielded_ram or not tick.has_cache:
+        return
+    due = (gpu for gpu in state.household.usable if pool.find_worker(gpu.name).stage is Stage.DUE and not gpu.is_full)
+    if (gpu := next(due, None)) is None:
+        return
+    reason = f"a queue could use {gpu.name} next"
+    if gpu.accepts_guests:
+        pool.start_standby_guest(state.now, gpu)
+        guest_count = sum(worker.is_guest for worker in pool.list_workers(Stage.STANDBY, Stage.CLAIMED))
+        if len(pool.list_relaying()) < guest_count and not tick.is_gpu_full:
+            pool.start(state.now, reason)
+    else:
+        pool.start(state.now, reason, gpu)
+    state.outbox.tick_soon()
 
 
 def _reserve_memory(state: State, children: int) -> None:

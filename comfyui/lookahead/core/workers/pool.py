@@ -1,60 +1,72 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The child processes: which one has which job, and their deadlines."""
+"""The child processes: which one has which job, and which one holds the GPU of which worker."""
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import itertools
-import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ..actions import CancelJob, CloseGuest, Outbox, SendJob, StartChild, StopChild, Topic, UnloadChild, UnloadGuest
+from ..actions import (
+    CancelJob,
+    CloseGuest,
+    Outbox,
+    SendJob,
+    StartChild,
+    StartStandbyGuest,
+    StopChild,
+    Topic,
+    UnloadChild,
+    UnloadGuest,
+)
 from ..events import ChildStatus
 from ..gpus import GPU
 from ..retries import backoffs, failures
-from ..retries.backoffs import Backoffs, Scope
+from ..retries.backoffs import Attempt, Backoffs, Scope
 from ..retries.failures import Failure
 from ..timing.pace import Loaded
 from .job import Job, Phase, Purpose
+from .worker import Stage, Trigger, Worker
 
-START_SECONDS = 300.0  # For a child to start ComfyUI, or to make progress with a job without the cluster.
-ACCEPT_SECONDS = 30.0  # For a child to confirm that it has received a job.
-IMPORT_SECONDS = 120.0  # For one pack.
-CANCEL_SECONDS = 10.0  # For a child to end a cancelled job.
-# A direct child reports nothing during a step of a video, and cannot cancel a job while it loads a model.
-DIRECT_PROGRESS_SECONDS = 1800.0
-DIRECT_CANCEL_SECONDS = 120.0
 IDLE_SECONDS = 3600.0  # The children stay this long after the last prompt or use of the page.
-# A child that has used this share of a CPU since its last message is slowed by other programs, and gets more time.
-# A waiting child uses less, and one in an endless loop more.
-MIN_STARVED_SHARE = 0.02
-MAX_STARVED_SHARE = 0.5
-MAX_EXTENSIONS = 3
-MIN_CPU_SECONDS = 0.1  # A child counts as inactive until it has used this much further CPU time.
-MAX_READING_SECONDS = 5.0  # A longer time between two readings of the CPU time may be a sleep of this PC.
 CHILD = "the child process"
 START_SUMMARIES = {failures.START: f"{CHILD} cannot start", failures.GPU: f"{CHILD} cannot open this PC's GPU"}
 
 
-class Deadline(NamedTuple):
-    start: float
-    seconds: float
-    cpu_seconds: float  # The child's, at that start.
+class Awaited(enum.Enum):
+    """The next message of a child. stalls.py has the limit for each."""
+
+    READINESS = enum.auto()
+    IMPORT = enum.auto()  # The end of one pack's import.
+    ACCEPTANCE = enum.auto()  # The confirmation that it has received a job.
+    PROGRESS = enum.auto()
+    CANCELLATION = enum.auto()  # The end of a cancelled job.
+
+
+@dataclasses.dataclass
+class Silence:
+    """The wait for a child's next message. stalls.py measures and judges it."""
+
+    awaited: Awaited
+    read_at: float  # The time up to which the following fields are measured.
+    seconds: float = 0.0  # Since its start or its latest extension, without the sleep of this PC.
+    cpu_seconds: float = 0.0  # The child has used these during those seconds.
     extensions: int = 0
+    inactive_seconds: float = 0.0  # The child has had work for so long without CPU time, or without a heartbeat.
+    inactive_cpu_seconds: float = 0.0  # It has used these during those seconds.
 
 
 @dataclasses.dataclass(eq=False)
 class Child:
     id: int
     idle_since: float  # Or its start, until it is ready.
-    deadline: Deadline | None = None  # For its next message.
+    silence: Silence | None = None  # It is None while the child is idle.
     gpu: str = ""  # It keeps that GPU's models in its cache, so it stays with it.
     is_direct: bool = False  # It has opened that GPU instead of ComfyUI's, and so can serve no other.
-    is_on_standby: bool = False  # This direct child gets no job, because the agent has its GPU. See standby.py.
-    handover_end: float = math.inf  # It is set while such a child waits for the agent's models to leave.
     loaded: Loaded = Loaded()
     loaded_epoch: int = 0
     is_ready: bool = False
@@ -63,65 +75,21 @@ class Child:
     has_had_job: bool = False
     has_seen_prompt: bool = False  # If it has, its output may quote a user's prompt.
     status: ChildStatus = ChildStatus()
-    inactive_seconds: float = 0.0  # It has had work for so long without CPU time, or without a heartbeat.
-    _active_cpu_seconds: float = 0.0  # This was its CPU time before that.
-    _status_time: float = 0.0
 
     @property
     def is_idle(self) -> bool:
         return self.is_ready and self.job is None
 
     @property
-    def awaits_gpu(self) -> bool:
-        return self.handover_end != math.inf
-
-    @property
     def is_working(self) -> bool:
         return self.job is not None and self.job.is_sent
-
-    @property
-    def cpu_seconds(self) -> float:
-        return self.status.cpu_seconds or 0.0
-
-    def note_status(self, now: float, status: ChildStatus) -> None:
-        """The CPU time of a guest is not known, so its heartbeats count instead."""
-        previous = self.status
-        self.status = status
-        if self.job is None or self.job.phase is Phase.PREPARING:
-            is_inactive = False
-        elif self.job.is_guest:
-            is_inactive = status.guest_messages is not None and status.guest_messages == previous.guest_messages
-        else:
-            is_excused = status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
-            is_inactive = not is_excused and abs(self.cpu_seconds - self._active_cpu_seconds) < MIN_CPU_SECONDS
-        if is_inactive:
-            self.inactive_seconds += min(now - self._status_time, MAX_READING_SECONDS)
-        else:
-            self.inactive_seconds = 0.0
-            self._active_cpu_seconds = self.cpu_seconds
-        self._status_time = now
-        if self.is_working and status.awaits_cluster:
-            self.expect_message(now, START_SECONDS)
-
-    def expect_message(self, now: float, seconds: float) -> None:
-        self.deadline = Deadline(now, seconds, self.cpu_seconds)
-
-    def check_deadline(self, now: float) -> bool:
-        """Returns False if it hangs."""
-        deadline = self.deadline
-        if deadline is None or now <= deadline.start + deadline.seconds:
-            return True
-        cpu_share = (self.cpu_seconds - deadline.cpu_seconds) / (now - deadline.start)
-        self.deadline = Deadline(now, deadline.seconds, self.cpu_seconds, deadline.extensions + 1)
-        return MIN_STARVED_SHARE <= cpu_share <= MAX_STARVED_SHARE and deadline.extensions < MAX_EXTENSIONS
 
 
 class Loss(NamedTuple):
     """The consequences of a child's end."""
 
     job: Job | None = None  # It has failed with that child.
-    broken_pack: str = ""  # Its import has ended the child.
-    pack_reason: str = ""  # The rest of a sentence about that pack.
+    has_broken_pack: bool = False  # The import of a pack has ended the child.
     direct_gpu: str = ""  # It is set with failure, if a direct child has failed without a running job.
     failure: Failure | None = None
 
@@ -130,17 +98,12 @@ class Pool:
     def __init__(self, outbox: Outbox, table: Backoffs, history: failures.FailureLog) -> None:
         """table and history get the failures of the children themselves."""
         self.children: dict[int, Child] = {}
-        self.direct_gpus: set[str] = set()  # Their owner is a direct child, even before it starts. See ownership.py.
-        self.guest_gpus: set[str] = set()  # These direct GPUs are in other PCs. Each also needs a relaying child here.
-        self.open_guests: set[str] = set()  # The GPUs whose guest child has had a job, and has not ended since.
-        self.standby_guests: set[str] = set()  # The GPUs whose guest child has started early, and has had no job.
+        self.workers: dict[str, Worker] = {}  # By GPU. ownership.py adds them, and decides who owns each GPU.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._backoffs = table
         self._history = history
         self._ids = itertools.count(1)
-        # A child for these could not open its GPU, or has crashed at its start. "" stands for all relaying children.
-        self._native_start_failures: set[str] = set()
 
     def __len__(self) -> int:
         return len(self.children)
@@ -148,9 +111,24 @@ class Pool:
     def list_idle(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_idle]
 
+    def find_worker(self, gpu: str) -> Worker:
+        return self.workers.get(gpu) or Worker(gpu)
+
+    def list_workers(self, *stages: Stage) -> list[Worker]:
+        return [worker for worker in self.workers.values() if worker.stage in stages]
+
     @property
-    def local_direct_gpus(self) -> set[str]:
-        return self.direct_gpus - self.guest_gpus
+    def direct_gpus(self) -> frozenset[str]:
+        """The GPUs whose owner is a direct child, even before it starts."""
+        return frozenset([gpu for gpu, worker in self.workers.items() if worker.is_direct])
+
+    @property
+    def guest_gpus(self) -> frozenset[str]:
+        return frozenset([gpu for gpu, worker in self.workers.items() if worker.is_guest and worker.is_direct])
+
+    @property
+    def local_direct_gpus(self) -> frozenset[str]:
+        return frozenset([gpu for gpu, worker in self.workers.items() if not worker.is_guest and worker.is_direct])
 
     def list_relaying(self) -> list[Child]:
         """Returns the children on ComfyUI's GPU, which send their forwards to an agent or prepare a guest's data."""
@@ -159,8 +137,9 @@ class Pool:
     def list_direct(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_direct]
 
-    def list_standby(self) -> list[Child]:
-        return [child for child in self.children.values() if child.is_on_standby]
+    def is_serving(self, child: Child) -> bool:
+        """Returns False for a direct child that gets no job, because the agent has its GPU or has yet to leave it."""
+        return not child.is_direct or self.workers[child.gpu].stage is Stage.DIRECT
 
     def count_loaded_direct(self) -> int:
         """Returns how many direct children hold models, or are about to."""
@@ -172,7 +151,8 @@ class Pool:
 
     @property
     def is_busy(self) -> bool:
-        return not all(child.is_idle and not child.awaits_gpu for child in self.children.values())
+        is_changing_owner = bool(self.list_workers(Stage.RELEASING, Stage.HANDOVER))
+        return is_changing_owner or not all(child.is_idle for child in self.children.values())
 
     @property
     def is_growing(self) -> bool:
@@ -180,7 +160,11 @@ class Pool:
         return not all(child.is_ready for child in self.list_relaying())
 
     def find_own(self, gpu: str) -> Child | None:
-        return next((child for child in self.children.values() if child.gpu == gpu and not child.is_on_standby), None)
+        return next((child for child in self.children.values() if child.gpu == gpu and self.is_serving(child)), None)
+
+    def find_direct(self, gpu: str) -> Child | None:
+        """Returns the direct child of a GPU in ComfyUI's PC, in any stage."""
+        return next((child for child in self.list_direct() if child.gpu == gpu), None)
 
     def find_loaded(self, gpu: str, epoch: int) -> Loaded:
         """Returns the models with which a GPU can start a job at once."""
@@ -200,7 +184,8 @@ class Pool:
         """Returns the idle child for a GPU's next job. It takes another GPU's child only if no new one is coming."""
         if (own := self.find_own(gpu)) is not None:
             return own if own.is_idle else None
-        if gpu in self.local_direct_gpus:
+        worker = self.find_worker(gpu)
+        if worker.is_direct and not worker.is_guest or worker.stage is Stage.RELEASING:
             return None
         idle = [child for child in self.list_relaying() if child.is_idle]
         idle.sort(key=lambda child: (bool(child.gpu), child.idle_since))
@@ -220,49 +205,53 @@ class Pool:
     def kill_hanging(self, now: float, child: Child) -> Loss:
         return self._lose(now, child, "hangs", "it does not answer", ())
 
-    def shrink(self, max_children: int) -> list[Loss]:
+    def shrink(self, now: float, max_children: int) -> list[Loss]:
         """Ends the children beyond a number."""
         idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
-        return [Loss(self._remove(child, "its child process was stopped")) for child in idle_last[max_children:]]
+        return [Loss(self._remove(now, child, "its child process was stopped")) for child in idle_last[max_children:]]
 
     def may_start(self) -> bool:
         return not self._backoffs.is_suspended(backoffs.RESTART) and not self._backoffs.is_suspended(backoffs.CHILD)
 
     def start(self, now: float, reason: str, direct_gpu: GPU | None = None) -> Child:
-        child = Child(next(self._ids), now, gpu=direct_gpu.name if direct_gpu else "", is_direct=bool(direct_gpu))
-        child.expect_message(now, START_SECONDS)
+        gpu = direct_gpu.name if direct_gpu else ""
+        if direct_gpu is not None:
+            worker = self.workers[gpu]
+            worker.apply(now, Trigger.TAKE if worker.is_direct else Trigger.START_STANDBY)
+        child = Child(next(self._ids), now, Silence(Awaited.READINESS, now), gpu, is_direct=bool(direct_gpu))
         self.children[child.id] = child
         self.has_started = True
-        uuid = direct_gpu.uuid if direct_gpu else ""
-        self._outbox.add(StartChild(child.id, child.gpu not in self._native_start_failures, reason, uuid))
+        lowers_integrity = not self._backoffs.is_suspended(Scope(Attempt.LOW_INTEGRITY, gpu))
+        self._outbox.add(StartChild(child.id, lowers_integrity, reason, direct_gpu.uuid if direct_gpu else ""))
         return child
 
-    def put_on_standby(self, now: float, child: Child) -> None:
-        child.is_on_standby = True
-        child.handover_end = math.inf
-        child.idle_since = now
+    def start_standby_guest(self, now: float, gpu: GPU) -> None:
+        self.workers[gpu.name].apply(now, Trigger.START_STANDBY)
+        self._outbox.add(StartStandbyGuest(gpu.name, gpu.device))
 
-    def end_standby(self, child: Child) -> None:
-        child.is_on_standby = False
-        child.handover_end = math.inf
+    def stop(self, now: float, child: Child, reason: str) -> None:
+        self._remove(now, child, reason)
 
-    def close_guest(self, gpu: str) -> None:
-        self.open_guests.discard(gpu)
-        if gpu in self.guest_gpus:
-            self.standby_guests.discard(gpu)
-            self._outbox.add(CloseGuest(gpu))
+    def end_direct(self, now: float, worker: Worker, reason: str) -> None:
+        """Ends a worker's child or guest, if it has one."""
+        if child := self.find_direct(worker.gpu):
+            self._remove(now, child, reason)
+        elif worker.is_guest and (worker.has_child or worker.is_direct):  # A GuestClosed may be about an earlier guest.
+            self._outbox.add(CloseGuest(worker.gpu))
+            self.note_closed_guest(now, worker)
 
-    def stop(self, child: Child, reason: str) -> None:
-        self._remove(child, reason)
+    def note_closed_guest(self, now: float, worker: Worker) -> None:
+        if worker.is_guest and worker.has_child:
+            worker.apply(now, Trigger.END)
 
     def note_import(self, now: float, child: Child, pack: str) -> None:
         child.importing = pack
-        child.expect_message(now, IMPORT_SECONDS)
+        child.silence = Silence(Awaited.IMPORT, now)
 
     def note_ready(self, now: float, child: Child) -> None:
         child.is_ready = True
         child.importing = ""
-        child.deadline = None
+        child.silence = None
         child.idle_since = now
         self._backoffs.forget(backoffs.CHILD)
 
@@ -271,14 +260,15 @@ class Pool:
         frames = failures.list_frames("\n".join(output))
         return self._lose(now, child, "crashes", f"exit code {code}", frames)
 
-    def fail_start(self, now: float, child: Child, failure: Failure) -> Loss:
+    def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
         """A direct child's failure does not count against the others, which leave its GPU to the agent."""
-        self._remove(child, failure.summary)
-        if child.is_on_standby:  # The agent's models may have filled its GPU.
+        was_serving = self.is_serving(child)
+        self._remove(now, child, failure.summary)
+        if not was_serving:  # The agent's models may have filled its GPU.
             return Loss()
         self.has_started = False
-        if failure.stage == failures.GPU:
-            self._native_start_failures.add(child.gpu)
+        if failure.stage == failures.GPU or has_crashed:
+            self._backoffs.count(Scope(Attempt.LOW_INTEGRITY, child.gpu), failure)
         if child.is_direct:
             return Loss(direct_gpu=child.gpu, failure=failure)
         self._count_failure(now, backoffs.CHILD, failure)
@@ -286,27 +276,25 @@ class Pool:
 
     # The following methods follow the jobs of children.
 
-    def reserve(self, child: Child, job: Job) -> None:
+    def reserve(self, now: float, child: Child, job: Job) -> None:
         child.job = job
         if job.gpu and job.gpu != child.gpu:
-            self.close_guest(child.gpu)
+            self._leave_guest(now, child)
         if job.gpu and (job.gpu != child.gpu or job.purpose is Purpose.READINESS):
             child.gpu = job.gpu
             child.loaded = Loaded()
 
     def send(self, now: float, child: Child, job: Job, gpu_bytes: int) -> None:
-        child.expect_message(now, ACCEPT_SECONDS)
+        child.silence = Silence(Awaited.ACCEPTANCE, now)
         child.has_had_job = True
-        if job.is_guest:
-            self.open_guests.add(job.gpu)
-            self.standby_guests.discard(job.gpu)
+        if job.is_guest and self.workers[job.gpu].stage is not Stage.DIRECT:  # The job's driver starts the guest.
+            self.workers[job.gpu].apply(now, Trigger.TAKE)
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
         self._outbox.add(SendJob(job, child.id, gpu_bytes, self.count_loaded_direct()))
 
     def note_progress(self, now: float, child: Child) -> None:
-        if child.job is not None and child.is_working:
-            child.inactive_seconds = 0.0
-            child.expect_message(now, DIRECT_PROGRESS_SECONDS if child.job.is_direct else START_SECONDS)
+        if child.is_working:
+            child.silence = Silence(Awaited.PROGRESS, now)
 
     def cancel(self, now: float, job: Job, reason: str) -> None:
         """Ends an unfinished job. Its child stays busy until it has confirmed that."""
@@ -316,7 +304,8 @@ class Pool:
         if child is not None and job.phase is Phase.PREPARING:
             child.job = None
         elif child is not None:
-            child.expect_message(now, DIRECT_CANCEL_SECONDS if job.is_direct else CANCEL_SECONDS)
+            inactive_seconds = child.silence.inactive_seconds if child.silence else 0.0
+            child.silence = Silence(Awaited.CANCELLATION, now, inactive_seconds=inactive_seconds)
             self._outbox.add(CancelJob(job, child.id, reason))
         job.phase = Phase.CANCELLED
         job.error = job.error or "it was cancelled"
@@ -328,7 +317,7 @@ class Pool:
         elif child.job is not None and (child.job.has_sampled or child.job.is_delivering):
             self._backoffs.forget(backoffs.RESTART)
         child.job = None
-        child.deadline = None
+        child.silence = None
         child.idle_since = now
 
     def _lose(self, now: float, child: Child, verb: str, error: str, frames: tuple[str, ...]) -> Loss:
@@ -336,16 +325,16 @@ class Pool:
         output = () if child.has_seen_prompt else child.status.output
         failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, output)
         if not child.is_ready and not child.importing:
-            if verb == "crashes" and not child.is_on_standby:
-                self._native_start_failures.add(child.gpu)
-            return self.fail_start(now, child, dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start"))
-        failed_job = self._remove(child, failure.text)
+            at_start = dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start")
+            return self.fail_start(now, child, at_start, has_crashed=verb == "crashes")
+        failed_job = self._remove(now, child, failure.text)
         if child.importing:
             self.has_started = False
             pack_reason = f"{verb} when {CHILD} imports it"
+            self._backoffs.count(Scope(Attempt.PACK, work=child.importing), pack_reason)
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
-            return Loss(None, child.importing, pack_reason)
+            return Loss(has_broken_pack=True)
         if failed_job is not None and failed_job.is_direct:  # It counts against that GPU's direct jobs.
             failed_job.failure = failure
         elif child.job is not None and child.job.is_direct:  # Its prompt has given up that job already.
@@ -354,16 +343,23 @@ class Pool:
             self._count_failure(now, None if child.is_direct else _identify_work(child.job), failure)
         return Loss(failed_job)
 
-    def _remove(self, child: Child, reason: str) -> Job | None:
+    def _remove(self, now: float, child: Child, reason: str) -> Job | None:
         """Returns the job that fails with that child."""
         del self.children[child.id]
         self._outbox.add(StopChild(child.id, reason, child.is_direct))
-        self.close_guest(child.gpu)
+        if child.is_direct:
+            self.workers[child.gpu].apply(now, Trigger.END)
+        self._leave_guest(now, child)
         if child.job is None or child.job.is_done:
             return None
         child.job.phase = Phase.FAILED
         child.job.error = reason
         return child.job
+
+    def _leave_guest(self, now: float, child: Child) -> None:
+        """Ends the guest whose data a relaying child has prepared."""
+        if child.gpu in self.guest_gpus:
+            self.end_direct(now, self.workers[child.gpu], "")
 
     def _count_failure(self, now: float, work: Scope | None, failure: Failure) -> None:
         """work is None if nothing has been lost that a new child would attempt again."""

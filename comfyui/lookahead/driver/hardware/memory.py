@@ -68,6 +68,15 @@ def measure_own_ram() -> int:
     return int(psutil.Process().memory_info().rss)
 
 
+def measure_own_gpu_memory() -> int:
+    """Returns the bytes that this process holds on its GPU, without its context."""
+    device = comfy.model_management.get_torch_device()
+    if device.type != "cuda":
+        return 0
+    models = filter(None, comfy.model_management.loaded_models()) if has_dynamic_vram() else ()
+    return int(torch.cuda.memory_reserved(device) + sum(each.loaded_size() for each in models))
+
+
 class PinnedLimit:
     """Divides ComfyUI's limit for pinned RAM. Each process would otherwise pin up to nine tenths of the PC's RAM."""
 

@@ -39,7 +39,7 @@ log = logging.getLogger("distorch")
 EXIT_SECONDS = 10.0  # The system has this long to free the GPU of a killed child.
 NORMAL_INTEGRITY = (
     "the child process starts without Windows' low integrity level, because the GPU's driver may not "
-    "work with it. Native code of node packs can write files in that process until ComfyUI restarts"
+    "work with it. Native code of node packs can write files in that process until you press Try again"
 )
 
 
@@ -125,6 +125,8 @@ class Children:
             self._post(events.ChildImporting(child_id, message["pack"]))
         elif message["type"] == "ready":
             self._note_ready(child_id, child, message)
+        elif message["type"] == "unloaded":
+            self._post(events.ChildUnloaded(child_id, message["gpu_bytes"], message["ram_bytes"]))
         elif message["type"] == "failed":
             failure = failures.parse_failure({**message, "summary": pool.START_SUMMARIES[message["stage"]]})
             self._post(events.ChildStartFailed(child_id, dataclasses.replace(failure, output=tuple(child.output))))

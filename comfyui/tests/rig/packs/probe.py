@@ -4,6 +4,7 @@
 """A node pack that makes sampling ahead independent of real time, and reports what the tab does not show."""
 
 import functools
+import gc
 import importlib
 import math
 import os
@@ -83,12 +84,21 @@ def change_noise():
     torch.randn = draw
 
 
+def measure_models():
+    """Stands for a direct child's GPU memory, of which each living model takes 1 GiB."""
+    model_class = sys.modules["comfy.model_base"].BaseModel
+    gpu_bytes = sum(issubclass(type(value), model_class) for value in gc.get_objects()) << 30
+    script.record("unloaded", gpu_bytes=gpu_bytes)
+    return gpu_bytes
+
+
 def add_gpus():
     """Makes this PC seem to have two NVIDIA GPUs, and no other PC. The second one has other random numbers."""
     opened = os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-first")
     torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
     if opened != "GPU-first":
         change_noise()
+        replace(load("lookahead.driver.hardware.memory"), "measure_own_gpu_memory", measure_models)
     gpus = load("lookahead.driver.hardware.gpus")
     read_nodes = gpus.read_nodes
 
@@ -140,7 +150,7 @@ def install(routes):
             "last_busy_plan": plans.busy,
             "children": len(state.pool),
             "jobs": len(state.jobs),
-            "standby_guests": sorted(state.pool.standby_guests),
+            "stages": {gpu: worker.stage.name for gpu, worker in state.pool.workers.items()},
             "guest_messages": sum(link.message_count for link in list(dispatcher.effects.guests._links.values())),
         }
 
