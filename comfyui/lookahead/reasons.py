@@ -125,6 +125,56 @@ class Reason(enum.Enum):
     NO_SAMPLING = "no sampler ran, because ComfyUI had the result or the prompt ended early"
     EXPLICIT_LOADER = "the workflow has one of distorch's loaders"
 
+    # These say why a child or a job has failed. core/workers and core/retries choose them.
+    CHILD_CANNOT_START = "the child process cannot start"
+    CHILD_LACKS_GPU = "the child process cannot open this PC's GPU"
+    CHILD_LACKS_SPACE = "this PC's GPU is too full to start the child process"
+    CHILD_CRASHES = "the child process crashes"
+    CHILD_CRASHES_AT_START = "the child process crashes at its start"
+    CHILD_HANGS = "the child process hangs"
+    CHILD_HANGS_AT_START = "the child process hangs at its start"
+    CHILD_STOPPED = "its child process was stopped"
+    CHILD_EXIT_CODE = "exit code {code}"
+    CHILD_SILENT = "it does not answer"
+    PACK_CRASHES = "crashes when the child process imports it"  # It follows the pack's name, as does the next.
+    PACK_HANGS = "hangs when the child process imports it"
+    STALLED = "{gpu} has stopped making progress"
+    JOB_CANCELLED = "it was cancelled"
+    JOB_NOT_PREPARED = "its job on {gpu} cannot start: {error}"
+    JOB_NOT_STORED = "its job on {gpu} cannot be stored: {error}"
+    JOB_STALLED = "its job on {gpu} is slower than forecast"
+    JOB_OUTAGE = "its job on {gpu} ended when that PC or the coordinator became unavailable"
+    JOB_LEFT_OUT = "its job on {gpu} ended, because {absence}"
+    JOB_LOST_WITH_PC = "its job on {gpu} was lost with its PC"
+    RESULT_LOST = "its decoded result was lost on its way"
+    GPU_UNUSABLE = "{gpu} cannot use its GPU"
+    GPU_EXCLUDED = "{gpu} has failed a check"
+    GPU_SILENT = "{gpu} does not answer, or is paused"
+    INTERNAL_ERROR = "distorch's scheduler has had an internal error"
+    DEMO_MODEL_TOO_LARGE = "the demo model would evict another model"
+    TEST_FAILS = "the test job for {gpu} fails in this ComfyUI"
+    TEST_OVERDUE = "{gpu} does not finish its test job"
+    CHECK_NOT_PREPARED = "The check cannot start: {error}"
+    CHECK_FAILED = "The check did not finish: {error}"
+    CHECK_OVERDUE = "The check did not finish: the GPU did not answer"
+    CHECK_WITHOUT_RESULT = "The check has ended without a result."
+
+    # These say why a workflow needs a replay. Each follows "because of".
+    REPLAY_FOR_LOADERS = "distorch's loaders"
+    REPLAY_FOR_FILE = "{name}, which this PC lacks"
+    REPLAY_FOR_NODE = "{node}, which may change a model"
+
+    # These are notes in the tab about the consequences of such failures.
+    COMFYUI_COMPUTES_QUEUED = "ComfyUI computes a queued prompt itself, because {cause}"
+    COMFYUI_DECODES = "ComfyUI decodes an image of {gpu} itself, because {cause}"
+    COMFYUI_ENCODES = "ComfyUI encodes this workflow's texts for {gpu}, because {cause}"
+    COMFYUI_RUNS_INPUT = "ComfyUI runs {name} for the other GPUs from now on, because {cause}"
+    COMFYUI_RUNS_NODE = "ComfyUI runs {name} itself from now on, because {cause}"
+    CHILD_RESTARTS = "ComfyUI's own code starts again on {gpu}, because {cause}"
+    QUEUE_STAYS = "queued prompts are not sampled ahead: {cause}"
+    QUEUE_STAYS_IN_PART = "queued prompts are not sampled ahead whole: {cause}"
+    JOBS_ENDED_BY_BUG = '{cause}, and has ended its jobs. Press "Save a report" and report a bug'
+
     # These warn that a choice is not followed, or that an image may differ.
     CHOICE_ABSENT = "you chose {choice}, but {cause}"
     CHOICE_LACKS_FILES = "this GPU cannot compute it alone, because {need}"

@@ -9,6 +9,7 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import Mode
+from ..reasons import Reason
 from . import events
 from .actions import FailForwards
 from .gpus import Candidates, Household
@@ -66,7 +67,7 @@ def _set_household(state: State, household: Household) -> None:
     state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
     state.household = household
     if state.running is not None and state.running.gpu in household.excluded:
-        state.outbox.add(FailForwards(state.running.gpu, f"{state.running.gpu} has failed a check"))
+        state.outbox.add(FailForwards(state.running.gpu, Reason.GPU_EXCLUDED(gpu=state.running.gpu)))
     for job in list(state.jobs.values()):
         if state.is_excluded(job.plan, job.gpu):
             jobs.drop(state, job, "its GPU has failed a check, or is left out")
@@ -78,17 +79,21 @@ def _leave_lost_gpus(state: State) -> None:
     running = state.running
     if running is not None and running.gpu and running.gpu not in others and not running.route.is_required:
         gpu = state.household.find(running.gpu)
-        cause = f"is left out, because {gpu.absence}" if gpu and gpu.absence else "does not answer, or is paused"
-        state.outbox.add(FailForwards(running.gpu, f"{running.gpu} {cause}"))
+        absence = gpu.absence if gpu else ""
+        reason = Reason.LEFT_OUT(gpu=running.gpu, absence=absence) if absence else Reason.GPU_SILENT(gpu=running.gpu)
+        state.outbox.add(FailForwards(running.gpu, reason))
     for job in state.list_active_jobs():
         if job.plan.mode is not Mode.OTHER_PCS or job.gpu in others:
             continue
         job.cluster_fault = ClusterFault.OUTAGE
         gpu = state.household.find(job.gpu)
         if gpu is not None and gpu.lost_cause:
-            job.failure = failures.Failure("device", f"{job.gpu} cannot use its GPU", gpu.lost_cause)
+            job.failure = failures.Failure("device", Reason.GPU_UNUSABLE(gpu=job.gpu), gpu.lost_cause)
             state.count_failure(backoffs.identify_work(job.plan, job.gpu), job.failure)
-        jobs.fail(state, job, f"ended, because {gpu.absence}" if gpu and gpu.absence else "was lost with its PC")
+        if gpu is not None and gpu.absence:
+            jobs.fail(state, job, Reason.JOB_LEFT_OUT(gpu=job.gpu, absence=gpu.absence))
+        else:
+            jobs.fail(state, job, Reason.JOB_LOST_WITH_PC(gpu=job.gpu))
         state.backoffs.clear(Attempt.ANY_JOB, gpu=job.gpu)
         state.switch.forget_idle_warm_up(job.plan, job.gpu)
     for scope in state.backoffs.list_causes(Attempt.ENCODER):  # The GPU's leaving may have caused its refusal.

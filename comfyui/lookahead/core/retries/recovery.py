@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from ...reasons import Reason
 from .. import events
 from ..actions import Choice, ComputeInputs, Decision, Placed, Refusal, Reply, RouteChosen, TickAfter, TickSoon
 from ..placement import placements
@@ -17,7 +18,7 @@ from ..workers import jobs, planning
 from ..workers.job import Purpose
 from .backoffs import Attempt, Scope
 
-REASON = "distorch's scheduler has had an internal error"
+REASON = Reason.INTERNAL_ERROR()
 DECIDED = (events.TurnReached, events.GPUChosen, events.GPUsAwaited, events.AnswerMissing, events.ForwardDiffered)
 
 
@@ -39,7 +40,7 @@ def recover(state: State, event: events.Event) -> None:
             state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), REASON)
     if state.running is not None and not state.running.is_placed:
         _stop_waiting(state.running)
-    state.notes.report(f'{REASON}, and has ended its jobs. Press "Save a report" and report a bug')
+    state.notes.report(Reason.JOBS_ENDED_BY_BUG(cause=REASON))
     if (reply := _choose_reply(state, event)) is not None:
         state.outbox.add(reply)
 
@@ -59,7 +60,7 @@ def _stop_waiting(running: Running) -> None:
     """A prompt that ComfyUI cannot compute stays with its GPU, whose agent needs no job."""
     running.chosen_obstacle = REASON
     if running.route.gpu and not running.route.is_required:
-        running.route = Route(HERE, REASON, warning=f"ComfyUI computes this prompt itself, because {REASON}")
+        running.route = Route(HERE, REASON, warning=Reason.COMFYUI_COMPUTES(cause=REASON))
         running.chosen_gpu = ""
 
 

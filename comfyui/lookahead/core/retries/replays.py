@@ -6,10 +6,9 @@
 from __future__ import annotations
 
 from ....prompts.plan import Mode, Plan
+from ...reasons import Reason
 from ..actions import Outbox, Topic
 from .backoffs import Attempt, Backoffs, Scope
-
-OWN_LOADERS = "distorch's loaders"
 
 
 class Replays:
@@ -20,11 +19,11 @@ class Replays:
     def find_reason(self, plan: Plan) -> str:
         """Returns why a job would be replayed, or "" if ComfyUI can keep its loaders. It completes "because of"."""
         if plan.mode is not Mode.OTHER_PCS:
-            return OWN_LOADERS
+            return Reason.REPLAY_FOR_LOADERS()
         if plan.remote_files:
-            return f"{min(plan.remote_files)}, which this PC lacks"
+            return Reason.REPLAY_FOR_FILE(name=min(plan.remote_files))
         if plan.unknown_node:
-            return f"{plan.unknown_node}, which may change a model"
+            return Reason.REPLAY_FOR_NODE(node=plan.unknown_node)
         return self._backoffs.explain(Scope(Attempt.WHOLE_CALLS, work=plan.structure))
 
     def require(self, plan: Plan, reason: str) -> None:

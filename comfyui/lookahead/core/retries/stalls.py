@@ -14,6 +14,7 @@ from __future__ import annotations
 import enum
 
 from ....prompts.plan import Plan
+from ...reasons import Reason
 from ..actions import FailForwards
 from ..events import ChildStatus
 from ..placement.routes import Cause
@@ -55,7 +56,7 @@ class Grace(enum.Enum):
 
 
 def describe(gpu: str) -> str:
-    return f"{gpu} has stopped making progress"
+    return Reason.STALLED(gpu=gpu)
 
 
 def find_limit(state: State, plan: Plan, gpu: str, pace: Pace, grace: Grace) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import textwrap
 
+from ...reasons import Reason
 from .. import events
 from ..actions import DiscardJob
 from ..retries import backoffs, failures
@@ -18,7 +19,7 @@ from .job import Job, Phase, Purpose
 from .pool import Loss
 
 MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
-UNDELIVERED = failures.Failure("connection", "its decoded result was lost on its way", "")
+UNDELIVERED = failures.Failure("connection", Reason.RESULT_LOST(), "")
 
 
 def note_import(state: State, event: events.ChildImporting) -> None:
@@ -93,7 +94,7 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
         jobs.fail_direct(state, job, event.error, failures.CHILD_MEMORY)
     elif job.purpose.is_for_prompt:
         jobs.count_failure(state, job)
-        jobs.fail(state, job, f"cannot start: {event.error}")
+        jobs.fail(state, job, Reason.JOB_NOT_PREPARED(gpu=job.gpu, error=event.error))
     else:
         idle_jobs.postpone(state, job, event)
     state.outbox.tick_soon()
@@ -150,7 +151,7 @@ def note_answer(state: State, event: events.AnswerReceived) -> None:
     job.answer_bytes = event.answer_bytes
     job.cluster_fault = event.fault
     if event.storage_error and job.purpose.is_for_prompt:
-        jobs.fail(state, job, f"cannot be stored: {event.storage_error}")
+        jobs.fail(state, job, Reason.JOB_NOT_STORED(gpu=job.gpu, error=event.storage_error))
 
 
 def require_replay(state: State, event: events.ReplayNeeded) -> None:
@@ -163,7 +164,7 @@ def require_replay(state: State, event: events.ReplayNeeded) -> None:
 
 def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
     if job := _note_progress(state, event.job):
-        state.notes.report(f"ComfyUI decodes an image of {job.gpu} itself, because {event.reason}")
+        state.notes.report(Reason.COMFYUI_DECODES(gpu=job.gpu, cause=event.reason))
 
 
 def note_check_result(state: State, event: events.CheckAnswered) -> None:

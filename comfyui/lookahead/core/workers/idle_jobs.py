@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from ....prompts.plan import Cut, Mode
+from ...reasons import Reason
 from .. import events
 from ..actions import FailCheck, ReleaseDemoModel
 from ..gpus import GPU
@@ -24,7 +25,7 @@ from .job import Job, Phase, Purpose
 
 READINESS_SECONDS = 300.0  # For a PC to start PyTorch, load the demo model and make two steps.
 CHECK_SECONDS = 3600.0  # For a PC to copy and load a workflow's files, and make one forward.
-TOO_FULL = failures.Failure(failures.PLAN, "the demo model would evict another model", "")
+TOO_FULL = failures.Failure(failures.PLAN, Reason.DEMO_MODEL_TOO_LARGE(), "")
 
 
 def list_gpus(state: State) -> tuple[GPU, ...]:
@@ -101,7 +102,7 @@ def _start(state: State, item: Queued, gpu: str, purpose: Purpose, subject: obje
 
 def postpone(state: State, job: Job, event: events.JobNotPrepared) -> None:
     if job.purpose is Purpose.CHECK and event.error:
-        state.outbox.add(FailCheck(job.subject, f"The check cannot start: {event.error}"))
+        state.outbox.add(FailCheck(job.subject, Reason.CHECK_NOT_PREPARED(error=event.error)))
     elif job.purpose is Purpose.READINESS and event.is_gpu_full:
         state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), TOO_FULL)
     elif job.purpose is Purpose.READINESS:
@@ -113,15 +114,15 @@ def conclude(state: State, job: Job) -> None:
     """Judges a test that has ended."""
     if job.purpose is Purpose.CHECK:
         if job.error and _is_all_idle(state) and job.gpu in state.household.others:
-            state.outbox.add(FailCheck(job.subject, f"The check did not finish: {job.error}"))
+            state.outbox.add(FailCheck(job.subject, Reason.CHECK_FAILED(error=job.error)))
         elif not job.error:  # The driver ignores this if the check has had a result.
-            state.outbox.add(FailCheck(job.subject, "The check has ended without a result."))
+            state.outbox.add(FailCheck(job.subject, Reason.CHECK_WITHOUT_RESULT()))
     elif job.phase is Phase.FINISHED:
         state.outbox.log(f"{job.gpu} has passed its test job")
         _prove(state, job.gpu, job.subject)
     else:
         if job.failure is not None and job.failure.stage == failures.NODE:  # The user cannot change that node.
-            summary = f"the test job for {job.gpu} fails in this ComfyUI"
+            summary = Reason.TEST_FAILS(gpu=job.gpu)
             job.failure = dataclasses.replace(job.failure, stage=failures.TEST, summary=summary)
         jobs.count_failure(state, job)
         state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), job.error)
@@ -152,7 +153,7 @@ def cancel_unwanted(state: State) -> None:
 
 def _find_readiness_obstacle(state: State, job: Job) -> str:
     if state.now - job.pace.start > READINESS_SECONDS and state.pool.awaits_cluster(job):
-        late = failures.Failure("compute", f"{job.gpu} does not finish its test job", "")
+        late = failures.Failure("compute", Reason.TEST_OVERDUE(gpu=job.gpu), "")
         state.count_failure(backoffs.identify_work(proofs.PLAN, job.gpu), late)
         state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), late.summary)
         return late.summary
@@ -163,7 +164,7 @@ def _find_readiness_obstacle(state: State, job: Job) -> str:
 
 def _find_check_obstacle(state: State, job: Job) -> str:
     if state.now - job.pace.start > CHECK_SECONDS:
-        state.outbox.add(FailCheck(job.subject, "The check did not finish: the GPU did not answer"))
+        state.outbox.add(FailCheck(job.subject, Reason.CHECK_OVERDUE()))
         return "it takes too long"
     if job.phase is Phase.SAMPLING:  # It has its result, and is about to end.
         return ""

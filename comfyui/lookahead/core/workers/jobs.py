@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from ....prompts import graph
 from ....prompts.plan import Cut, Mode, Plan
+from ...reasons import Clause, Reason
 from ..actions import DiscardJob, PrepareJob, Topic
 from ..queued import Held, Queued
 from ..retries import backoffs, failures, stalls
@@ -108,7 +109,7 @@ def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str,
         subject = "this workflow" if plan else "all jobs"
         state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", Topic.SETBACK)
     else:
-        state.notes.report(f"ComfyUI's own code starts again on {gpu}, because {reason}")
+        state.notes.report(Reason.CHILD_RESTARTS(gpu=gpu, cause=reason))
 
 
 def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
@@ -154,15 +155,14 @@ def could_agent_succeed(job: Job) -> bool:
 def give_up(state: State, job: Job, reason: str) -> None:
     """Drops the running prompt's job. It counts as a failure if that job has stalled."""
     if job.is_sent and stalls.has_stalled(state, job):
-        fail(state, job, "is slower than forecast")
+        fail(state, job, Reason.JOB_STALLED(gpu=job.gpu))
     drop(state, job, reason)
 
 
-def fail(state: State, job: Job, outcome: str, keeps_answers: bool = False) -> None:
-    """Leaves a job's prompt to ComfyUI, unless its GPU has left. outcome completes "its job on attic ..."."""
-    reason = f"its job on {job.gpu} {outcome}"
+def fail(state: State, job: Job, reason: Clause, keeps_answers: bool = False) -> None:
+    """Leaves a job's prompt to ComfyUI, unless its GPU has left."""
     state.backoffs.count(Scope(Attempt.ANY_JOB, job.gpu), reason)
-    state.notes.report(f"ComfyUI computes a queued prompt itself, because {reason}")
+    state.notes.report(Reason.COMFYUI_COMPUTES_QUEUED(cause=reason))
     for item in state.items:
         if item.plan.key == job.plan.key:
             item.is_refused = job.plan.mode is not Mode.OTHER_PCS or job.gpu in state.household.others
@@ -189,19 +189,19 @@ def finish(state: State, job: Job) -> None:
         if job.failure is not None:
             state.failures.keep(state.now, job.gpu, job.failure)
         if job.error:
-            state.notes.report(f"a queued prompt is not sampled ahead whole: {job.error}")
+            state.notes.report(Reason.SOME_EARLY_INPUTS(cause=job.error))
     elif has_new_input:
         state.switch.forget_idle_warm_up(job.plan, job.gpu)
         drop(state, job, "it starts again with an output of ComfyUI")
     elif state.switch.keep_refused_encoders(job):
-        state.notes.report(f"ComfyUI encodes this workflow's texts for {job.gpu}, because {job.error}")
+        state.notes.report(Reason.COMFYUI_ENCODES(gpu=job.gpu, cause=job.error))
         drop(state, job, "its text encoder stays in ComfyUI")
         state.outdate_plans(includes_latest=True)
     else:
         count_failure(state, job)
         has_outage = job.cluster_fault is ClusterFault.OUTAGE
-        outcome = "ended when that PC or the coordinator became unavailable" if has_outage else f"ended: {job.error}"
-        fail(state, job, outcome, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+        reason = Reason.JOB_OUTAGE(gpu=job.gpu) if has_outage else Reason.JOB_FAILED(gpu=job.gpu, error=job.error)
+        fail(state, job, reason, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
 
 
 def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
@@ -218,10 +218,11 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
     state.backoffs.count(Scope(Attempt.DATA_NODE, work=job.plan.digests[node]), name)
     state.outdate_plans(includes_latest=True)
     if not job.has_sampled:
-        is_input = job.plan.is_data_node(node)
-        effect = f"ComfyUI runs {name} for the other GPUs" if is_input else f"ComfyUI runs {name} itself"
         state.failures.keep(state.now, job.gpu, job.failure)
-        state.notes.report(f"{effect} from now on, because {job.error}")
+        if job.plan.is_data_node(node):
+            state.notes.report(Reason.COMFYUI_RUNS_INPUT(name=name, cause=job.error))
+        else:
+            state.notes.report(Reason.COMFYUI_RUNS_NODE(name=name, cause=job.error))
     return True
 
 

@@ -9,6 +9,7 @@ import math
 
 from ....prompts import plan as plans
 from ....prompts.plan import Cut, Mode
+from ...reasons import Reason
 from .. import events
 from ..actions import EvictWeights, FollowCopies, FreeCluster, FreeGPU, ReserveMemory, SaveTimes, TickAfter
 from ..gpus import GPU
@@ -25,7 +26,7 @@ from .worker import Stage
 BUSY_SECONDS = 0.25
 QUEUED_SECONDS = 5.0  # A GPU may join or leave while no event comes.
 IDLE_SECONDS = 30.0
-FULL_GPU = "this PC's GPU is too full to start the child process"
+FULL_GPU = Reason.CHILD_LACKS_SPACE()
 
 
 def plan(state: State, tick: events.Tick) -> None:
@@ -98,12 +99,13 @@ def _report_obstacle(state: State) -> None:
     skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
     untaken = next(filter(None, (state.explain_no_taker(item.plan) for item in state.list_waiting())), "")
     if untaken and has_spare:
-        state.notes.report(f"a queued prompt is not sampled ahead: {untaken}")
+        state.notes.report(Reason.NO_EARLY_INPUT(cause=untaken))
+    elif obstructed and has_spare and obstructed[0].targets:
+        state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=obstructed[0].obstacle))
     elif obstructed and has_spare:
-        extent = " whole" if obstructed[0].targets else ""
-        state.notes.report(f"queued prompts are not sampled ahead{extent}: {obstructed[0].obstacle}")
+        state.notes.report(Reason.QUEUE_STAYS(cause=obstructed[0].obstacle))
     elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
-        state.notes.report(f"a queued prompt is not sampled ahead: {skipped[0].obstacle}")
+        state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped[0].obstacle))
 
 
 def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:

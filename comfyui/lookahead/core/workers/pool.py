@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Collection
 from typing import NamedTuple
 
+from ...reasons import Reason
 from ..actions import (
     CancelJob,
     CloseGuest,
@@ -33,8 +34,7 @@ from .job import Job, Phase, Purpose
 from .worker import Stage, Trigger, Worker
 
 IDLE_SECONDS = 3600.0  # The children stay this long after the last prompt or use of the page.
-CHILD = "the child process"
-START_SUMMARIES = {failures.START: f"{CHILD} cannot start", failures.GPU: f"{CHILD} cannot open this PC's GPU"}
+START_SUMMARIES = {failures.START: Reason.CHILD_CANNOT_START(), failures.GPU: Reason.CHILD_LACKS_GPU()}
 
 
 class Awaited(enum.Enum):
@@ -203,12 +203,12 @@ class Pool:
     # The following methods start and end children.
 
     def kill_hanging(self, now: float, child: Child) -> Loss:
-        return self._lose(now, child, "hangs", "it does not answer", ())
+        return self._lose(now, child, Reason.CHILD_SILENT(), (), has_crashed=False)
 
     def shrink(self, now: float, max_children: int) -> list[Loss]:
         """Ends the children beyond a number."""
         idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
-        return [Loss(self._remove(now, child, "its child process was stopped")) for child in idle_last[max_children:]]
+        return [Loss(self._remove(now, child, Reason.CHILD_STOPPED())) for child in idle_last[max_children:]]
 
     def may_start(self) -> bool:
         return not self._backoffs.is_suspended(backoffs.RESTART) and not self._backoffs.is_suspended(backoffs.CHILD)
@@ -258,7 +258,7 @@ class Pool:
     def note_exit(self, now: float, child: Child, code: int, output: tuple[str, ...]) -> Loss:
         child.status = ChildStatus(output=output)
         frames = failures.list_frames("\n".join(output))
-        return self._lose(now, child, "crashes", f"exit code {code}", frames)
+        return self._lose(now, child, Reason.CHILD_EXIT_CODE(code=code), frames, has_crashed=True)
 
     def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
         """A direct child's failure does not count against the others, which leave its GPU to the agent."""
@@ -308,7 +308,7 @@ class Pool:
             child.silence = Silence(Awaited.CANCELLATION, now, inactive_seconds=inactive_seconds)
             self._outbox.add(CancelJob(job, child.id, reason))
         job.phase = Phase.CANCELLED
-        job.error = job.error or "it was cancelled"
+        job.error = job.error or Reason.JOB_CANCELLED()
 
     def release(self, now: float, child: Child) -> None:
         """Makes a child idle after the end of its job."""
@@ -320,17 +320,18 @@ class Pool:
         child.silence = None
         child.idle_since = now
 
-    def _lose(self, now: float, child: Child, verb: str, error: str, frames: tuple[str, ...]) -> Loss:
+    def _lose(self, now: float, child: Child, error: str, frames: tuple[str, ...], has_crashed: bool) -> Loss:
         """Removes a child that crashes or hangs."""
         output = () if child.has_seen_prompt else child.status.output
-        failure = Failure(failures.PROCESS, f"{CHILD} {verb}", error, frames, output)
+        summary: str = Reason.CHILD_CRASHES() if has_crashed else Reason.CHILD_HANGS()
+        failure = Failure(failures.PROCESS, summary, error, frames, output)
         if not child.is_ready and not child.importing:
-            at_start = dataclasses.replace(failure, summary=f"{CHILD} {verb} at its start")
-            return self.fail_start(now, child, at_start, has_crashed=verb == "crashes")
+            summary = Reason.CHILD_CRASHES_AT_START() if has_crashed else Reason.CHILD_HANGS_AT_START()
+            return self.fail_start(now, child, dataclasses.replace(failure, summary=summary), has_crashed)
         failed_job = self._remove(now, child, failure.text)
         if child.importing:
             self.has_started = False
-            pack_reason = f"{verb} when {CHILD} imports it"
+            pack_reason = Reason.PACK_CRASHES() if has_crashed else Reason.PACK_HANGS()
             self._backoffs.count(Scope(Attempt.PACK, work=child.importing), pack_reason)
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
