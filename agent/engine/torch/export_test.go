@@ -19,6 +19,20 @@ func PID(ctx context.Context, e *Engine) (int, error) {
 	return w.cmd.Process.Pid, nil
 }
 
+// AwaitAbandonedStart returns the process of the common worker that a cancelled call has left, or 0.
+func AwaitAbandonedStart(e *Engine) int {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	s := e.starts[""]
+	if s == nil {
+		return 0
+	}
+	if <-s.done; s.err != nil {
+		return 0
+	}
+	return s.worker.cmd.Process.Pid
+}
+
 // BackdateProgress makes a session's last progress older by d, as if that time had passed.
 func BackdateProgress(of engine.Session, d time.Duration) {
 	s, _ := of.(*session)

@@ -193,6 +193,40 @@ func TestPythonsThatCannotServe(t *testing.T) {
 	}
 }
 
+// openCancelled opens the CPU for a load that is cancelled while the worker starts.
+func openCancelled(t *testing.T, e *torch.Engine) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if _, err := e.Open(ctx, cpu); !errors.Is(err, context.Canceled) {
+		t.Fatalf("a cancelled Open returns %v", err)
+	}
+}
+
+func TestCancelledLoadKeepsTheStartingWorker(t *testing.T) {
+	e := faulty(t, "well", 1)
+	openCancelled(t, e)
+	started := torch.AwaitAbandonedStart(e)
+	if pid, err := torch.PID(t.Context(), e); err != nil || pid != started {
+		t.Errorf("the next call has the worker %d instead of %d: %v", pid, started, err)
+	}
+}
+
+func TestAbandonedStartEndsWhenIdleOrClosed(t *testing.T) {
+	e := faulty(t, "well", 1)
+	openCancelled(t, e)
+	started := torch.AwaitAbandonedStart(e)
+	e.StopIdleWorkers() // The first call spares the workers of a device that was just opened.
+	if e.StopIdleWorkers(); started == 0 || unix.Kill(started, 0) == nil {
+		t.Errorf("the idle worker %d still runs", started)
+	}
+	e = faulty(t, "never reports", 1)
+	openCancelled(t, e)
+	if err := e.Close(); err != nil || torch.AwaitAbandonedStart(e) != 0 {
+		t.Errorf("Close has left a starting worker: %v", err)
+	}
+}
+
 func TestCardWithoutCode(t *testing.T) {
 	e := faulty(t, "well", 1)
 	d, err := e.Devices(t.Context())

@@ -96,6 +96,11 @@ func (e *Engine) StopIdleWorkers() {
 	if isInUse {
 		return
 	}
+	for visible, start := range e.starts {
+		if start.isDone() {
+			e.abortStart(visible)
+		}
+	}
 	workers := []*worker{e.worker}
 	for _, d := range e.perGPU {
 		workers = append(workers, d.worker)

@@ -135,8 +135,9 @@ type Engine struct {
 	split atomic.Bool // each GPU has its own worker
 
 	mu     sync.Mutex
-	worker *worker        // the common one, which sees all devices
-	perGPU []hostedDevice // all devices; nil unless split
+	worker *worker                 // the common one, which sees all devices
+	perGPU []hostedDevice          // all devices; nil unless split
+	starts map[string]*workerStart // by Config.visible
 	closed bool
 }
 
@@ -334,6 +335,9 @@ func (e *Engine) Close() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.closed = true
+	for visible := range e.starts {
+		e.abortStart(visible)
+	}
 	for _, d := range e.perGPU {
 		d.worker.end(errClosed)
 	}

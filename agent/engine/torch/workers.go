@@ -151,14 +151,12 @@ func (e *Engine) ensureWorker(ctx context.Context, slot **worker, visible string
 		}
 		old.end(errClosed)
 	}
-	cfg := e.cfg
-	cfg.visible = visible
-	w, err := startWorker(ctx, cfg)
+	w, err := e.awaitStart(ctx, visible)
 	if err != nil {
 		return nil, err
 	}
 	*slot = w
-	cfg.Log.Info("torch worker started", "pid", w.cmd.Process.Pid, "python", cfg.Python, "torch", w.hello.Torch, "runtime", w.hello.Runtime)
+	e.cfg.Log.Info("torch worker started", "pid", w.cmd.Process.Pid, "python", e.cfg.Python, "torch", w.hello.Torch, "runtime", w.hello.Runtime)
 	return w, nil
 }
 
