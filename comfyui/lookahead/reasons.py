@@ -143,6 +143,7 @@ class Reason(enum.Enum):
     JOB_NOT_PREPARED = "its job on {gpu} cannot start: {error}"
     JOB_NOT_STORED = "its job on {gpu} cannot be stored: {error}"
     JOB_STALLED = "its job on {gpu} is slower than forecast"
+    JOB_BLOCKS = "its job on {gpu} holds memory or a plan that the running prompt needs"
     JOB_OUTAGE = "its job on {gpu} ended when that PC or the coordinator became unavailable"
     JOB_LEFT_OUT = "its job on {gpu} ended, because {absence}"
     JOB_LOST_WITH_PC = "its job on {gpu} was lost with its PC"

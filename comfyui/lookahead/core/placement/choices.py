@@ -10,6 +10,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ....prompts.plan import Mode, Plan
+from ...reasons import Reason
 from ..queued import Queued
 from ..retries import backoffs
 from ..state import State
@@ -186,4 +187,4 @@ def yield_to_running(state: State) -> None:
         return
     for job in state.list_active_jobs():
         if state.ready_in(job) > schedule.BLOCKED_WAIT * state.forecast.seconds(job.plan, HERE):
-            jobs.fail(state, job, "holds memory or a plan that the running prompt needs")
+            jobs.fail(state, job, Reason.JOB_BLOCKS(gpu=job.gpu))
