@@ -40,6 +40,7 @@ class Reason(enum.Enum):
     REFUSED_BY_CHILD = "{obstacle_for_child}"
     REFUSED_BY_GUEST = "{obstacle_for_guest}"
     REFUSED_BY_AGENT = "{obstacle_for_agent}"
+    SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"
     FAILED_DIRECT_JOBS = "{failure}"
     FAILED_JOBS = "{place} has failed repeatedly with this workflow"
     FAILED_ROUTE = "the last attempt on {place} has failed: {failure}"

@@ -12,6 +12,7 @@ import os
 import sys
 import time
 import types
+from collections.abc import Container
 from typing import Any, NamedTuple
 
 import nodes
@@ -21,8 +22,8 @@ from ...host import provenance, speed
 FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_nodes.json")
 START_TIME = time.time()  # ComfyUI imports this file together with the other packs.
 OWN_ORIGINS = (provenance.COMFYUI, provenance.COMFYUI_NODES, provenance.DISTORCH)
-# The nodes of these files of comfy_extras write into weights, or move them between devices.
-WRITING_FILES = ("nodes_multigpu.py", "nodes_train.py")
+TRAINING_FILES = ("nodes_train.py",)  # The nodes of these files of comfy_extras write into weights.
+WRITING_FILES = (*TRAINING_FILES, "nodes_multigpu.py")  # Those of the last one move weights between devices.
 
 
 class Review(NamedTuple):
@@ -50,7 +51,7 @@ def list_passive_inputs(name: str) -> set[str]:
     return {key for review in read() if name in review.nodes for key in review.passive_inputs}
 
 
-def is_known_node(name: str, cls: Any) -> bool:
+def is_known_node(name: str, cls: Any, excluded_files: Container[str] = WRITING_FILES) -> bool:
     """Returns whether a node class is ComfyUI's, distorch's or reviewed, and no other pack has replaced its function."""
     function = getattr(cls, "execute" if hasattr(cls, "define_schema") else getattr(cls, "FUNCTION", ""), None)
     layers = [layer for layer in provenance.unwrap(function) if provenance.find_origin(layer) != provenance.TORCH]
@@ -59,7 +60,7 @@ def is_known_node(name: str, cls: Any) -> bool:
     foreign = [code for code in (*cls.__mro__, *layers) if is_of_pack(code)]
     if not foreign:
         is_own = all(provenance.find_origin(layer) in OWN_ORIGINS for layer in layers)
-        return is_own and os.path.basename(provenance.find_file(layers[-1])) not in WRITING_FILES
+        return is_own and os.path.basename(provenance.find_file(layers[-1])) not in excluded_files
     # A base class may only declare inputs, and the file of a class is unknown if its pack has unloaded its module.
     files = set(map(provenance.find_file, filter(is_of_pack, (cls, *layers)))) - {""}
     matching = (review for review in read() if name in review.nodes and all(_covers(review, file) for file in files))

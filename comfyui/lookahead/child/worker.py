@@ -38,7 +38,7 @@ from ..driver.processes import job_errors
 from ..executor import user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
-from . import stand_ins
+from . import own_gpu, stand_ins
 from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
 from .guest_gate import Gate
@@ -92,7 +92,9 @@ class Worker:
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
-        if not self._is_direct:
+        if self._is_direct:
+            own_gpu.install()
+        else:
             remote_loras.install(is_child=True)
         call_keys = interception.install(self._gate.identify_files if self._gate else files.identify)
         direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None

@@ -48,7 +48,7 @@ class GPU:
     free_bytes: int = 0  # No plan has reserved this memory, but other programs may hold it.
     is_full: bool = False  # Other programs hold memory that a model needs.
     lost_cause: str = ""  # Why its agent cannot open it.
-    is_claimed: bool = False  # ComfyUI's workflows use it, although it is not ComfyUI's default GPU.
+    is_claimed: bool = False  # ComfyUI's workflows use it as a further GPU. At most a direct child may use it too.
     is_duplicate: bool = False  # Another agent of its PC lists it too.
     is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.

@@ -179,6 +179,7 @@ class Dispatcher:
         if self.claims.begin_prompt(item.prompt, item.outputs):
             self.poller.wake()
             claims.vacate(lambda: self.read_household().gpus, self._may_have_job)
+            self.claims.note_vacated()
         self.effects.await_freed_gpus()
 
     def _may_have_job(self, names: Collection[str]) -> bool:

@@ -207,8 +207,11 @@ def list_patchers(inputs: Inputs) -> list[Any]:
 
 
 def has_only_own_code(cls: Any) -> bool:
-    """Returns whether a node runs only code of ComfyUI or of this pack, so that its inputs decide its outputs."""
-    return reviews.is_known_node("", getattr(cls, tracking.USERS_CLASS, cls))
+    """Returns whether a node runs only code of ComfyUI or of this pack, so that its inputs decide its outputs.
+
+    That includes Select Device, which copies a model in ComfyUI and passes it on in a child with one GPU.
+    """
+    return reviews.is_known_node("", getattr(cls, tracking.USERS_CLASS, cls), reviews.TRAINING_FILES)
 
 
 def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:

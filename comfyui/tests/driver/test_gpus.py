@@ -105,7 +105,7 @@ class Case(unittest.TestCase):
     def show_gpus(self, *numbers, hip=None, model=RTX_3090):
         """Gives ComfyUI's process the GPUs with these UUIDs. Returns a list of each GPU's reserved bytes."""
         reserved = [0] * len(numbers)
-        properties = [types.SimpleNamespace(name=model, uuid=make_uuid(number)) for number in numbers]
+        properties = [types.SimpleNamespace(name=model, uuid=make_uuid(number), total_memory=24 << 30) for number in numbers]
         backend = types.SimpleNamespace(
             device_count=lambda: len(numbers),
             get_device_properties=lambda device: properties[device.index],
@@ -398,6 +398,58 @@ class Claims(Case):
         with mock.patch.object(mm, "loaded_models", lambda: [None, dynamic]):
             self.assertEqual(self.read_gpu().absence, claims.HOLDS_MEMORY)
 
+    def measure_by_name(self):
+        """Each file has as many GiB as its name says."""
+
+        def measure(*nodes):
+            names = {value for node in nodes for value in node["inputs"].values() if str(value).endswith(".sft")}
+            return sum(int(name.removesuffix(".sft")) << 30 for name in names)
+
+        self.enterContext(mock.patch.object(claims.files, "measure_models", measure))
+
+    def make_workflow(self, model_gib, class_name="VAELoaderMultiGPU", **choice):
+        prompt = make_prompt(class_name, name="1.sft", **choice or {"device": "cuda:1"})
+        prompt["9"]["inputs"]["model"] = ["2", 0]
+        return {**prompt, "2": {"class_type": "UNETLoader", "inputs": {"unet_name": f"{model_gib}.sft"}}}
+
+    def test_a_gpu_with_only_a_vae_takes_direct_jobs_once_it_has_been_emptied(self):
+        self.measure_by_name()
+        self.answer = make_answer(make_node("den", make_device(0, other_use="gpu_busy"), make_device(1)))
+        self.queue.queue.append((0, "id", self.make_workflow(13), {}, ["9"], {}))
+        self.assertIn("(VAELoaderMultiGPU) of a running or queued prompt", self.read_gpu().absence)
+        self.begin(self.make_workflow(13))
+        household = self.dispatcher.read_household()
+        self.assertEqual((household.others, household.shared_excludes), (("den/cuda:0",),) * 2)
+        self.occupy()
+        self.assertIn("VAELoaderMultiGPU", self.read_gpu().absence, "the agent's model takes that memory")
+
+    def test_a_gpu_is_shared_only_while_it_holds_the_models_of_each_prompt(self):
+        self.measure_by_name()
+        self.begin(self.make_workflow(13))
+        self.queue.queue.append((0, "id", make_prompt("UNETLoader", unet_name="15.sft"), {}, ["9"], {}))
+        self.assertIn("VAELoaderMultiGPU", self.read_gpu().absence)
+        self.queue.queue.clear()
+        self.assertEqual(self.read_gpu().absence, "")
+        loaded = types.SimpleNamespace(load_device=torch.device("cuda", 1), loaded_size=lambda: 2 << 30)
+        with mock.patch.object(mm, "loaded_models", lambda: [loaded]):
+            self.assertIn("VAELoaderMultiGPU", self.read_gpu().absence)
+
+    def test_only_a_whole_vae_or_encoder_leaves_its_gpu_to_a_child(self):
+        self.measure_by_name()
+        for class_name, choice, is_shared in (
+            ("SelectCLIPDevice", {"device": "gpu:1"}, True),
+            ("CheckpointLoaderAdvancedMultiGPU", {"vae_device": "cuda:1", "unet_device": "cuda:0"}, True),
+            ("CheckpointLoaderAdvancedMultiGPU", {"vae_device": "cuda:1", "unet_device": "cuda:1"}, False),
+            ("CLIPLoaderMultiGPU", {"device": "cuda:1"}, True),
+            ("CLIPLoaderDisTorch2MultiGPU", {"donor_device": "cuda:1", "virtual_vram_gb": 2}, False),
+            ("VAELoaderMultiGPU", {"device": "cuda:1"}, True),
+            ("MultiGPU_WorkUnits", {"max_gpus": 2}, False),
+        ):
+            with self.subTest(choice), mock.patch.object(claims, "vacate") as vacate:
+                self.begin(self.make_workflow(2, class_name, **choice))
+                self.assertEqual(self.read_gpu().absence == "", is_shared)
+                self.assertTrue(is_shared or vacate.called, "the child must leave before this prompt")
+
     def test_a_changed_default_claims_a_gpu(self):
         with mock.patch.object(mm, "get_torch_device", lambda: torch.device("cuda", 1)):
             self.begin(make_prompt("VAELoader"))
@@ -507,14 +559,14 @@ class Replicas(Case):
     def test_the_second_gpus_replica_takes_jobs_unless_it_is_withheld(self):
         listed = [self.FIRST, self.SECOND]
         self.assertEqual(self.read_candidates(listed).all_seconds, {"den": 1.0, "den/cuda:1": 1.0})
-        claimed = gpus.Usage(FIRST, ((make_traits(2), "a workflow uses it"),))
+        claimed = gpus.Usage(FIRST, (gpus.Claim(make_traits(2), "a workflow uses it"),))
         for options in ({"usage": claimed}, {"choices": {f"den/GPU-{make_uuid(2)}": False}}):
             candidates = self.read_candidates(listed, **options)
             self.assertEqual((candidates.seconds, candidates.spare_count), ({}, 0))
 
     def test_a_job_may_not_stay_on_a_replica_that_may_be_on_a_claimed_gpu(self):
         scheduler = Scheduler()
-        claimed = gpus.Usage(FIRST, ((make_traits(2), "a workflow uses it"),))
+        claimed = gpus.Usage(FIRST, (gpus.Claim(make_traits(2), "a workflow uses it"),))
         scheduler.step(0.0, events.ClusterRead(Household(gpus.list_gpus(self.answer, {}, claimed))))
         verdicts = [scheduler.state.is_excluded(Plan(), name) for name in ("den/cuda:1", "den", "den/cuda:0", "attic")]
         self.assertEqual(verdicts, [True, True, False, False])

@@ -93,6 +93,13 @@ class DirectQueue(unittest.TestCase):
                 self.assert_like_fresh(prompt, result)
         self.assertEqual(counts, [1, 2], "one is the empty latent")
 
+    def test_the_child_maps_a_chosen_gpu_to_its_own(self):
+        for name in ("KSampler", "SamplerWithModel"):
+            prompt = make_prompt(text=node("PlacedText", text=name, device="cuda:1"), sampler=make_sampler(name))
+            result = self.run_chosen(prompt)
+            self.assert_from_second_gpu(result)
+            self.assert_like_fresh(prompt, result)
+
     def test_a_write_into_an_adopted_output_is_noticed(self):
         prompt = make_refined_prompt(denoise=["scribble", 0], scribble=node("Scribble", samples=["sampler", 0]))
         result = self.run_chosen(prompt)

@@ -43,6 +43,7 @@ import workflow_check
 import workflows
 from graph import DISABLED, Graph
 from node_outputs.checks import NodeOutputs
+from node_outputs.chosen_devices import ChosenDevices
 from one_pc.checks import OnePC
 from PIL import Image, ImageChops, ImageStat
 from processes import wait_for
@@ -690,6 +691,7 @@ ORDER = {
     simulated_gpu.SimulatedGPU: 150,
     OnePC: 180,
     NodeOutputs: 240,
+    ChosenDevices: 40,
     EveryClass: 1200,
 }
 
@@ -730,7 +732,7 @@ def run(a) -> int:
         if a.keep:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
-        NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
+        ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world

@@ -8,6 +8,7 @@ served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
 
 With --suite node-outputs, it compares sequences of edited prompts on a second GPU, as the check NodeOutputs does.
 --suite real-packs runs the workflows of the third-party packs in the folder --packs.
+--suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 """
 
 import argparse
@@ -18,10 +19,11 @@ import tempfile
 import unittest
 
 from node_outputs.checks import NodeOutputs
+from node_outputs.chosen_devices import ChosenDevices
 from node_outputs.real_packs import RealPacks
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 
-SUITES = {"served": ServedPrompts, "node-outputs": NodeOutputs, "real-packs": RealPacks}
+SUITES = {"served": ServedPrompts, "node-outputs": NodeOutputs, "real-packs": RealPacks, "devices": ChosenDevices}
 
 
 def main():
@@ -32,11 +34,11 @@ def main():
     parser.add_argument("--keep", type=resolve, help="a new folder for state and logs (default: a temporary one)")
     parser.add_argument("--suite", choices=SUITES, default="served")
     parser.add_argument("--packs", type=resolve, help="a folder with the node packs of the suite real-packs")
-    parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or all of real-packs)")
+    parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or else all)")
     options = parser.parse_args()
     case = SUITES[options.suite]
     case.options = options
-    options.only = options.only or ["test" if case is RealPacks else "test_seeds"]
+    options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
     if case is RealPacks and not options.packs:
         parser.error("the suite real-packs needs --packs")
     names = unittest.defaultTestLoader.getTestCaseNames(case)

@@ -3,6 +3,8 @@
 
 """Scripts for the choice between a job with node outputs and one with whole calls."""
 
+import dataclasses
+
 from prompts import node
 from scripted import SWITCH_ON, Script, make_gpu
 
@@ -51,6 +53,15 @@ class OutputJobs(Script):
         self.household = Household((make_gpu("attic", accepts_guests=True), SECOND))
         kinds = {(job.gpu, job.is_direct, job.returns_outputs) for job in self.run_queue(**DETAILER)}
         self.assertEqual(kinds, {(NAME, True, True), ("attic", False, False)})
+
+    def test_a_gpu_that_holds_comfyuis_vae_takes_direct_jobs(self):
+        self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))
+        self.assertEqual([job.is_direct for job in self.run_queue()], [True])
+
+    def test_a_gpu_that_holds_comfyuis_vae_never_passes_to_the_agent(self):
+        self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))
+        self.configure(allows_direct_jobs=False)
+        self.assertEqual(self.run_queue(), [])
 
     def test_the_child_generates_its_own_text(self):
         (job,) = self.run_queue(**GENERATED_TEXT)

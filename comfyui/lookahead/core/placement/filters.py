@@ -71,7 +71,8 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
 
 def check_backends(state: State, plan: Plan, place: str) -> Clause | None:
     """Filters a place where neither the agent nor a child accepts a workflow."""
-    rejection = _check_agent(plan)
+    is_claimed = (listed := state.household.find(place)) is not None and listed.is_claimed
+    rejection = _check_agent(plan) or (Reason.SHARED_WITH_COMFYUI(place=place) if is_claimed else None)
     return rejection if rejection and check_child(state, plan, place) else None
 
 

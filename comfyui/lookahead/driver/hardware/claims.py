@@ -1,12 +1,17 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Leaves a GPU of this PC to ComfyUI while its workflows use it. ComfyUI then *claims* that GPU."""
+"""Leaves a GPU of this PC to ComfyUI while its workflows use it. ComfyUI then *claims* that GPU.
+
+A direct child may still use a claimed GPU on which ComfyUI has only VAEs and encoders, if the memory holds both.
+"""
 
 from __future__ import annotations
 
+import functools
 import heapq
 import logging
+import math
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
@@ -17,9 +22,10 @@ from ....errors import ClusterError
 from ....prompts import graph
 from ...core.gpus import GPU
 from ...core.state import WINDOW
+from ..planning import files
 from . import gpus, workflow_devices
 from .comfyui_gpus import ComfyUIGPUs
-from .gpus import Usage
+from .gpus import Claim, Usage
 
 log = logging.getLogger("distorch")
 
@@ -27,10 +33,34 @@ VACATE_SECONDS = 10.0  # A prompt waits at most so long for its GPUs.
 FREE_SECONDS = 5.0  # For the answer to one request.
 RETRY_SECONDS = 0.25
 MAX_FREE_REQUESTS = 8  # A model that an operator has deployed never leaves.
+MAX_WEIGHT_SHARE = 2 / 3  # Of a GPU that ComfyUI and a child share. The rest is for the activations of both.
 HOLDS_MEMORY = 'ComfyUI holds memory on it. Press "Unload Models" to free it'
 IS_DEFAULT = "another node pack has made it ComfyUI's default GPU"
 STILL_OCCUPIED = "distorch: this prompt uses %s, but a model of the cluster is still there"
 NOT_FREED = """distorch: the cluster's models may still be on ComfyUI's GPU: %s. "Unload Models" frees it"""
+
+
+class _Demand:
+    """What one prompt needs of the further GPUs. It measures files only when that matters."""
+
+    def __init__(self, prompt: graph.Prompt, outputs: Iterable[str], indexes: Collection[int]) -> None:
+        self._prompt = prompt  # It also keeps its id valid.
+        self._outputs = list(outputs)
+        self.chosen = workflow_devices.find_chosen(prompt, self._outputs, indexes)
+
+    @functools.cached_property
+    def job_bytes(self) -> int:
+        """The size of the models that a child would load for it."""
+        return files.measure_models(*workflow_devices.list_needed(self._prompt, self._outputs))
+
+    @functools.cached_property
+    def placed_bytes(self) -> dict[int, float]:
+        """The size of ComfyUI's models on each chosen GPU. It is infinite if ComfyUI needs that whole GPU."""
+        chosen = self.chosen.items()
+        return {
+            index: math.inf if choice.parts is None else files.measure_models(*choice.parts.values())
+            for index, choice in chosen
+        }
 
 
 class Claims:
@@ -39,8 +69,10 @@ class Claims:
         self._queue = queue
         self._gpus = ComfyUIGPUs()
         self._default: int | None = None  # As of the start of the latest prompt.
-        self._chosen: dict[int, tuple[graph.Prompt, dict[int, str]]] = {}  # By id(prompt). It is never changed.
+        self._latest: _Demand | None = None  # A child may load that prompt's models after its end.
+        self._demands: dict[int, _Demand] = {}  # Of the queue, by id(prompt). It is never changed.
         self._vacated: set[tuple[int, str]] = set()  # The claims of the latest prompt, each with its cause.
+        self._emptied: set[int] = set()  # The claimed GPUs that have lost all models from before their claims.
 
     def read_usage(self, of_children: frozenset[str] = frozenset()) -> Usage:
         """Returns the GPUs that ComfyUI uses now, or for its next prompts. Any thread may call it."""
@@ -48,37 +80,55 @@ class Claims:
         reasons = {index: HOLDS_MEMORY for index in others if self._gpus.holds_memory(index)}
         if (default := self._default) is not None:
             reasons[default] = IS_DEFAULT
-        for index, node in self._read_queue().items() if others else ():
-            reasons[index] = f"{node} of a running or queued prompt uses it"
+        demands = self._read_queue() if others else []
+        for demand in reversed(demands):  # The earliest prompt counts.
+            for index, choice in demand.chosen.items():
+                reasons[index] = f"{choice.node} of a running or queued prompt uses it"
         # A GPU without a claim may get a model, so the next claim must empty it again.
         self._vacated = {claim for claim in self._vacated if claim[0] in reasons}
-        claims = tuple((others[index], reason) for index, reason in sorted(reasons.items()))
+        self._emptied = emptied = self._emptied & reasons.keys()
+        claims = tuple(
+            Claim(others[index], reason, index in emptied and self._fits_child(index, demands))
+            for index, reason in sorted(reasons.items())
+        )
         return Usage(self._gpus.own, claims, of_children)
 
     def begin_prompt(self, prompt: graph.Prompt, outputs: Iterable[str]) -> bool:
-        """Returns whether a prompt needs a GPU that the previous one did not claim. The execution thread calls it."""
+        """Returns whether a prompt needs more of a GPU than the previous one did. The execution thread calls it."""
         others = self._gpus.others
         if not others:
             return False
         self._default = self._gpus.find_default()
-        claims = {(index, "chosen") for index in workflow_devices.find_chosen(prompt, outputs, others)}
+        self._latest = _Demand(prompt, outputs, others)
+        claims = {(index, "chosen") for index in self._latest.chosen}
         claims |= {(index, "held") for index in others if index == self._default or self._gpus.holds_memory(index)}
+        claims |= {(index, "whole") for index, _ in claims if not self._fits_child(index, [])}
         has_new_claim = bool(claims - self._vacated)
         self._vacated = claims
         return has_new_claim
 
-    def _read_queue(self) -> dict[int, str]:
-        """Returns a node for each GPU that a prompt chooses. The earliest prompt counts."""
+    def note_vacated(self) -> None:
+        """Is called when the agent and the children have left the GPUs of the latest prompt."""
+        self._emptied = self._emptied | {index for index, _ in self._vacated}
+
+    def _fits_child(self, index: int, queued: Sequence[_Demand]) -> bool:
+        """Returns whether a GPU holds the models of each prompt's job, beside the VAEs and encoders of ComfyUI."""
+        demands = [*queued, *filter(None, [self._latest])]
+        placed = max([self._gpus.measure_weights(index), *(each.placed_bytes.get(index, 0) for each in demands)])
+        needed = placed + max((each.job_bytes for each in demands), default=0)
+        return index != self._default and needed < MAX_WEIGHT_SHARE * self._gpus.read_total_bytes(index)
+
+    def _read_queue(self) -> list[_Demand]:
+        """Returns the demands of the running and the next prompts, in their order."""
         with self._queue.mutex:
             running = list(self._queue.currently_running.values())
             waiting = heapq.nsmallest(WINDOW, self._queue.queue, key=lambda entry: entry[:2])
-        known = self._chosen
-        chosen = {}
-        for _, _, prompt, _, outputs, *_ in (*running, *waiting):
-            entry = known.get(id(prompt))
-            chosen[id(prompt)] = entry or (prompt, workflow_devices.find_chosen(prompt, outputs, self._gpus.others))
-        self._chosen = chosen
-        return {index: node for _, nodes in reversed(chosen.values()) for index, node in nodes.items()}
+        known = self._demands
+        self._demands = demands = {
+            id(prompt): known.get(id(prompt)) or _Demand(prompt, outputs, self._gpus.others)
+            for _, _, prompt, _, outputs, *_ in (*running, *waiting)
+        }
+        return list(demands.values())
 
 
 class FreeRequest:
@@ -153,7 +203,7 @@ def vacate(read_gpus: Callable[[], Sequence[GPU]], may_have_job: Callable[[Colle
 def _free_claimed(
     read_gpus: Callable[[], Sequence[GPU]], may_have_job: Callable[[Collection[str]], bool], is_over: threading.Event
 ) -> None:
-    names = [gpu.name for gpu in read_gpus() if gpu.is_claimed]
+    names = [gpu.name for gpu in read_gpus() if gpu.is_claimed and gpu.absence]
     if not names:
         return
     while may_have_job(names) and not is_over.wait(RETRY_SECONDS):

@@ -88,17 +88,29 @@ class ComfyUIGPUs:
 
     def holds_memory(self, index: int) -> bool:
         """PyTorch does not count the weights of dynamic VRAM, so the loaded models are checked too."""
-        device = torch.device(self._device.type, index)
-        models = filter(None, comfy.model_management.loaded_models())
-        if any(model.load_device == device and model.loaded_size() for model in models):
+        if self.measure_weights(index):
             return True
+        device = torch.device(self._device.type, index)
         return hasattr(self._backend, "memory_reserved") and self._backend.memory_reserved(device) >= MIN_HELD_BYTES
 
-    def _read_traits(self, device: torch.device) -> Traits:
+    def measure_weights(self, index: int) -> int:
+        """Returns the bytes of ComfyUI's models that are on a further GPU now."""
+        device = torch.device(self._device.type, index)
+        models = filter(None, comfy.model_management.loaded_models())
+        return sum(model.loaded_size() for model in models if model.load_device == device)
+
+    def read_total_bytes(self, index: int) -> int:
+        """Returns the size of a further GPU's memory, or 0 if it is unknown."""
+        return int(getattr(self._read_properties(torch.device(self._device.type, index)), "total_memory", 0))
+
+    def _read_properties(self, device: torch.device) -> Any:
         try:
-            properties = self._backend.get_device_properties(device)
+            return self._backend.get_device_properties(device)
         except (AttributeError, AssertionError, RuntimeError):  # MPS and DirectML have no such function.
-            properties = None
+            return None
+
+    def _read_traits(self, device: torch.device) -> Traits:
+        properties = self._read_properties(device)
         model = str(getattr(properties, "name", ""))
         kind = "rocm" if device.type == "cuda" and torch.version.hip else device.type
         is_emulated = "ZLUDA" in model  # It presents an AMD GPU as one of NVIDIA.

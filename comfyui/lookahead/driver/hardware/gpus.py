@@ -45,11 +45,17 @@ Node = dict[str, Any]
 Device = dict[str, Any]
 
 
+class Claim(NamedTuple):
+    gpu: Traits
+    reason: str  # A clause.
+    allows_child: bool = False  # ComfyUI leaves enough of it for direct jobs.
+
+
 class Usage(NamedTuple):
     """The GPUs that ComfyUI uses itself."""
 
     own: Traits | None = None  # None if it computes on the CPU.
-    claims: tuple[tuple[Traits, str], ...] = ()  # The further ones, each with a clause on the reason.
+    claims: tuple[Claim, ...] = ()  # The further ones.
     of_children: frozenset[str] = frozenset()  # The UUIDs of those whose other_use may come from a direct child.
 
 
@@ -145,17 +151,18 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
         may_be_own = list_matches(own, traits)
     with_own_uuid = [index for index in may_be_own if own and own.uuid and traits[index].uuid == own.uuid]
     surely_own = may_be_own if len(may_be_own) == 1 else with_own_uuid
-    claims = {index: reason for claimed, reason in usage.claims for index in list_matches(claimed, traits)}
+    claims = {index: claim for claim in usage.claims for index in list_matches(claim.gpu, traits)}
     gpus = []
     for index, each in enumerate(local):
         if index in surely_own:
             continue
         is_own_use = each.traits.uuid in usage.of_children and each.device.get("other_use") == BUSY_GPU
+        obstacle = _find_direct_obstacle(each.traits, [traits[own_index] for own_index in with_own_uuid])
+        is_shared = index in claims and claims[index].allows_child and not obstacle
         device = each.device
-        if is_own_use and not device.get("lost"):
+        if (is_own_use or is_shared) and not device.get("lost"):
             device = {**device, "other_use": ""}
         gpu = _describe_gpu(answer, each.node, device, choices)
-        obstacle = _find_direct_obstacle(each.traits, [traits[own_index] for own_index in with_own_uuid])
         gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
         is_excludable = bool(answer.get("excludes_devices"))
         gpu = dataclasses.replace(gpu, is_local=True, is_excludable=is_excludable)
@@ -164,7 +171,8 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
         if index in claims:  # The agent takes ComfyUI's work for that of another program.
             is_on = _find_choice(each.node, each.device, choices)
             is_on = not each.traits.is_integrated if is_on is None else is_on
-            gpu = dataclasses.replace(gpu, absence=claims[index], is_claimed=True, is_on=is_on)
+            absence = gpu.absence if is_shared and not gpu.holds_agents_model else claims[index].reason
+            gpu = dataclasses.replace(gpu, absence=absence, is_claimed=True, is_on=is_on)
         if index in may_be_own:
             gpu = dataclasses.replace(gpu, absence=MAY_BE_OWN, is_claimed=False)
         elif original is not None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
 
 from ....prompts import graph
 
@@ -14,17 +15,39 @@ DEVICE_INPUT = re.compile("device|allocation|gpu", re.IGNORECASE)
 DEVICE_NAME = re.compile(r"\b(?:cuda|gpu|xpu|npu|mlu):(\d{1,3})\b")  # An allocation string has several.
 CFG_SPLIT = "MultiGPU_WorkUnits"
 OWN_CLASS_PREFIX = "Distorch"  # The inputs of these nodes name the cluster's devices.
+PART_NAME = re.compile("vae|clip|encoder", re.IGNORECASE)  # In the name of a class or an input.
+SPLITTING_INPUT = re.compile("allocation|donor")
 
 
-def find_chosen(prompt: graph.Prompt, outputs: Iterable[str], indexes: Collection[int]) -> dict[int, str]:
-    """Returns the description of a node for each GPU that the prompt chooses. indexes are ComfyUI's numbers."""
+class Choice(NamedTuple):
+    """How a prompt uses one GPU."""
+
+    node: str  # The description of the first node that chooses it.
+    parts: graph.Prompt | None  # The nodes that load its models, if those are only VAEs and encoders.
+
+
+def find_chosen(prompt: graph.Prompt, outputs: Iterable[str], indexes: Collection[int]) -> dict[int, Choice]:
+    """Returns the GPUs that a prompt chooses. indexes are ComfyUI's numbers."""
     prompt = _drop_dangling_links(prompt)
-    chosen: dict[int, str] = {}
+    chosen: dict[int, Choice] = {}
     for node in graph.ancestors(prompt, outputs):
-        for index in _list_indexes(prompt, node, indexes):
+        for index, is_part in _list_indexes(prompt, node, indexes):
             if index in indexes:
-                chosen.setdefault(index, graph.describe_node(prompt, node))
+                first, parts = chosen.get(index) or Choice(graph.describe_node(prompt, node), {})
+                loading = {each: prompt[each] for each in graph.ancestors(prompt, [node])}
+                chosen[index] = Choice(first, {**parts, **loading} if is_part and parts is not None else None)
     return chosen
+
+
+def list_needed(prompt: graph.Prompt, outputs: Iterable[str]) -> list[graph.Node]:
+    """Returns the nodes that the outputs need."""
+    prompt = _drop_dangling_links(prompt)
+    return [prompt[node] for node in graph.ancestors(prompt, outputs)]
+
+
+def choose_first_gpu(value: object) -> object:
+    """Returns the value of a DEVICE_INPUT for a process that has only one GPU."""
+    return f"{value.partition(':')[0]}:0" if isinstance(value, str) and DEVICE_NAME.fullmatch(value) else value
 
 
 def _drop_dangling_links(prompt: graph.Prompt) -> graph.Prompt:
@@ -38,19 +61,22 @@ def _drop_dangling_links(prompt: graph.Prompt) -> graph.Prompt:
     return {name: clean(node) for name, node in prompt.items()}
 
 
-def _list_indexes(prompt: graph.Prompt, node: str, indexes: Collection[int]) -> Iterator[int]:
+def _list_indexes(prompt: graph.Prompt, node: str, indexes: Collection[int]) -> Iterator[tuple[int, bool]]:
+    """Yields each GPU that a node chooses, and whether it only puts a whole VAE or encoder there."""
     class_name = prompt[node]["class_type"]
     inputs = prompt[node]["inputs"]
     if class_name.startswith(OWN_CLASS_PREFIX):
         return
     if class_name == CFG_SPLIT and not _has_cluster_model(prompt, node):
         count = graph.read_constant(prompt, node, "max_gpus")
-        yield from (index for index in indexes if not isinstance(count, int) or index < count)
+        yield from ((index, False) for index in indexes if not isinstance(count, int) or index < count)
     if "use_other_vram" in inputs and graph.read_constant(prompt, node, "use_other_vram") is not False:
-        yield from indexes  # DisTorch's first version then takes all GPUs as donors.
+        yield from ((index, False) for index in indexes)  # DisTorch's first version then takes all GPUs as donors.
     for name in filter(DEVICE_INPUT.search, inputs):
         if not _is_unused_donor(prompt, node, name):
-            yield from (int(number) for text in _list_texts(prompt, node, name) for number in DEVICE_NAME.findall(text))
+            is_part = bool(PART_NAME.search(f"{class_name} {name}")) and not SPLITTING_INPUT.search(name)
+            for text in _list_texts(prompt, node, name):
+                yield from ((int(number), is_part) for number in DEVICE_NAME.findall(text))
 
 
 def _has_cluster_model(prompt: graph.Prompt, node: str) -> bool:

@@ -35,9 +35,8 @@ class Result:
 
 
 class PC(pc.PC):
-    FLAGS = ()
-
-    def __init__(self, checkout, distorch, folder, real_packs):
+    def __init__(self, checkout, distorch, folder, real_packs, flags=()):
+        self.FLAGS = flags
         self._real_packs = real_packs
         self._read_defaults = functools.cache(self._ask_defaults)
         super().__init__(checkout, distorch, folder)
@@ -110,6 +109,7 @@ class PC(pc.PC):
 
 class Case(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, seeds and folder.
+    FLAGS = ()
 
     @classmethod
     def list_real_packs(cls):
@@ -119,7 +119,7 @@ class Case(unittest.TestCase):
     def setUpClass(cls):
         folder = cls.options.folder / cls.__name__
         folder.mkdir()
-        cls.pc = PC(cls.options.comfyui, cls.options.distorch, folder, cls.list_real_packs())
+        cls.pc = PC(cls.options.comfyui, cls.options.distorch, folder, cls.list_real_packs(), cls.FLAGS)
         cls.addClassCleanup(cls.pc.stop)
         cls.pc.write_models()
 

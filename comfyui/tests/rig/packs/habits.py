@@ -193,6 +193,17 @@ class WatchingSampler(nodes.KSampler):
         return script.name_process() if cfg == 2 else float("nan")
 
 
+class PlacedText(Text):
+    """Chooses a GPU by its number. A child has only one."""
+
+    INPUTS = {"text": "STRING", "device": "STRING"}
+
+    def run(self, text, device):
+        if script.name_process() == "child" and device != "cuda:0":
+            raise RuntimeError("invalid device ordinal")
+        return super().run(text)
+
+
 class Scribble(nodes.Node):
     """Writes into its input, and passes a number on."""
 
