@@ -118,6 +118,10 @@ class _OutputPlanner(CallPlanner):
         may_load = not kind.is_builtin and (self.takes_tensor(node) or self.has_own_model(node))
         return may_load or bool(self.taken[node])
 
+    def is_transforming(self, node: str) -> bool:
+        has_result = not self.list_used_types(node).isdisjoint(("MASK", *RESULT_TYPES))
+        return has_result and self.takes_tensor(node) and not self.classes[node].is_output
+
     def place(self, node: str) -> None:
         reason = self.find_own_obstacle(node, is_local_loader=False)
         if reason := f"{graph.describe_node(self.prompt, node)} {reason}" if reason else self.find_blocked_input(node):
@@ -228,6 +232,7 @@ class _OutputPlanner(CallPlanner):
             planned,
             needs_outputs=self.needs_outputs(in_job),
             adoptable=frozenset(filter(self.is_adoptable, in_job)),
+            transforming=frozenset(filter(self.is_transforming, in_job)),
             obstacle=self.explain_staying_node(),
             own_model_bytes=0,  # The child has a GPU of its own.
         )

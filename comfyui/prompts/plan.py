@@ -93,17 +93,18 @@ class Plan:
     users_loaders: Prompt = dataclasses.field(default_factory=dict)  # those of moves in child_prompt, as the user has them
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
-    guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run it
+    guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run this plan; see output_plan
     # A clause on why only a direct child can run it. Its moves then have no replacing nodes.
     agent_obstacle: str = ""
     # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
     remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
     staying: dict[str, str] = dataclasses.field(default_factory=dict)  # the loaders that are not replaced, with Move.obstacle
-    # The plan of a direct child in ComfyUI's PC that returns node outputs, or None if no such job is possible.
+    # The plan of a direct job that returns node outputs, or None if no such job is possible.
     output_plan: Plan | None = None
     needs_outputs: bool = False  # Whole calls would leave some of that job's work to ComfyUI.
     adoptable: frozenset[str] = frozenset()  # In an output_plan: the nodes that may turn out to be costly.
+    transforming: frozenset[str] = frozenset()  # In an output_plan: the nodes that make images or latents from tensors.
 
     @property
     def is_empty(self) -> bool:
@@ -128,6 +129,12 @@ class Plan:
     @functools.cached_property
     def sampler_digests(self) -> frozenset[str]:
         return frozenset(self.digests[node] for node in self.loaders)
+
+    @functools.cached_property
+    def for_guest(self) -> Plan:
+        """An output_plan for a guest. Its CPU rounds a resized image differently, so ComfyUI takes that one too."""
+        on_this_pc = ancestors(self.child_prompt, self.guest_inputs)
+        return dataclasses.replace(self, adoptable=(self.adoptable | self.transforming).difference(on_this_pc))
 
     def list_conditionings(self) -> list[str]:
         """Returns the nodes before the samplers that encode or change a text."""

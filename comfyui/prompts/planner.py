@@ -58,7 +58,18 @@ def make_plan(
     needs_cluster = remote or find_cluster_node(used)  # A direct child has only this PC's files, and no connection.
     if needs_cluster or not host.can_adopt_outputs:
         return planned
-    return _add_output_plan(planned, output_planner.make_plan(used, outputs, catalog, failing), used)
+    for_outputs = output_planner.make_plan(used, outputs, catalog, failing)
+    if reason := _explain_local_loader(for_outputs.child_prompt, replacements):
+        for_outputs = dataclasses.replace(for_outputs, guest_obstacle=reason)
+    return _add_output_plan(planned, for_outputs, used)
+
+
+def _explain_local_loader(job: Prompt, found: dict[str, Move]) -> str:
+    """Returns a clause on a loader that needs a file or a node pack of this PC, or ""."""
+    for node, move in found.items():
+        if node in job and (move.needs_local_file or move.is_wrapped):
+            return f"{graph.describe_node(job, node)} {move.obstacle or 'is changed by another node pack'}"
+    return ""
 
 
 def _add_output_plan(for_calls: Plan, for_outputs: Plan, prompt: Prompt) -> Plan:
@@ -69,8 +80,9 @@ def _add_output_plan(for_calls: Plan, for_outputs: Plan, prompt: Prompt) -> Plan
         return dataclasses.replace(for_calls, obstacle=obstacle)
     if not for_calls.targets:
         name = graph.describe_node(prompt, next(iter(for_outputs.loaders)))
-        reason = for_calls.obstacle or f"{name} runs only on the GPUs of this PC"
-        obstacles = dataclasses.replace(for_outputs, agent_obstacle=reason, guest_obstacle=reason)
+        reason = for_calls.obstacle or f"{name} runs only with ComfyUI's own code"
+        guest_obstacle = for_outputs.guest_obstacle or reason
+        obstacles = dataclasses.replace(for_outputs, agent_obstacle=reason, guest_obstacle=guest_obstacle)
         return dataclasses.replace(obstacles, output_plan=for_outputs, needs_outputs=True)
     has_whole_calls = not for_outputs.needs_outputs and for_calls.child_prompt.keys() >= set(for_outputs.targets)
     return dataclasses.replace(

@@ -70,10 +70,10 @@ class Gate:
             "saving": [],
             "unexpandable": list(prompt),
             "caches_calls": job["caches_calls"],
-            "adoptable": None,
-            "exported": {},
+            "adoptable": job["adoptable"],
+            "exported": job["exported"],
             "gpu_model": "",
-            "has_fp16_accumulation": False,
+            "has_fp16_accumulation": job["has_fp16_accumulation"],
             "expects_replay": False,
             "returned": job["returned"],
             "direct_children": 0,  # A prompt of the owner's ComfyUI ends this process.

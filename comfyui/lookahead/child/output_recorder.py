@@ -60,8 +60,15 @@ class OutputRecorder:
     """Only the thread that executes nodes uses it."""
 
     def __init__(
-        self, node_tracer: tracer.Tracer, watch: NodeWatch, direct: DirectCalls, steps: StepSender, report: Report
+        self,
+        node_tracer: tracer.Tracer,
+        watch: NodeWatch,
+        direct: DirectCalls,
+        steps: StepSender,
+        report: Report,
+        defer: Report | None,
     ) -> None:
+        """defer is set in a guest. It sends the results of sampled nodes in the background."""
         self.entries = FreshCache()
         self.models = FreshModels()
         self.watch = watch
@@ -69,10 +76,13 @@ class OutputRecorder:
         self._direct = direct
         self._steps = steps
         self._report = report
+        self._defer = defer
+        self._is_guest = defer is not None
         self._job: messages.JobRequest
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
         self._forwardable: dict[graph.Link, lineage.Key] = {}  # The data that this job's sampled nodes have sent.
+        self._adopted: set[str] = set()  # The nodes whose results this job has sent.
         self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
@@ -82,6 +92,7 @@ class OutputRecorder:
         self._kept_objects = set()
         self._used_models = set()
         self._forwardable = {}
+        self._adopted = set()
         self._sent_bytes = 0
         self._is_seeded = False
         results.seed_generators()
@@ -98,6 +109,10 @@ class OutputRecorder:
         """Is called when the child has dropped its cache."""
         self.entries = FreshCache()
         self.models.forget()
+
+    def list_left_out(self, node: str) -> list[str]:
+        """Returns a finished node and its equals, unless they have a result. That may still be on its way."""
+        return [each for each in self.entries.list_equal(node) if each not in self._adopted]
 
     async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Callable[[], Awaitable[Any]]) -> Any:
         """Returns the result of compute, which is get_output_data for that node. It raises MustStay."""
@@ -151,9 +166,8 @@ class OutputRecorder:
     async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
         job = self._job
         guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
-        texts = [
-            value for listed in run.inputs.values() for value in listed if run.conditions and isinstance(value, str)
-        ]
+        may_name_paths = run.conditions is not None and not self._is_guest  # Another PC cannot name this one's files.
+        texts = [each for listed in run.inputs.values() for each in listed if may_name_paths and isinstance(each, str)]
         try:
             with self.watch.watching(texts) as run.activity, guard if run.conditions else contextlib.nullcontext():
                 with call_cache.handling(lambda call: self._run_call(run, call)):
@@ -203,10 +217,14 @@ class OutputRecorder:
             self._used_models.update(before)
 
     def _is_adopted(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
-        """Returns False for a cheap node, and for one before the samplers that shows something or sends no data."""
+        """Returns False for a cheap node, and for one before the samplers that shows something or sends no data.
+
+        A guest sends cheap data too. See Plan.for_guest.
+        """
         activity = run.activity
+        is_worth_sending = activity.is_costly or self._is_guest and all(map(values.is_data, outputs))
         is_sampled = run.node in self._job["sampled"]
-        if run.conditions is None or not activity.is_costly and not self._takes_kept_object(run.node):
+        if run.conditions is None or not is_worth_sending and not self._takes_kept_object(run.node):
             return False
         if any(shown.values()) or activity.has_sent_message or any(map(os.path.exists, activity.written)):
             if is_sampled:
@@ -254,10 +272,11 @@ class OutputRecorder:
         ]
         continues_seed = self._is_seeded and not run.activity.has_seeded
         has_other_code = self._tracer.code.describe() != run.conditions["code"]
+        readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
         result: results.Result = {
             "outputs": data,
             "is_repeated": is_repeated,
-            "files": self.entries.list_files(graph.ancestors(self._job["prompt"], [run.node])),
+            "files": self.entries.list_files(readers),
             "generators_before": {name: generators[name] for name in used if continues_seed and name in of_torch},
             "generators_after": {name: after[name] for name in used},
             "leaves_state": has_other_code or describe_objects(run.inputs.values()) != state,
@@ -284,14 +303,17 @@ class OutputRecorder:
             socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]
         ]
         self._kept_objects.update(itertools.product(self.entries.list_equal(node), sockets))
+        self._adopted.update(self.entries.list_equal(node))
         self._send(node, results.name_result, result, has_ended=True)
 
     def _send(self, node: str, make_name: Callable[[str], str], value: Any, has_ended: bool = False) -> None:
         job_id = self._job["id"]
+        defer = self._defer if has_ended and node in self._job["sampled"] else None
+        report = defer or self._report
         for each in self.entries.list_equal(node):
             name = make_name(each)
-            self._sent_bytes += send_in_parts(self._report, job_id, name, value)
-            self._report(
+            self._sent_bytes += send_in_parts(report, job_id, name, value, is_deferred=defer is not None)
+            report(
                 {
                     "type": "call",
                     "id": job_id,

@@ -96,19 +96,21 @@ class Worker:
             own_gpu.install()
         else:
             remote_loras.install(is_child=True)
-        call_keys = interception.install(self._gate.identify_files if self._gate else files.identify)
+        identify_files = self._gate.identify_files if self._gate else files.identify
+        call_keys = interception.install(identify_files)
         direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None
         if direct is not None:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
-        recorder = CallRecorder(call_keys, self.report, direct, self._sender.defer if is_guest else None)
+        defer = self._sender.defer if is_guest else None
+        recorder = CallRecorder(call_keys, self.report, direct, defer)
         self._steps = recorder.steps
         self._output_recorder: OutputRecorder | None = None
-        if direct is not None and not is_guest:
-            tracer = Tracer(files.identify, lambda: self._job["prompt"])
+        if direct is not None:
+            tracer = Tracer(identify_files, lambda: self._job["prompt"])
             tracer.install()
             watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]])
-            self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report)
+            self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report, defer)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job returns node outputs.
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
         sharing.Sharing.is_enabled = False
@@ -147,7 +149,7 @@ class Worker:
                     self._keep_failure(self._node, job_errors.describe_error(error, self._name_node(self._node)))
                 raise
             self._report_usage(is_working=True)
-            passed = self._active_recorder.entries.list_equal(unique_id) if self._active_recorder else [unique_id]
+            passed = self._active_recorder.list_left_out(unique_id) if self._active_recorder else [unique_id]
             self.report({"type": "active", "id": self._job_id, "passed": passed})
             return result
 

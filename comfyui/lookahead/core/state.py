@@ -294,8 +294,12 @@ class State:
     def find_output_plan(self, plan: Plan, gpu: str) -> Plan | None:
         """Returns the plan of a GPU's job if that job returns node outputs, because whole calls do not suffice."""
         lacks_keys = not plan.files.isdisjoint(self.unkeyed_files) or self.replays.find_reason(plan)
-        listed = self.household.find(gpu) if plan.needs_outputs or lacks_keys else None
-        return plan.output_plan if listed and not listed.accepts_guests and self.is_direct(plan, gpu) else None
+        listed = self.household.find(gpu)
+        if listed is None or plan.output_plan is None or listed.accepts_guests and plan.output_plan.guest_obstacle:
+            return None
+        # A guest runs no other pack's costly node, so it needs node outputs only if it cannot return whole calls.
+        is_needed = filters.check_guests_calls(self, plan) if listed.accepts_guests else plan.needs_outputs
+        return plan.output_plan if (is_needed or lacks_keys) and self.is_direct(plan, gpu) else None
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
         plan = self.find_output_plan(item.plan, gpu)

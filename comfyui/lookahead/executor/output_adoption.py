@@ -45,11 +45,18 @@ class OutputAdoption(JobReader):
         proxies = absent.list_absent(inputs).values()
         untouched = self._note_received(inputs)
         if (node in self._plan.adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
-            found = None
-            with self._missing_on_error():
-                found = self._find(node, type(instance), inputs, untouched)
-            if found is not None:
-                return await self._adopt(node, call, instance, inputs, *found)
+            taken = None  # The data of a node that ComfyUI runs too.
+            with self._missing_on_error():  # Another PC may send any values.
+                if found := self._find(node, type(instance), inputs, untouched):
+                    key, result = found
+                    self._keys[node] = key
+                    self._unreceived[node] = list(result["outputs"])
+                    if not result["is_repeated"]:
+                        return self._adopt(node, call, instance, inputs, key, result)
+                    taken = self._unreceived[node]
+            if taken is not None:
+                own, *rest = await call(instance, inputs)
+                return [ours if theirs is None else theirs for ours, theirs in zip(own, taken)], *rest
         samplers = [self._samplers[each.node] for each in proxies if each.node in self._samplers]
         if samplers and not self._replay.has_missed:
             self._give_up(Difference(f"{samplers[0]}, whose objects {type(instance).__name__} needs in ComfyUI"))
@@ -88,14 +95,9 @@ class OutputAdoption(JobReader):
             previews.show_last(callback, result["last_step"])
         return conditions["key"], result
 
-    async def _adopt(
+    def _adopt(
         self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result
     ) -> Any:
-        self._keys[node] = key
-        self._unreceived[node] = result["outputs"]
-        if result["is_repeated"]:
-            own, *rest = await call(instance, inputs)
-            return [ours if theirs is None else theirs for ours, theirs in zip(own, result["outputs"])], *rest
         skipped = absent.SkippedNode(functools.partial(_run_skipped, call, instance, inputs, results.read_generators()))
         if result["leaves_state"]:
             self._stateful.append(skipped)
@@ -154,7 +156,8 @@ class OutputAdoption(JobReader):
             raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
 
     def _compare_result(self, result: results.Result) -> None:
-        if path := file_stamps.find_changed(result["files"]):
+        # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.
+        if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
             raise Difference(f"{os.path.basename(path)}, which has changed on the disk", has_other_data=True)
         states = results.read_generators()
         if any(states.get(name) != state for name, state in result["generators_before"].items()):

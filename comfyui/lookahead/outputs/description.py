@@ -173,7 +173,8 @@ class Describer:
     def _add_model(self, model: Any) -> None:
         patcher = model_state.find_patcher(model)
         state = model_state.read_state(model)
-        files = _list_loaded_files(patcher)
+        # The lineage of an inherited model has its files, whose paths differ on another PC.
+        files = None if id(patcher.model) in self._inherited else _list_loaded_files(patcher)
         self._add_all("model", [type(patcher.model).__name__, files, self._inherited.get(id(patcher.model))])
         if not files and id(patcher.model) not in self._inherited:
             self.models.append(patcher.model)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ...host import provenance
+from ...prompts import graph
 from ..calls import model_state, reviews
 
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
@@ -37,7 +38,7 @@ class ReplacedCode:
         self._searches: dict[str, _Search] = {}
 
     def describe(self) -> dict[str, str]:
-        """Returns a description of each replacement, by the name of the replaced function or setting."""
+        """Returns a digest of each replacement, by the name of the replaced function or setting."""
         found = dict.fromkeys(provenance.find_global_hooks(), "")
         found["PyTorch's fp16 accumulation"] = repr(has_fp16_accumulation())
         for name, module in list(sys.modules.items()):
@@ -65,7 +66,7 @@ class ReplacedCode:
             if isinstance(value, type) and value.__module__ == owner:
                 search.classes[label] = value
             elif description := _describe(value):
-                search.replaced[label] = description
+                search.replaced[label] = graph.digest(description)  # A guest must not reveal its closures' values.
         return search
 
 

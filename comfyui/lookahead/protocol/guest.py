@@ -99,14 +99,19 @@ def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
         _check_node(node, prompt, own_classes)
     _read(job, "epoch", str)
     _read(job, "caches_calls", bool)
+    _read(job, "has_fp16_accumulation", bool)
     for digest in _read_names(job, "inputs", MAX_INPUTS):
         _check_digest(digest)
-    returned = _read(job, "returned", dict)
-    named = [*returned, *(node for field in ("targets", "sampled", "final") for node in _read_names(job, field, MAX_NODES))]
+    named = [node for field in ("targets", "sampled", "final") for node in _read_names(job, field, MAX_NODES)]
+    if job.setdefault("adoptable", None) is not None:
+        named += _read_names(job, "adoptable", MAX_NODES)
+    for field in ("returned", "exported"):
+        by_node = _read(job, field, dict)
+        if not all(type(listed) is list and all(type(each) is int for each in listed) for listed in by_node.values()):
+            raise Refused(f"the field {field} is malformed")
+        named += by_node
     if not prompt.keys() >= set(named):
         raise Refused("a job names a node that it lacks")
-    if not all(type(sockets) is list and all(type(each) is int for each in sockets) for sockets in returned.values()):
-        raise Refused("the field returned is malformed")
     _check_files(_read(job, "files", dict))
 
 

@@ -107,6 +107,9 @@ class GuestJob(TypedDict):
     final: list[str]
     returned: dict[str, list[int]]
     caches_calls: bool
+    adoptable: list[str] | None
+    exported: dict[str, list[int]]
+    has_fp16_accumulation: bool
     files: dict[str, GuestFile]  # By the names in its nodes.
 
 

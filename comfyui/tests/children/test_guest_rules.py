@@ -45,6 +45,9 @@ JOB = {
     "final": [],
     "returned": {"sampler": [0]},
     "caches_calls": True,
+    "adoptable": ["sampler"],
+    "exported": {"sampler": [0]},
+    "has_fp16_accumulation": False,
     "files": {"flux.safetensors": FILE},
 }
 HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
@@ -76,6 +79,8 @@ class Messages(unittest.TestCase):
             (with_node(node("LoadImage", image="../../secret.png")), "LoadImage is not accepted"),
             (with_node(node("SaveImage")), "SaveImage is not accepted"),
             (with_node({**node("KSampler"), "is_changed": 1}), "other fields"),
+            ({**JOB, "adoptable": ["absent"]}, "names a node that it lacks"),
+            ({**JOB, "exported": {"sampler": [[]]}}, "exported is malformed"),
             (with_node(node("KSampler", model=["absent", 0])), "linked to an output"),
             (with_node(node("KSampler", seed=deep)), "nested too deeply"),
             ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),

@@ -24,7 +24,7 @@ import server
 from comfy.cli_args import args
 from comfy_execution import progress
 
-MODEL_FOLDERS = ("checkpoints", "diffusion_models", "embeddings", "loras", "text_encoders", "vae")
+MODEL_FOLDERS = ("checkpoints", "diffusion_models", "embeddings", "loras", "text_encoders", "upscale_models", "vae")
 
 
 def set_folders():

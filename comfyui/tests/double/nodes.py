@@ -137,6 +137,34 @@ class EmptySD3LatentImage(Node):
         return ({"samples": torch.zeros(batch_size, 16, height // 8, width // 8)},)
 
 
+class LatentUpscaleBy(Node):
+    INPUTS = {"samples": "LATENT", "scale_by": "FLOAT"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, samples, scale_by):
+        return ({"samples": torch.nn.functional.interpolate(samples["samples"], scale_factor=scale_by, mode="bicubic")},)
+
+
+class UpscaleModelLoader(Node):
+    INPUTS = {"model_name": "COMBO"}
+    RETURN_TYPES = ("UPSCALE_MODEL",)
+
+    def run(self, model_name):
+        model = torch.nn.Conv2d(3, 12, 1, device="meta")
+        path = folder_paths.get_full_path_or_raise("upscale_models", model_name)
+        model.load_state_dict(comfy.utils.load_torch_file(path), assign=True)
+        return (model,)
+
+
+class ImageUpscaleWithModel(Node):
+    INPUTS = {"upscale_model": "UPSCALE_MODEL", "image": "IMAGE"}
+    RETURN_TYPES = ("IMAGE",)
+
+    def run(self, upscale_model, image):
+        script.record("upscale")
+        return (torch.nn.functional.pixel_shuffle(upscale_model(image.movedim(-1, 1)), 2).movedim(1, -1),)
+
+
 class KSampler(Node):
     """It always uses the schedule simple. It passes one of the test's gates before its first step."""
 
@@ -212,6 +240,9 @@ NODE_CLASS_MAPPINGS = {
         FluxGuidance,
         EmptyImage,
         EmptySD3LatentImage,
+        LatentUpscaleBy,
+        UpscaleModelLoader,
+        ImageUpscaleWithModel,
         KSampler,
         SaveImage,
         SaveLatent,

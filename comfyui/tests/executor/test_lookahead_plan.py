@@ -23,7 +23,8 @@ def classes(nodes):
 def assert_only_outputs(test, found, reason):
     """Asserts that no agent, guest or job with whole calls takes a plan, and that it replaces no loader."""
     test.assertIn(reason, found.agent_obstacle)
-    test.assertIn(reason, found.guest_obstacle)
+    test.assertIn("may not run for another PC", found.output_plan.guest_obstacle)
+    test.assertEqual(found.guest_obstacle, found.output_plan.guest_obstacle)
     test.assertTrue(found.needs_outputs and found.output_plan.targets)
     test.assertEqual({move.node for move in found.moves.values()}, {None})
 

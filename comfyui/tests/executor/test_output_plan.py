@@ -270,9 +270,21 @@ class BothPlans(unittest.TestCase):
 
     def test_wrapper_runs_on_no_agent_or_guest(self):
         found = plan_all(**with_wrapper())
-        reason = "node sampler (WrapperLatent) runs only on the GPUs of this PC"
-        self.assertEqual((found.agent_obstacle, found.guest_obstacle, found.obstacle), (reason, reason, ""))
+        reason = "node sampler (WrapperLatent) runs only with ComfyUI's own code"
+        self.assertEqual((found.agent_obstacle, found.obstacle), (reason, ""))
+        self.assertEqual(found.guest_obstacle, "node model (WrapperLoader) may not run for another PC")
         self.assertEqual((found.targets, found.needs_outputs), (found.output_plan.targets, True))
+
+    def test_guest_may_upscale_but_loads_no_pickled_model(self):
+        upscale = ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=IMAGE)
+        self.assertEqual(plan_all(**upscale).output_plan.guest_obstacle, "")
+        found = plan_all(model=node("UNETLoader", unet_name="large.ckpt"))
+        self.assertIn("node model (UNETLoader) loads large.ckpt", found.output_plan.guest_obstacle)
+
+    def test_only_a_guest_returns_a_resized_image(self):
+        upscale = ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=["resized", 0])
+        found = plan_all(**upscale, resized=node("ImageScale", image=DECODED)).output_plan
+        self.assertEqual(found.for_guest.adoptable - found.adoptable, {"resized"})
 
     def test_agents_own_obstacle_is_reported(self):
         self.assertIn("passes its model on", plan_all(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).agent_obstacle)

@@ -9,9 +9,10 @@ That PC's device draws other noise than this one's, and its CPU's noise differs 
 import pathlib
 import unittest
 
+import torch
 from rig import OTHER_PC, SWITCH_ON, Rig
 from rig.scene import measure_error
-from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_lora
+from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
 MAX_ROUNDING = 1e-5
 
@@ -56,6 +57,55 @@ class GuestQueue(GuestScene):
     def test_a_guest_sends_heartbeats_through_its_agent(self):
         count = self.rig.settle()["guest_messages"]
         self.comfyui.wait_until("a heartbeat has arrived", lambda: self.rig.read_state()["guest_messages"] > count)
+
+
+class GuestOutputs(GuestScene):
+    """A pack's node has received ComfyUI's model, so the calls of its workflows have no keys."""
+
+    def setUp(self):
+        self.comfyui.request("/distorch/retry", {})
+        self.comfyui.run(make_guest_prompt(sampler=make_sampler("SamplerWithModel", model=["lora", 0])))
+        super().setUp()
+
+    def run_chosen(self, prompt):
+        return self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+
+    def test_a_guest_serves_a_queue_with_node_outputs(self):
+        self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+        self.assertTrue(any(event["kind"] == "hash" for event in self.comfyui.read_events()), "no node was compared")
+
+    def test_a_latent_that_the_guests_cpu_has_resized_matches(self):
+        resized = node("LatentUpscaleBy", samples=["sampler", 0], scale_by=1.5)
+        second = make_sampler(model=["lora", 0], latent_image=["resized", 0], denoise=0.5)
+        save = node("SaveLatent", samples=["second", 0], filename_prefix="image")
+        show = node("SaveLatent", samples=["resized", 0], filename_prefix="resized")
+        for shown in ({}, {"show": show}):
+            prompt = make_guest_prompt(resized=resized, second=second, save=save, **shown)
+            before = self.count_forwards()
+            result = self.run_chosen(prompt)
+            self.assertEqual((result.local_steps, self.count_forwards()), (0, before), self.comfyui.read_log())
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+
+    def test_a_guest_serves_a_lone_upscale(self):
+        weights = {"weight": torch.rand(12, 3, 1, 1), "bias": torch.rand(12)}
+        write_file(self.rig.models / "upscale_models" / "twice.safetensors", weights)
+        prompt = {
+            "model": node("UpscaleModelLoader", model_name="twice.safetensors"),
+            "photo": node("Photo", seed=1),
+            "upscale": node("ImageUpscaleWithModel", upscale_model=["model", 0], image=["photo", 0]),
+            "save": node("SaveImage", images=["upscale", 0], filename_prefix="image"),
+        }
+        result = self.run_chosen(prompt)
+        self.assertIn(f"on {OTHER_PC}", result.text, self.comfyui.read_log())
+        self.assertEqual(result.select("upscale"), [])
+        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
+
+    def test_outputs_of_other_data_are_not_used(self):
+        prompt = {**make_guest_prompt(), "text": node("FickleText", text="a circle")}
+        result = self.run_chosen(prompt)
+        self.assertEqual(result.local_steps, STEPS)
+        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
+        self.assertIn("(KSampler), which had other inputs", self.rig.read_status()["note"])
 
 
 class GuestOnStandby(GuestScene):

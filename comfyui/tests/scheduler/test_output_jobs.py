@@ -49,7 +49,7 @@ class OutputJobs(Script):
         self.report(events.JobEnded(job.id))
         self.assertTrue(self.await_jobs()[-1].returns_outputs)
 
-    def test_only_this_pcs_child_returns_node_outputs(self):
+    def test_only_this_pcs_child_runs_a_packs_costly_node(self):
         self.household = Household((make_gpu("attic", accepts_guests=True), SECOND))
         kinds = {(job.gpu, job.is_direct, job.returns_outputs) for job in self.run_queue(**DETAILER)}
         self.assertEqual(kinds, {(NAME, True, True), ("attic", False, False)})
@@ -62,6 +62,15 @@ class OutputJobs(Script):
         self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))
         self.configure(allows_direct_jobs=False)
         self.assertEqual(self.run_queue(), [])
+
+    def test_a_guest_keeps_its_whole_calls_until_one_has_no_key_in_comfyui(self):
+        self.household = Household((make_gpu("attic", accepts_guests=True),))
+        (job,) = self.run_queue()
+        self.assertEqual((job.is_guest, job.returns_outputs), (True, False))
+        self.report(events.CallMissed("weight hooks"))
+        self.report(events.JobEnded(job.id))
+        job = self.await_jobs()[-1]
+        self.assertEqual((job.is_guest, job.returns_outputs), (True, True))
 
     def test_the_child_generates_its_own_text(self):
         (job,) = self.run_queue(**GENERATED_TEXT)

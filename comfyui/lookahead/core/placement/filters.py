@@ -39,6 +39,11 @@ def _check_local_child(state: State, plan: Plan) -> Clause | None:
 
 
 def _check_guest(state: State, plan: Plan) -> Clause | None:
+    has_outputs = plan.output_plan is not None and not plan.output_plan.guest_obstacle
+    return None if has_outputs else check_guests_calls(state, plan)
+
+
+def check_guests_calls(state: State, plan: Plan) -> Clause | None:
     if rejection := _check_whole_calls(state, plan):
         return rejection
     return Reason.REFUSED_BY_GUEST(obstacle_for_guest=plan.guest_obstacle) if plan.guest_obstacle else None

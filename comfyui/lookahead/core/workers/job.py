@@ -92,7 +92,8 @@ class Job:
     @property
     def own_plan(self) -> Plan:
         """The plan from which its cut was made."""
-        return self.plan.output_plan if self.returns_outputs and self.plan.output_plan else self.plan
+        planned = self.plan.output_plan if self.returns_outputs else None
+        return self.plan if planned is None else planned.for_guest if self.is_guest else planned
 
     @property
     def is_done(self) -> bool:
@@ -115,8 +116,7 @@ class Job:
     @property
     def has_failed_here(self) -> bool:
         """Whether a guest's job has failed in one of the nodes that prepare its data on ComfyUI's PC."""
-        prompt = self.plan.child_prompt
-        return self.failed_node in ancestors(prompt, self.plan.guest_inputs)
+        return self.failed_node in ancestors(self.own_plan.child_prompt, self.own_plan.guest_inputs)
 
     def list_nodes(self) -> list[str]:
         """Returns the nodes that the child has run, or is expected to."""

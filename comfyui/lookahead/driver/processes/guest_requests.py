@@ -39,6 +39,7 @@ def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
         "sampled": [],
         "final": {},
         "caches_calls": False,
+        "adoptable": None,
     }
 
 
@@ -78,6 +79,7 @@ def list_files(prompt: Prompt) -> dict[str, LocalFile]:
 
 def make_job(request: JobRequest, prompt: Prompt, listed: Mapping[str, LocalFile], digests: Mapping[str, str]) -> messages.GuestJob:
     """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths."""
+    adoptable = request["adoptable"]
     return {
         "type": "job",
         "id": request["id"],
@@ -89,5 +91,8 @@ def make_job(request: JobRequest, prompt: Prompt, listed: Mapping[str, LocalFile
         "final": [node for node in request["final"] if node in prompt],
         "returned": request["returned"],
         "caches_calls": request["caches_calls"],
+        "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
+        "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},
+        "has_fp16_accumulation": request["has_fp16_accumulation"],
         "files": {name: {"digest": digests[file.path], "identity": file.identity} for name, file in listed.items()},
     }

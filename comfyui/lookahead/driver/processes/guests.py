@@ -162,11 +162,11 @@ class Guests:
     def _hand_over(self, run: _Run) -> None:
         job = run.action.job
         self._wait(run, 0.0)
-        outline = guest_requests.make_prompt(run.request, job.plan, {})
+        outline = guest_requests.make_prompt(run.request, job.own_plan, {})
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
         digests = self._provide_files(run, listed)
-        prompt = guest_requests.make_prompt(run.request, job.plan, self._compute_data(run))
+        prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
             raise _Ended(failures.Failure("connection", "a model file was replaced meanwhile", ""))
@@ -218,7 +218,7 @@ class Guests:
 
     def _compute_data(self, run: _Run) -> dict[str, str]:
         """Has the job's child on this PC run the nodes that a guest may not. Returns the digests of their outputs."""
-        request = guest_requests.make_data_request(run.request, run.action.job.plan)
+        request = guest_requests.make_data_request(run.request, run.action.job.own_plan)
         child = self._children.find(run.action.child)
         if request is None:
             return {}

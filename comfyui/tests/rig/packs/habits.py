@@ -193,6 +193,14 @@ class WatchingSampler(nodes.KSampler):
         return script.name_process() if cfg == 2 else float("nan")
 
 
+class Photo(nodes.Node):
+    INPUTS = {"seed": "INT"}
+    RETURN_TYPES = ("IMAGE",)
+
+    def run(self, seed):
+        return (torch.rand(1, 32, 32, 3, generator=torch.Generator().manual_seed(seed)),)
+
+
 class PlacedText(Text):
     """Chooses a GPU by its number. A child has only one."""
 

@@ -92,6 +92,19 @@ def measure_models():
     return gpu_bytes
 
 
+def change_resizing():
+    """Changes the last bit of a resized tensor, as another kind of CPU does."""
+    original = torch.nn.functional.interpolate
+
+    @functools.wraps(original)
+    def interpolate(*args, **kwargs):
+        values = original(*args, **kwargs)
+        return values.nextafter(2 * values)
+
+    interpolate.__code__ = interpolate.__code__.replace(co_filename=torch.__file__)  # It stands for a kernel.
+    torch.nn.functional.interpolate = interpolate
+
+
 def add_gpus():
     """Makes this PC seem to have two NVIDIA GPUs, and no other PC. The second one has other random numbers."""
     opened = os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-first")
@@ -204,6 +217,7 @@ for limit in SHORT_LIMITS:
         replace(load(module), constant, HANG_SECONDS)
 if "RIG_IS_OTHER_PC" in os.environ:
     change_noise()
+    change_resizing()
 if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
 if script.name_process() == "parent":

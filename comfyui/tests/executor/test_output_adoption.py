@@ -1,0 +1,53 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What ComfyUI does with the result of a guest, which may hold any values."""
+
+import asyncio
+import unittest
+from unittest import mock
+
+from comfyui.lookahead.executor.output_adoption import OutputAdoption
+from comfyui.lookahead.outputs import file_stamps, results
+
+CONDITIONS = {"key": [{"name": "Upscale"}], "forwarded": {}}
+RESULT = {
+    "outputs": [["the guest's"]],
+    "is_repeated": False,
+    "files": {},
+    "generators_before": {},
+    "generators_after": {},
+    "leaves_state": False,
+    "last_step": [],
+}
+
+
+class GuestsResult(unittest.TestCase):
+    def run_node(self, conditions=CONDITIONS, **changes):
+        """Returns the outputs that ComfyUI uses. The keys of both PCs match."""
+        job = mock.Mock(is_guest=True, gpu="attic")
+        job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
+        job.own_plan.configure_mock(adoptable={"upscale"}, samplers=(), loaders={})
+        job.plan.loaders = {}
+        sent = {results.name_conditions("upscale"): conditions, results.name_result("upscale"): {**RESULT, **changes}}
+        calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)
+        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), calls)
+        call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
+        with mock.patch.object(adoption, "_compare_conditions"):
+            return asyncio.run(adoption.run("upscale", call, object(), {}))[0]
+
+    def test_its_paths_are_never_read(self):
+        with mock.patch.object(file_stamps, "stamp") as stamp:
+            self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["the guest's"]])
+        stamp.assert_not_called()
+
+    def test_a_malformed_one_fails_no_prompt(self):
+        for changes in (
+            {"outputs": 1},
+            {"generators_after": {"cpu": b"short"}},
+            {"generators_after": {"other": b""}},
+            {"conditions": {"key": [], "forwarded": {}}, "outputs": [None]},
+            {"conditions": {**CONDITIONS, "forwarded": {"image": ("absent", 0)}}},
+        ):
+            with self.subTest(changes), mock.patch("comfyui.lookahead.executor.job_reader.log"):
+                self.assertEqual(self.run_node(**changes), [["ComfyUI's"]])
