@@ -423,6 +423,15 @@ class Claims(Case):
         self.occupy()
         self.assertIn("VAELoaderMultiGPU", self.read_gpu().absence, "the agent's model takes that memory")
 
+    def test_a_shared_gpu_keeps_its_child_between_two_prompts(self):
+        self.measure_by_name()
+        self.begin(self.make_workflow(2))
+        self.queue.currently_running = {}
+        self.assertEqual((self.read_gpu().absence, self.read_gpu().is_claimed), ("", True))
+        self.assertFalse(self.dispatcher.claims.begin_prompt(self.make_workflow(3), ["9"]))
+        self.begin(make_prompt("VAELoader"))
+        self.assertFalse(self.read_gpu().is_claimed)
+
     def test_a_gpu_is_shared_only_while_it_holds_the_models_of_each_prompt(self):
         self.measure_by_name()
         self.begin(self.make_workflow(13))

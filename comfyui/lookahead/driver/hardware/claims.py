@@ -81,6 +81,9 @@ class Claims:
         if (default := self._default) is not None:
             reasons[default] = IS_DEFAULT
         demands = self._read_queue() if others else []
+        for index, choice in self._latest.chosen.items() if self._latest else ():
+            if index in self._emptied and self._fits_child(index, demands):  # A new claim would restart the child.
+                reasons[index] = f"{choice.node} of the latest prompt uses it"
         for demand in reversed(demands):  # The earliest prompt counts.
             for index, choice in demand.chosen.items():
                 reasons[index] = f"{choice.node} of a running or queued prompt uses it"

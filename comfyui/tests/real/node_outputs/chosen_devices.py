@@ -15,7 +15,8 @@ def selected(g):
     g.load()
     g.vae = g.add("SelectVAEDevice", vae=g.vae, device="gpu:1")
     clip = g.add("SelectCLIPDevice", clip=g.clip, device="gpu:1")
-    g.texts = {name: g.add("CLIPTextEncode", clip=clip, text=g[link[0]]["inputs"]["text"]) for name, link in g.texts.items()}
+    for encoded, _ in g.texts.values():
+        g[encoded]["inputs"]["clip"] = clip
     return g.render()
 
 
@@ -26,6 +27,7 @@ class ChosenDevices(Case):
         for seed in range(2):
             result = self.serve(build, seed)
             self.assertEqual((result.engine, result.products), ("comfyui", 0), result.log)
+        self.assertNotIn("is ready to sample", result.log, "the second prompt has started another child")
         self.assert_like_fresh(result, plain, seed)
 
     def test_the_gpu_of_select_device_takes_prompts(self):
