@@ -243,6 +243,9 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		Transport: a.node.Host(), Hello: a.hello(), NodeName: cfg.Credentials.Self().Name, Failed: a.handleFailure, Log: cfg.Log,
 		Open: func() (release func()) { return a.serve.Open() },
 		Work: func(on engine.Session) (end func(*serve.Part)) { return a.serve.Work(on) },
+		JoinPair: func(p *pb.Plan, on engine.Session, st serve.Switchable) *serve.Turns {
+			return a.serve.JoinPair(p, on, st)
+		},
 	})
 	if err != nil {
 		return nil, errors.Join(err, a.node.Close())

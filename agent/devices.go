@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/gpumemory"
+	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/tensor"
@@ -53,6 +54,9 @@ type localDevice struct {
 	isReleased   bool               // the session is closed until acquireDevice, and only reports memory
 	notInvariant []*pb.UnlikeRows   // models that failed the batch-invariance check here
 	otherUse     otherUse
+
+	checked   *rowtest.Results // of the batch-invariance check
+	checkedIn engine.Session   // the session that checked is valid for
 }
 
 // open returns the session, or the error with which it was lost.

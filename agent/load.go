@@ -149,7 +149,7 @@ func (a *Agent) loadStage(
 // takeTurn acquires a device for a load, until end is called. For the second model of a pair, it leaves that
 // to cfg.TakeDevice, so that the first model can compute during the load.
 func (a *Agent) takeTurn(ctx context.Context, p *pb.Plan, s store.Seat, cfg *stage.Config) (end func(), err error) {
-	if len(s.Members)+len(s.Ranks) > 0 || !a.serve.AlternatesWithFirst(p, s.Device) {
+	if len(s.Ranks) > 0 || s.Split == store.SplitWeights || !a.serve.AlternatesWithFirst(p, s.Device) {
 		return a.serve.Turn(ctx, p, s.Device)
 	}
 	var release func()

@@ -82,6 +82,16 @@ func (a *Agent) retryInvarianceChecks(ctx context.Context) {
 	}
 }
 
+// invarianceResults returns the cached results of the batch-invariance check in a session of the device.
+func (u *localDevice) invarianceResults(session engine.Session) *rowtest.Results {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.checkedIn != session {
+		u.checked, u.checkedIn = &rowtest.Results{}, session
+	}
+	return u.checked
+}
+
 // memberClasses returns the numerics classes in which a device can be part of a sequence-parallel
 // group. It returns nil if the engine guarantees batch invariance.
 func memberClasses(d engine.Device) (out []string) {
@@ -111,9 +121,13 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	if s.Kv != "" && s.Kv != kvInt8 {
 		return nil, fmt.Errorf("this agent does not support exchanging keys and values as %q; update it", s.Kv)
 	}
+	u, err := a.findDevice(s.Device)
+	if err != nil {
+		return nil, err
+	}
 	of := group.Config{
-		Narrow: s.Kv == kvInt8,
-		Stage:  cfg, Groups: int(s.HeadGroups), Heads: s.Exchange == members.ExchangeHeads, Without: s.Members[s.Member].Without,
+		Narrow: s.Kv == kvInt8, Checked: u.invarianceResults(cfg.Session),
+		Stage: cfg, Groups: int(s.HeadGroups), Heads: s.Exchange == members.ExchangeHeads, Without: s.Members[s.Member].Without,
 	}
 	for _, m := range s.Members {
 		if s.Alike {

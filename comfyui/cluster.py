@@ -298,7 +298,7 @@ class Cluster:
         """Of two models of which one is used at a time, such as WAN 2.2's for high and low
         noise levels, the first and what Target takes; the model itself and None without a
         second one, or where somebody places it by hand. With state_bits they are deployed separately too:
-        PCs that share tokens cannot take turns between two models, but the model cache can evict one.
+        older agents that share tokens cannot take turns between two models, but the model cache can evict one.
         """
         found = info.get("pair")
         if not found or any(map(wanted.get, ("virtual_vram", "allocation", coded_state.FIELD, causal_loading.FIELD))):

@@ -25,7 +25,7 @@ func (ac *acquirer) regrouped(ctx context.Context, a *acquisition, spec *pb.Depl
 	if a.Demand != nil && ac.shouldLeaveSlowedGPU(a, spec) {
 		return proto.CloneOf(spec)
 	}
-	if a.Demand == nil || spec.GetSplit() != "" || spec.GetKv() != "" || spec.GetWith() != "" || spec.GetRebalance() == reconcile.RebalanceNever {
+	if a.Demand == nil || spec.GetSplit() != "" || spec.GetKv() != "" || spec.GetRebalance() == reconcile.RebalanceNever {
 		return nil
 	}
 	d := ac.cache.LargestDemand(spec, a.Demand, time.Now())

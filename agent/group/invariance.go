@@ -10,9 +10,9 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sync"
 
 	"github.com/distorch/distorch/agent/rowtest"
-	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/graph/shares"
 )
 
@@ -32,13 +32,22 @@ func (r *Run) Alike(ctx context.Context, parts []shares.Span) error {
 	return err
 }
 
-// newInvarianceCheck returns a batch-invariance check that uses the stage's kernels.
-func newInvarianceCheck(c *stage.Config) (*rowtest.Test, error) {
+// newInvarianceCheck returns a batch-invariance check that uses the stage's kernels. If another stage has
+// the device, the first trial takes it.
+func newInvarianceCheck(cfg *Config) (*rowtest.Test, error) {
+	c := &cfg.Stage
 	choice, err := c.Choice()
 	if err != nil {
 		return nil, err
 	}
 	t := rowtest.New(c.Session)
+	t.Results = cmp.Or(cfg.Checked, t.Results)
+	if takeDevice := c.TakeDevice; takeDevice != nil {
+		t.BeforeTrial = sync.OnceValue(func() error {
+			c.TakeDevice = nil // The stage then loads on the device.
+			return takeDevice()
+		})
+	}
 	if len(choice.Kernels) == 0 {
 		return t, nil
 	}

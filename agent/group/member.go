@@ -7,12 +7,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/buffers"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -47,6 +49,9 @@ type Config struct {
 	// Chunks splits a member's rows at the end of a block, so that sending the next block's keys
 	// overlaps computing. Zero means 1.
 	Chunks int
+	// Checked holds the session's earlier results of the batch-invariance check. It may be nil. With
+	// them, the second model of a pair loads without taking the device from the first.
+	Checked *rowtest.Results
 }
 
 // Member is one device's shard of a sequence-parallel stage. Its forwards must not overlap.
@@ -63,6 +68,9 @@ type Member struct {
 	steady     graph.Steady // the step-invariant pass-through values, by name
 	memory     memory
 	invariance *rowtest.Test // nil if the engine guarantees batch invariance
+
+	turnMu       longlock.RWMutex // serialises Yield and Resume
+	hasWorkspace atomic.Bool      // memory.workspace is allocated
 }
 
 // launchKey names a launch: a step of a block, its entry, the head or the tail.
@@ -92,7 +100,9 @@ type memory struct {
 	host   engine.Buffer // where it is sent from and arrives; the same on a device that computes in RAM
 	int8At tensor.Bytes  // offset in host of two blocks' int8 keys and values
 	block  tensor.Bytes  // of the window, for one block; there are two, and behind them the last state
-	all    buffers.Set   // owns the buffers above
+
+	workspace buffers.Set // owns the buffers that Yield frees
+	hostSet   buffers.Set // owns host, which other members may write to at any time
 }
 
 // Load reads the member's weights. It returns a *shares.Uncut for a model that does not support
@@ -114,9 +124,10 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 		return nil, err
 	}
 	if !m.session.Device().AnyRows {
-		if m.invariance, err = newInvarianceCheck(&cfg.Stage); err != nil {
+		if m.invariance, err = newInvarianceCheck(&cfg); err != nil {
 			return nil, err
 		}
+		defer func() { m.invariance.BeforeTrial = nil }() // later checks run in forwards, which have the device
 	}
 	if err = m.partition(); err != nil {
 		return nil, err
@@ -146,7 +157,7 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	}
 	if err := m.allocate(); err != nil {
 		m.Close()
-		return nil, fmt.Errorf("memory for sequence parallelism: %w", err)
+		return nil, err
 	}
 	return m, nil
 }
@@ -250,43 +261,65 @@ func (m *Member) launches() ([]graph.Launch, error) {
 	return out, nil
 }
 
-// allocate allocates the buffers between pieces. They fit all tokens, because a member may take
-// over the tokens of a failed member.
+// allocate allocates the host window, and the workspace unless another stage has the device.
 func (m *Member) allocate() error {
-	take := func(n tensor.Bytes, from func(tensor.Bytes) (engine.Buffer, error)) engine.Buffer {
-		return m.memory.all.Take(from, max(n, graph.Align))
+	takes := m.whole.Memory()
+	m.memory.block = m.whole.Sizes[shares.Window]
+	m.memory.int8At = graph.Aligned(takes.Window)
+	m.memory.host = m.memory.hostSet.Take(m.session.HostBuffer, takes.Window+m.int8Bytes())
+	if err := m.memory.hostSet.Err; err != nil {
+		return fmt.Errorf("memory for sequence parallelism: %w", err)
 	}
-	takes, device := m.whole.Memory(), m.session.Buffer
+	if m.stage.Idle() {
+		return nil
+	}
+	return m.allocateWorkspace()
+}
+
+// allocateWorkspace allocates the device's buffers between pieces. They fit all tokens, because a
+// member may take over the tokens of a failed member.
+func (m *Member) allocateWorkspace() error {
+	take := func(n tensor.Bytes) engine.Buffer {
+		return m.memory.workspace.Take(m.session.Buffer, max(n, graph.Align))
+	}
+	takes := m.whole.Memory()
 	for i := range m.memory.state {
-		m.memory.state[i] = take(takes.State, device)
+		m.memory.state[i] = take(takes.State)
 	}
 	for i := range m.memory.early {
-		m.memory.early[i] = take(takes.Early, device)
+		m.memory.early[i] = take(takes.Early)
 	}
-	m.memory.late = take(takes.Late, device)
-	m.memory.travel = take(takes.Travel, device)
+	m.memory.late = take(takes.Late)
+	m.memory.travel = take(takes.Travel)
 	if p := m.cfg.Stage.Program; m.cfg.Stage.Head && p != m.whole.Program {
 		all, err := graph.BoundaryLayout(p, 0)
 		if err != nil {
 			return err
 		}
-		m.memory.batch = take(all.Bytes, device)
+		m.memory.batch = take(all.Bytes)
 	}
-	m.memory.block = m.whole.Sizes[shares.Window]
-	m.memory.int8At = graph.Aligned(takes.Window)
-	if host := takes.Window + m.int8Bytes(); m.session.Device().Unified {
-		m.memory.window = take(host, m.session.HostBuffer) // members on this host read it where it lies
-		m.memory.host = m.memory.window
-	} else {
-		m.memory.window = take(takes.Window, device)
-		m.memory.host = take(host, m.session.HostBuffer)
+	if m.memory.window = m.memory.host; !m.session.Device().Unified { // A unified device reads rows where they arrive.
+		m.memory.window = take(takes.Window)
 	}
-	return m.memory.all.Err
+	if err := m.memory.workspace.Err; err != nil {
+		return fmt.Errorf("memory for sequence parallelism: %w", err)
+	}
+	m.hasWorkspace.Store(true)
+	return nil
 }
 
-// Need returns the member's predicted device memory and additional RAM.
+func (m *Member) freeWorkspace() {
+	m.hasWorkspace.Store(false)
+	m.memory.workspace.Free()
+}
+
+// Need returns the member's predicted device memory and additional RAM. The device memory counts only
+// while the member has the device.
 func (m *Member) Need() (device, host tensor.Bytes) {
 	n := m.stage.Need()
+	if n.Host += m.stage.Aside(); !m.hasWorkspace.Load() {
+		return 0, n.Host + m.HostMemory()
+	}
 	return n.Device + m.stage.Kept() + m.Memory(), n.Host + m.HostMemory()
 }
 
@@ -303,7 +336,7 @@ func (m *Member) extraNeed() (out offload.Need) {
 
 // Memory returns the member's device memory in addition to its stage.
 func (m *Member) Memory() tensor.Bytes {
-	if m.memory.host == m.memory.window {
+	if m.session.Device().Unified {
 		return m.whole.Memory().Sum() + m.int8Bytes()
 	}
 	return m.whole.Memory().Sum()
@@ -319,7 +352,7 @@ func (m *Member) int8Bytes() tensor.Bytes {
 
 // HostMemory returns the RAM that the member uses in addition to a GPU's own memory.
 func (m *Member) HostMemory() tensor.Bytes {
-	if m.memory.host == m.memory.window {
+	if m.session.Device().Unified {
 		return 0
 	}
 	return m.whole.Memory().Window + m.int8Bytes()
@@ -341,6 +374,7 @@ func (m *Member) Close() { m.Release().Close() }
 // by itself, but another load can take over its weights.
 func (m *Member) Release() *stage.Stage {
 	m.stage.Drain()
-	m.memory.all.Free()
+	m.freeWorkspace()
+	m.memory.hostSet.Free()
 	return m.stage
 }

@@ -55,6 +55,13 @@
 // earlier work could hide that transfer. On PyTorch, these measures and the shared tail must pass
 // the test of batch invariance. Chunks are not used with offloaded weights or 8-bit attention.
 //
+// # Model pairs
+//
+// The two models of a pair have a group each. If they do not fit on a device together, each member swaps its
+// weights and workspace when a run begins, as a stage on one device does. A member holds its device until its
+// part of a forward ends, and waits for the others meanwhile. Two groups on the same devices must therefore have
+// the same leader, whose device then orders their forwards. The planner ensures that.
+//
 // # Coded state
 //
 // If the graph encodes its state, shares consist of whole tiles. Each available member gets at least

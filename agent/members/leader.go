@@ -401,7 +401,7 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d part
 	var waitLimit time.Duration
 	o := r.chooseOverlap(ctx, &d)
 	msg, others := t.begin(here)
-	g.change(func() { waitLimit = time.Duration(g.balancer.timeout(r.dims) * float64(time.Second)) })
+	g.change(func() { waitLimit = g.waitLimit(r.dims) })
 	msg.Groups, msg.Chunks, msg.RedundantKeys, msg.SharedTail = uint32(r.headGroups), uint32(o.chunks), o.redundantKeys, o.sharedTail
 	for i, x := range t.parts {
 		msg.Parts[i].FirstRow, msg.Parts[i].Rows = uint64(x.First), uint64(x.Len())
@@ -426,6 +426,19 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d part
 		Blocks: res.Blocks, Compute: res.Compute - res.Waited, Share: res.Share() * d.ofPlanned(g.plan.Stages[g.imm.Stage], 0),
 		Without: t.idleMembers(), Devices: t.deviceTimes(res),
 	}, nil
+}
+
+// waitLimit returns how long the leader waits for the followers in one forward, or 0 for no limit. The follower
+// of a model pair may first have to swap its weights in. The caller holds mu.
+func (g *Group) waitLimit(dims graph.Dims) time.Duration {
+	seconds, swap := g.balancer.timeout(dims), 0.0
+	for _, p := range g.peers {
+		swap = max(swap, p.at.GetForecast().GetSwitchSeconds())
+	}
+	if seconds == 0 {
+		return 0
+	}
+	return time.Duration((seconds + swap) * float64(time.Second))
 }
 
 // begin numbers the attempt and builds the message with the participants' memory keys.

@@ -34,7 +34,9 @@ type Config struct {
 	Open func() (release func())
 	// Work marks a device as computing until end is called. It may be nil.
 	Work func(on engine.Session) (end func(*serve.Part))
-	Log  *slog.Logger
+	// JoinPair is serve.Server.JoinPair, for followers. It may be nil.
+	JoinPair func(*pb.Plan, engine.Session, serve.Switchable) *serve.Turns
+	Log      *slog.Logger
 }
 
 // Server hosts this agent's members of all process groups.
@@ -129,7 +131,8 @@ type Seat struct {
 	leader *pb.Member
 	shard
 	inbox      *inbox
-	unregister func() // removes the inbox from the server
+	unregister func()       // removes the inbox from the server
+	turns      *serve.Turns // nil unless it can take turns with the other model of a pair
 
 	mu      sync.Mutex
 	in      *localBuffer // receives the input from a leader in this process; nil without a session
@@ -151,6 +154,9 @@ func (s *Server) sit(plan *pb.Plan, index, member int, m shard) (*Seat, error) {
 		return nil, err
 	}
 	t.unregister = s.registerInbox(t.key, t.inbox)
+	if s.cfg.JoinPair != nil {
+		t.turns = s.cfg.JoinPair(plan, m.Session(), m.Switchable())
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.seats[t.key] = t
@@ -191,6 +197,7 @@ func (t *Seat) Release() *stage.Stage {
 		old.end(errClosing)
 		<-old.over
 	}
+	t.turns.Leave()
 	t.unregister()
 	t.inbox.close()
 	t.inbox.lender.revoke()

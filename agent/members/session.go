@@ -251,6 +251,7 @@ func (s *session) begin(req *pb.BeginStageRun) error {
 	}
 	s.runs[req.Run] = &followerRun{shardRun: run, conditioning: map[[32]byte]engine.Buffer{}}
 	s.seat.server.runs.Add(1)
+	s.seat.turns.BeginRun(s.ctx)
 	return nil
 }
 
@@ -265,6 +266,7 @@ func (s *session) closeRun(run string) {
 	for _, b := range r.conditioning {
 		b.Free()
 	}
+	s.seat.turns.EndRun()
 	if len(s.runs) == 0 && s.release != nil {
 		s.release()
 		s.release = nil
@@ -383,6 +385,11 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 			others = append(others, target{int(p.Member), x.Address, transport.NodeID(x.Node), key, t.server.localInbox(at), p.Bundles})
 		}
 	}
+	endTurn, err := t.turns.Take(context.WithoutCancel(ctx))
+	if err != nil {
+		return err
+	}
+	defer endTurn()
 	var done *serve.Part
 	end := t.server.cfg.Work(t.Session())
 	defer func() { end(done) }()

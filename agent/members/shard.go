@@ -30,6 +30,8 @@ type shard interface {
 	// Release is Close, but returns the stage if another load can take over its weights. Otherwise it
 	// returns nil.
 	Release() *stage.Stage
+	// Switchable returns nil if the shard cannot release its device to the other model of a pair.
+	Switchable() serve.Switchable
 
 	// leadRun starts a run on the leader. It completes shared, which the caller then announces
 	// to the followers.
@@ -55,6 +57,8 @@ type shardRun interface {
 
 // tokenShard is a sequence-parallel shard: all weights, and some of the tokens.
 type tokenShard struct{ *group.Member }
+
+func (t tokenShard) Switchable() serve.Switchable { return t.Member }
 
 func (t tokenShard) newRun(ctx context.Context, s *pb.Stage, dims graph.Dims) (*tokenRun, error) {
 	r, err := t.NewRun(ctx, dims)
@@ -114,6 +118,8 @@ func (w weightShard) Release() *stage.Stage {
 	w.Close()
 	return nil
 }
+
+func (w weightShard) Switchable() serve.Switchable { return nil }
 
 func (w weightShard) followRun(ctx context.Context, _ *pb.Stage, dims graph.Dims) (shardRun, error) {
 	r, err := w.NewRun(ctx, dims)

@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/kernels"
@@ -49,12 +50,22 @@ type Test struct {
 	Kernels kernels.Set
 	Formats map[string][]linear.Weight
 
+	// Results may be replaced before the first check, by those of other tests in the same session.
+	Results *Results
+	// BeforeTrial is called before the check computes on the device. It may be nil.
+	BeforeTrial func() error
+
 	session engine.Session
-	found   map[string]error // by pair
+}
+
+// Results caches the outcomes of trials in one session. It is safe for concurrent use, and its zero
+// value is empty.
+type Results struct {
+	byTrial sync.Map // the values are *UnlikeError, which is nil for a trial that passed
 }
 
 // New tests on a session's device.
-func New(s engine.Session) *Test { return &Test{session: s, found: map[string]error{}} }
+func New(s engine.Session) *Test { return &Test{session: s, Results: &Results{}} }
 
 // Members describes the token partition of a stage, for Check.
 type Members struct {
@@ -77,19 +88,32 @@ func (t *Test) Check(ctx context.Context, m Members) error {
 		return err
 	}
 	for _, p := range t.withFormats(pairs) {
-		key := p.String()
-		err, known := t.found[key]
-		if !known {
-			err = t.try(ctx, p)
-			if _, unlike := errors.AsType[*UnlikeError](err); err == nil || unlike {
-				t.found[key] = err
-			}
-		}
-		if err != nil {
+		if err := t.tryOnce(ctx, p); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// tryOnce returns the cached outcome of a trial, or runs the trial.
+func (t *Test) tryOnce(ctx context.Context, p pair) error {
+	key := t.Kernels.String() + " " + p.String()
+	if cached, isKnown := t.Results.byTrial.Load(key); isKnown {
+		if failure, _ := cached.(*UnlikeError); failure != nil {
+			return failure
+		}
+		return nil
+	}
+	if t.BeforeTrial != nil {
+		if err := t.BeforeTrial(); err != nil {
+			return err
+		}
+	}
+	err := t.try(ctx, p)
+	if failure, hasFailed := errors.AsType[*UnlikeError](err); err == nil || hasFailed {
+		t.Results.byTrial.Store(key, failure)
+	}
+	return err
 }
 
 // product is a linear, a half of a low-rank change of one, or an attention, with all that a

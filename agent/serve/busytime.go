@@ -95,7 +95,7 @@ func (s *Server) DeviceUsage(session engine.Session) *pb.DeviceUsage {
 	var paired []*Hosted
 	s.mu.Lock()
 	for _, h := range s.hosted {
-		if h.session == session && h.pair != nil {
+		if h.session == session && h.turns != nil {
 			paired = append(paired, h)
 		}
 	}

@@ -151,7 +151,7 @@ func (h *Hosted) free(r *run) {
 		b.Free()
 	}
 	h.server.usage.leave()
-	h.ended()
+	h.turns.EndRun()
 }
 
 // end removes a run from its session. The core frees the run when its forwards have finished.
@@ -334,7 +334,7 @@ func (d *driver) beginRun(req *pb.BeginStageRun) error {
 		return fmt.Errorf("run %.40q was begun before", req.Run)
 	}
 	d.hosted.server.usage.enter()
-	d.hosted.begin(d.ctx)
+	d.hosted.turns.BeginRun(d.ctx)
 	d.hosted.begun++
 	r := &run{id: req.Run, raw: id, number: d.hosted.begun, driver: d, run: sr, digestAt: at, conditioning: map[[32]byte]engine.Buffer{}}
 	d.runs[id], d.hosted.runs[r.number] = r, r

@@ -23,19 +23,18 @@ import (
 
 // Hosted is a loaded stage that coordinators can run forwards on.
 type Hosted struct {
-	server    *Server
-	key       key
-	depID     [16]byte
-	plan      *pb.Plan
-	stage     *stage.Stage
-	released  *stage.Stage // the same as stage until Release sets it to nil
-	shared    Shared       // nil if the stage runs on one device
-	session   engine.Session
-	previous  string   // node of the previous stage; "" for the first stage
-	prevInc   [16]byte // incarnation (process instance) of that node
-	slots     []*slot
-	pair      *pair // shared with the other model of a pair; nil if there is none
-	pairStage *pairStage
+	server   *Server
+	key      key
+	depID    [16]byte
+	plan     *pb.Plan
+	stage    *stage.Stage
+	released *stage.Stage // the same as stage until Release sets it to nil
+	shared   Shared       // nil if the stage runs on one device
+	session  engine.Session
+	previous string   // node of the previous stage; "" for the first stage
+	prevInc  [16]byte // incarnation (process instance) of that node
+	slots    []*slot
+	turns    *Turns // nil unless the stage can take turns with the other model of a pair
 
 	jobs chan *job // work for the device; the core queues one job at a time
 
@@ -52,7 +51,6 @@ type Hosted struct {
 	blocksRun, forwards atomic.Uint64
 	busy                atomic.Int32 // forwards and commands in progress
 	compute             atomic.Int64
-	switched            atomic.Int64 // nanoseconds that the last switch back to the device took
 }
 
 // slot is one input region.
@@ -105,13 +103,7 @@ func (s *Server) host(plan *pb.Plan, index int, st *stage.Stage, shared Shared, 
 			return nil, err
 		}
 	}
-	if h.pair = s.pairOf(plan, plan.Stages[index].Device); shared != nil {
-		h.pair = nil // with parallel stages, each model of a pair has its devices to itself
-	}
-	if h.pair != nil {
-		h.pairStage = &pairStage{switchable: st, deployment: plan.DeploymentId, first: plan.Deployment != plan.Pair, byTurns: plan.ByTurns}
-		h.pair.join(h.pairStage)
-	}
+	h.turns = s.JoinPair(plan, session, h.switchable())
 	s.mu.Lock()
 	s.hosted[h.key] = h
 	s.mu.Unlock()
@@ -181,9 +173,7 @@ func (h *Hosted) Release() *stage.Stage {
 		<-d.done
 	}
 	h.wg.Wait()
-	if h.pair != nil {
-		h.pair.leave(h.pairStage)
-	}
+	h.turns.Leave()
 	h.deregister()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -338,7 +328,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 			return false
 		}
 	}
-	release, err := h.take(context.WithoutCancel(d.ctx))
+	release, err := h.turns.Take(context.WithoutCancel(d.ctx))
 	if err != nil {
 		defer h.failed(err)
 		d.fault(j, pb.StageFault_ENGINE, "", err)

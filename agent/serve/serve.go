@@ -283,13 +283,14 @@ func (s *Server) needs(session engine.Session) (device, host tensor.Bytes) {
 			n.Device += h.shared.Memory()
 			n.Host += h.groupHostMemory()
 		}
-		if h.pair != nil && h.pair.byTurns() {
-			if turns[h.pair] == nil {
-				turns[h.pair] = map[string]tensor.Bytes{}
+		if h.turns != nil && h.turns.pair.byTurns() {
+			p := h.turns.pair
+			if turns[p] == nil {
+				turns[p] = map[string]tensor.Bytes{}
 			}
-			before := largest(turns[h.pair])
-			turns[h.pair][h.key.deployment] += n.Device
-			n.Device = largest(turns[h.pair]) - before
+			before := largest(turns[p])
+			turns[p][h.key.deployment] += n.Device
+			n.Device = largest(turns[p]) - before
 			n.Host += h.stage.Aside()
 		}
 		if h.session == session {

@@ -100,3 +100,14 @@ func lostMembers(res stage.Result) (out []*pb.LostMember) {
 	}
 	return out
 }
+
+// switchable returns the part of the stage that can release its device, or nil for a tensor-parallel stage.
+func (h *Hosted) switchable() Switchable {
+	if h.shared == nil {
+		return h.stage
+	}
+	if g, ok := h.shared.(interface{ Switchable() Switchable }); ok {
+		return g.Switchable()
+	}
+	return nil
+}

@@ -41,8 +41,8 @@ func (h *Hosted) stats(runID string) *pb.StageStats {
 	if s.Idle = h.stage.Idle(); h.shared != nil {
 		s.Members = h.shared.Members()
 	}
-	if took := h.switched.Load(); took > 0 {
-		s.SwitchTime = durationpb.New(time.Duration(took))
+	if took := h.turns.switchTime(); took > 0 {
+		s.SwitchTime = durationpb.New(took)
 	}
 	s.LentBytes = uint64(h.server.Lent(st.Device))
 	h.tierStats(s)

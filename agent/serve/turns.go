@@ -9,15 +9,17 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// switchable is a stage that can release its device to another.
-type switchable interface {
+// Switchable is a stage that can release its device to another.
+type Switchable interface {
 	Yield(ctx context.Context) error
 	// Resume takes the device back and returns how long that took. It returns 0 if the stage
 	// already had the device.
@@ -26,7 +28,7 @@ type switchable interface {
 
 // pairStage is a stage of one model of a pair.
 type pairStage struct {
-	switchable
+	Switchable
 	deployment string // id
 	first      bool   // belongs to the model that runs first for an image
 	byTurns    bool   // was placed in memory that the other model also uses
@@ -201,41 +203,84 @@ func (p *pair) count(n int) (idle bool) {
 	return p.runs == 0
 }
 
-// take gives the stage its device for a forward.
-func (h *Hosted) take(ctx context.Context) (end func(), err error) {
-	if h.pair == nil {
+// Turns is the part that one stage or member has in the turns of a model pair on a device. Its methods do
+// nothing if it is nil.
+type Turns struct {
+	server  *Server
+	plan    *pb.Plan
+	session engine.Session
+	device  string
+	pair    *pair
+	stage   *pairStage
+
+	wg       sync.WaitGroup // swaps in the background
+	switched atomic.Int64   // nanoseconds that the last swap to this stage took
+}
+
+// JoinPair lets a loaded stage take turns on a session's device, until Leave. It returns nil if st is nil or the
+// plan's model is not in a pair.
+func (s *Server) JoinPair(plan *pb.Plan, session engine.Session, st Switchable) *Turns {
+	if st == nil || plan.Pair == "" {
+		return nil
+	}
+	device := string(session.Device().ID)
+	t := &Turns{server: s, plan: plan, session: session, device: device, pair: s.pairOf(plan, device)}
+	t.stage = &pairStage{Switchable: st, deployment: plan.DeploymentId, first: plan.Deployment != plan.Pair, byTurns: plan.ByTurns}
+	t.pair.join(t.stage)
+	return t
+}
+
+// Leave returns when the other model no longer makes the stage yield. All of the stage's runs must have ended.
+func (t *Turns) Leave() {
+	if t != nil {
+		t.wg.Wait()
+		t.pair.leave(t.stage)
+	}
+}
+
+// Take gives the stage its device for a forward, until end is called.
+func (t *Turns) Take(ctx context.Context) (end func(), err error) {
+	if t == nil {
 		return func() {}, nil
 	}
-	working := h.server.usage.work(h.session)
+	working := t.server.usage.work(t.session)
 	defer working()
-	end, took, err := h.pair.take(ctx, h.pairStage, h.lent())
+	end, took, err := t.pair.take(ctx, t.stage, t.lent())
 	if took > 0 {
-		h.switched.Store(int64(took))
-		h.server.log.Info("device taken over from the other model", "deployment", h.plan.Deployment, "stage", h.key.stage, "seconds", took.Seconds())
+		t.switched.Store(int64(took))
+		t.server.log.Info("device taken over from the other model", "deployment", t.plan.Deployment, "device", t.device, "seconds", took.Seconds())
 	}
 	return end, err
 }
 
-// begin counts a new run and acquires the device for it in the background. All stages of a pipeline
+// BeginRun counts a new run and acquires the device for it in the background. All stages and members
 // therefore switch models at the same time, instead of one by one as the forward reaches them.
-func (h *Hosted) begin(ctx context.Context) {
-	if h.pair == nil {
+func (t *Turns) BeginRun(ctx context.Context) {
+	if t == nil {
 		return
 	}
-	h.pair.count(1)
-	h.wg.Go(func() {
-		if end, err := h.take(context.WithoutCancel(ctx)); err == nil { // the next forward reports any error
+	t.pair.count(1)
+	t.wg.Go(func() {
+		if end, err := t.Take(context.WithoutCancel(ctx)); err == nil { // the next forward reports any error
 			end()
 		}
 	})
 }
 
-// ended counts a finished run. After the pair's last run, the first model gets the device back.
-func (h *Hosted) ended() {
-	if h.pair != nil && h.pair.count(-1) {
-		h.wg.Go(func() { h.pair.restoreFirst(context.Background(), h.lent()) })
+// EndRun counts a finished run. After the pair's last run, the first model gets the device back.
+func (t *Turns) EndRun() {
+	if t != nil && t.pair.count(-1) {
+		t.wg.Go(func() { t.pair.restoreFirst(context.Background(), t.lent()) })
 	}
 }
 
+// switchTime returns how long the last swap to the stage took, or 0.
+func (t *Turns) switchTime() time.Duration {
+	if t == nil {
+		return 0
+	}
+	return time.Duration(t.switched.Load())
+}
+
 // lent returns the lent memory that must stay free on the stage's device.
-func (h *Hosted) lent() tensor.Bytes { return h.server.UnusedLoan(h.plan.Stages[h.key.stage].Device) }
+func (t *Turns) lent() tensor.Bytes { return t.server.UnusedLoan(t.device) }

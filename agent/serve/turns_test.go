@@ -60,8 +60,8 @@ func (l *fakeStage) Resume(context.Context, tensor.Bytes) (time.Duration, error)
 // newTestPair returns both models of a pair on one device. The first model has the device.
 func newTestPair(byTurns bool) (p *pair, high, low *pairStage, at *oneStageDevice) {
 	at = &oneStageDevice{has: "high"}
-	high = &pairStage{switchable: &fakeStage{oneStageDevice: at, name: "high"}, deployment: "h", first: true}
-	low = &pairStage{switchable: &fakeStage{oneStageDevice: at, name: "low"}, deployment: "l", byTurns: byTurns}
+	high = &pairStage{Switchable: &fakeStage{oneStageDevice: at, name: "high"}, deployment: "h", first: true}
+	low = &pairStage{Switchable: &fakeStage{oneStageDevice: at, name: "low"}, deployment: "l", byTurns: byTurns}
 	return &pair{stages: []*pairStage{high, low}}, high, low, at
 }
 
@@ -78,7 +78,7 @@ func TestOneModelAtATime(t *testing.T) {
 				return
 			}
 			defer end()
-			if name := x.switchable.(*fakeStage).name; at.has != name {
+			if name := x.Switchable.(*fakeStage).name; at.has != name {
 				t.Errorf("%s computes where %s is", name, at.has)
 			}
 		})
@@ -89,7 +89,7 @@ func TestOneModelAtATime(t *testing.T) {
 // If both models fit, neither waits for the other and no weights move.
 func TestBothModelsFit(t *testing.T) {
 	p, high, low, at := newTestPair(false)
-	low.switchable = &fakeStage{oneStageDevice: &oneStageDevice{has: "low"}, name: "low"}
+	low.Switchable = &fakeStage{oneStageDevice: &oneStageDevice{has: "low"}, name: "low"}
 	a, _, errA := p.take(t.Context(), high, 0)
 	b, _, errB := p.take(t.Context(), low, 0)
 	if errA != nil || errB != nil || len(at.moves) > 0 {
@@ -122,11 +122,11 @@ func TestFirstModelComesBack(t *testing.T) {
 
 func TestTurnsThatFail(t *testing.T) {
 	p, high, low, _ := newTestPair(true)
-	high.switchable.(*fakeStage).fail = errors.New("the driver is gone")
+	high.Switchable.(*fakeStage).fail = errors.New("the driver is gone")
 	if _, _, err := p.take(t.Context(), low, 0); err == nil || !strings.Contains(err.Error(), "the driver is gone") {
 		t.Errorf("error %v", err)
 	}
-	high.switchable.(*fakeStage).fail = nil
+	high.Switchable.(*fakeStage).fail = nil
 	end, _, err := p.take(t.Context(), low, 0)
 	if err != nil {
 		t.Fatalf("the failure left the turn taken: %v", err)
@@ -196,10 +196,11 @@ func TestFaultOfATurn(t *testing.T) {
 	var heard []string
 	hear := func(s string) { heard = append(heard, s) }
 	p, high, low, _ := newTestPair(true)
-	high.switchable.(*fakeStage).fail = errors.New("the driver is gone")
-	h.pair, h.pairStage, h.key.stage, h.previous = p, low, 1, "a"
+	high.Switchable.(*fakeStage).fail = errors.New("the driver is gone")
+	h.key.stage, h.previous = 1, "a"
 	h.plan = &pb.Plan{Stages: []*pb.Stage{{}, {}}}
 	h.server = &Server{log: slog.New(slog.DiscardHandler), lender: newLender(Lending{}, "", nil, nil)}
+	h.turns = &Turns{server: h.server, plan: h.plan, pair: p, stage: low}
 	h.server.cfg.Hello, h.server.cfg.Failed = &pb.Hello{}, func(_ string, err error) { hear("agent: " + err.Error()) }
 	h.driver.hosted, h.driver.stream = h, listener{hear: hear}
 	h.step(stagecore.Begin{Run: 1})

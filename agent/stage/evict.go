@@ -154,7 +154,7 @@ func (st *Stage) EvictOthers(ctx context.Context, free tensor.Bytes) error {
 	if st.isUnsettled {
 		free = max(free, st.cfg.Reserve)
 	}
-	need := st.missingBytes() + free
+	need := st.missingBytes() + st.cfg.Beside.Device + free
 	st.moveMu.Unlock() // two stages may resume at the same time
 	return st.cfg.Keeper.evictIdle(ctx, st.session, st, need+st.cfg.Keeper.pending(st))
 }

@@ -89,7 +89,7 @@ type Config struct {
 	TakeDevice func() error
 	// Reserve is left free of the device's account.
 	Reserve tensor.Bytes
-	// Beside is memory that the owner allocates right after the load. The blocks leave it free.
+	// Beside is memory that the owner allocates right after the load and after Resume. The blocks leave it free.
 	Beside offload.Need
 
 	// Keeper coordinates the step caches of the node's stages. Nil means that there are no other

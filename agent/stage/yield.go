@@ -145,7 +145,7 @@ func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Durat
 		}
 	}
 	if free > 0 && !st.session.Device().InRAM() {
-		if err := st.makeRoom(ctx, free); err != nil {
+		if err := st.makeRoom(ctx, free+st.cfg.Beside.Device); err != nil {
 			return 0, err
 		}
 	}

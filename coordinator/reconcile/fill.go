@@ -31,6 +31,10 @@ func (w *reconciler) placeWithinMemory(out *Plan, in *inputs) (*placement.Plan, 
 		if err := w.fillPlan(out, in, best, form == formStored); err != nil {
 			return nil, problem, fmt.Errorf("%s: %w", label(in.spec), err)
 		}
+		if !in.layersOnly && w.mayDeadlock(out, in) {
+			in.layersOnly = true
+			return w.placeWithinMemory(out, in)
+		}
 		if over = w.checkMemory(out, in, best, form); over == nil {
 			out.Speedup = w.speedupOf(in, best)
 			w.compareWithComfyUI(out, in)
@@ -75,6 +79,9 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 		for k := range n.Devices {
 			d := &n.Devices[k]
 			need := w.usedByPlans(n.ID, p).devices[d.Name]
+			if d.Name == s.Device {
+				need += w.partnerWindowBytes(in, s)
+			}
 			has := saturatingSub(n.memory(d), w.usedByOthers(n.ID, in).devices[d.Name], in.spec.Reserve)
 			if need <= has || need == 0 {
 				continue
@@ -310,6 +317,7 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 			stage.Class += placement.ClassKV8
 		}
 	}
+	w.keepIdleWeightsInRAM(out, in, &stage)
 	out.Stages = append(out.Stages, stage)
 	return savedSeconds, nil
 }
@@ -390,7 +398,7 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 		Stream: s.Stream, Stall: s.Stall, LoadBytes: file,
 		Correction: in.correction(d), Calibration: d.Calibration,
 	}
-	w.forecastIdleStage(out, in, &stage, &f)
+	w.forecastIdleStage(out, in, &stage, &f, in.idleWindowBytes(d, string(s.Exchange), s.KV))
 	if d.isDiscrete() {
 		stage.Forecast.RAMCopyBytes = uint64(f.HostIdle(true))
 	}

@@ -141,7 +141,7 @@ func (h *household) addLoader(file string, published *planner.Published) Spec {
 func (h *household) addAgent(machine placement.Node) {
 	n := h.cacheNode(machine.Name, uint64(machine.RAM))
 	n.Replicas, n.EvictsPartly, n.KeepsReplicas, n.KeepsGroupWeights = true, true, true, true
-	n.Members, n.Ranks, n.Sharing = true, true, sharingForOthers
+	n.Members, n.Ranks, n.Sharing = true, true, sharingByTurns
 	n.Link = &Link{BytesPerSecond: machine.Link.BytesPerSecond, Latency: machine.Link.Latency}
 	n.Load, n.Disk, n.HostBus = machine.Load, machine.Disk, machine.HostBus
 	for _, described := range machine.Devices {
@@ -193,8 +193,10 @@ func (l *loaderRun) claim(d Demand) *Plan {
 			l.deploy(spec)
 		}
 	} else if spec := l.snapshot.Specs[0]; PrefersReplicas(l.snapshot, spec, d, l.forwards, false) {
-		spec.PrefersReplicas = true
-		l.deploy(spec)
+		for _, spec := range slices.Clone(l.snapshot.Specs) { // The coordinator writes both models of a pair.
+			spec.PrefersReplicas = true
+			l.deploy(spec)
+		}
 	}
 	l.changeUse(name, func(u *CacheUse) { *u = CacheUse{ClaimedAt: l.revision, LastUsed: l.revision, Demand: d} })
 	l.settle(l.t)

@@ -97,7 +97,7 @@ func (w *reconciler) lostMember(p *Plan) (first cause) {
 }
 
 // split returns the kind of parallelism that the search may use. Unless the spec names one, a manual
-// allocation, pins, a pair of models without state bits or a preference for replicas allow only a split by layers.
+// allocation, pins or a preference for replicas allow only a split by layers.
 func (s *Spec) split() placement.Split {
 	switch {
 	case s.Recorded != nil:
@@ -106,7 +106,7 @@ func (s *Spec) split() placement.Split {
 		return placement.SplitTensor
 	case s.Split != "":
 		return placement.Split(s.Split)
-	case s.isManual() || len(s.Pins) > 0 || s.Pair != "" && s.StateBits == 0 || s.PrefersReplicas:
+	case s.isManual() || len(s.Pins) > 0 || s.PrefersReplicas:
 		return placement.SplitLayers
 	}
 	return placement.SplitAuto
@@ -155,6 +155,7 @@ const (
 	sharingAnyEngine = 2 // the same on devices without the native engine
 	sharingRemoteRAM = 3 // offloading to other nodes' RAM, and being a donor for members
 	sharingForOthers = 4 // computing the keys and values that only an omitted stream reads
+	sharingByTurns   = 5 // releasing the device to the other model of a pair
 )
 
 // hasBasicMembers reports whether some agent supports only basic sequence parallelism. All members must then

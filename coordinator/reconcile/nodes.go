@@ -262,6 +262,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 	out.HasClient = in.spec.ComfyUI.isLocal(n)
 	rate, copied, has := w.readSource(in, n)
 	out.HasModel, out.Member = has, w.allowsPipelines && n.canBeMember(in.dtype) // coordinators without support for pipelines do not support members either
+	out.Member = out.Member && (n.Sharing >= sharingByTurns || !in.needsSwappingMembers())
 	out.Cards, out.Wide = w.allowsPipelines && n.Sharing >= sharingHeads, in.spec.KV != "" && !n.KV8
 	out.NoLoans = n.Sharing < sharingRemoteRAM && (out.Member || n.Donate > 0)
 	out.Ranks = w.rankSupport(n)

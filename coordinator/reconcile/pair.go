@@ -30,9 +30,9 @@ func (w *reconciler) partnerPlan(spec *Spec) *Plan {
 	return nil
 }
 
-// computesOn reports whether the plan has a stage on a device. p may be nil.
+// computesOn reports whether the plan has a stage or a member on a device. p may be nil.
 func (p *Plan) computesOn(node, device string) bool {
-	return p != nil && slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.Node == node && s.Device == device })
+	return p != nil && slices.ContainsFunc(p.assignments(), func(s Stage) bool { return s.Node == node && s.Device == device })
 }
 
 // alternatesWith reports whether two plans belong to a pair of models that take turns on their devices.
@@ -48,7 +48,7 @@ func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Pl
 	if other == nil || len(other.Stages) == 0 || in.keep != nil || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
-	if in.spec.StateBits > 0 && other.IsGrouped() { // members never release their devices
+	if !w.canReleaseDevices(other) {
 		return best, problem, err
 	}
 	p, by := *out, *in
@@ -61,6 +61,70 @@ func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Pl
 	return plan, shared, nil
 }
 
+// canReleaseDevices reports whether all members of a plan can leave their devices to the other model of a pair.
+func (w *reconciler) canReleaseDevices(p *Plan) bool {
+	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool {
+		n := w.node[s.Node]
+		return len(s.Members) > 0 && n != nil && n.Sharing < sharingByTurns
+	})
+}
+
+// needsSwappingMembers reports whether only agents whose members can take turns may share the deployment's tokens.
+// Older agents share those of a pair only on request, and in separate memory.
+func (in *inputs) needsSwappingMembers() bool {
+	isRequested := in.spec.split() == placement.SplitTokens || in.spec.StateBits > 0
+	return in.alternates || in.spec.Pair != "" && !isRequested
+}
+
+// mayDeadlock reports whether a plan takes turns with a group that has a common device and another leader. A member
+// holds its device while it waits for the others, so two such groups could wait for each other forever.
+func (w *reconciler) mayDeadlock(p *Plan, in *inputs) bool {
+	other := w.partnerPlan(in.spec)
+	if other == nil || !p.alternatesWith(other) {
+		return false
+	}
+	for _, s := range p.Stages {
+		for _, o := range other.Stages {
+			if s.Node == o.Node && s.Device == o.Device || w.staleAssignment(other, &o) != (cause{}) {
+				continue
+			}
+			isCommon := func(m Member) bool {
+				return slices.ContainsFunc(o.Members, func(x Member) bool { return x.Node == m.Node && x.Device == m.Device })
+			}
+			if slices.ContainsFunc(s.Members, isCommon) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// preferPairWithoutSwap splits the model of a pair that is placed first by layers, if sharing tokens saves less time
+// than swapping the group's weights takes. Otherwise it returns best and problem unchanged.
+func (w *reconciler) preferPairWithoutSwap(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem) (*placement.Plan, placement.Problem) {
+	if in.spec.Pair == "" || in.spec.split() != placement.SplitAuto || in.keep != nil || w.partnerPlan(in.spec).hasStages() {
+		return best, problem
+	}
+	swap, fitsTwice := 0.0, true
+	for _, s := range out.assignments() {
+		if n := w.node[s.Node]; len(s.Members) > 0 {
+			free := saturatingSub(n.memory(n.device(s.Device)), w.usedByOthers(n.ID, in).devices[s.Device])
+			swap, fitsTwice = max(swap, s.Forecast.Switch), fitsTwice && 2*s.Forecast.PeakBytes <= free
+		}
+	}
+	if fitsTwice {
+		return best, problem
+	}
+	p, layered := *out, *in
+	layered.withheld, layered.layersOnly = newWithheldByForm(), true
+	plan, layeredProblem, err := w.fitAroundPartitions(&p, &layered)
+	if err != nil || p.imageSeconds() > out.imageSeconds()+swap {
+		return best, problem
+	}
+	*out, *in = p, layered
+	return plan, layeredProblem
+}
+
 // imageSeconds returns how long the model's part of an image takes.
 func (p *Plan) imageSeconds() float64 { return stepsPerTurn*p.Forecast.Step + p.Forecast.Switch }
 
@@ -69,8 +133,8 @@ func (p *Plan) imageSeconds() float64 { return stepsPerTurn*p.Forecast.Step + p.
 func (w *reconciler) setAlternation(p *Plan, in *inputs) {
 	p.ByTurns, p.Forecast.Switch = false, 0
 	other := w.partnerPlan(in.spec)
-	for i := range p.Stages {
-		if s := &p.Stages[i]; in.alternates && other.computesOn(s.Node, s.Device) {
+	for _, s := range p.assignments() {
+		if in.alternates && other.computesOn(s.Node, s.Device) {
 			p.ByTurns, p.Forecast.Switch = true, max(p.Forecast.Switch, s.Forecast.Switch)
 		}
 	}
@@ -82,46 +146,90 @@ func Switch(p, other *Plan) (seconds float64) {
 	if !p.alternatesWith(other) {
 		return 0
 	}
-	for i := range p.Stages {
-		if s := &p.Stages[i]; other.computesOn(s.Node, s.Device) {
+	for _, s := range p.assignments() {
+		if other.computesOn(s.Node, s.Device) {
 			seconds = max(seconds, s.Forecast.Switch)
 		}
 	}
 	return seconds
 }
 
-// forecastIdleStage sets the memory that a stage keeps while the other model of a pair uses its device, and
-// the time to switch back. The weights wait in RAM if it can hold those of both models.
-func (w *reconciler) forecastIdleStage(out *Plan, in *inputs, s *Stage, f *Footprint) {
+// forecastIdleStage sets the memory that one device of a stage keeps while the other model of a pair uses it, and
+// the time to read its weights from the file again. window is the device memory in which a member receives rows.
+func (w *reconciler) forecastIdleStage(out *Plan, in *inputs, s *Stage, f *Footprint, window uint64) {
 	if in.spec.Pair == "" {
 		return
 	}
 	n := w.node[s.Node]
-	d := n.device(s.Device)
-	s.Forecast.Idle = uint64(f.Idle())
+	s.Forecast.Idle, s.Forecast.HostIdle = uint64(f.Idle())+window, uint64(f.HostIdle(false))
 	if n.Load > 0 {
 		s.Forecast.Switch = float64(f.File) / n.Load
 	}
-	if r, ok := d.rates(out.DType, largestActivation(in.model.Graph, out.Workload)); ok && !s.Stored && r.Expand > 0 {
+	if r, ok := n.device(s.Device).rates(out.DType, largestActivation(in.model.Graph, out.Workload)); ok && !s.Stored && r.Expand > 0 {
 		s.Forecast.Switch += float64(f.Weights) / r.Expand
 	}
-	if d.isDiscrete() {
-		freeBytes := saturatingSub(n.hostMemory(), w.usedByOthers(n.ID, in).host, s.Forecast.HostPeakBytes)
-		for i := range out.Stages {
-			if o := &out.Stages[i]; o.Node == s.Node {
-				freeBytes = saturatingSub(freeBytes, o.Forecast.HostPeakBytes, o.Forecast.HostIdle)
-			}
+}
+
+// keepIdleWeightsInRAM lets the weights of a pair's next stage wait in RAM between its turns, if RAM holds those of
+// both models. That applies to all members or to none, because a group waits for its slowest member.
+func (w *reconciler) keepIdleWeightsInRAM(out *Plan, in *inputs, s *Stage) {
+	if in.spec.Pair == "" {
+		return
+	}
+	wanted := map[string]uint64{} // by node
+	for _, a := range (&Plan{Stages: []Stage{*s}}).assignments() {
+		if !w.node[a.Node].device(a.Device).isDiscrete() {
+			return
 		}
-		want := uint64(f.HostIdle(true))
-		if !w.partnerPlan(in.spec).computesOn(s.Node, s.Device) {
-			want = 2*want + s.Forecast.HostPeakBytes // the other model needs RAM for its offloaded blocks too
-		}
-		s.Aside = want <= freeBytes
-		if s.Aside && d.HostToDevice > 0 {
-			s.Forecast.Switch = float64(f.Weights) / d.HostToDevice
+		own := a.Forecast.RAMCopyBytes + a.Forecast.HostPeakBytes
+		if wanted[a.Node] += own; !w.partnerPlan(in.spec).computesOn(a.Node, a.Device) {
+			wanted[a.Node] += own // the other model needs as much
 		}
 	}
-	s.Forecast.HostIdle = uint64(f.HostIdle(s.Aside))
+	for id, bytes := range wanted {
+		free := saturatingSub(w.node[id].hostMemory(), w.usedByOthers(id, in).host)
+		for _, earlier := range out.assignments() {
+			if earlier.Node == id {
+				free = saturatingSub(free, earlier.Forecast.HostPeakBytes, earlier.Forecast.HostIdle)
+			}
+		}
+		if bytes > free {
+			return
+		}
+	}
+	keepInRAM := func(seat *Seat) {
+		seat.Forecast.HostIdle = seat.Forecast.RAMCopyBytes
+		if rate := w.node[seat.Node].device(seat.Device).HostToDevice; rate > 0 {
+			seat.Forecast.Switch = float64(seat.Forecast.RAMCopyBytes) / rate
+		}
+	}
+	s.Aside = true
+	keepInRAM(&s.Seat)
+	for k := range s.Members {
+		keepInRAM(&s.Members[k].Seat)
+	}
+}
+
+// idleWindowBytes returns the device memory that a member keeps for other members' rows while it is idle. A device
+// with its own memory receives them in RAM, and keeps none.
+func (in *inputs) idleWindowBytes(d *Device, exchange, kv string) uint64 {
+	if d.needsCopies() {
+		return 0
+	}
+	memory := in.table.group.memory[exchange]
+	if kv != "" {
+		return uint64(memory.ram + memory.int8KV)
+	}
+	return uint64(memory.ram)
+}
+
+// partnerWindowBytes returns the memory that a member must leave free for the idle window of the other model of its
+// pair, as long as that model is not on the device.
+func (w *reconciler) partnerWindowBytes(in *inputs, s *Stage) uint64 {
+	if in.spec.Pair == "" || w.partnerPlan(in.spec).computesOn(s.Node, s.Device) {
+		return 0
+	}
+	return in.idleWindowBytes(w.node[s.Node].device(s.Device), s.Exchange, s.KV)
 }
 
 // noAlternationNotes returns a note for each node of a pair's plan whose agent is too old to let the models

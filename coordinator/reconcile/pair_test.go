@@ -4,8 +4,11 @@
 package reconcile
 
 import (
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/distorch/distorch/placement"
 )
 
 // pair deploys two models of which one is used at a time.
@@ -165,5 +168,72 @@ func TestPairsApart(t *testing.T) {
 	cl.snapshot.Blames = apart
 	if e := cl.step(t); len(e) != 0 {
 		t.Errorf("what is loaded is given up: %+v", e)
+	}
+}
+
+// twoGPUs returns a cluster of one node with two batch-invariant GPUs that each hold one model.
+func twoGPUs(ram uint64, sharing uint32) *cluster {
+	c := newCluster()
+	n := c.node("a", ram)
+	n.gpu("cuda:0", 24.5e9)
+	n.gpu("cuda:1", 24.5e9)
+	n.Members, n.Ranks, n.Turns, n.Sharing = true, true, true, sharing
+	for i := range n.Devices {
+		n.Devices[i].Classes = []string{"native/1/bf16"}
+	}
+	return c
+}
+
+func (c *cluster) pairForOneForward() {
+	c.pair()
+	for i := range c.snapshot.Specs {
+		c.snapshot.Specs[i].Objective = placement.Objective{Kind: placement.ObjectiveLatency}
+	}
+}
+
+func TestPairSharesTokens(t *testing.T) {
+	t.Parallel()
+	c := twoGPUs(128e9, sharingByTurns)
+	c.pairForOneForward()
+	c.step(t)
+	c.room(t)
+	high, low := c.plan("d"), c.plan("d.low")
+	if len(high.Stages[0].Members) != 2 || !hasSameDevices(high, low) || !low.ByTurns {
+		t.Fatalf("by turns %t\n%+v\n%+v", low.ByTurns, high.Stages, low.Stages)
+	}
+	if s := Switch(high, low); !high.Stages[0].Aside || !low.Stages[0].Aside || s < 2 || s > 3 || low.Forecast.Switch != Switch(low, high) {
+		t.Errorf("a swap takes %g s, and %g s by the plan", s, low.Forecast.Switch)
+	}
+	if e := c.step(t); len(e) != 0 {
+		t.Errorf("the plans change again: %s", show(e))
+	}
+}
+
+func TestPairWithoutAGroup(t *testing.T) {
+	t.Parallel()
+	slowDisk := twoGPUs(16e9, sharingByTurns)
+	slowDisk.find("a").Load = 1e7
+	for name, c := range map[string]*cluster{"an older agent": twoGPUs(128e9, sharingForOthers), "a swap from a slow disk": slowDisk} {
+		c.pairForOneForward()
+		c.step(t)
+		c.room(t)
+		high, low := c.plan("d"), c.plan("d.low")
+		if !low.hasStages() || high.IsGrouped() || low.IsGrouped() || low.ByTurns {
+			t.Errorf("%s: by turns %t\n%+v\n%+v", name, low.ByTurns, high.Stages, low.Stages)
+		}
+	}
+}
+
+func TestGroupsWithOtherLeadersNeverTakeTurns(t *testing.T) {
+	t.Parallel()
+	c := twoGPUs(128e9, sharingByTurns)
+	c.pairForOneForward()
+	c.step(t)
+	s := &c.plan("d").Stages[0]
+	slices.Reverse(s.Members)
+	s.Seat = s.Members[0].Seat
+	low := Propose(c.snapshot, c.snapshot.Specs[1]).Plan
+	if !low.hasStages() || low.ByTurns && len(low.Stages[0].Members) > 0 {
+		t.Errorf("by turns %t: %+v", low.ByTurns, low.Stages)
 	}
 }

@@ -118,6 +118,7 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 		best, problem, err = w.fitAroundPartitions(&out.Plan, in)
 	}
 	if err == nil {
+		best, problem = w.preferPairWithoutSwap(&out.Plan, in, best, problem)
 		best, problem = w.preferClientMachine(&out.Plan, in, best, problem)
 	}
 	best, problem, err = w.preferRepair(&out.Plan, in, best, problem, err)
@@ -311,7 +312,9 @@ func constraintsOf(spec *Spec) placement.Constraints {
 		Fit: placement.Fit(spec.Fit), Reserve: bytesIn(spec.Reserve), Numerics: spec.numerics(),
 		SameRows: spec.numerics() == placement.NumericsOne, KV: spec.KV,
 	}
-	c.Cut(spec.split())
+	if c.Cut(spec.split()); spec.Pair != "" && c.Split == placement.SplitAuto {
+		c.MaxDegree = 1 // tensor-parallel ranks cannot take turns
+	}
 	for _, p := range spec.Pins {
 		c.Pins = append(c.Pins, placement.Pin{Node: p.Node, Ranged: true, First: p.First, Count: p.Blocks})
 	}
@@ -337,7 +340,7 @@ func (w *reconciler) placementProblem(in *inputs, form int) placement.Problem {
 	if in.spec.PrefersReplicas && !in.maySpanNodes && in.partition == nil {
 		c.MaxNodes = 1
 	}
-	if in.layersOnly || in.alternates && in.spec.StateBits > 0 { // members cannot take turns
+	if in.layersOnly {
 		c.Split = placement.SplitLayers
 	}
 	nodes, m := w.placementNodes(in, form, slack), in.table.model(form, onlyDiscrete)

@@ -38,8 +38,8 @@ func TestPlanThatIgnoresStateBitsIsReplaced(t *testing.T) {
 	}
 }
 
-// Members never release their devices, so the models of a pair share tokens only with memory for both.
-func TestPairWithStateBitsNeverAlternatesInGroups(t *testing.T) {
+// Members on older agents never release their devices, so the models of a pair share tokens only with memory for both.
+func TestPairWithStateBitsNeverAlternatesOnOlderAgents(t *testing.T) {
 	t.Parallel()
 	for _, memory := range []uint64{96e9, 32e9} {
 		c := newCluster()

@@ -42,19 +42,18 @@ type comparison struct {
 	objective placement.ObjectiveKind // of a step
 	forwards  float64                 // of a step
 	machines  []machine
-	// isPair is set if the base plan is that of a pair of models, which is split only by layers.
+	// isPair is set if the base plan is that of a pair of models, which gets no tensor parallelism.
 	isPair bool
 }
 
 // restrict returns an edit that sets the objective and the split, and removes pins and manual placements.
 func (c *comparison) restrict(kind placement.ObjectiveKind, split placement.Split, maxPipelines int) func(*placement.Problem) {
-	if c.isPair && split == placement.SplitAuto {
-		split = placement.SplitLayers
-	}
 	return func(p *placement.Problem) {
 		p.Objective = placement.Objective{Kind: kind}
 		p.Constraints.Pins, p.Constraints.Allocation = nil, nil
-		p.Constraints.Cut(split)
+		if p.Constraints.Cut(split); c.isPair {
+			p.Constraints.MaxDegree = 1
+		}
 		*p = c.limits.Apply(*p)
 		Limits{MaxPipelines: maxPipelines}.tighten(&p.Constraints)
 		if split == placement.SplitTensor && c.base.TensorGroups != nil {
@@ -121,8 +120,8 @@ func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 	if len(c.machines) < 2 {
 		return KindPlan{Kind: kind, Reason: needsTwo}
 	}
-	if c.isPair && kind != KindLayers {
-		return KindPlan{Kind: kind, Reason: "a pair of models is split only by layers"}
+	if c.isPair && kind == KindTensor {
+		return KindPlan{Kind: kind, Reason: "a pair of models is split only by layers or tokens"}
 	}
 	plan, err := placeForms(c.base.Forms, c.restrict(c.objective, split, 1))
 	if err == nil && kind == KindLayers && len(plan.Stages) == 1 {

@@ -16,14 +16,14 @@ func allowsAnyNumerics(c placement.Constraints) bool {
 }
 
 // loaderConstraints returns the constraints of a problem as a loader of ComfyUI gets them. Its numerics are stable or
-// one. It deploys both models of a pair together unless their state is coded, and a pair is split only by layers.
+// one. A pair of models gets no tensor parallelism, because ranks cannot take turns.
 func loaderConstraints(p placement.Problem, isPair bool) placement.Constraints {
 	c := p.Constraints
 	if allowsAnyNumerics(c) {
 		c.Numerics = placement.NumericsStable
 	}
-	if isPair && p.Model.Coded.Bits == 0 && c.Split == placement.SplitAuto {
-		c.Cut(placement.SplitLayers)
+	if isPair && c.Split == placement.SplitAuto {
+		c.MaxDegree = 1
 	}
 	return c
 }
@@ -44,7 +44,7 @@ func (s *Offline) WithLoaderNumerics() *Offline {
 func (p *Placed) restrictToLoader(isPair bool) {
 	given := p.Problem.Constraints
 	c := loaderConstraints(p.Problem, isPair)
-	if c.Numerics == given.Numerics && c.Split == given.Split || len(p.Forms) == 0 {
+	if c.Numerics == given.Numerics && c.MaxDegree == given.MaxDegree || len(p.Forms) == 0 {
 		return
 	}
 	p.Problem.Constraints = c

@@ -58,18 +58,14 @@ func TestQueueInOneClassUsesOnlyEqualGPUs(t *testing.T) {
 	}
 }
 
-func TestPairSharesTokensOnlyWithACodedState(t *testing.T) {
+func TestPairSharesTokensAndPaysForTheSwap(t *testing.T) {
 	q := question(t, "wan2.2-14b-lightning-fp8", household(t, "1gbps", "rtx3090, count: 2"))
-	v := answer(t, q).Verdict
-	for _, k := range v.Kinds {
-		if k.Speedup > 1.02 {
-			t.Errorf("%s: one video gains %.2f", k.Kind, k.Speedup)
-		}
+	pair := answer(t, q).Verdict.Comparison
+	if pair.Speedup < 1.5 {
+		t.Errorf("a pair: %s", pair.Text)
 	}
-	if options := v.Comparison.Approximations; v.Comparison.Speedup > 1.02 || len(options) != 1 || options[0].StateBits == 0 {
-		t.Errorf("%s The options are %+v", v.Comparison.Text, options)
-	}
-	if small := compare(t, "wan2.2-5b-lightning", offline(q).Cluster); small.Speedup < 1.3 {
-		t.Errorf("WAN 2.2 5B is one model: %s", small.Text)
+	single := compare(t, "wan2.1-14b-lightning-fp8", offline(q).Cluster)
+	if pair.Distorch.LoadSeconds < single.Distorch.LoadSeconds+1 {
+		t.Errorf("a pair loads for %.1f s per video, and one model for %.1f s", pair.Distorch.LoadSeconds, single.Distorch.LoadSeconds)
 	}
 }

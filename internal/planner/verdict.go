@@ -122,7 +122,7 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 		return v
 	}
 	c := &comparison{base: placed, limits: q.Limits, objective: cmp.Or(q.stepObjective().Kind, placement.ObjectiveLatency), forwards: float64(v.Request.forwards())}
-	c.isPair = q.Usual.IsPair && placed.Problem.Constraints.Split == placement.SplitLayers
+	c.isPair = q.Usual.IsPair && placed.Problem.Constraints.Split == placement.SplitAuto && !allowsAnyNumerics(placed.Problem.Constraints)
 	c.machines = c.placeMachines()
 	plan := placed.Plan
 	v.Kind, v.Band, v.Nodes, v.Kinds = KindOf(plan), plan.Band, Nodes(plan), c.kinds()

@@ -118,3 +118,47 @@ func testPairOnOneNode(t *testing.T) {
 		}
 	}
 }
+
+// Two GPUs share the tokens of both models of a pair, and swap them. The output is that of one device.
+func TestPairSharesTokensByTurns(t *testing.T) { simulate(t, testPairSharesTokensByTurns) }
+
+func testPairSharesTokensByTurns(t *testing.T) {
+	dir := t.TempDir()
+	videoFile(t, filepath.Join(dir, "wan_high_noise.safetensors"), 100)
+	videoFile(t, filepath.Join(dir, "wan_low_noise.safetensors"), 900)
+	generate := func(split string, devices ...config.Device) (*film.Result, *grpc.ClientConn) {
+		conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
+		cfg := testConfig(t.TempDir())
+		cfg.Models.Dirs, cfg.Agent.Devices = []string{dir}, append(devices, config.Device{Name: "cpu", Off: true})
+		startAgentWith(t, "a", token(t, conn), cfg, withPace, func(a *Agent) { a.Config.Agent.Engine = "native" })
+		control := pb.NewControlClient(conn)
+		spec := &pb.DeploymentSpec{Name: "wan", Model: "wan_high_noise", With: "wan_low_noise", Split: split, Objective: "latency", Workload: &pb.Workload{
+			Dims: map[string]int64{"width": 64, "height": 48, "frames": 5, "text_tokens": 6, "batch": 1}, InFlight: 2,
+		}}
+		eventually(t, "the deployment", func() bool {
+			_, err := control.Deploy(t.Context(), &pb.DeployRequest{Spec: spec})
+			return err == nil
+		})
+		eventually(t, "stages", func() bool {
+			res, err := control.Status(t.Context(), &pb.StatusRequest{})
+			return err == nil && len(res.Deployments) == 2 && !slices.ContainsFunc(res.Deployments, func(d *pb.DeploymentStatus) bool { return !d.Ready })
+		})
+		return generateVideo(t, conn, "wan", "wan.low"), conn
+	}
+	want, _ := generate("", config.Device{Name: "sim:0", Memory: 1e9, H2D: 4e8})
+	memory := config.Bytes(want.Plan.Stages[0].Forecast.PeakBytes * 9 / 8)
+	got, conn := generate("tokens", config.Device{Name: "sim:0", Memory: memory, H2D: 4e8}, config.Device{Name: "sim:1", Memory: memory, H2D: 4e8})
+	for _, got := range []*film.Result{got, generateVideo(t, conn, "wan", "wan.low")} {
+		if got.Digest != want.Digest {
+			t.Errorf("digest %s in a group, %s on one device", got.Digest, want.Digest)
+		}
+		low := got.After.Plan
+		if len(got.Plan.Stages[0].Members) != 2 || len(low.Stages[0].Members) != 2 || !low.ByTurns || low.Forecast.SwitchSeconds <= 0 {
+			t.Fatalf("the plans are %v and %v", got.Plan, low)
+		}
+		stats := got.After.Stages[0]
+		if stats.GetSwitchTime().AsDuration() <= 0 || slices.ContainsFunc(stats.Members, func(m *pb.MemberStats) bool { return m.Share == 0 }) {
+			t.Errorf("the second model was not swapped in on both GPUs: %v", stats)
+		}
+	}
+}

@@ -39,19 +39,6 @@ func (c Cluster) FastestDevices(n int) (devices []Device, rate float64) {
 	return devices, rate
 }
 
-// pairReloadSeconds returns the loading time per image of two models that both have this plan with a coded state.
-// Members cannot take turns in memory, so both models are loaded from disk unless they fit together.
-func pairReloadSeconds(plan *placement.Plan) float64 {
-	for _, s := range plan.Stages {
-		for _, m := range s.Members {
-			if s.Exchange == placement.ExchangeState && 2*m.Peak > m.Available {
-				return 2 * plan.LoadSeconds
-			}
-		}
-	}
-	return 0
-}
-
 // OnDevices returns a problem that may use only the given devices.
 func OnDevices(p placement.Problem, devices []Device) placement.Problem {
 	p.Nodes = restrict(p.Nodes, devices)

@@ -87,8 +87,11 @@ func (c Cluster) placeDiffusion(devices []Device) (Option, bool) {
 	}
 	o, fits := c.option(plan, err)
 	o.IsRemote = fits && IsRemote(plan, c.Problem.Nodes)
-	if fits && c.IsPair {
-		o.Reload = pairReloadSeconds(plan)
+	if fits {
+		o.groupSwap = c.groupSwapSeconds(plan)
+	}
+	if c.IsPair {
+		o.Reload = 2 * o.groupSwap
 	}
 	return o, fits
 }

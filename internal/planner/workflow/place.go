@@ -19,7 +19,7 @@
 //
 // # Assumptions of the comparison
 //
-//   - The numerics are a loader's: stable, or one. A pair of models is split only by layers.
+//   - The numerics are a loader's: stable, or one. A pair of models that shares tokens is swapped twice per image.
 //   - One image and a queue have equal weight.
 //   - Data on ComfyUI's machine is copied over loopback at 1 GB/s.
 //   - A text encoder is recorded before each call to the cluster.
@@ -120,7 +120,8 @@ type Option struct {
 	IsRemote     bool   // ComfyUI's node is known, and the diffusion model does not compute there
 	IsGroup      bool   // its devices share tokens, and each becomes a replica if that is faster for a queue
 
-	isStored bool // it is a result of [Part.PlaceStored]
+	groupSwap float64 // see [Cluster.groupSwapSeconds]
+	isStored  bool    // it is a result of [Part.PlaceStored]
 }
 
 // Devices returns the devices whose memory the option uses.

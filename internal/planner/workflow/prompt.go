@@ -118,6 +118,8 @@ func (p Problem) switchSeconds(l Layout) float64 {
 	exceedsDevice := func(u Use) bool { return u.Peak+u.RAMCopy > p.Memory[u.Device] }
 	exceedsRAM := func(u Use) bool { return 2*u.RAM+u.RAMCopy > p.RAM[u.Node] }
 	switch {
+	case o.IsGroup:
+		return o.groupSwap
 	case !slices.ContainsFunc(o.Uses, exceedsDevice):
 		return 0
 	case o.FromRAM == 0 || slices.ContainsFunc(o.Uses, exceedsRAM):

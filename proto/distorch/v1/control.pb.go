@@ -1134,6 +1134,7 @@ type NodeRecord struct {
 	// members, or pipelines, by a device each. 2: the first two also on devices that are no
 	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
 	// 4: also compute the keys and values that only an omitted stream of tokens reads.
+	// 5: also release its device to the other model of a pair.
 	Sharing            uint32      `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
 	Ranks              bool        `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                                          // its devices may share the weights of a stage's blocks
 	PinnedMemoryBytes  *uint64     `protobuf:"varint,510,opt,name=pinned_memory_bytes,json=pinnedMemoryBytes,proto3,oneof" json:"pinned_memory_bytes,omitempty"` // of its RAM that may be pinned; absent: no limit

@@ -1,0 +1,73 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package group_test
+
+import (
+	"path/filepath"
+	"testing"
+
+	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/group"
+	"github.com/distorch/distorch/agent/rowtest"
+	"github.com/distorch/distorch/agent/stage/stagetest"
+)
+
+// unproven is a device whose engine does not guarantee batch invariance.
+type unproven struct{ engine.Session }
+
+func (u unproven) Device() engine.Device {
+	d := u.Session.Device()
+	d.AnyRows = false
+	return d
+}
+
+// An idle member holds only the constants of its runs on the device, and its open runs continue after Resume.
+func TestMembersTakeTurns(t *testing.T) {
+	for _, aside := range []bool{false, true} {
+		w := newWorld(t, 2, func(_ int, c *group.Config) {
+			c.Stage.Session, c.Stage.Turns, c.Stage.Aside, c.Heads = card(t)(), true, aside, aside
+		})
+		want, runs := w.request(128, 3)
+		for range 2 {
+			got, err := w.forward(runs, nil, group.NewLocal(w.members...), 2, 1)
+			w.same("by turns", want, got, err)
+			for i, m := range w.members {
+				active, _, _ := m.Session().Account()
+				if err := m.Yield(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+				if idle, _, _ := m.Session().Account(); idle > m.Memory()/10 {
+					t.Errorf("member %d uses %v while idle, and %v while active", i, idle, active)
+				}
+				if took, err := m.Resume(t.Context(), 0); err != nil || took == 0 {
+					t.Fatalf("member %d resumed in %v: %v", i, took, err)
+				}
+			}
+		}
+	}
+}
+
+// The second model takes the device for its load only if the batch-invariance check has no cached result.
+func TestSecondModelLoadsWithoutTheDevice(t *testing.T) {
+	demo := stagetest.Demo(t, filepath.Join("..", ".."))
+	session, results := unproven{card(t)()}, &rowtest.Results{}
+	for _, wantTakes := range []int{1, 0} {
+		takes := 0
+		before, _, _ := session.Account()
+		w := newWorldOf(t, demo, 1, func(_ int, c *group.Config) {
+			c.Stage.Session, c.Stage.Turns, c.Alike, c.Checked = session, true, []float64{1, 1}, results
+			c.Stage.TakeDevice = func() error { takes++; return nil }
+		})
+		m := w.members[0]
+		if after, _, _ := session.Account(); takes != wantTakes || m.Stage().Idle() != (takes == 0) || takes == 0 && after != before {
+			t.Fatalf("the load took the device %d times, want %d, and %v of its memory", takes, wantTakes, after-before)
+		}
+		want, runs := w.request(128, 5)
+		if _, err := m.Resume(t.Context(), 0); err != nil {
+			t.Fatal(err)
+		}
+		got, err := w.forward(runs, nil, group.NewLocal(m), 1)
+		w.same("after the load", want, got, err)
+	}
+}
