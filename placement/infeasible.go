@@ -24,6 +24,12 @@ type InfeasibleError struct {
 	Why       string   // when the sum of the offers is not the cause
 	Barred    []Unused // nodes that cannot be used
 	Advice    []string // each makes it fit by itself
+
+	// Working is the memory that a device needs beside the weights, and Largest the most that a device has free. Both
+	// are 0 unless the request's size is the cause.
+	Working, Largest Bytes
+	// LargestSize describes the largest request that fits. The caller may set it, because a problem has only one size.
+	LargestSize string
 }
 
 // Offer is what a node can hold of weights, after its reserve, staging buffer and scratch.
@@ -39,20 +45,8 @@ func (e *InfeasibleError) Error() string {
 	if len(e.Offers) == 0 && len(e.Barred) > 0 {
 		return e.unusable()
 	}
-	needUnit, needDiv := bytesize.Scale(float64(cmp.Or(e.Needs, e.Total)), 1000, bytesize.Giga) // a larger unit could round the need to 0.0
-	unit, div := bytesize.Scale(float64(max(e.Needs, e.Total)), 1000, bytesize.Giga)
-	show := func(b Bytes) string { return fmt.Sprintf("%.1f", float64(b)/div) }
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s: needs %.1f %s, nodes offer %s %s", e.Label, float64(e.Needs)/needDiv, needUnit, show(e.Total), unit)
-	if len(e.Offers) > 0 {
-		parts := plaintext.First(e.Offers, maxNamed, func(o Offer) string {
-			if unit != needUnit { // The total's unit could round a useful offer to 0.0.
-				return o.Name + ": " + o.Bytes.String()
-			}
-			return o.Name + ": " + show(o.Bytes)
-		})
-		b.WriteString(" (" + strings.Join(parts, ", ") + ")")
-	}
+	b.WriteString(e.Label + ": " + e.describeShortage())
 	if e.Why != "" {
 		b.WriteString(", but " + e.Why)
 	}
@@ -70,6 +64,31 @@ func (e *InfeasibleError) Error() string {
 		fmt.Fprintf(&b, " (%s more on %s would do)", e.Short, e.ShortNode)
 	}
 	return b.String()
+}
+
+// describeShortage compares the memory that the model needs with the memory of the nodes.
+func (e *InfeasibleError) describeShortage() string {
+	if e.Working > 0 {
+		text := fmt.Sprintf("this size is too large: a device needs %s for it beside the weights, and the largest has %s free", e.Working, e.Largest)
+		if e.LargestSize != "" {
+			text += "; the largest size that fits is " + e.LargestSize
+		}
+		return text
+	}
+	needUnit, needDiv := bytesize.Scale(float64(cmp.Or(e.Needs, e.Total)), 1000, bytesize.Giga) // a larger unit could round the need to 0.0
+	unit, div := bytesize.Scale(float64(max(e.Needs, e.Total)), 1000, bytesize.Giga)
+	show := func(b Bytes) string { return fmt.Sprintf("%.1f", float64(b)/div) }
+	text := fmt.Sprintf("needs %.1f %s, nodes offer %s %s", float64(e.Needs)/needDiv, needUnit, show(e.Total), unit)
+	if len(e.Offers) == 0 {
+		return text
+	}
+	parts := plaintext.First(e.Offers, maxNamed, func(o Offer) string {
+		if unit != needUnit { // The total's unit could round a useful offer to 0.0.
+			return o.Name + ": " + o.Bytes.String()
+		}
+		return o.Name + ": " + show(o.Bytes)
+	})
+	return text + " (" + strings.Join(parts, ", ") + ")"
 }
 
 // unusable is the text where sizes have no part in it: every node is barred.
@@ -174,14 +193,24 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 	} else if e.Why == "" && p.Model.cacheBytes() > 0 {
 		e.Why = fmt.Sprintf("its caches for %s need another %s on the devices that compute", p.Model.Caches.Size, p.Model.cacheBytes())
 		e.Advice = append(e.Advice, p.Model.Caches.Advice)
+	} else if working, largest := f.workingMemory(), f.largestDevice(nodes); e.Why == "" && (e.Total == 0 || working > largest/2) && working > 0 {
+		e.Working, e.Largest = working, largest
+		e.Advice = append(e.Advice, "make a smaller picture or fewer frames")
 	} else if e.Why == "" && e.Total >= e.Needs {
 		e.Why = fmt.Sprintf("no cut into whole blocks of up to %s fits", f.largestBlock())
-	} else if e.Why == "" && e.Total == 0 {
-		e.Why = fmt.Sprintf("a device works with %s at this size, beside the weights", f.workingMemory())
-		e.Advice = append(e.Advice, "make a smaller picture or fewer frames")
 	}
 	f.advise(e, hosts)
 	return e
+}
+
+// largestDevice returns the most memory that a compute device of these nodes has available.
+func (f *searchSpace) largestDevice(nodes []int) (most Bytes) {
+	for _, i := range nodes {
+		for _, d := range f.nodes[i].computing(f.model) {
+			most = max(most, d.available(f.problem.Constraints))
+		}
+	}
+	return most
 }
 
 func (f *searchSpace) largestBlock() Bytes {
@@ -232,7 +261,7 @@ func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 		}
 	}
 	switch {
-	case len(e.Offers) > 0 && (e.Total == 0 || p.Model.cacheBytes() > 0): // a donor keeps weights, not what a device works with
+	case len(e.Offers) > 0 && (e.Total == 0 || e.Working > e.Largest || p.Model.cacheBytes() > 0): // a donor keeps weights, not what a device works with
 		e.Advice = append(e.Advice, "add a device with more memory")
 	case len(e.Offers) > 0 || len(e.Barred) == 0:
 		e.Advice = append(e.Advice, "add a donor")

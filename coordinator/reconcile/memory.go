@@ -5,8 +5,11 @@ package reconcile
 
 import (
 	"errors"
+	"path"
 	"slices"
 
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -42,8 +45,33 @@ func (w *reconciler) outOfMemoryError(out *Plan, in *inputs, err error) error {
 		form = formStored
 	}
 	e := placement.Refusal(w.placementProblem(in, form))
+	if e.Working > 0 {
+		e.LargestSize = w.largestSize(in)
+	}
 	e.Short = w.sufficientMemory(out, in, e)
 	return e
+}
+
+// largestSize describes the largest request with which the deployment would fit, or returns "".
+func (w *reconciler) largestSize(in *inputs) string {
+	if w.trialsLeft == 0 || in.spec.Recorded != nil { // a recorded graph has only one size
+		return ""
+	}
+	params, _ := families.Params(in.model.Arch, in.model.Params) // nil for a file of no known family
+	frameStep := planner.UsualRequest(params, path.Base(in.model.Name)).FrameStep
+	return planner.LargestSize(in.spec.Workload.Dims, frameStep, func(words map[string]int64) bool {
+		w.trialsLeft = max(w.trialsLeft-1, 0) // A search that has begun ends, because its result would otherwise be too small.
+		spec := *in.spec
+		spec.Workload.Dims = words
+		p := draftPlan(&spec, in.barred)
+		smaller, err := w.newInputs(&p, &spec, in.barred)
+		if err != nil {
+			return false
+		}
+		smaller.isTrial, smaller.limits = true, in.limits
+		_, _, err = w.fitInMemory(&p, smaller)
+		return err == nil
+	})
 }
 
 // sufficientMemory returns how much more memory on the node that the refusal names makes the

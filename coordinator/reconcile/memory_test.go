@@ -106,3 +106,24 @@ func TestOverflowOfOneFormKeepsTheOther(t *testing.T) {
 		}
 	}
 }
+
+func TestRefusalGivesTheLargestSizeThatFits(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	c.node("a", 64e9).gpu("cuda:0", 4e9)
+	propose := func(side int64) error {
+		spec := fluxSpec(Spec{})
+		spec.Workload.Dims = map[string]int64{"width": side, "height": side, "text_tokens": 512, "batch": 1}
+		spec.Excludes = []string{"a/cpu"}
+		return Propose(c.snapshot, spec).Err
+	}
+	err := propose(8192)
+	e, isRefusal := errors.AsType[*placement.InfeasibleError](err)
+	if !isRefusal {
+		t.Fatal(err)
+	}
+	var side int64
+	if _, err := fmt.Sscanf(e.LargestSize, "%dx", &side); err != nil || propose(side) != nil || propose(side+32) == nil {
+		t.Errorf("that is not the largest size: %v", e)
+	}
+}

@@ -26,6 +26,8 @@ type Usual struct {
 	Steps      int
 	IsRecorded bool // the model runs as a recorded model
 	IsPair     bool // two such models make an image, one after the other
+	// FrameStep is the number of video frames in one latent frame, after the first. It is 0 for an image model.
+	FrameStep int64
 }
 
 // defaultSteps is the default of ComfyUI's KSampler.
@@ -49,7 +51,7 @@ func UsualRequest(p arch.Params, name string, loras ...string) Usual {
 		return Usual{Steps: defaultSteps}
 	}
 	names := append([]string{name}, loras...)
-	u := Usual{Guidance: families.Branches(p, names...) > 1}
+	u := Usual{Guidance: families.Branches(p, names...) > 1, FrameStep: p.Traits().Latent.Frames}
 	published := matchPublished(p, name, u.Guidance)
 	u.Published, u.Steps = published.Name, cmp.Or(usualSteps()[published.Name], defaultSteps)
 	if words := maps.Clone(published.Workload); words != nil {

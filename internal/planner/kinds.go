@@ -197,6 +197,8 @@ func reasonFor(kind Kind, err error) string {
 		return err.Error()
 	case kind == KindTensor:
 		return "needs equal GPUs in one PC or on a fast fabric, with enough memory"
+	case e.Working > 0:
+		return "not enough working memory for this size"
 	case e.Why != "":
 		return strings.TrimPrefix(e.Why, "nobody can share it: ")
 	}

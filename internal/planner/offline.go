@@ -62,6 +62,9 @@ func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, d
 	if err != nil && !placement.Infeasible(err) {
 		return nil, err
 	}
+	if detail != Brief {
+		s.addLargestSize(err, t, o, limits)
+	}
 	p := forms[form]
 	out := &Placed{Problem: p, Plan: plan, Err: err, Forms: forms, Model: p.Model.Name, DType: string(p.Model.ComputeDType), Stored: string(p.Model.StoredDType)}
 	out.Baseline, out.FirstNode = baseline, s.Cluster.First
