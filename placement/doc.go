@@ -340,5 +340,5 @@
 //
 // A sequence-parallel group has its members' class if that is the native engine's, or if all members are
 // batch-invariant. Otherwise its class is CLASS/tokensN, or CLASS+CLASS/tokensN for different devices. Such a
-// group is allowed only with numerics: any.
+// group is allowed only with numerics: any or tokens.
 package placement

@@ -52,13 +52,17 @@ type Objective struct {
 // Numerics says whether blocks may have unlike numerics classes.
 type Numerics string
 
-// NumericsAny lets classes differ, and members of a group, too, that give the rows they share output that differs from one device's
-// would. NumericsStable has only groups without such members, and ranks with other bits where the split asks. NumericsOne keeps all blocks in one class, so that the plan
-// equals one device.
+// The numerics policies, from the most permissive to the strictest.
 const (
-	NumericsAny    Numerics = "any"
+	// NumericsAny allows every plan.
+	NumericsAny Numerics = "any"
+	// NumericsTokens is NumericsStable, but also allows sequence-parallel groups whose output differs from one device's.
+	NumericsTokens Numerics = "tokens"
+	// NumericsStable lets stages differ in their class. A group must be bit-identical to one device, unless the split
+	// asks for tensor parallelism.
 	NumericsStable Numerics = "stable"
-	NumericsOne    Numerics = "one"
+	// NumericsOne keeps all blocks in one class, so that the plan equals one device.
+	NumericsOne Numerics = "one"
 )
 
 // Fit says what happens to weights that do not fit where they are to be used.
@@ -131,8 +135,8 @@ func (c Constraints) validate() error {
 	if c.Reserve < 0 || c.Reserve > maxBytes {
 		return &ConstraintError{fmt.Sprintf("reserve of %d bytes is out of range", int64(c.Reserve))}
 	}
-	if n := c.Numerics; n != "" && n != NumericsAny && n != NumericsStable && n != NumericsOne {
-		return &ConstraintError{fmt.Sprintf("numerics %q: want any, stable or one", n)}
+	if n := c.Numerics; n != "" && n != NumericsAny && n != NumericsTokens && n != NumericsStable && n != NumericsOne {
+		return &ConstraintError{fmt.Sprintf("numerics %q: want any, tokens, stable or one", n)}
 	}
 	if f := c.Fit; f != "" && f != FitFallback && f != FitStrict {
 		return &ConstraintError{fmt.Sprintf("fit %q: want fallback or strict", f)}

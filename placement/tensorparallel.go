@@ -40,7 +40,12 @@ func SharedColumns(class string) bool { return strings.Contains(class, rankSuffi
 // allowsClass reports whether devices may compute in a numerics class. A tensor-parallel class that is not
 // bit-identical to one device must be requested.
 func (c Constraints) allowsClass(class string) bool {
-	return !SharedColumns(class) || !c.SameRows && (c.Numerics != NumericsStable || c.requiresTensorParallel())
+	return !SharedColumns(class) || !c.SameRows && (!c.avoidsInexactRanks() || c.requiresTensorParallel())
+}
+
+// avoidsInexactRanks reports whether the numerics allow tensor parallelism that changes the output only on request.
+func (c Constraints) avoidsInexactRanks() bool {
+	return c.Numerics == NumericsStable || c.Numerics == NumericsTokens
 }
 
 // agentTensorGroups returns the tensor-parallel groups of heterogeneous devices of node i: the fastest devices

@@ -88,7 +88,7 @@ func (p Problem) narrowed() bool {
 			unsure = unsure || SharedColumns(d.NumericsClass(p.Model.ComputeDType, 2))
 		}
 	}
-	return devices > 1 && (c.MaxDegree > 0 || c.MaxNodes > 0 || unsure && (c.SameRows || c.Numerics == NumericsStable))
+	return devices > 1 && (c.MaxDegree > 0 || c.MaxNodes > 0 || unsure && (c.SameRows || c.avoidsInexactRanks()))
 }
 
 // groupCandidatesOf returns the candidate groups of a problem, whether or not the model fits them, and their

@@ -49,9 +49,11 @@ func (p *Plan) usesInt8KV() bool {
 }
 
 // Joins reports whether the new plan uses sequence parallelism and the current one does not.
-func (b *Better) Joins(now *Plan) bool {
-	whole := func(s Stage) bool { return len(s.Members) > 1 && !s.isIsland() }
-	return slices.ContainsFunc(b.Plan.Stages, whole) && !slices.ContainsFunc(now.Stages, whole)
+func (b *Better) Joins(now *Plan) bool { return b.Plan.sharesTokens() && !now.sharesTokens() }
+
+// sharesTokens reports whether the plan has a sequence-parallel stage.
+func (p *Plan) sharesTokens() bool {
+	return slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Members) > 1 && !s.isIsland() })
 }
 
 // Pays reports whether the new plan saves more time than it takes to load. steps is the number of steps that

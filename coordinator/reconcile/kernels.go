@@ -28,6 +28,8 @@ type kernelChoice struct {
 	forced      kernels.Set
 	fixed       map[string]kernels.Set // by the numerics class of a device without kernels
 	awaited     []kernels.Kernel       // may still be chosen, when their trials have finished
+	// groupKernels limits the kernels of all devices, so that different GPUs can form a group. Nil means no limit.
+	groupKernels kernels.Set
 }
 
 // fixedKernels returns a copy of the kernels that earlier plans of a deployment have fixed, or nil.
@@ -194,9 +196,69 @@ func (in *inputs) wantedKernels(d *Device) kernels.Set {
 func (in *inputs) kernelsOf(d *Device) kernels.Set {
 	set := in.wantedKernels(d)
 	maps.DeleteFunc(set, func(role kernels.Role, name string) bool {
-		return d.Trials[in.dtype].Check(kernels.Set{role: name}) != nil
+		return d.Trials[in.dtype].Check(kernels.Set{role: name}) != nil || in.groupKernels != nil && in.groupKernels[role] != name
 	})
 	return set
+}
+
+// findGroupKernels returns the kernels that all of the deployment's GPUs run, or nil if no GPU runs more than these.
+func (w *reconciler) findGroupKernels(in *inputs) kernels.Set {
+	var sets []kernels.Set
+	for i := range w.nodes {
+		n := &w.nodes[i]
+		for k := range n.Devices {
+			d := &n.Devices[k]
+			if d.isDiscrete() && n.canBeMember(in.dtype) && d.class(in.dtype) != "" && !in.spec.excludesDevice(n, d.Name) && in.checkForced(d) == nil {
+				sets = append(sets, in.kernelsOf(d))
+			}
+		}
+	}
+	if common, isSmaller := kernels.Intersect(sets); isSmaller {
+		return common
+	}
+	return nil
+}
+
+// withGroupKernels returns a copy of the inputs with another kernelChoice.groupKernels, and the table for them.
+func (w *reconciler) withGroupKernels(in *inputs, set kernels.Set) (_ *inputs, err error) {
+	out := *in
+	out.groupKernels, out.withheld = set, newWithheldByForm()
+	if out.table, err = w.tableOf(in.spec, in.model, in.dtype, w.commonProductKernels(&out)); err != nil {
+		return nil, fmt.Errorf("%s: %w", label(in.spec), err)
+	}
+	return &out, nil
+}
+
+// fitInMemory is fitWithKernels. With placement.NumericsTokens it also tries the kernels that all GPUs have, because
+// only devices with equal kernels form a group. It takes that plan if it has a group and is faster.
+func (w *reconciler) fitInMemory(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
+	if in.groupKernels != nil { // from the search that these inputs are a copy of
+		own, err := w.withGroupKernels(in, nil)
+		if err != nil {
+			return nil, placement.Problem{}, err
+		}
+		*in = *own
+	}
+	shared, draft := *in, *out
+	best, problem, err := w.fitWithKernels(out, in)
+	if in.spec.numerics() != placement.NumericsTokens || shared.layersOnly || shared.keep != nil || shared.partition != nil || err != nil && !Infeasible(err) {
+		return best, problem, err
+	}
+	common := w.findGroupKernels(&shared)
+	if common == nil {
+		return best, problem, err
+	}
+	limited, limitedErr := w.withGroupKernels(&shared, common)
+	if limitedErr != nil {
+		return nil, problem, limitedErr
+	}
+	plan, groupProblem, groupErr := w.fitWithKernels(&draft, limited)
+	isWanted := err != nil || draft.Forecast.Step < out.Forecast.Step || in.spec.split() == placement.SplitTokens && !out.sharesTokens()
+	if groupErr != nil || !draft.sharesTokens() || !isWanted {
+		return best, problem, err
+	}
+	*out, *in = draft, *limited
+	return plan, groupProblem, nil
 }
 
 // commonProductKernels returns the kernels for linear layers that all of the deployment's GPUs run, or
@@ -311,7 +373,7 @@ func (w *reconciler) kernelNotes(in *inputs) (notes []string) {
 		n := &w.nodes[i]
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			if err := d.Trials[in.dtype].Check(in.wantedKernels(d)); err != nil && in.checkForced(d) == nil {
+			if err := d.Trials[in.dtype].Check(in.wantedKernels(d)); err != nil && in.checkForced(d) == nil && in.groupKernels == nil {
 				lacking = append(lacking, fmt.Sprintf("%s/%s has other kernels than devices of its kind, and shares no stage with them: %v", n.Name, d.Name, err))
 			}
 		}

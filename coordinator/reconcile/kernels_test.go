@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/placement"
 )
 
 const (
@@ -242,5 +243,49 @@ func TestComputeInt8KeepsItsOwnProducts(t *testing.T) {
 	p := Propose(c.snapshot, fluxSpec(Spec{Kernels: "int8=kitchen"}))
 	if p.Err != nil || p.Plan.Stages[0].Class != plainClass || !strings.Contains(strings.Join(p.Plan.Notes, ""), "has no weights for it") {
 		t.Errorf("forced on a bf16 file: %v, %s, notes %q", p.Err, p.Plan.Numerics, p.Plan.Notes)
+	}
+}
+
+func TestNumericsTokensSharesTheCommonKernels(t *testing.T) {
+	t.Parallel()
+	for numerics, wantMembers := range map[placement.Numerics]int{"": 0, placement.NumericsAny: 0, placement.NumericsTokens: 2} {
+		c := newCluster()
+		c.kernelNode("a", "passed")
+		c.kernelNode("b", "broken")
+		setFastLinks(c)
+		c.deploy(fluxSpec(Spec{Precision: kernels.Fastest, Numerics: string(numerics)}))
+		c.step(t)
+		s := c.plan("d").Stages[0]
+		if len(s.Members) != wantMembers || slices.ContainsFunc(s.Members, func(m Member) bool { return m.Kernels != "" }) {
+			t.Errorf("numerics %q: members %+v", numerics, s.Members)
+		}
+		if e := c.step(t); len(e) != 0 {
+			t.Errorf("numerics %q: the plan changes again: %s", numerics, show(e))
+		}
+		c.drop("b")
+		c.find("a").Incarnation += "'"
+		c.wantClass(t, "alone", "d", attentionClass)
+	}
+}
+
+// GPUs that have failed the test of batch invariance share tokens only on request, and never weights.
+func TestNumericsTokensAllowsOnlyTokens(t *testing.T) {
+	t.Parallel()
+	for numerics, wantMembers := range map[placement.Numerics]int{"": 0, placement.NumericsTokens: 2} {
+		c := newCluster()
+		n, spec := c.node("a", 96e9), fluxSpec(Spec{Numerics: string(numerics)})
+		n.gpu("cuda:0", 40e9)
+		n.gpu("cuda:1", 40e9)
+		n.Members, n.Ranks, n.Sharing = true, true, sharingByTurns
+		for i := range n.Devices {
+			if d := &n.Devices[i]; d.isDiscrete() {
+				d.Classes = []string{"torch/2/cuda/bf16"}
+				d.Members, d.Unlike = d.Classes, []Unlike{{Model: spec.Model, Class: d.Classes[0], Reason: "linear a differs"}}
+			}
+		}
+		s := Propose(c.snapshot, spec).Plan.Stages[0]
+		if len(s.Members) != wantMembers || len(s.Ranks) > 0 || placement.SharedRows(s.Class) != (wantMembers > 0) {
+			t.Errorf("numerics %q: %d members and %d ranks of class %s", numerics, len(s.Members), len(s.Ranks), s.Class)
+		}
 	}
 }

@@ -133,6 +133,11 @@ func (s *Spec) numerics() placement.Numerics {
 	return cmp.Or(placement.Numerics(s.Numerics), placement.NumericsStable)
 }
 
+// allowsInexactMembers reports whether devices may share tokens although that changes the output.
+func (s *Spec) allowsInexactMembers() bool {
+	return s.numerics() == placement.NumericsAny || s.numerics() == placement.NumericsTokens
+}
+
 // sharedClass returns the numerics class of a stage with these members. It is the class of a single device if
 // the output is bit-identical to that device's.
 func (w *reconciler) sharedClass(in *inputs, members []Member) string {
@@ -178,9 +183,9 @@ func (w *reconciler) mustHoldAllStreams(m *Model) bool {
 }
 
 // isHeadSplitInexact reports whether dividing attention by heads changes the model's output on some device.
-// Members must then exchange K and V instead. It is false for a deployment that accepts any numerics.
+// Members must then exchange K and V instead. It is false for a deployment that accepts such a change.
 func (w *reconciler) isHeadSplitInexact(in *inputs) bool {
-	return in.spec.numerics() != placement.NumericsAny && slices.ContainsFunc(w.nodes, func(n Node) bool {
+	return !in.spec.allowsInexactMembers() && slices.ContainsFunc(w.nodes, func(n Node) bool {
 		return slices.ContainsFunc(n.Devices, func(d Device) bool {
 			return slices.ContainsFunc(d.Unlike, func(u Unlike) bool {
 				return u.Exchange == string(placement.ExchangeHeads) && u.Model == in.spec.Model && u.Class == in.class(&d)
@@ -290,7 +295,7 @@ const maxHeadGroups = 4
 // model, because their output would not be bit-identical.
 func (w *reconciler) notInvariantNote(in *inputs) []string {
 	spec := in.spec
-	if spec.numerics() == placement.NumericsAny || spec.split() != placement.SplitAuto && spec.split() != placement.SplitTokens {
+	if spec.allowsInexactMembers() || spec.split() != placement.SplitAuto && spec.split() != placement.SplitTokens {
 		return nil
 	}
 	first, untried, others := "", false, 0
@@ -316,5 +321,5 @@ func (w *reconciler) notInvariantNote(in *inputs) []string {
 	if untried {
 		return []string{first + "; it is tried again when a deployment there has ended"}
 	}
-	return []string{first + "; with numerics any it does, but the output then differs from that of one device"}
+	return []string{first + "; with numerics tokens it does, but the output then differs from that of one device"}
 }

@@ -65,7 +65,7 @@ func TestUnlikeRows(t *testing.T) {
 		lean     bool // the second lacks the text's weights
 		note     string
 	}{
-		{"", Unlike{Reason: "linear a differs"}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: linear a differs (and 2 more devices); with numerics any it does, but the output then differs from that of one device"},
+		{"", Unlike{Reason: "linear a differs"}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: linear a differs (and 2 more devices); with numerics tokens it does, but the output then differs from that of one device"},
 		{"one", Unlike{Reason: "it is full", Untried: true}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: it is full (and 2 more devices); it is tried again when a deployment there has ended"},
 		{"any", Unlike{}, sharingAnyEngine, 2, true, ""},
 		{"", Unlike{Exchange: "heads"}, sharingAnyEngine, 2, true, ""},
@@ -173,7 +173,7 @@ func TestNobodySharesTokens(t *testing.T) {
 				d.Classes = []string{"torch/2/x/bf16"}
 				d.Members, d.Unlike = d.Classes, []Unlike{{Model: "id-flux-bf16", Class: d.Classes[0]}}
 			}
-		}, Spec{}, "; with numerics any it does, but the output then differs from that of one device"},
+		}, Spec{}, "; with numerics tokens it does, but the output then differs from that of one device"},
 		"an older agent":       {func(_ *cluster, _, b *Node) { b.Members, b.Sharing = false, 0 }, Spec{}, "no devices share tokens, so the model is split by layers: of the agents only that of a knows how to share tokens; update the others"},
 		"an older coordinator": {func(c *cluster, _, _ *Node) { c.snapshot.Pipelines = false }, Spec{}, "by layers: a coordinator of the cluster is too old to support it; update it"},
 		"one node":             {func(c *cluster, _, _ *Node) { c.drop("b") }, Spec{}, "sharing tokens takes two nodes that can run the model"},

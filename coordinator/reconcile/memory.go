@@ -17,9 +17,9 @@ import (
 // more memory would suffice.
 const maxMemoryTrials = 24
 
-// fitInMemory is placeWithinMemory with a fallback. Offloading needs buffers that placement does not count in
+// fitWithKernels is placeWithinMemory with a fallback. Offloading needs buffers that placement does not count in
 // full. If the plans with offloaded blocks turn out too large, it tries a plan with resident blocks only.
-func (w *reconciler) fitInMemory(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
+func (w *reconciler) fitWithKernels(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
 	best, problem, err := w.placeWithinMemory(out, in)
 	if err == nil || in.withheld.isEmpty() || in.spec.isManual() || in.keep != nil || in.spec.Fit == string(placement.FitStrict) {
 		return best, problem, err

@@ -1615,7 +1615,7 @@ components:
               device: {type: string, description: NODE/DEVICE}
               direct: {type: boolean, description: "ComfyUI's own code computes there, if the model fits that way."}
         excludes: {type: array, description: The nodes and devices that take no part in together., items: {type: string}}
-        numerics: {type: string, description: "any lets different GPUs share a forward in together. Empty means the default of deployments."}
+        numerics: {type: string, description: "any and tokens let different GPUs share a forward in together. Empty means the default of deployments."}
     PromptForecast:
       type: object
       additionalProperties: false
@@ -2775,7 +2775,7 @@ components:
         precision: {enum: ["", comfyui, exact, fastest], description: "Which GPU kernels are used. comfyui: the arithmetic that ComfyUI would use for this file on this GPU. fastest: the fastest kernels that passed their trial. exact or empty: the reference arithmetic."}
         kernels: {type: string, description: "Kernels that override the precision, such as attention=int8,norm=reference. The value reference turns a role's kernel off. The value fastest uses it on the devices where it passed the trial."}
         rebalance: {enum: ["", never, idle, live], description: "When a faster plan replaces a working one. idle: while the deployment is unused. live: also between two steps. Empty: like idle, but only if images stay identical."}
-        numerics: {enum: ["", any, one], description: "Which numerical differences are allowed. any: also sequence parallelism whose output differs from a single device's. one: all blocks have one numerics class. Empty: a plan gives identical output in every run."}
+        numerics: {enum: ["", any, tokens, one], description: "Which numerical differences are allowed. tokens: also sequence parallelism whose output differs from a single device's. any: also such tensor parallelism. one: all blocks have one numerics class. Empty: a plan gives identical output in every run."}
         split: {enum: ["", layers, tokens, tensor, sums], description: "How the model is split. layers: pipeline parallelism, in which each device has its own blocks. tokens: sequence parallelism. tensor: tensor parallelism, on one node or several. sums: tensor parallelism with partial sums, which changes the output slightly. Empty: the fastest split with identical output."}
         state_bits: {type: integer, description: "2, 3 or 4: sequence-parallel nodes exchange the hidden state in so many bits instead of K and V, which changes the output. 0: off. It is refused with kv, tensor parallelism and recorded models."}
         causal: {type: boolean, description: "Runs the causal variant of a WAN whose file lacks the metadata causal_ar. The workload of a causal model also has sink, window and caches. It is refused for other families."}

@@ -15,11 +15,16 @@ func allowsAnyNumerics(c placement.Constraints) bool {
 	return cmp.Or(c.Numerics, placement.NumericsAny) == placement.NumericsAny
 }
 
+// exceedsLoaderNumerics reports whether constraints allow plans that a loader's default numerics do not.
+func exceedsLoaderNumerics(c placement.Constraints) bool {
+	return allowsAnyNumerics(c) || c.Numerics == placement.NumericsTokens
+}
+
 // loaderConstraints returns the constraints of a problem as a loader of ComfyUI gets them. Its numerics are stable or
 // one. A pair of models gets no tensor parallelism, because ranks cannot take turns.
 func loaderConstraints(p placement.Problem, isPair bool) placement.Constraints {
 	c := p.Constraints
-	if allowsAnyNumerics(c) {
+	if exceedsLoaderNumerics(c) {
 		c.Numerics = placement.NumericsStable
 	}
 	if isPair && c.Split == placement.SplitAuto {
@@ -31,7 +36,7 @@ func loaderConstraints(p placement.Problem, isPair bool) placement.Constraints {
 // WithLoaderNumerics returns a copy of the source that finds only plans which a loader of ComfyUI can ask for. It
 // returns s if that changes nothing.
 func (s *Offline) WithLoaderNumerics() *Offline {
-	if !allowsAnyNumerics(s.Constraints) {
+	if !exceedsLoaderNumerics(s.Constraints) {
 		return s
 	}
 	out := *s
@@ -78,6 +83,8 @@ func numericsCondition(plan *placement.Plan, c placement.Constraints) (note, cav
 	switch {
 	case slices.ContainsFunc(plan.Stages, sharesColumns) && !isTensorForced:
 		return "a deployment gets this plan with --numerics any, as it has other bits than one device" + otherwise, needsAny
+	case c.Numerics == placement.NumericsTokens && slices.ContainsFunc(plan.Stages, needsInvarianceTest):
+		return "a deployment gets this plan with --numerics tokens" + otherwise, "This speed needs a deployment with --numerics tokens, which may change the output slightly."
 	case slices.ContainsFunc(plan.Stages, mixesClasses):
 		return "a deployment gets this plan with --numerics any, as different GPUs share its tokens" + otherwise, needsAny
 	case !slices.ContainsFunc(plan.Stages, needsInvarianceTest):

@@ -9,6 +9,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -67,5 +69,19 @@ func TestPairSharesTokensAndPaysForTheSwap(t *testing.T) {
 	single := compare(t, "wan2.1-14b-lightning-fp8", offline(q).Cluster)
 	if pair.Distorch.LoadSeconds < single.Distorch.LoadSeconds+1 {
 		t.Errorf("a pair loads for %.1f s per video, and one model for %.1f s", pair.Distorch.LoadSeconds, single.Distorch.LoadSeconds)
+	}
+}
+
+func TestNumericsTokensJoinsDifferentGPUs(t *testing.T) {
+	for _, gpus := range []string{unequalGPUs, "rtx4070}, {device: rtx3090"} { // only the RTX 4070 multiplies in fp8
+		q := question(t, "wan2.2-14b-lightning-fp8", household(t, "1gbps", gpus))
+		offline(q).Constraints.Numerics, offline(q).Arithmetic.Precision = placement.NumericsTokens, kernels.Fastest
+		placed, err := q.Source.Place(q.Tables, placement.Objective{}, planner.Limits{}, planner.Brief)
+		if err != nil || placed.Plan == nil {
+			t.Fatal(err, placed)
+		}
+		if s := placed.Plan.Stages[0]; len(s.Members) != 2 || !strings.Contains(placed.Caveat, "--numerics tokens") {
+			t.Errorf("%s: %d members of class %s; caveat %q", gpus, len(s.Members), s.Class, placed.Caveat)
+		}
 	}
 }

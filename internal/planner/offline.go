@@ -30,8 +30,8 @@ type Model interface {
 	Usual() Usual
 }
 
-// Offline is the [Source] for a model on machines that a cluster file describes. Unless its constraints allow any
-// numerics, its plans are those of a loader of ComfyUI.
+// Offline is the [Source] for a model on machines that a cluster file describes. Unless its constraints allow
+// other numerics, its plans are those of a loader of ComfyUI.
 type Offline struct {
 	Model       Model
 	Cluster     cluster.Cluster
@@ -47,8 +47,30 @@ type Offline struct {
 	Budget          *placement.Budget // See [NewBudget]. Nil means no limit.
 }
 
-// Place implements [Source].
+// Place implements [Source]. With [placement.NumericsTokens] it also tries the kernels that all GPUs have, as a
+// coordinator does.
 func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, detail Detail) (*Placed, error) {
+	own, err := s.placeWithKernels(t, o, limits, detail)
+	if err != nil || s.Constraints.Numerics != placement.NumericsTokens {
+		return own, err
+	}
+	limited := *s
+	if limited.Arithmetic.Forced = own.Setup.ForcedForGroup(s.Cluster.Nodes); limited.Arithmetic.Forced == nil {
+		return own, nil
+	}
+	shared, err := limited.placeWithKernels(t, o, limits, detail)
+	if err != nil {
+		return nil, err
+	}
+	hasMembers := func(s placement.Stage) bool { return len(s.Members) > 0 }
+	if p := shared.Plan; p != nil && slices.ContainsFunc(p.Stages, hasMembers) && (own.Plan == nil || p.StepSeconds < own.Plan.StepSeconds) {
+		return shared, nil
+	}
+	return own, nil
+}
+
+// placeWithKernels is [Offline.Place] with each device's own choice of kernels.
+func (s *Offline) placeWithKernels(t whatif.Tables, o placement.Objective, limits Limits, detail Detail) (*Placed, error) {
 	forms, baseline, err := s.forms(t, o)
 	if err != nil {
 		return nil, err
@@ -150,7 +172,7 @@ func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmet
 		return p, err
 	}
 	p.Model = setup.Table(p.Model)
-	if !allowsAnyNumerics(s.Constraints) {
+	if !exceedsLoaderNumerics(s.Constraints) {
 		p.Constraints = loaderConstraints(p, s.Model.Usual().IsPair)
 		if !s.KnowsInvariance {
 			assumeBatchInvariance(p.Nodes)

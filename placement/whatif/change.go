@@ -250,7 +250,7 @@ func (e *editor) set(key string, w word) (err error) {
 	case "numerics":
 		c.Numerics = placement.Numerics(w.s)
 		c.SameRows = c.Numerics == placement.NumericsOne
-		err = e.oneOf(w, []string{string(placement.NumericsAny), string(placement.NumericsStable), string(placement.NumericsOne)})
+		err = e.oneOf(w, []string{string(placement.NumericsAny), string(placement.NumericsTokens), string(placement.NumericsStable), string(placement.NumericsOne)})
 	}
 	return err
 }

@@ -30,9 +30,9 @@ func CheckModes(s *pb.DeploymentSpec) error {
 		return fmt.Errorf("split %q: use layers, tokens, tensor or sums, or omit it to get the fastest", s.GetSplit())
 	}
 	switch s.GetNumerics() {
-	case "", string(placement.NumericsAny), string(placement.NumericsOne):
+	case "", string(placement.NumericsAny), string(placement.NumericsTokens), string(placement.NumericsOne):
 	default:
-		return fmt.Errorf("numerics %q: use any or one, or omit it for plans whose output is identical in every run", s.GetNumerics())
+		return fmt.Errorf("numerics %q: use any, tokens or one, or omit it for plans whose output is identical in every run", s.GetNumerics())
 	}
 	if s.GetSplit() == string(placement.SplitSums) && s.GetNumerics() == string(placement.NumericsOne) {
 		return fmt.Errorf("split sums changes the output compared with one device, which numerics one rules out: use split tensor, or omit numerics")

@@ -1853,7 +1853,7 @@ export type PromptRequest = {
   }>;
   /** The images of its batch, which may run in different numerics classes. 0 means 1. */
   images?: number;
-  /** any lets different GPUs share a forward in together. Empty means the default of deployments. */
+  /** any and tokens let different GPUs share a forward in together. Empty means the default of deployments. */
   numerics?: string;
   /** The file names of up to 64 text encoders, VAEs and similar models. Unknown names are ignored. */
   parts?: Array<string>;
@@ -2160,8 +2160,8 @@ export type Spec = {
   }>;
   /** id or name */
   model?: string;
-  /** Which numerical differences are allowed. any: also sequence parallelism whose output differs from a single device's. one: all blocks have one numerics class. Empty: a plan gives identical output in every run. */
-  numerics?: "" | "any" | "one";
+  /** Which numerical differences are allowed. tokens: also sequence parallelism whose output differs from a single device's. any: also such tensor parallelism. one: all blocks have one numerics class. Empty: a plan gives identical output in every run. */
+  numerics?: "" | "any" | "tokens" | "one";
   /** What to optimise: one forward (latency), the two forwards of a step with guidance (pair), a queue (throughput), or N images at once (batch=N). Empty: one step of the model as it is commonly used. */
   objective?: string;
   /** Which GPU kernels are used. comfyui: the arithmetic that ComfyUI would use for this file on this GPU. fastest: the fastest kernels that passed their trial. exact or empty: the reference arithmetic. */

@@ -5,6 +5,7 @@ package arithmetic
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -38,6 +39,33 @@ func (s Setup) choice(d placement.Device) linear.Choice {
 		w.Model.Products = slices.DeleteFunc(slices.Clone(w.Model.Products), func(r kernels.Role) bool { return r == kernels.Int8 })
 	}
 	return linear.Choice{Int8: s.Int8, Kernels: w.choose(d, s.Precision, s.Forced)}
+}
+
+// ForcedForGroup returns the forced kernels with which all GPUs of the nodes run only the kernels that they have in
+// common. It returns nil if they do so already.
+func (s Setup) ForcedForGroup(nodes []placement.Node) kernels.Set {
+	var sets []kernels.Set
+	for _, n := range nodes {
+		for _, d := range n.Devices {
+			if isGPU(d) {
+				sets = append(sets, s.choice(d).Kernels)
+			}
+		}
+	}
+	common, isSmaller := kernels.Intersect(sets)
+	if !isSmaller {
+		return nil
+	}
+	forced := kernels.Set{}
+	maps.Copy(forced, s.Forced)
+	for _, set := range sets {
+		for role := range set {
+			if common[role] == "" {
+				forced[role] = kernels.UseReference
+			}
+		}
+	}
+	return forced
 }
 
 // Device returns a device with its rates and its numerics class for the settings. It fails if the device lacks a

@@ -84,8 +84,8 @@ func (r *Request) Validate() error {
 		return fmt.Errorf("forwards_per_step is %d; it must be 1 to %d", r.Forwards, maxForwards)
 	case r.Images < 0 || r.Images > r.Forwards:
 		return fmt.Errorf("images is %d; it must be 0 to forwards_per_step", r.Images)
-	case r.Numerics != "" && r.Numerics != placement.NumericsAny:
-		return fmt.Errorf("numerics is %.40q; use any, or omit it", r.Numerics)
+	case r.Numerics != "" && r.Numerics != placement.NumericsAny && r.Numerics != placement.NumericsTokens:
+		return fmt.Errorf("numerics is %.40q; use any or tokens, or omit it", r.Numerics)
 	case r.ComfyUI.RAMBytes < 1 || r.ComfyUI.GPUBytes < 0 || max(r.ComfyUI.RAMBytes, r.ComfyUI.GPUBytes) > maxBytes:
 		return errors.New("comfyui.ram_bytes or comfyui.gpu_bytes is out of range; give the memory of ComfyUI's PC")
 	}

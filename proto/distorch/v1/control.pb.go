@@ -3386,6 +3386,7 @@ type DeploymentSpec struct {
 	Split     string `protobuf:"bytes,160,opt,name=split,proto3" json:"split,omitempty"`         // what may be cut: layers, tokens, tensor, sums; empty: whatever is faster with the same bits
 	// any: tokens may be shared, too, by devices that give their rows other bits than one
 	// device would; one: all blocks have one numerics class; empty: neither.
+	// tokens: like any, but without tensor parallelism that changes the output.
 	Numerics  string         `protobuf:"bytes,202,opt,name=numerics,proto3" json:"numerics,omitempty"`
 	Kv        string         `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // int8: nodes that share tokens give each other K and V in 8 bits; empty: as they are
 	Precision string         `protobuf:"bytes,510,opt,name=precision,proto3" json:"precision,omitempty"` // comfyui, exact, fastest; empty: exact

@@ -76,6 +76,7 @@ class Settings:
     power_percent: int = 10  # of the power limit. A browser leaves it low, and a game does not.
     own_percent: int = 0  # the utilisation for one second after a worker has run a program
     compute: int = 1  # 0: programs compute nothing and only sleep, so that real sizes are cheap
+    batch_invariant: int = 1  # 0: the rounding of a linear layer depends on its rows; read when a worker starts
     sparse: int = 0  # 1: nothing is computed, and weights take almost no RAM (pc_sparse.py); read when a worker starts
     # Speed limits of each GPU, which are read when a worker starts. With mflops=0 there are none.
     mflops: int = 0

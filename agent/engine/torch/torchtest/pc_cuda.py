@@ -25,6 +25,7 @@ import pc_speed
 import streams
 import torch
 import worker
+from program import TOOLS
 
 MIB = 1 << 20
 ALLOCATION_ERROR = 2  # cudaErrorMemoryAllocation
@@ -268,6 +269,17 @@ def replace_attention_checks(cuda: Cuda) -> None:
     backends.is_flash_attention_available = lambda: "flash" in cuda.settings.attention
 
 
+def break_batch_invariance() -> None:
+    """Makes linear layers sum in two parts that depend on the number of rows, as cuBLAS may with split-K kernels."""
+
+    def addmm(bias: torch.Tensor, x: torch.Tensor, w: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
+        split = 1 + x.shape[0] % max(x.shape[1] - 1, 1)
+        return torch.addmm(torch.addmm(bias, x[:, :split], w[:split]), x[:, split:], w[split:], out=out)
+
+    TOOLS["addmm"] = addmm
+    TOOLS["mm"] = lambda x, w, out=None: addmm(x.new_zeros(()), x, w, out)
+
+
 def replace_commands(cuda: Cuda) -> None:
     """Gives the worker's commands the driver's faults and delays."""
     real, sparse = worker.Worker.do, pc_sparse.Memory()
@@ -326,6 +338,8 @@ def main(config: dict[str, Any]) -> None:
             vars(module)["torch"] = proxy
     replace_attention_checks(cuda)
     replace_commands(cuda)
+    if not cuda.settings.batch_invariant:
+        break_batch_invariance()
     find_devices = worker.find_devices
     worker.find_devices = lambda *args: {key: d for key, d in find_devices(*args).items() if d.kind != "streams"}
     driver.system = lambda: cuda.settings.system

@@ -46,7 +46,7 @@ func Choices(flag string) []string {
 	case OutputFlagName:
 		return output.Formats()
 	case "numerics":
-		return []string{string(placement.NumericsAny), string(placement.NumericsStable), string(placement.NumericsOne)}
+		return []string{string(placement.NumericsAny), string(placement.NumericsTokens), string(placement.NumericsStable), string(placement.NumericsOne)}
 	case "failover-numerics":
 		return []string{"any", "same"}
 	case "fit":

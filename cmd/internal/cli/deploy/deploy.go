@@ -33,7 +33,7 @@ type deployFlags struct {
 func (f *deployFlags) add(cmd *cobra.Command) {
 	f.Flags.Add(cmd)
 	cmd.Flags().StringVar(&f.objective, "objective", "", "the `goal` to optimise: latency, pair, batch=N or throughput (default: the model's usual step)")
-	cmd.Flags().StringVar(&f.numerics, "numerics", string(placement.NumericsStable), "`rule` for the result: stable is the same on every run; one is identical to a single device's; any also allows sequence parallelism on GPUs where it changes the result")
+	cmd.Flags().StringVar(&f.numerics, "numerics", string(placement.NumericsStable), "`rule` for the result: stable is the same on every run; one is identical to a single device's; tokens also lets GPUs share tokens where that changes the result; any allows the fastest plan")
 	cmd.Flags().StringVar(&f.rebalance, "rebalance", "", "`when` to move to a faster plan: never, idle or live (default: idle, if images stay identical)")
 	help.Advanced(cmd.Flags(), "numerics", "rebalance")
 }

@@ -42,7 +42,7 @@ func (f *planFlags) add(cmd *cobra.Command) {
 	flags.StringVar(&f.objective, "objective", "latency", "the `goal` to optimise: latency (a step without CFG), pair (a step with CFG), batch=N (N images at once) or throughput (a queue); without this flag, the verdict and the table use the model's usual step")
 	flags.IntVar(&f.steps, "steps", 0, "sampler steps per image (default: the model's usual number)")
 	flags.StringVar(&f.stored, "stored", "", "plan as if the weights had this `format`: f32, bf16, f16, fp8, f8_e5m2, int8, int8_convrot, w6a8, w4a8, w4a4, mxfp8, nvfp4, or a GGUF type such as q8_0 or q4_k (default: as in the file)")
-	flags.StringVar(&f.numerics, "numerics", "stable", "`rule` for the result: one is identical to a single device's; stable is the same on every run, as for deployments; any allows the fastest plan, as ComfyUI's route All together does")
+	flags.StringVar(&f.numerics, "numerics", "stable", "`rule` for the result: one is identical to a single device's; stable is the same on every run, as for deployments; tokens also lets GPUs share tokens where that changes the result; any allows the fastest plan, as ComfyUI's route All together does")
 	flags.IntVar(&f.limits.MaxNodes, "max-nodes", 0, "maximum number of nodes to use (default: no limit)")
 	flags.IntVar(&f.limits.MaxPipelines, "max-pipelines", 0, "maximum number of copies of the model (default: as many as help)")
 	flags.IntVar(&f.limits.MaxDegree, "max-degree", 0, "maximum number of devices for tensor parallelism; 1 forbids it (default: no limit)")
