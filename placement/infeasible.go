@@ -193,7 +193,7 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 	} else if e.Why == "" && p.Model.cacheBytes() > 0 {
 		e.Why = fmt.Sprintf("its caches for %s need another %s on the devices that compute", p.Model.Caches.Size, p.Model.cacheBytes())
 		e.Advice = append(e.Advice, p.Model.Caches.Advice)
-	} else if working, largest := f.workingMemory(), f.largestDevice(nodes); e.Why == "" && (e.Total == 0 || working > largest/2) && working > 0 {
+	} else if working, largest := f.workingMemory(), f.largestDevice(nodes); e.Why == "" && e.isCausedBySize(working, largest) {
 		e.Working, e.Largest = working, largest
 		e.Advice = append(e.Advice, "make a smaller picture or fewer frames")
 	} else if e.Why == "" && e.Total >= e.Needs {
@@ -201,6 +201,11 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 	}
 	f.advise(e, hosts)
 	return e
+}
+
+// isCausedBySize reports whether the working memory is the main cause of a refusal, rather than the weights.
+func (e *InfeasibleError) isCausedBySize(working, largestDevice Bytes) bool {
+	return working > 0 && (e.Total == 0 || working > largestDevice/2 && working > e.Needs/4)
 }
 
 // largestDevice returns the most memory that a compute device of these nodes has available.

@@ -317,6 +317,7 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 			stage.Class += placement.ClassKV8
 		}
 	}
+	stage.shareDiskRate()
 	w.keepIdleWeightsInRAM(out, in, &stage)
 	out.Stages = append(out.Stages, stage)
 	return savedSeconds, nil

@@ -244,11 +244,15 @@ func (l *loaderRun) checkCell(cell string) {
 	single := l.claim(Demand{Ready: l.forwards, Expected: perImage})
 	l.checkGain("one image", image, l.imageGain(float64(l.steps)*l.stepSeconds(single)), single)
 
+	isPairInGroup := len(l.entry) > 1 && single.IsGrouped()
 	const prompts = 200
 	queued := l.claim(Demand{Ready: prompts, Expected: prompts * perImage, AnyClass: true})
 	var jobs []float64
 	for _, seconds := range pipelineSeconds(queued) {
 		jobs = append(jobs, float64(perImage)*seconds)
+	}
+	if isPairInGroup && !queued.IsGrouped() {
+		l.otherSeconds -= l.verdict.Distorch.LoadSeconds // those of the group, which swaps the pair
 	}
 	queueSeconds := workflow.QueueSeconds(jobs, l.otherSeconds, prompts, 0)
 	l.checkGain("a queue", queue, prompts*l.verdict.Alone.ImageSeconds/queueSeconds, queued)

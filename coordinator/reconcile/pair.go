@@ -105,14 +105,8 @@ func (w *reconciler) preferPairWithoutSwap(out *Plan, in *inputs, best *placemen
 	if in.spec.Pair == "" || in.spec.split() != placement.SplitAuto || in.keep != nil || w.partnerPlan(in.spec).hasStages() {
 		return best, problem
 	}
-	swap, fitsTwice := 0.0, true
-	for _, s := range out.assignments() {
-		if n := w.node[s.Node]; len(s.Members) > 0 {
-			free := saturatingSub(n.memory(n.device(s.Device)), w.usedByOthers(n.ID, in).devices[s.Device])
-			swap, fitsTwice = max(swap, s.Forecast.Switch), fitsTwice && 2*s.Forecast.PeakBytes <= free
-		}
-	}
-	if fitsTwice {
+	swap := w.groupSwapSeconds(out, in)
+	if swap == 0 {
 		return best, problem
 	}
 	p, layered := *out, *in
@@ -123,6 +117,22 @@ func (w *reconciler) preferPairWithoutSwap(out *Plan, in *inputs, best *placemen
 	}
 	*out, *in = p, layered
 	return plan, layeredProblem
+}
+
+// groupSwapSeconds returns the time of a swap if the other model of a pair gets the same groups as p. It is 0 for a
+// plan without groups, and if both models fit on the members together.
+func (w *reconciler) groupSwapSeconds(p *Plan, in *inputs) (seconds float64) {
+	fitsTwice := true
+	for _, s := range p.assignments() {
+		if n := w.node[s.Node]; len(s.Members) > 0 {
+			free := saturatingSub(n.memory(n.device(s.Device)), w.usedByOthers(n.ID, in).devices[s.Device])
+			seconds, fitsTwice = max(seconds, s.Forecast.Switch), fitsTwice && 2*s.Forecast.PeakBytes <= free
+		}
+	}
+	if fitsTwice {
+		return 0
+	}
+	return seconds
 }
 
 // imageSeconds returns how long the model's part of an image takes.
@@ -167,6 +177,21 @@ func (w *reconciler) forecastIdleStage(out *Plan, in *inputs, s *Stage, f *Footp
 	}
 	if r, ok := n.device(s.Device).rates(out.DType, largestActivation(in.model.Graph, out.Workload)); ok && !s.Stored && r.Expand > 0 {
 		s.Forecast.Switch += float64(f.Weights) / r.Expand
+	}
+}
+
+// shareDiskRate lengthens each member's swap from the file, because the members of a node read at the same time.
+func (s *Stage) shareDiskRate() {
+	for k := range s.Members {
+		m, readers := &s.Members[k], 0
+		for _, o := range s.Members {
+			if o.Node == m.Node {
+				readers++
+			}
+		}
+		if m.Forecast.Switch *= float64(readers); k == 0 {
+			s.Forecast.Switch = m.Forecast.Switch
+		}
 	}
 }
 

@@ -181,7 +181,7 @@ func TestPromptSpeedups(t *testing.T) {
 		{name: "an equal PC alone", model: "z-image-turbo", pcs: equalPCs, gpu: atticGPU, low: 0.9, high: 1.05},
 		{name: "an excluded PC", model: "z-image-turbo", pcs: equalPCs, forwards: 4, excludes: []string{"attic"}, low: 0.95, high: 1.05},
 		{name: "equal GPUs with a video", model: wanVideo, pcs: []string{"64 rtx3090 rtx3090"}, low: 1.8, high: 2},
-		{name: "equal GPUs with a pair", model: wanPair, pcs: []string{"64 rtx3090 rtx3090"}, low: 0.95, high: 1.05},
+		{name: "equal GPUs with a pair", model: wanPair, pcs: []string{"64 rtx3090 rtx3090"}, low: 1.2, high: 1.9},
 		{name: "unequal GPUs", model: wanVideo, pcs: unequalGPUs, low: 0.95, high: 1.05},
 		{name: "unequal GPUs with any numerics", model: wanVideo, pcs: unequalGPUs, numerics: "any", low: 1.25, high: 1.4},
 		{name: "unequal GPUs with a batch", model: "z-image-turbo", pcs: unequalGPUs, forwards: 4, images: 4, low: 1.2, high: 1.4},

@@ -54,12 +54,17 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 	if whole.Err != nil || whole.Plan.IsGrouped() {
 		return false
 	}
+	if partner := w.partnerPlan(&spec); partner != nil && partner.IsGrouped() { // Its group would be dissolved too.
+		delete(w.stored, partner.Deployment)
+	}
 	loaded := loadedPlan(&spec, w.stored[spec.Name])
 	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan, loaded)
 	apart, together := workflow.QueueSeconds(seconds, 0, max(d.Ready, 1), 0)/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
 	if spec.HasSlowGroup {
 		together = max(together, whole.Plan.Forecast.Forward)
 	}
+	// A group swaps a pair twice per prompt, and all its devices wait meanwhile.
+	together += 2 * grouped.state.groupSwapSeconds(&grouped.Plan, grouped.in) * float64(d.Ready) / float64(max(d.Expected, 1))
 	repays := func(before, after, load float64) bool {
 		return after*(1+workflow.MinRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
 	}

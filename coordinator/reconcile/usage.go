@@ -36,7 +36,7 @@ func (w *reconciler) usedByOthers(node string, in *inputs) usage {
 	if in.spec.Pair == "" || !n.Turns {
 		return u
 	}
-	if in.alternates {
+	if in.alternates && other != nil {
 		u.add(w.usedBy(n, other).whileIdle(n))
 	}
 	for i := range n.Devices {

@@ -19,7 +19,7 @@ func TestOnlyApproximationsThatPayAreOffered(t *testing.T) {
 		{"a video on 1 GbE", wanLightning, "1gbps", "rtx3090 rtx3090", "Coded state in 3 bits"},
 		{"a faster link hides more bits", wanLightning, "2.5gbps", "rtx3090 rtx3090", "Coded state in 4 bits"},
 		{"the exact exchange is hidden", "wan2.1-14b-lightning-fp8", "100gbps", "rtx3090 rtx3090", ""},
-		{"a pair has no exact exchange", wanLightning, "100gbps", "rtx3090 rtx3090", "Coded state in 4 bits"},
+		{"so is that of a pair", wanLightning, "100gbps", "rtx3090 rtx3090", ""},
 		{"too few steps and too slow a link", wanLightning, "100mbps", "rtx3090 rtx3090", ""},
 		{"many steps", "flux1-dev-fp8", "1gbps", "rtx3090 rtx3090", "Parallel steps"},
 		{"guidance uses both PCs", "wan2.2-14b-fp8", "1gbps", "rtx3090 rtx3090", ""},

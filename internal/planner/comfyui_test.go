@@ -205,8 +205,8 @@ func TestGroupBecomesReplicasForAQueue(t *testing.T) {
 	if c.Speedup < 1.3 || c.Speedup > 1.6 || c.QueueSpeedup < 1.9 {
 		t.Errorf("one video gains %.2f, and a queue %.2f", c.Speedup, c.QueueSpeedup)
 	}
-	if pair := compare(t, "wan2.2-14b-lightning-fp8", pcs); pair.Speedup > 1.02 || pair.QueueSpeedup < 1.9 {
-		t.Errorf("a pair shares no tokens, but one video gains %.2f, and a queue %.2f", pair.Speedup, pair.QueueSpeedup)
+	if pair := compare(t, "wan2.2-14b-lightning-fp8", pcs); pair.Speedup < 1.15 || pair.Speedup >= c.Speedup || pair.QueueSpeedup < 1.9 {
+		t.Errorf("with the swaps of a pair, one video gains %.2f, and a queue %.2f", pair.Speedup, pair.QueueSpeedup)
 	}
 }
 

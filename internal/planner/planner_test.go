@@ -273,7 +273,8 @@ func TestUsualRequests(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := m.Usual(); got != want {
+		got := m.Usual()
+		if want.FrameStep = m.Params().Traits().Latent.Frames; got != want {
 			t.Errorf("%s: %+v, want %+v", name, got, want)
 		}
 	}
@@ -282,7 +283,7 @@ func TestUsualRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	// A file with any name is recognised by its hyper-parameters, and a LoRA can change its steps.
-	want := planner.Usual{Published: "wan2.2-5b", Workload: "1280x704,frames=121,tokens=512", Steps: 6}
+	want := planner.Usual{Published: "wan2.2-5b", Workload: "1280x704,frames=121,tokens=512", Steps: 6, FrameStep: 4}
 	if got := planner.UsualRequest(wan.Params(), "my-merge.safetensors", "turbo_6step.safetensors"); got != want {
 		t.Errorf("a renamed file: %+v, want %+v", got, want)
 	}

@@ -136,7 +136,10 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 			q.taken[u.Device] += u.Peak
 		}
 	}
+	out.Distorch.LoadSeconds += q.first.Reload
+	out.Distorch.ImageSeconds += q.first.Reload
 	out.Distorch.QueueImageSeconds, out.QueueDevices = q.forecast(q.replicas(p))
+	out.Distorch.QueueImageSeconds += q.first.Reload
 	if len(kept) == 0 && len(out.QueueDevices) > 1 {
 		if shared, canShare := q.withSharedGPU(p); canShare {
 			out.useQueueIfFaster(shared.forecast(shared.replicas(p)))
@@ -144,12 +147,10 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 	}
 	if q.first.IsGroup && !p.KeepsGroups {
 		q.first.IsReplicated = true
-		if replicas := q.replicas(p); callInterval(replicas)*(1+MinRegroupGain) <= q.first.Call {
+		if replicas := q.replicas(p); callInterval(replicas)*(1+MinRegroupGain) <= q.first.Call+q.first.Reload/q.steps {
 			out.useQueueIfFaster(q.forecast(replicas))
 		}
 	}
-	out.Distorch.LoadSeconds += q.first.Reload // a queue has replicas instead, which take turns
-	out.Distorch.ImageSeconds += q.first.Reload
 	return out
 }
 

@@ -85,6 +85,11 @@ func (c Cluster) placeDiffusion(devices []Device) (Option, bool) {
 	if devices != nil {
 		plan, err = c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) })
 	}
+	hasMembers := func(s placement.Stage) bool { return len(s.Members) > 0 }
+	if err == nil && plan != nil && c.IsPair && c.ReplanStored != nil && plan.StateBits == 0 && slices.ContainsFunc(plan.Stages, hasMembers) {
+		// The coordinator does not dequantise a pair that it has to swap.
+		plan, err = c.ReplanStored(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) })
+	}
 	o, fits := c.option(plan, err)
 	o.IsRemote = fits && IsRemote(plan, c.Problem.Nodes)
 	if fits {

@@ -5,34 +5,40 @@ package workflow
 
 import "github.com/distorch/distorch/placement"
 
-// groupSwapSeconds returns the time of one change between the two models of a pair, if both have this plan and it
+// groupSwapSeconds returns the mean time of a change between the two models of a pair, if both have this plan and it
 // shares tokens. It is 0 for other plans, and if both models fit on the members together.
 //
-// The weights return from RAM if every node holds one copy of both models for each of its members. Otherwise they are
-// read from the file. So are those with a coded state, because a loader deploys such models separately.
+// A model returns from RAM if every node has room for one copy of it for each member. The second model gets that RAM
+// first. Otherwise it is read from the file. So are models with a coded state, which a loader deploys separately.
 func (c Cluster) groupSwapSeconds(plan *placement.Plan) float64 {
-	fitsTwice, isInRAM, fromRAM := true, plan.StateBits == 0, 0.0
-	ram := map[string]placement.Bytes{}
+	const models = 2
+	var window placement.Bytes // in which a member receives K and V of two blocks
+	for _, r := range c.Problem.Model.Runs {
+		window = max(window, 2*r.Block.KeyValue)
+	}
+	fitsTwice, inRAM, fromRAM := true, models, 0.0
+	loaded, copies := map[string]placement.Bytes{}, map[string]placement.Bytes{} // RAM of one model, by node
 	for _, s := range plan.Stages {
 		for _, m := range s.Members {
-			node, d, _ := find(c.Problem.Nodes, Device{m.Name, m.Device})
-			ram[m.Name] += 2 * m.Weights
+			loaded[m.Name] += window
+			copies[m.Name] += m.Weights
 			for _, t := range m.Tiers {
 				if t.Kind == placement.TierRAM {
-					ram[m.Name] += 2 * t.Bytes
+					loaded[m.Name] += t.Bytes
 				}
 			}
-			fitsTwice = fitsTwice && 2*m.Peak <= m.Available
-			if isInRAM = isInRAM && d.HostToDevice > 0 && ram[m.Name] <= node.RAM; isInRAM {
+			fitsTwice = fitsTwice && models*m.Peak <= m.Available
+			node, d, _ := find(c.Problem.Nodes, Device{m.Name, m.Device})
+			for inRAM > 0 && (plan.StateBits > 0 || d.HostToDevice == 0 || models*loaded[m.Name]+placement.Bytes(inRAM)*copies[m.Name] > node.RAM) {
+				inRAM--
+			}
+			if inRAM > 0 {
 				fromRAM = max(fromRAM, float64(m.Weights)/d.HostToDevice)
 			}
 		}
 	}
-	switch {
-	case fitsTwice:
+	if fitsTwice {
 		return 0
-	case isInRAM:
-		return fromRAM
 	}
-	return plan.LoadSeconds
+	return (float64(inRAM)*fromRAM + float64(models-inRAM)*plan.LoadSeconds) / models
 }
