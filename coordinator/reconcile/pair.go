@@ -53,6 +53,7 @@ func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Pl
 	}
 	p, by := *out, *in
 	by.withheld, by.alternates = newWithheldByForm(), true
+	by.layersOnly = in.model.Graph.HasCaches() // A group that lacked memory of its own may fit by turns.
 	plan, shared, turnsErr := w.fitAroundPartitions(&p, &by)
 	if turnsErr != nil || err == nil && p.imageSeconds() >= out.imageSeconds() {
 		return best, problem, err
