@@ -61,7 +61,7 @@ type Test struct {
 // Results caches the outcomes of trials in one session. It is safe for concurrent use, and its zero
 // value is empty.
 type Results struct {
-	byTrial sync.Map // the values are *UnlikeError, which is nil for a trial that passed
+	byTrial sync.Map // the values are errors, and nil for a trial that passed
 }
 
 // New tests on a session's device.
@@ -99,10 +99,8 @@ func (t *Test) Check(ctx context.Context, m Members) error {
 func (t *Test) tryOnce(ctx context.Context, p pair) error {
 	key := t.Kernels.String() + " " + p.String()
 	if cached, isKnown := t.Results.byTrial.Load(key); isKnown {
-		if failure, _ := cached.(*UnlikeError); failure != nil {
-			return failure
-		}
-		return nil
+		failure, _ := cached.(error)
+		return failure
 	}
 	if t.BeforeTrial != nil {
 		if err := t.BeforeTrial(); err != nil {
@@ -110,8 +108,8 @@ func (t *Test) tryOnce(ctx context.Context, p pair) error {
 		}
 	}
 	err := t.try(ctx, p)
-	if failure, hasFailed := errors.AsType[*UnlikeError](err); err == nil || hasFailed {
-		t.Results.byTrial.Store(key, failure)
+	if _, hasFailed := errors.AsType[*UnlikeError](err); err == nil || hasFailed {
+		t.Results.byTrial.Store(key, err)
 	}
 	return err
 }
