@@ -189,6 +189,7 @@ class DirectQueue(unittest.TestCase):
         self.assertEqual(self.rig.read_status()["records"][-1]["reason"], "you chose this GPU")
 
     def test_cancel_ends_the_wait_for_a_chosen_gpu(self):
+        self.comfyui.run(make_ancestral_prompt(), distorch_run_on=SECOND_GPU)  # A load would continue as a warm-up.
         prompt = make_ancestral_prompt()
         gate = self.comfyui.close_gate("child", find_seed(prompt), 0, script.WAIT)
         self.addCleanup(self.comfyui.open_gate, gate)
