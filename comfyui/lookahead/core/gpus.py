@@ -114,6 +114,10 @@ class Household:
     nodes: tuple[str, ...] = ()  # The names of all nodes, including ComfyUI's own and the absent ones.
 
     @functools.cached_property
+    def _by_name(self) -> dict[str, GPU]:
+        return {gpu.name: gpu for gpu in reversed(self.gpus)}
+
+    @functools.cached_property
     def usable(self) -> tuple[GPU, ...]:
         return tuple(gpu for gpu in self.gpus if not gpu.absence and gpu.name not in self.excluded)
 
@@ -140,7 +144,7 @@ class Household:
         return {*self.others, *(gpu.node for gpu in self.usable if not gpu.is_local)}
 
     def find(self, name: str) -> GPU | None:
-        return next((gpu for gpu in self.gpus if gpu.name == name), None)
+        return self._by_name.get(name)
 
     def list_excludes(self, name: str) -> tuple[str, ...]:
         """Returns the excludes that leave only one GPU, or only its PC while that is absent."""

@@ -180,7 +180,7 @@ class Backoffs:
         return max(0.0, rows[scope].expiry - self._read_now()) if rows and scope in rows else 0.0
 
     def is_suspended(self, scope: Scope) -> bool:
-        return self.wait_seconds(scope) > 0
+        return bool(self._table[scope.attempt]) and self.wait_seconds(scope) > 0
 
     def explain(self, scope: Scope) -> str:
         """Returns a clause on why a scope is suspended, or "" if it may be tried."""

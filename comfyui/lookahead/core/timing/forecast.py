@@ -12,6 +12,7 @@ derived from another GPU's, and from its speed relative to ComfyUI with other pr
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -61,8 +62,9 @@ class _Kind:
 
     def weigh_samplers(self, gpu: str) -> dict[str, SamplerTime]:
         """Returns each sampler's step as a multiple of the first one's."""
-        known = self.samplers.get(gpu) or self.samplers.get(HERE, {})
-        first = next((timed.step_seconds for timed in known.values()), 0.0)
+        if not (known := self.samplers.get(gpu) or self.samplers.get(HERE)):
+            return {}
+        first = next(iter(known.values())).step_seconds
         return {name: SamplerTime(timed.step_seconds / first, timed.steps) for name, timed in known.items()}
 
     def measure_step(self, gpu: str, pace: Pace) -> float | None:
@@ -74,6 +76,8 @@ class _Kind:
 
     def weigh_remaining_steps(self, gpu: str, pace: Pace) -> tuple[float, float]:
         """Returns the weight of the next step, and by how much the weights of the later steps exceed their number."""
+        if not self.samplers:
+            return 1.0, 0.0
         remaining: list[tuple[float, int]] = []
         for name, (weight, steps) in self.weigh_samplers(gpu).items():
             if done := pace.count_done(name):
@@ -84,6 +88,7 @@ class _Kind:
         return upcoming, sum((weight - 1) * steps for weight, steps in remaining) - (upcoming - 1)
 
 
+@functools.lru_cache(MAX_KINDS)
 def name_models(models: frozenset[str]) -> str:
     return " ".join(sorted(models))
 
@@ -257,8 +262,9 @@ class Forecast:
         return self.remaining(0.0, plan, gpu, Pace(0.0, change))
 
     def cost(self, plan: Plan, gpu: str) -> Cost:
-        without_head = self.seconds(plan, gpu) - self._head(plan, gpu, Change.NONE)
-        return Cost(*(without_head + self._head(plan, gpu, change) for change in Change))
+        heads = [self._head(plan, gpu, change) for change in Change]
+        without_head = self.seconds(plan, gpu) - heads[Change.NONE]
+        return Cost(*(without_head + head for head in heads))
 
     def remaining(self, now: float, plan: Plan, gpu: str, pace: Pace) -> float:
         kind = self._find_kind(plan)

@@ -49,6 +49,7 @@ class Pace:
         """The first gap between a job's steps is not timed, because its child may capture the model's modules then."""
         self.start = now
         self.change = change
+        self.done = 0  # The finished steps of all samplers.
         self.last_report = now
         self.last_advance = now  # Any node's progress bar counts, such as that of an upscaler.
         self.first_step = now
@@ -62,10 +63,6 @@ class Pace:
     @property
     def is_between_samplers(self) -> bool:
         return all(timer.latest.done >= timer.latest.total for timer in self._timers.values())
-
-    @property
-    def done(self) -> int:
-        return int(sum(timer.latest.done for timer in self._timers.values()))
 
     @property
     def is_timed(self) -> bool:
@@ -111,6 +108,7 @@ class Pace:
             self.longest_pause = max(self.longest_pause, now - self.last_step)
         timer = self._timers.setdefault(sampler, StepTimer())
         timer.record(now, value, total, since=self.last_step)
+        self.done = int(sum(each.latest.done for each in self._timers.values()))
         if seconds := timer.list_recent_seconds(self._skipped_gaps):
             self._recent_seconds[sampler] = seconds
         self.last_report = now

@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 MAX_SERIES = 4000
 
@@ -33,7 +34,7 @@ class Series:
     source: object = None  # The prompt that gave the latest value.
     is_lasting: bool = True  # It stays valid after a restart.
 
-    @property
+    @functools.cached_property
     def best(self) -> float:
         return min(self.values)
 
@@ -49,7 +50,8 @@ class Times:
         self._series: dict[Key, Series] = {}  # The most recently measured one is last.
 
     def find(self, gpu: str, work: str, quantity: str) -> Series | None:
-        return self._series.get(Key(gpu, work, quantity))
+        """A tick calls it a hundred times, and a plain tuple is much cheaper to make than an equal Key."""
+        return self._series.get(cast(Key, (gpu, work, quantity)))
 
     def add(self, key: Key, measured: Series, max_values: int) -> None:
         """Appends a value. It replaces the stored ones, and an earlier one of the same source."""
@@ -57,7 +59,8 @@ class Times:
         earlier: tuple[float, ...] = ()
         if known is not None and not known.is_stored:
             earlier = known.values[:-1] if known.source is measured.source else known.values
-        self._series[key] = dataclasses.replace(measured, values=(*earlier, *measured.values)[-max_values:])
+        values = (*earlier, *measured.values)[-max_values:]
+        self._series[key] = Series(values, measured.time, measured.source, measured.is_lasting)
         self.has_changed |= measured.is_lasting
         if len(self._series) > MAX_SERIES:
             del self._series[next(iter(self._series))]
