@@ -9,7 +9,7 @@ import sys
 import unittest
 from unittest import mock
 
-from simulation import baselines, figures, household
+from simulation import baselines, figures, household, scenes
 from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Outage, Prompt, make_queue
 from simulation.world import World
 
@@ -228,48 +228,50 @@ class NoIdleGPU(Simulated):
 
 class Changes(Simulated):
     def test_a_short_queue_does_not_wait_for_a_gpu_that_has_become_much_slower(self):
-        for steps, slowdown, length in itertools.product((4, 20), (2.5, 4, 10), (2, 4, 6)):
-            with self.subTest(steps=steps, slowdown=slowdown, length=length):
-                model = Model("model", steps, step_seconds=4 / steps)
-                world = self.make_world(1.0, queues=[make_queue("a", [model] * 6), make_queue("b", [model] * length)])
-                world.run_queue(world.household.queues[0])
-                world.wait(20)
-                world.household.gpus[1].slowdown = slowdown
-                seconds = world.run_queue(world.household.queues[1])
-                self.assertLessEqual(seconds / baselines.run_alone(world.household)[1], 1.03)
+        for case in scenes.SLOWED_QUEUES:
+            with self.subTest(case):
+                self.assertLessEqual(scenes.play_slowed_queue(*case), 1.03)
+
+    def test_ten_fast_images_are_shared_after_a_restart_and_one_image(self):
+        for case in scenes.RESTARTS:
+            with self.subTest(case):
+                self.assertGreaterEqual(scenes.play_restart(*case), 0.8)
 
     def test_a_first_decoding_is_no_stall(self):
         world = World(household.draw(38))  # Only jobs that have loaded it have computed its second queue's model.
         world.run()
         self.assertNotIn("slower than forecast", " ".join(each.reason for each in list_actions(world, actions.CancelJob)))
 
-    def test_ten_fast_images_are_shared_after_a_restart_and_one_image(self):
-        """The stored times are of another model. The dispatcher has loaded this one on both PCs."""
-        model = Model("SDXL", steps=20, step_seconds=0.13, load_seconds=5.0, forwards_per_step=2)
-        pcs = Household([GPU(OWN_GPU), GPU("a", is_local=False)], [make_queue(name, [model] * 10) for name in "ab"])
-        earlier = World(pcs)
-        run(earlier, "klein", [MODEL] * 6)
-        for pause in (0, 5, 30):
-            with self.subTest(pause=pause):
-                world = World(pcs, earlier.stored_times)
-                world.run_queue([Prompt("single", model)])
-                world.wait(pause)
-                self.assertGreaterEqual(baselines.run_dispatcher(pcs)[1] / world.run_queue(pcs.queues[1]), 0.8)
+
+class Failures(unittest.TestCase):
+    def assert_bounded(self, cases):
+        for case in cases:
+            with self.subTest(case):
+                freeze = scenes.play_freeze(*case)
+                self.assertLessEqual(freeze.excess_seconds, 60)
+                self.assertTrue(freeze.is_named)
+
+    def test_a_frozen_child_delays_a_chosen_gpus_prompt_by_at_most_a_minute(self):
+        self.assert_bounded(itertools.product(scenes.CHILDREN, ["menu"], ["loading", "decoding"]))
+
+    def test_so_does_each_process_on_each_route_in_each_phase(self):
+        self.assert_bounded(scenes.FREEZES)
+
+    def test_direct_jobs_resume_within_two_minutes_of_a_crash(self):
+        for case in scenes.CRASHES:
+            with self.subTest(case):
+                self.assertLessEqual(scenes.play_crash(*case), 120)
 
 
 class Breaks(Simulated):
-    """A laptop sends its single images to a much faster PC."""
-
     def setUp(self):
-        self.world = World(Household([GPU(OWN_GPU, 3.0), GPU("a", 0.5, is_local=False)], settings=VARIANTS["default"]))
-        self.usual_seconds = [run(self.world, name, [MODEL])[0] for name in ("first", "second", "third")][-1]
+        self.world, self.usual_seconds = scenes.make_laptop()
 
     def assert_as_fast_as_before(self):
         self.assertLessEqual(run(self.world, "last", [MODEL])[0], 1.2 * self.usual_seconds)
 
     def test_the_models_outlast_a_break_of_fifty_minutes(self):
-        self.world.wait(50 * 60)
-        self.assert_as_fast_as_before()
+        self.assertLessEqual(scenes.play_break(50 * 60), 1.2)
 
     def test_the_models_return_with_the_user(self):
         self.world.rest()
@@ -282,7 +284,7 @@ class Breaks(Simulated):
         self.world.rest()
         self.world.post(events.UserPresent())
         self.world.wait(60)
-        self.assertNotIn("a", self.world.loaded)
+        self.assertNotIn(scenes.OTHER_GPU, self.world.loaded)
 
     def test_comfyui_computes_while_a_cold_gpu_gets_ready(self):
         self.world.rest()

@@ -5,6 +5,7 @@
 
 import argparse
 import importlib
+import itertools
 import pathlib
 import sys
 import types
@@ -13,20 +14,20 @@ TESTS = pathlib.Path(__file__).resolve().parents[1]
 NO_LIMITS = (None, None, None)
 
 
-def import_figures():
-    """Imports the core without the pack's start, which needs ComfyUI."""
+def import_simulation(module):
+    """Imports a module of this package, and the core, without the pack's start, which needs ComfyUI."""
     sys.dont_write_bytecode = True
     sys.modules["comfyui"] = types.ModuleType("comfyui")
     sys.modules["comfyui"].__path__ = [str(TESTS.parent)]
     sys.path[0] = str(TESTS)
-    return importlib.import_module("simulation.figures")
+    return importlib.import_module(f"simulation.{module}")
 
 
-def report(name, value, limit=None):
+def report(name, value, limit=None, is_minimum=False):
     """Returns whether the value meets its limit."""
-    is_met = limit is None or round(value, 3) <= limit
-    target = "" if limit is None else f"  target at most {limit}{'' if is_met else '  MISSED'}"
-    print(f"  {name:58}{value:7.3f}{target}", flush=True)
+    is_met = limit is None or (round(value, 3) >= limit if is_minimum else round(value, 3) <= limit)
+    target = f"  target at {'least' if is_minimum else 'most'} {limit}{'' if is_met else '  MISSED'}"
+    print(f"  {name:58}{value:8.3f}{'' if limit is None else target}", flush=True)
     return is_met
 
 
@@ -69,6 +70,32 @@ def run_faults(figures, seeds, variant):
     return [report("evenings that break an invariant", failed_count, 0)]
 
 
+def run_changes(figures, seeds, variant):
+    scenes = import_simulation("scenes")
+    print("two GPUs after a change, as the worst of each scene's cases")
+    slowed = max(itertools.starmap(scenes.play_slowed_queue, scenes.SLOWED_QUEUES))
+    restarted = min(itertools.starmap(scenes.play_restart, scenes.RESTARTS))
+    return [
+        report("a short queue after a GPU has slowed / ComfyUI's alone", slowed, 1.03),
+        report("ten SDXL images after a restart, speed / the dispatcher's", restarted, 0.8, is_minimum=True),
+        report("a laptop's image after 15 minutes / the one before", scenes.play_break(), 1.2),
+    ]
+
+
+def run_failures(figures, seeds, variant):
+    scenes = import_simulation("scenes")
+    results = []
+    for moment, cases in (("after", scenes.FREEZES), ("during", scenes.FROZEN_STARTS)):
+        print(f"{len(cases)} processes that freeze {moment} their start")
+        freezes = list(itertools.starmap(scenes.play_freeze, cases))
+        excess_seconds = max(freeze.excess_seconds for freeze in freezes)
+        results.append(report("longest prompt less twice its local time, in s", excess_seconds, 60))
+        results.append(report("delays that the tab does not name", sum(not each.is_named for each in freezes), 0))
+    print(f"{len(scenes.CRASHES)} children that crash once")
+    seconds = max(itertools.starmap(scenes.play_crash, scenes.CRASHES))
+    return [*results, report("longest time until a direct job has finished, in s", seconds, 120)]
+
+
 def run_cpu(figures, seeds, variant):
     short_seconds, long_seconds = figures.measure_cpu_seconds((200, 2000))
     print("the core's CPU time for an event, with the default settings")
@@ -76,16 +103,24 @@ def run_cpu(figures, seeds, variant):
     return [report("with 2,000 waiting prompts / with 200", long_seconds / short_seconds, 1.5)]
 
 
-PARTS = {"queues": run_queues, "rough": run_rough_queues, "evenings": run_evenings, "faults": run_faults, "cpu": run_cpu}
+PARTS = {
+    "queues": run_queues,
+    "rough": run_rough_queues,
+    "evenings": run_evenings,
+    "faults": run_faults,
+    "changes": run_changes,
+    "failures": run_failures,
+    "cpu": run_cpu,
+}
 
 
 def main():
-    figures = import_figures()
+    figures = import_simulation("figures")
     parser = argparse.ArgumentParser(prog="simulation", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; the default is all")
     parser.add_argument("--households", type=int, help="of each part; the default is 1000 for queues, and otherwise 200")
     parser.add_argument("--seed", type=int, default=1, help="of the first household")
-    parser.add_argument("--variant", choices=figures.household.VARIANTS, default="default", help="of the settings")
+    parser.add_argument("--variant", choices=figures.household.VARIANTS, default="default", help="of the households' settings")
     arguments = parser.parse_args()
     if arguments.households is not None and arguments.households < 1:
         parser.error("--households must be at least 1")

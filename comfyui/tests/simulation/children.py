@@ -18,11 +18,15 @@ GUEST = "guest"
 
 MESSAGE_SECONDS = 0.002  # For a thread to wake, or a message to arrive.
 CHILD_START_SECONDS = 15.0
+GUEST_START_LIMIT = 600.0  # The driver waits so many seconds for a guest's start.
+HEARTBEAT_SECONDS = 2.0  # Of a guest.
 READINESS_SECONDS = 1.0
 UNLOAD_SECONDS = 0.3
 DELIVERY_SECONDS = 0.02  # For a guest's decoded image.
 RESULT_BYTES = 1 << 20
 LOST_GUEST = Failure("connection", "its connection has ended", "")
+CRASHED_GUEST = Failure(failures.PROCESS, "its guest child crashes", "exit code -1")
+SILENT_GUEST = Failure(failures.START, "ComfyUI's code does not start there", "")
 # Each has the node in which it occurs.
 JOB_FAILURES = {
     "node error": (Failure(failures.NODE, "a node fails", "ValueError"), SAMPLER),
@@ -40,16 +44,23 @@ class Children:
         self.next_messages = {}  # By job: the time of its next message.
         self._world = world
         self._running = {}  # By the id of a child: its unfinished job, or None.
-        self._hanging = set()  # The ids of children.
+        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child.
+        self._starting = set()  # The ids of children, as is the next.
+        self._hanging = set()
         self._guests_ready_at = {}  # By GPU.
+        self._frozen_guests = set()  # The names of GPUs.
         self._cancelled = set()  # The ids of jobs, as is the next.
         self._ended = set()
 
     def read_statuses(self):
         def describe(child, job):
-            is_working = job is not None and child not in self._hanging
-            cpu_seconds = self._world.now if is_working and not job.is_guest else 0.0
-            return events.ChildStatus(is_working and not job.is_direct, cpu_seconds=cpu_seconds)
+            now = self._world.now
+            if job is not None and job.is_guest:
+                heartbeats = 0 if job.gpu in self._frozen_guests else int(now / HEARTBEAT_SECONDS)
+                return events.ChildStatus(cpu_seconds=0.0, guest_messages=heartbeats if self._has_guest(job) else None)
+            is_working = (job is not None or child in self._starting) and child not in self._hanging
+            awaits_cluster = is_working and job is not None and not job.is_direct
+            return events.ChildStatus(awaits_cluster, cpu_seconds=now if is_working else 0.0)
 
         return {child: describe(child, job) for child, job in self._running.items()}
 
@@ -57,6 +68,7 @@ class Children:
         world = self._world
         if isinstance(action, actions.StartChild):
             self._running[action.child] = None
+            self._opened[action.gpu_uuid] = action.child
             world.spawn(self._start(action.child))
         elif isinstance(action, actions.StopChild):
             self._end_child(action.child)
@@ -76,8 +88,30 @@ class Children:
         elif isinstance(action, actions.CancelJob):
             self._cancelled.add(action.job.id)
             # A direct child notices that only after its present step or load.
-            if action.job.is_guest or not action.job.is_direct and action.child not in self._hanging:
+            if (action.job.is_guest or not action.job.is_direct) and not self._is_deaf(action.job, action.child):
                 world.spawn(self._end_job(action.job, action.child), MESSAGE_SECONDS)
+
+    def is_starting(self, gpu):
+        if gpu.is_local:
+            return self._opened.get(gpu.name) in self._starting & self._running.keys()
+        return self._guests_ready_at.get(gpu.name, 0.0) > self._world.now
+
+    def freeze(self, gpu):
+        """Stops a GPU's direct or guest child until the core ends it."""
+        if gpu.is_local:
+            self._hanging.add(self._opened[gpu.name])
+        elif gpu.name in self._guests_ready_at:
+            self._frozen_guests.add(gpu.name)
+            if self._guests_ready_at[gpu.name] > self._world.now:
+                self._guests_ready_at[gpu.name] = math.inf
+
+    def crash(self, gpu):
+        """Ends a GPU's direct or guest child."""
+        if gpu.is_local:
+            self._crash(self._opened[gpu.name])
+        else:
+            self._close_guest(gpu.name, CRASHED_GUEST)
+            self._world.post(events.GuestClosed(gpu.name))
 
     def crash_one(self):
         if self._running:
@@ -91,15 +125,21 @@ class Children:
     def _start(self, child):
         world = self._world
         fault = world.draw_fault("failure", "crash", "hang", "crash in a pack")
+        self._starting.add(child)
+        if fault == "hang":
+            self._hanging.add(child)
         yield CHILD_START_SECONDS / 2
+        if child in self._hanging:
+            return
         if fault == "failure":
             world.post(events.ChildStartFailed(child, Failure(failures.GPU, "it cannot open the GPU", "RuntimeError")))
         elif fault in ("", "crash in a pack"):
             world.post(events.ChildImporting(child, "a pack"))
         if fault.startswith("crash"):
             self._crash(child)
-        if not fault:
-            yield CHILD_START_SECONDS / 2
+        yield CHILD_START_SECONDS / 2
+        if not fault and child not in self._hanging:
+            self._starting.remove(child)
             world.post(events.ChildImporting(child, ""))
             world.post(events.ChildReady(child))
 
@@ -122,12 +162,22 @@ class Children:
             self._ended.add(job.id)
         self._world.unload(child)
 
-    def _close_guest(self, gpu):
+    def _has_guest(self, job):
+        return self._guests_ready_at.get(job.gpu, math.inf) <= self._world.now
+
+    def _is_deaf(self, job, child):
+        """Returns whether the process that has a job neither continues nor cancels it."""
+        if job.is_guest:
+            return job.gpu in self._frozen_guests and self._has_guest(job)
+        return child in self._hanging
+
+    def _close_guest(self, gpu, failure=LOST_GUEST):
+        self._frozen_guests.discard(gpu)
         self._guests_ready_at.pop(gpu, None)
         self._world.unload(GUEST, gpu)
         for child, job in self._running.items():
             if job is not None and job.is_guest and job.gpu == gpu:
-                self._world.spawn(self._end_job(job, child, LOST_GUEST))
+                self._world.spawn(self._end_job(job, child, failure))
 
     def _prepare(self, job):
         fault = self._world.draw_fault("no answer", "no file", "no memory")
@@ -158,7 +208,7 @@ class Children:
             yield seconds
             while world.is_down(gpu) and job.id not in self._ended and job.id not in self._cancelled:
                 yield 1.0
-            if job.id in self._ended:
+            if job.id in self._ended or self._is_deaf(job, child):
                 return
             if job.id in self._cancelled:
                 break
@@ -202,8 +252,12 @@ class Children:
         active = events.JobActive(job.id)
         yield MESSAGE_SECONDS, active
         if job.is_guest:
-            ready_at = self._guests_ready_at.setdefault(gpu.name, world.now + CHILD_START_SECONDS)
-            while world.now < ready_at:
+            limit = world.now + GUEST_START_LIMIT
+            self._guests_ready_at.setdefault(gpu.name, world.now + CHILD_START_SECONDS)
+            while world.now < (ready_at := self._guests_ready_at.get(gpu.name, 0.0)):
+                if world.now > limit:
+                    world.post(events.GuestRefused(gpu.name, SILENT_GUEST.text))
+                    world.spawn(self._end_job(job, child, SILENT_GUEST))
                 yield min(1.0, ready_at - world.now + 1e-6), active
         if job.purpose is Purpose.READINESS:
             yield READINESS_SECONDS, active

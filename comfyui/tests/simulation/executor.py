@@ -30,6 +30,7 @@ class Interrupted(Exception):
 class Executor:
     def __init__(self, world):
         self.places = {}
+        self.seconds = {}  # By the id of a finished prompt: the time of its turn.
         self.is_executing = False
         self.is_interrupted = False
         self.must_empty_cache = False  # It is emptied before the next prompt.
@@ -43,6 +44,7 @@ class Executor:
         world = self._world
         while world.queue:
             prompt = world.queue.popleft()
+            began = world.now
             self.is_executing = True
             self.is_interrupted = False
             self.lost_gpus = set()
@@ -54,6 +56,7 @@ class Executor:
                 self.places[prompt.id] = None
                 self._cache = {}
                 self._note(is_success=False)
+            self.seconds[prompt.id] = world.now - began
             history = route_view.describe_history(world.scheduler.state)
             world.invariants.check_image(self._item, self.places[prompt.id], history)
             world.post(dataclasses.replace(self._end, waiting_ids={other.id for other in world.queue}))

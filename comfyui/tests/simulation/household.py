@@ -12,7 +12,7 @@ from comfyui.lookahead.core.options import AUTOMATIC, Settings
 
 OWN_GPU = "ComfyUI"
 PAUSE_SECONDS = 120.0  # Between two queues.
-BREAK_SECONDS = 900.0  # It is longer than a child's idle timeout.
+BREAK_SECONDS = 900.0
 FAULT_RATE = 0.1  # Of a faulty household.
 
 DEFAULT = Settings(uses_other_gpus=True, route=AUTOMATIC, shares_images=True)  # A new setup stores these.
@@ -92,6 +92,7 @@ class Household:
     replay_seconds: float = 0.0
     slow_step_seconds: float = 0.0  # They are added to the second step of a job that has loaded its model.
     max_waiting: float = math.inf  # The client keeps at most so many prompts waiting in ComfyUI.
+    forecast_error: float = 1.0  # The coordinator's forecasts are this multiple of the real times, on all GPUs.
     max_children: float = math.inf  # So many fit into RAM.
 
     def time_work(self, gpu, prompt):

@@ -3,6 +3,7 @@
 
 """Turns simulated prompts into ComfyUI's nodes, and plans them with the real planner."""
 
+import functools
 import types
 
 import prompts
@@ -11,7 +12,10 @@ from comfyui.lookahead.core.queued import RUN_ON_KEY, Queued
 from comfyui.prompts import planner
 from comfyui.prompts.plan import Mode
 
+from .household import Model
+
 SAMPLER = "sampler"
+MAX_PLANS = 4096  # The queues of all households have 2,560 different prompts.
 CLASSES = {**prompts.CLASSES, "EmptyLatentImage": prompts.pure("LATENT"), "LoraLoaderModelOnly": prompts.pure("MODEL")}
 CATALOG = types.SimpleNamespace(**{**vars(prompts.CATALOG), "classify": CLASSES.__getitem__})
 
@@ -59,11 +63,19 @@ class Plans:
         return item
 
 
+@functools.lru_cache(MAX_PLANS)
+def _make_plan(prompt, mode, refused_loaders, failing_classes):
+    """Plans are immutable, so all households share them."""
+    return planner.make_plan(make_nodes(prompt), ["save"], CATALOG, mode, refused_loaders, failing_classes)
+
+
 def _make_item(prompt, nodes, state, is_shared):
     rules = state.plan_rules
+    model = prompt.model
+    without_times = prompt._replace(model=Model(model.name, model.steps, forwards_per_step=model.forwards_per_step))
 
     def make_plan(mode):
-        return planner.make_plan(nodes, ["save"], CATALOG, mode, rules.refused_loaders, rules.failing_classes)
+        return _make_plan(without_times, mode, rules.refused_loaders, rules.failing_classes)
 
     plan = make_plan(Mode.OTHER_PCS if rules.uses_other_gpus or prompt.run_on else Mode.EXPLICIT)
     if plan.mode is Mode.OTHER_PCS and not prompt.run_on:

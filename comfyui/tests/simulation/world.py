@@ -4,6 +4,7 @@
 """The clock and the driver of a simulated household. Each process is a generator that yields the seconds that it takes."""
 
 import collections
+import functools
 import heapq
 import itertools
 import math
@@ -21,7 +22,7 @@ from comfyui.lookahead.view import overview
 from . import user
 from .children import AGENT, MESSAGE_SECONDS, Children
 from .executor import SHARING_SECONDS, Executor
-from .household import PAUSE_SECONDS
+from .household import PAUSE_SECONDS, Outage
 from .invariants import Invariants, Violation
 from .workflows import Plans, find_prompt
 
@@ -34,6 +35,27 @@ REST_SECONDS = 7200.0  # After this time without a prompt, no job and no child m
 MAX_EVENTS_AT_ONCE = 1000  # Within one second. More mean that the core and the driver wake each other without end.
 REPEATED = (events.SettingsRead, events.ClusterRead, events.QueueRead, events.Tick)
 REPEATED += (events.TurnReached, events.GPUChosen, events.AnswerMissing)
+
+
+def _describe_gpu(name, is_local, is_absent, has_agents_model):
+    return gpus.GPU(
+        name,
+        gpus.Identity(name, name, "", ""),
+        absence="it is away" if is_absent else "",
+        key=f"key of {name}",
+        device="cuda:0",
+        is_local=is_local,
+        memory_bytes=12 << 30,
+        free_bytes=(4 if has_agents_model else 12) << 30,
+        uuid=name if is_local else "",
+        accepts_guests=not is_local,
+    )
+
+
+@functools.lru_cache(maxsize=1)
+def _describe_household(listed, excluded, nodes):
+    """Most ticks read the same GPUs as the one before."""
+    return gpus.Household(tuple(itertools.starmap(_describe_gpu, listed)), excluded, nodes)
 
 
 class World:
@@ -56,7 +78,8 @@ class World:
         self.loads = collections.Counter()  # By GPU.
         self.loaded = {}  # By GPU: the process that holds a model there, and that model.
         self._copied_at = {}  # By GPU and model.
-        self._rated_slowdowns = {gpu.name: gpu.slowdown for gpu in household.gpus}  # The coordinator knows only these.
+        # The coordinator knows only these.
+        self._rated_slowdowns = {gpu.name: gpu.slowdown * household.forecast_error for gpu in household.gpus}
         self._plans = Plans()
         self._processes = []
         self._order = itertools.count()
@@ -174,6 +197,13 @@ class World:
     def is_down(self, gpu):
         return gpu.find_outage(self.now - self._queue_start) is not None
 
+    def freeze(self, gpu):
+        """Stops the process that computes on a GPU. To the cluster, a frozen agent is a lost PC."""
+        if self.settings.allows_direct_jobs:
+            self.children.freeze(gpu)
+        else:
+            gpu.outages = (Outage(self.now - self._queue_start, math.inf),)
+
     def begin_load(self, gpu, process, model):
         """Returns the seconds until a process has a model on a GPU. end_load must follow."""
         if self.loaded.get(gpu.name) == (process, model):
@@ -211,8 +241,8 @@ class World:
         self.post(events.QueueRead(state.revision, items, len(self.queue), self.executor.is_executing, guess, latest))
 
     def read_household(self):
-        others = self.household.gpus[1:]
-        return gpus.Household(tuple(map(self._describe_gpu, others)), self.excluded, tuple(self._rated_slowdowns))
+        listed = tuple(map(self._read_gpu, self.household.gpus[1:]))
+        return _describe_household(listed, self.excluded, tuple(self._rated_slowdowns))
 
     def read_tab(self):
         self.scheduler.state.now = self.now
@@ -236,23 +266,13 @@ class World:
         if self.household.fault_rate:
             self.invariants.check_tab(self.read_tab())
 
-    def _describe_gpu(self, gpu):
+    def _read_gpu(self, gpu):
+        """Returns the arguments of _describe_gpu."""
         elapsed = self.now - self._queue_start
         outage = gpu.find_outage(elapsed)
         is_absent = outage is not None and (outage.is_pause or elapsed > outage.start + DETECTION_SECONDS)
         has_agents_model = self.loaded.get(gpu.name, (None,))[0] == AGENT
-        return gpus.GPU(
-            gpu.name,
-            gpus.Identity(gpu.name, gpu.name, "", ""),
-            absence="it is away" if is_absent else "",
-            key=f"key of {gpu.name}",
-            device="cuda:0",
-            is_local=gpu.is_local,
-            memory_bytes=12 << 30,
-            free_bytes=(4 if has_agents_model else 12) << 30,
-            uuid=gpu.name if gpu.is_local else "",
-            accepts_guests=not gpu.is_local,
-        )
+        return gpu.name, gpu.is_local, is_absent, has_agents_model
 
     def _estimate(self, action):
         """The coordinator knows each GPU's general speed, but not how well it suits a model."""
