@@ -38,6 +38,8 @@ log = logging.getLogger("distorch")
 
 POLL_SECONDS = 0.05
 COPY_POLL_SECONDS = 1.0
+BUSY_POLL_SECONDS = 0.5
+BUSY_SECONDS = 25.0  # The coordinator ends the run of a crashed or killed child only after 20 s.
 START_SECONDS = 600.0  # A guest has this long to start ComfyUI and import its packs.
 
 
@@ -57,6 +59,18 @@ class _Run:
     payloads: Payloads
     is_cancelled: threading.Event = dataclasses.field(default_factory=threading.Event)
     link: Link | None = None  # It is set when the guest has the job.
+
+
+def open_stream(gpu: str, device: str, wait: Callable[[float], None]) -> guest_routes.Stream:
+    """Starts a guest. The request is repeated while a run of the agent keeps a model on its GPU."""
+    for _ in range(int(BUSY_SECONDS / BUSY_POLL_SECONDS)):
+        try:
+            return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
+        except ClusterError as error:
+            if error.code != "busy":
+                raise
+        wait(BUSY_POLL_SECONDS)
+    return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
 
 
 class Guests:
@@ -195,7 +209,7 @@ class Guests:
             if link.is_on_standby:  # That PC's agent holds the job back until the models have left.
                 claims.free_agents_models(self._read_gpus, [gpu], run.is_cancelled)
             return link
-        stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), run.action.job.device)
+        stream = open_stream(gpu, run.action.job.device, functools.partial(self._wait, run))
         link = Link(stream, self._receive, functools.partial(self._note_close, gpu))
         with self._lock:
             if not run.is_cancelled.is_set():  # Otherwise close may have found no link.
