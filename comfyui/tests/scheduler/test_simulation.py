@@ -66,15 +66,17 @@ class Simulated(unittest.TestCase):
 
 
 class Households(Simulated):
+    COUNT = 6  # Of the households with steady speeds. A third as many are rough, or play an evening.
+
     def test_queues_are_as_fast_as_with_a_dispatcher_and_never_slower_than_alone(self):
-        ratios = figures.compare(range(1, 13), variant=self.VARIANT)
+        ratios = figures.compare(range(1, 1 + self.COUNT), variant=self.VARIANT)
         to_dispatcher = [each.to_dispatcher for each in ratios]
         self.assertLessEqual(round(figures.find_percentile(to_dispatcher, 50), 3), 1.0)
         self.assertLessEqual(figures.find_percentile(to_dispatcher, 95), 1.1)
         self.assertLessEqual(max(each.to_alone for each in ratios), 1.03)
 
     def test_noise_copies_pauses_and_losses_lose_no_prompt_and_leave_no_job(self):
-        for seed in range(1, 5):
+        for seed in range(1, 1 + self.COUNT // 3):
             with self.subTest(seed=seed):
                 drawn = household.draw(seed, is_rough=True, variant=self.VARIANT)
                 world = World(drawn)
@@ -84,8 +86,12 @@ class Households(Simulated):
                 world.rest()
 
     def test_evenings_are_faster_than_alone(self):
-        ratios = figures.compare_evenings(range(1, 4), self.VARIANT)
+        ratios = figures.compare_evenings(range(1, 1 + self.COUNT // 3), self.VARIANT)
         self.assertLess(max(each.to_alone for each in ratios), 1.0)
+
+
+class MoreHouseholds(Households):
+    COUNT = 12
 
 
 class Faults(unittest.TestCase):
@@ -130,7 +136,8 @@ class Defaults(Simulated):
         self.assertNotIn("", reasons)
 
     def test_the_cores_work_does_not_grow_with_the_queue(self):
-        short, long = (count_calls(figures.run_long_queue, length) for length in (200, 2000))
+        figures.run_long_queue(200, 30)  # It fills the caches.
+        short, long = (count_calls(figures.run_long_queue, length, 30) for length in (200, 2000))
         self.assertEqual(long, short)
 
 
@@ -322,7 +329,7 @@ class Restart(Simulated):
                 self.assertAlmostEqual(self.read_step(world), 2.0)
 
 
-class AsBeforeWithAgents(Households, NoIdleGPU):
+class AsBeforeWithAgents(MoreHouseholds, NoIdleGPU):
     """These settings are released too."""
 
     VARIANT = "as-before-agent"

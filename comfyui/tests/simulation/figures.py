@@ -65,7 +65,7 @@ def find_percentile(values, percent):
     return ordered[min(len(ordered) - 1, len(ordered) * percent // 100)]
 
 
-def run_long_queue(length):
+def run_long_queue(length, stop_seconds=CPU_SECONDS):
     """Has four GPUs work on the start of a long queue. Returns the core's mean CPU time for an event."""
     world = World(Household([GPU(name) for name in (OWN_GPU, "a", "b", "c")]))
     step = world.scheduler.step
@@ -78,7 +78,7 @@ def run_long_queue(length):
         return chosen
 
     world.scheduler.step = step_and_measure
-    world.run_queue(make_queue("p", [Model("model")] * length), CPU_SECONDS)
+    world.run_queue(make_queue("p", [Model("model")] * length), stop_seconds)
     return statistics.mean(seconds)
 
 

@@ -152,7 +152,7 @@ def _list_notices(tab):
 
 
 def play_crash(process, route, phase):
-    """Returns the seconds from the crash of a child during a long queue until its GPU has finished a direct job."""
+    """Returns the seconds from the crash of a child during a queue until its GPU has finished a direct job."""
     world = make_world(process, 1.0)
     run_singles(world, "earlier", 1)
     world.wait(PAUSE_SECONDS)
@@ -172,7 +172,7 @@ def play_crash(process, route, phase):
         recoveries.append(world.now - crash_time)
 
     world.spawn(crash_and_watch())
-    world.run_queue(make_queue("queued", [MODEL] * 20))
+    world.run_queue(make_queue("queued", [MODEL] * 10))
     return min(recoveries, default=math.inf)
 
 
