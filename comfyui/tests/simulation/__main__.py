@@ -85,8 +85,11 @@ def run_changes(figures, seeds, variant):
 def run_failures(figures, seeds, variant):
     scenes = import_simulation("scenes")
     results = []
-    for moment, cases in (("after", scenes.FREEZES), ("during", scenes.FROZEN_STARTS)):
-        print(f"{len(cases)} processes that freeze {moment} their start")
+    for subject, cases in (
+        ("processes that freeze", scenes.FREEZES + scenes.FROZEN_STARTS),
+        ("guests that freeze during their start", scenes.FROZEN_GUEST_STARTS),
+    ):
+        print(f"{len(cases)} {subject}")
         freezes = list(itertools.starmap(scenes.play_freeze, cases))
         excess_seconds = max(freeze.excess_seconds for freeze in freezes)
         results.append(report("longest prompt less twice its local time, in s", excess_seconds, 60))

@@ -44,7 +44,7 @@ class Children:
         self.next_messages = {}  # By job: the time of its next message.
         self._world = world
         self._running = {}  # By the id of a child: its unfinished job, or None.
-        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child.
+        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child. "" relays.
         self._starting = set()  # The ids of children, as is the next.
         self._hanging = set()
         self._guests_ready_at = {}  # By GPU.
@@ -90,6 +90,12 @@ class Children:
             # A direct child notices that only after its present step or load.
             if (action.job.is_guest or not action.job.is_direct) and not self._is_deaf(action.job, action.child):
                 world.spawn(self._end_job(action.job, action.child), MESSAGE_SECONDS)
+
+    def freeze_relaying_start(self):
+        """Returns False if no relaying child is starting."""
+        starting = {self._opened.get("")} & self._starting & self._running.keys()
+        self._hanging |= starting
+        return bool(starting)
 
     def is_starting(self, gpu):
         if gpu.is_local:

@@ -33,7 +33,11 @@ PHASES = {"idle": 0.0, "loading": 1.0, "sampling": 2.0, "decoding": 4.2}
 SLOWED_QUEUES = tuple(itertools.product(CHILDREN, (4, 20), (2.5, 4, 10), (2, 4, 6)))
 RESTARTS = tuple(itertools.product((1.0, 4.9), (0, 5, PAUSE_SECONDS)))
 FREEZES = tuple(itertools.product(PROCESSES, ROUTES, PHASES))
-FROZEN_STARTS = tuple(itertools.product(CHILDREN, ROUTES, ["starting"]))
+FROZEN_STARTS = (
+    *(("direct child", route, "starting") for route in ROUTES),
+    *(("guest", route, "relaying child starts") for route in ROUTES),
+)
+FROZEN_GUEST_STARTS = tuple(("guest", route, "starting") for route in ROUTES)
 CRASHES = tuple(itertools.product(CHILDREN, ("queue", "menu"), ("starting", "sampling")))
 
 
@@ -124,15 +128,19 @@ def play_freeze(process, route, phase):
     """Freezes the process on the other GPU while prompts need it."""
     world = make_world(process, 0.5)
     prompts = _prepare_route(world, route)
-    if phase == "starting":
+    if phase not in PHASES:
         world.rest()
     elif phase == "loading":
         user.unload_models(world)
     notices = []
 
     def freeze_and_watch():
-        yield from _await_start(world) if phase == "starting" else [PHASES[phase]]
-        world.freeze(world.find_gpu(OTHER_GPU))
+        if phase == "relaying child starts":
+            while not world.children.freeze_relaying_start():
+                yield WATCH_SECONDS
+        else:
+            yield from _await_start(world) if phase == "starting" else [PHASES[phase]]
+            world.freeze(world.find_gpu(OTHER_GPU))
         while not notices:
             yield WATCH_SECONDS
             notices.extend(_list_notices(world.read_tab()))

@@ -91,7 +91,7 @@ def should_stop_waiting(state: State, running: Running, gpu: str, job: Job | Non
     grace = _choose_grace(running)
     if job is not None and (job.pace.done or grace is Grace.FIXED):
         return has_stalled(state, job, grace)
-    if job is None and gpu in list_stalled_gpus(state):  # Its child has yet to end an earlier job.
+    if job is None and gpu in list_stalled_gpus(state):  # Its child has yet to start, or to end an earlier job.
         return True
     timing = running.route.times.get(gpu)
     setup_seconds = timing.setup_seconds + timing.copy_seconds if timing else 0.0
@@ -122,7 +122,17 @@ def leave_stalled_agent(state: State) -> None:
 def list_stalled_gpus(state: State) -> list[str]:
     """Returns the GPUs for which no prompt would wait any longer. The coordinator watches an agent's work itself."""
     held = (child.job for child in state.pool.children.values() if child.job and not child.status.awaits_cluster)
-    return [job.gpu for job in held if job.purpose.is_for_prompt and has_stalled(state, job, Grace.FIXED)]
+    with_job = [job.gpu for job in held if job.purpose.is_for_prompt and has_stalled(state, job, Grace.FIXED)]
+    return with_job + _list_stalled_starts(state)
+
+
+def _list_stalled_starts(state: State) -> list[str]:
+    """A start has no forecast, so only a lack of CPU time counts. A new relaying child is for the chosen GPU."""
+    pool = state.pool
+    chosen = state.running.chosen_gpu if state.running else ""
+    relayed = chosen if chosen in pool.guest_gpus and pool.find_own(chosen) is None else ""
+    starts = ((child.gpu or relayed, child.silence) for child in pool.children.values() if not child.is_ready)
+    return [gpu for gpu, silence in starts if gpu and silence and silence.inactive_seconds >= Grace.FIXED.value]
 
 
 def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
@@ -143,7 +153,7 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
     if child.job is not None and child.job.is_guest:
         is_active = status.guest_messages is None or status.guest_messages != previous.guest_messages
     else:
-        is_excused = child.job is None or status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
+        is_excused = status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
         is_active = is_excused or abs(silence.inactive_cpu_seconds) >= MIN_CPU_SECONDS
     if is_active:
         silence.inactive_seconds = 0.0
