@@ -3,6 +3,7 @@
 
 """The core's schedule in simulated households. python comfyui/tests/simulation runs many more of them."""
 
+import dataclasses
 import itertools
 import os
 import sys
@@ -14,7 +15,7 @@ from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Outag
 from simulation.world import World
 
 from comfyui.host import user_settings
-from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core import actions, events, options
 from comfyui.lookahead.core.timing.forecast import STEP
 from comfyui.lookahead.core.timing.times import Key
 from comfyui.lookahead.driver import settings
@@ -95,9 +96,22 @@ class MoreHouseholds(Households):
 
 
 class Faults(unittest.TestCase):
+    def play_rare_faults(self):
+        """Returns the kinds of event in a scene with a crashed guest, wrong replays and a shared image."""
+        world = scenes.make_world("guest", 1.0)
+        run(world, "first", [MODEL] * 6)
+        world.children.crash(world.find_gpu(scenes.OTHER_GPU))
+        world.draw_fault = lambda *names: "other text" if "other text" in names else ""
+        world.run_queue([Prompt(f"replayed{number}", MODEL, has_unknown_node=True) for number in range(12)])
+        world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
+        run(world, "shared", [MODEL])
+        world.rest()
+        return world.sent.keys()
+
     def test_evenings_with_faults_keep_the_invariants_and_send_every_kind_of_event(self):
         """It plays further evenings while a kind is missing, so that it does not depend on the luck of a few seeds."""
         unsent = {kind for kind in vars(events).values() if isinstance(kind, type) and events.Event in kind.__mro__[1:]}
+        unsent -= self.play_rare_faults()
         for seed, variant in zip(range(1, MAX_FAULTY_EVENINGS + 1), itertools.cycle(FAULTY_VARIANTS)):
             with self.subTest(seed=seed, variant=variant):
                 unsent -= figures.play_faulty(seed, variant).sent.keys()
