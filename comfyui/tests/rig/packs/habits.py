@@ -176,6 +176,18 @@ class ShiftInPlace(nodes.Node):
         return (model,)
 
 
+class KeepsModel(nodes.Node):
+    """Holds a model outside ComfyUI's cache."""
+
+    INPUTS = {"model": "MODEL"}
+    RETURN_TYPES = ("MODEL",)
+    kept = []
+
+    def run(self, model):
+        self.kept.append(model)
+        return (model,)
+
+
 class NotedSampler(nodes.KSampler):
     """Adds the length of a file, which no input names, to its result."""
 
