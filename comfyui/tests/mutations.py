@@ -19,9 +19,9 @@ from typing import NamedTuple
 PACK = pathlib.Path(__file__).resolve().parents[1]
 HANG_SECONDS = "30"  # Many faults make a test wait for something that never happens.
 SERVED = "test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts"
-REPLAYED = "test_queue.Queue.test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way"
+REPLAYED = "test_queue.Agent.test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way"
 WRONG_JOBS = "test_queue_faults.WrongJobs"
-LOST_JOBS = "test_queue_faults.LostJobs"
+LOST_JOBS = "test_queue_faults.LostAgentJobs"
 FAILURES = "test_job_failures.Jobs"
 DIRECT_QUEUE = "test_direct_queue.DirectQueue"
 ADOPTION = "test_adoption.Comparison"
@@ -85,7 +85,7 @@ FAULTS = {
         "executor/hooks.py",
         "self._evict_excluded(executor)",
         "pass",
-        f"{WRONG_JOBS}.test_an_excluded_pcs_results_leave_the_cache",
+        "test_queue_faults.Exclusions.test_an_excluded_pcs_results_leave_the_cache",
     ),
     "rewritten-prompt": Fault("executor/user_prompt.py", "yield prompt.original", "yield prompt", SERVED),
     "excluded-texts": Fault(

@@ -235,7 +235,8 @@ func (c comfyUI) demoPrompt() (p prompt) {
 // requireServedQueue checks that the second PC samples a queued prompt of a workflow with ComfyUI's own loader.
 func (c comfyUI) requireServedQueue() {
 	settings := createParent(c.t, c.dir, "user", "default", "comfy.settings.json")
-	check(c.t, os.WriteFile(settings, []byte(`{"distorch.useOtherPCs": true}`), 0o600))
+	stored := `{"distorch.useOtherPCs": true, "distorch.route": "automatic", "distorch.shareSingleImages": false}`
+	check(c.t, os.WriteFile(settings, []byte(stored), 0o600))
 	unchanged := func(seed int) prompt {
 		p := c.demoPrompt()
 		p["1"] = node{"UNETLoader", inputs{"unet_name": modelName, "weight_dtype": "default"}}

@@ -6,7 +6,7 @@
 import json
 import unittest
 
-from rig import OTHER_PC, SWITCH_ON, Rig
+from rig import OTHER_PC, WITH_AGENT, Rig
 
 # Only the child reads these changes, because ComfyUI is running already.
 BROKEN_START = "import comfy.options\nraise TypeError(\"start_comfyui() needs 'asset_manager'\")\n"
@@ -42,7 +42,7 @@ class ChildStart(unittest.TestCase):
         (rig.root / "main.py").write_text(BROKEN_START, encoding="utf-8")
         preview = rig.comfyui.folder / "temp" / "preview.png"
         preview.touch()
-        rig.write_settings(SWITCH_ON)
+        rig.write_settings(WITH_AGENT)  # The subject is the child on this PC, whose test job needs the agent.
         rig.comfyui.wait_until("it has stopped trying", lambda: any(f["is_stopped"] for f in self.read_failures()))
         self.assertEqual(rig.plan(3600)["children"], 0)
         self.assertEqual(rig.read_status()["readiness"]["text"], "The child process cannot start.")

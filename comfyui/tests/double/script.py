@@ -14,7 +14,7 @@ import time
 import comfy.model_management
 import folder_paths
 
-GATES_VARIABLE = "DISTORCH_TEST_GATES"  # names the folder of the gates
+GATES_VARIABLE = "RIG_GATES"  # Names the folder of the gates. A guest child gets no variable with DISTORCH_.
 EVENTS_FILE = "events.jsonl"  # in the temporary folder
 STEP_SECONDS = 1.0  # that a step of a local model takes on the virtual clock
 POLL_SECONDS = 0.01

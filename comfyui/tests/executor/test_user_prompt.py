@@ -8,7 +8,7 @@ import unittest
 from unittest import mock
 
 import execution
-from rig import OTHER_PC
+from rig import OTHER_PC, WITH_AGENT
 from rig.scene import Scene
 from rig.workflows import MODEL, find_seed, make_prompt, node
 
@@ -40,6 +40,8 @@ class Errors(unittest.TestCase):
 
 
 class UserPrompt(Scene):
+    SETTINGS = WITH_AGENT  # Only the agent's prompts have replaced loaders, which the packs must not see.
+
     def test_hooks_and_hidden_inputs_have_the_users_prompt_in_both_processes(self):
         prompts = [make_prompt(text=node("DescribePrompt", tag=tag)) for tag in range(2)]
         served = self.run_and_compare(prompts)[1]

@@ -6,7 +6,7 @@
 import unittest
 
 import script
-from rig import SECOND_GPU, SWITCH_ON, Rig, previews
+from rig import NEW_SETUP, SECOND_GPU, SWITCH_ON, Rig, previews
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 
@@ -44,6 +44,8 @@ class DirectQueue(unittest.TestCase):
         self.assert_from_second_gpu(served)
         self.assertEqual(self.rig.read_status()["gpus"][0]["engine"], "comfyui")
         self.comfyui.request("/free", {"free_memory": True})
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "here"})  # Automatic would repeat it on the second GPU.
+        self.addCleanup(self.rig.write_settings, SWITCH_ON)
         own = self.comfyui.run(prompts[1])
         self.assertEqual(own.local_steps, STEPS)
         self.assertTrue(served.values.equal(own.values))
@@ -154,7 +156,7 @@ class DirectQueue(unittest.TestCase):
 
     def load_in_child(self, prompt):
         """Returns the id of the child's process."""
-        self.rig.write_settings({**SWITCH_ON, "distorch.route": "automatic"})
+        self.rig.write_settings(NEW_SETUP)
         self.addCleanup(self.rig.write_settings, SWITCH_ON)
         self.comfyui.request("/probe/share-single-images", {"is_on": False})
         self.assert_from_second_gpu(self.run_chosen(prompt))

@@ -10,7 +10,7 @@ import pathlib
 import unittest
 
 import torch
-from rig import OTHER_PC, SWITCH_ON, Rig
+from rig import NEW_SETUP, OTHER_PC, Rig
 from rig.scene import measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
@@ -27,7 +27,7 @@ def make_guest_prompt(text="a circle", **nodes):
 class GuestScene(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.rig = Rig(accepts_guests=True)
+        cls.rig = Rig()
         cls.addClassCleanup(cls.rig.close)
         cls.comfyui = cls.rig.comfyui
 
@@ -119,7 +119,7 @@ class GuestOnStandby(GuestScene):
         return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")
 
     def test_the_guest_that_starts_after_a_shared_image_serves_the_next_queue(self):
-        self.rig.write_settings({**SWITCH_ON, "distorch.route": "automatic"})
+        self.rig.write_settings(NEW_SETUP)
         before = self.count_guests()
         self.share_image()
         self.comfyui.wait_until("a guest has started", lambda: self.count_guests() > before)

@@ -6,7 +6,7 @@
 import re
 
 import script
-from rig import OTHER_PC, SWITCH_ON, THIS_PC, previews
+from rig import AS_BEFORE, OTHER_PC, SWITCH_ON, THIS_PC, WITH_AGENT, previews
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_replayed_prompt, make_sampler, node
 
@@ -71,15 +71,21 @@ class Queue(Scene):
         self.assert_served(result)
         self.assert_like_alone([prompt], [result])
 
+    def test_a_waiting_prompt_shows_its_jobs_previews(self):
+        previews.assert_live(self, self.rig, make_prompt())
+
+
+class Agent(Scene):
+    """The other PC's agent computes forwards for a child on this PC."""
+
+    SETTINGS = WITH_AGENT
+
     def test_run_on_gives_the_agent_no_loader_that_it_cannot_replace(self):
         prompt = make_prompt(loader=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn"))
         prompt["lora"] = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.7)
         prompt["sampler"]["inputs"]["model"] = ["lora", 0]
         self.assert_local(self.comfyui.run(prompt, distorch_run_on=OTHER_PC))
         self.assertRegex(self.read_log(), "ComfyUI computes this prompt itself, because .* stores its weights in fp8")
-
-    def test_a_waiting_prompt_shows_its_jobs_previews(self):
-        previews.assert_live(self, self.rig, make_prompt())
 
     def test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way(self):
         prompt = make_replayed_prompt()
@@ -88,6 +94,63 @@ class Queue(Scene):
         result = self.comfyui.wait_for_result(prompt_id)
         self.assert_replayed(result)
         self.assert_like_alone([prompt], [result])
+
+    def test_neither_form_of_a_model_is_loaded_again(self):
+        for make in (make_prompt, make_replayed_prompt):
+            self.rig.run_queue([make(), make()])
+            for result in self.rig.run_queue([make(), make(), make()]):
+                self.assertEqual(result.classes, ["KSampler", "SaveLatent"])
+
+    def test_a_served_sampler_does_not_pass_the_clusters_model_on(self):
+        prompts = [make_prompt(sampler=make_sampler("SamplerWithModel")) for _ in range(2)]
+        self.reload_models_afterwards()
+        self.assert_replayed(self.rig.run_queue(prompts)[1])
+        connected = add_second_sampler(prompts[1], "sampler", model=["sampler", 1])
+        result = self.comfyui.run(connected)
+        self.assert_local(result, 2 * STEPS)
+        self.assertIn("runs again in ComfyUI", self.read_log())
+        self.assert_like_alone([connected], [result])
+
+    def test_run_on_repeats_a_cached_image_on_that_pc(self):
+        prompt = make_prompt()
+        self.assert_local(self.comfyui.run(prompt))
+        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assert_counts(result, 0, STEPS)
+        self.assertIn(f"{OTHER_PC} 100 %", result.text)
+        self.assert_like_alone([prompt], [result])
+
+
+class AsBefore(Scene):
+    """Without a route, the agents share a single image by the measured jobs."""
+
+    SETTINGS = {**AS_BEFORE, "distorch.directJobs": False}
+
+    def test_a_single_image_is_shared_once_the_other_pc_is_known_to_be_fast(self):
+        prompts = [make_prompt(sampler=make_sampler(cfg=2.0)) for _ in range(5)]
+        prompts[2]["text"] = node("Text", text="shared")  # An unknown node must have run in a child first.
+        self.comfyui.run(prompts[0])
+        _, held = self.rig.hold(prompts[1])
+        gates = [self.comfyui.close_gate("child", find_seed(prompts[2]), step) for step in range(1, STEPS)]
+        prompt_id = self.comfyui.submit(prompts[2])
+        for step, gate in enumerate(gates, 1):
+            self.rig.wait_for_job(prompt_id, step)
+            self.rig.plan(script.STEP_SECONDS)
+            self.comfyui.open_gate(gate)
+        self.rig.settle()
+        self.comfyui.open_gate(held)
+        self.assert_served(self.comfyui.wait_for_result(prompt_id))
+        self.rig.settle()
+        self.assert_local(self.comfyui.run(prompts[3]))
+        self.rig.write_settings({**self.SETTINGS, "distorch.shareSingleImages": True})
+        self.rig.settle()
+        shared = self.comfyui.run(prompts[4])
+        self.assert_counts(shared, 0, STEPS)
+        self.assert_like_alone(prompts[4:], [shared])
+        self.rig.write_settings({})
+        first, second = (self.comfyui.run(make_prompt()) for _ in range(2))
+        kinds = [event["kind"] for event in first.events if event["kind"] in ("free", "load")]
+        self.assertEqual((kinds[0], kinds[-1]), ("free", "load"), "the agent leaves before ComfyUI loads its model")
+        self.assertEqual((shared.select("free"), second.select("free")), ([], []))
 
 
 class OwnLoader(Scene):
@@ -117,11 +180,9 @@ class OwnLoader(Scene):
 
 
 class Cache(Scene):
-    def test_neither_form_of_a_model_is_loaded_again(self):
-        for make in (make_prompt, make_replayed_prompt):
-            self.rig.run_queue([make(), make()])
-            for result in self.rig.run_queue([make(), make(), make()]):
-                self.assertEqual(result.classes, ["KSampler", "SaveLatent"])
+    def count_childs_loads(self):
+        events = self.comfyui.read_child_events()
+        return sum(event["kind"] == "node" and event.get("node") == "loader" for event in events)
 
     def test_a_served_sampler_stays_cached(self):
         prompts = make_prompts(2)
@@ -140,52 +201,73 @@ class Cache(Scene):
         seeds = [event["seed"] for event in self.comfyui.read_child_events() if event["kind"] == "step"]
         self.assertNotIn(find_seed(first), seeds)
 
-    def test_a_served_sampler_does_not_pass_the_clusters_model_on(self):
-        prompts = [make_prompt(sampler=make_sampler("SamplerWithModel")) for _ in range(2)]
-        self.reload_models_afterwards()
-        self.assert_replayed(self.rig.run_queue(prompts)[1])
-        connected = add_second_sampler(prompts[1], "sampler", model=["sampler", 1])
-        result = self.comfyui.run(connected)
-        self.assert_local(result, 2 * STEPS)
-        self.assertIn("runs again in ComfyUI", self.read_log())
-        self.assert_like_alone([connected], [result])
-
     def test_freeing_memory_empties_the_childs_cache_too(self):
         self.rig.run_queue(make_prompts(2))
         self.comfyui.request("/free", {"unload_models": True, "free_memory": True})
-        before = len(self.comfyui.read_child_events())
+        before = self.count_childs_loads()
         local, served = self.run_and_compare(make_prompts(2))
         self.assertEqual(len(local.select("load")), 1)
         self.assert_served(served)
-        self.assertIn("loader", [event.get("node") for event in self.comfyui.read_child_events()[before:]])
+        self.assertEqual(self.count_childs_loads(), before + 1)
 
     def test_freeing_memory_during_a_queue_keeps_its_jobs(self):
+        def count_frees():
+            return sum(event["kind"] == "free" for event in self.comfyui.read_events())
+
         prompts = make_prompts(3)
         first, gate = self.rig.hold(prompts[0])
         ids = [first, *self.rig.queue_ahead(prompts[1:])]
+        before = count_frees()
         self.comfyui.request("/free", {"unload_models": True, "free_memory": True})
+        self.rig.settle()
+        self.assertEqual(count_frees(), before)
         self.comfyui.open_gate(gate)
         results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
         for result in results[1:]:
             self.assert_served(result)
         self.assert_like_alone(prompts, results)
-        self.comfyui.wait_until("the cluster is freed after the queue", lambda: "distorch: unloaded" in self.read_log())
+        self.comfyui.wait_until("the cluster is freed after the queue", lambda: count_frees() > before)
 
 
 class Nodes(Scene):
-    def read_diary(self):
-        """Returns and deletes the lines that the nodes Diary have written."""
-        path = self.comfyui.output / "diary.txt"
-        lines = path.read_text(encoding="utf-8").split()
-        path.unlink()
-        return lines
-
     def test_a_child_sees_the_users_prompt_but_no_secret(self):
         prompts = [make_prompt(text=node("PromptReader", seed=seed)) for seed in range(2)]
         served = self.run_and_compare(prompts, extra_pnginfo={"workflow": 2}, api_key_comfy_org="secret")[1]
         self.assert_served(served)
         self.assertEqual([event["key"] for event in served.select("key")], ["secret"])
         self.assertEqual({event["key"] for event in self.comfyui.read_child_events() if event["kind"] == "key"}, {None})
+
+    def test_a_nodes_own_executor_disturbs_no_job(self):
+        first, served = self.run_and_compare([make_prompt(run=node("InnerPrompt", samples=["save", 0])), make_prompt()])
+        self.assertIn("inner", list_texts(first.events))
+        self.assert_served(served)
+
+    def test_an_error_of_the_workflow_is_reported_as_in_comfyui_alone(self):
+        gate = self.comfyui.close_gate("parent", 7, action=script.FAIL)
+        result = self.rig.run_queue([make_prompt(), make_prompt(failing=node("Pause", seed=7))])[1]
+        self.assertEqual((result.local_steps, result.cluster_steps), (0, 0))
+        self.assertEqual(result.messages["execution_error"]["node_id"], "failing")
+        self.assertEqual([event["name"] for event in result.select("gate")], [gate.name], "it has run twice")
+
+    def test_a_disabled_branch_runs_nowhere(self):
+        branches = {"used": node("Text", text="used"), "unused": node("Text", text="unused")}
+        choice = node("Choice", first=["unused", 0], second=["used", 0], chosen="second")
+        served = self.run_and_compare([make_prompt(), make_prompt(text=choice, **branches)])[1]
+        self.assert_served(served)
+        self.assertNotIn("unused", list_texts(self.comfyui.read_events() + self.comfyui.read_child_events()))
+
+
+class NodesForTheAgent(Scene):
+    """No guest may run these workflows."""
+
+    SETTINGS = WITH_AGENT
+
+    def read_diary(self):
+        """Returns and deletes the lines that the nodes Diary have written."""
+        path = self.comfyui.output / "diary.txt"
+        lines = path.read_text(encoding="utf-8").split()
+        path.unlink()
+        return lines
 
     def test_comfyui_encodes_each_text_once_and_sends_it(self):
         texts = ["a cat", "a dog", "a bird"]
@@ -212,25 +294,6 @@ class Nodes(Scene):
         self.assert_local(other)
         self.assertEqual([list_texts(result.events) for result in (first, same, other)], [texts[:1], [], texts[2:]])
         self.assertFalse(set(texts) & set(list_texts(self.comfyui.read_child_events())))
-
-    def test_a_nodes_own_executor_disturbs_no_job(self):
-        first, served = self.run_and_compare([make_prompt(run=node("InnerPrompt", samples=["save", 0])), make_prompt()])
-        self.assertIn("inner", list_texts(first.events))
-        self.assert_served(served)
-
-    def test_an_error_of_the_workflow_is_reported_as_in_comfyui_alone(self):
-        gate = self.comfyui.close_gate("parent", 7, action=script.FAIL)
-        result = self.rig.run_queue([make_prompt(), make_prompt(failing=node("Pause", seed=7))])[1]
-        self.assertEqual((result.local_steps, result.cluster_steps), (0, 0))
-        self.assertEqual(result.messages["execution_error"]["node_id"], "failing")
-        self.assertEqual([event["name"] for event in result.select("gate")], [gate.name], "it has run twice")
-
-    def test_a_disabled_branch_runs_nowhere(self):
-        branches = {"used": node("Text", text="used"), "unused": node("Text", text="unused")}
-        choice = node("Choice", first=["unused", 0], second=["used", 0], chosen="second")
-        served = self.run_and_compare([make_prompt(), make_prompt(text=choice, **branches)])[1]
-        self.assert_served(served)
-        self.assertNotIn("unused", list_texts(self.comfyui.read_events() + self.comfyui.read_child_events()))
 
     def test_a_side_effect_between_samplers_happens_once(self):
         for name in ("Diary", "QuietDiary"):
@@ -295,41 +358,6 @@ class Choices(Scene):
         results.append(self.comfyui.run(prompts[2]))
         self.assert_local(results[1])
         self.assert_like_alone(prompts[::2], results)
-
-    def test_a_single_image_is_shared_once_the_other_pc_is_known_to_be_fast(self):
-        prompts = [make_prompt(sampler=make_sampler(cfg=2.0)) for _ in range(5)]
-        prompts[2]["text"] = node("Text", text="shared")  # An unknown node must have run in a child first.
-        self.comfyui.run(prompts[0])
-        _, held = self.rig.hold(prompts[1])
-        gates = [self.comfyui.close_gate("child", find_seed(prompts[2]), step) for step in range(1, STEPS)]
-        prompt_id = self.comfyui.submit(prompts[2])
-        for step, gate in enumerate(gates, 1):
-            self.rig.wait_for_job(prompt_id, step)
-            self.rig.plan(script.STEP_SECONDS)
-            self.comfyui.open_gate(gate)
-        self.rig.settle()
-        self.comfyui.open_gate(held)
-        self.assert_served(self.comfyui.wait_for_result(prompt_id))
-        self.rig.settle()
-        self.assert_local(self.comfyui.run(prompts[3]))
-        self.rig.write_settings({**SWITCH_ON, "distorch.shareSingleImages": True})
-        self.rig.settle()
-        shared = self.comfyui.run(prompts[4])
-        self.assert_counts(shared, 0, STEPS)
-        self.assert_like_alone(prompts[4:], [shared])
-        self.rig.write_settings({})
-        first, second = (self.comfyui.run(make_prompt()) for _ in range(2))
-        kinds = [event["kind"] for event in first.events if event["kind"] in ("free", "load")]
-        self.assertEqual((kinds[0], kinds[-1]), ("free", "load"), "the agent leaves before ComfyUI loads its model")
-        self.assertEqual((shared.select("free"), second.select("free")), ([], []))
-
-    def test_run_on_repeats_a_cached_image_on_that_pc(self):
-        prompt = make_prompt()
-        self.assert_local(self.comfyui.run(prompt))
-        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
-        self.assert_counts(result, 0, STEPS)
-        self.assertIn(f"{OTHER_PC} 100 %", result.text)
-        self.assert_like_alone([prompt], [result])
 
     def test_run_on_an_unknown_pc_stays_in_comfyui(self):
         self.assert_local(self.comfyui.run(make_prompt(), distorch_run_on="cellar"))

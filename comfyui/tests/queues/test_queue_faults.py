@@ -4,7 +4,7 @@
 """Queues in which a job becomes wrong or is lost. ComfyUI must still make every image, and the same one."""
 
 import script
-from rig import OTHER_PC, SWITCH_ON
+from rig import OTHER_PC, SWITCH_ON, WITH_AGENT
 from rig.scene import Scene, measure_error
 from rig.workflows import (
     LORA,
@@ -27,6 +27,10 @@ confine = lambda *args: sorted({*_confine(*args), "connection"})
 
 
 class WrongJobs(Scene):
+    """A wrong job of the agent falls back to a replay, and then to ComfyUI."""
+
+    SETTINGS = WITH_AGENT
+
     def replace_model(self, scale):
         write_model(self.rig.models / "diffusion_models" / MODEL, scale)
         self.rig.alone.request("/free", {"free_memory": True})
@@ -78,6 +82,8 @@ class WrongJobs(Scene):
         self.assertIn("a call that differed from its job on attic", first.text)
         self.assertEqual(second.own_forwards, STEPS, "its replay has missed too")
 
+
+class Exclusions(Scene):
     def test_an_excluded_pcs_results_leave_the_cache(self):
         prompts = [make_prompt(), make_prompt()]
         self.assert_served(self.rig.run_queue(prompts)[1])
@@ -135,7 +141,9 @@ class ConfinementGap(Scene):
         self.assert_served(self.run_queue("allowed", "probe, collector, library, habits"))
 
 
-class LostJobs(Scene):
+class LostJobs:
+    """The scenes of both following classes."""
+
     def finish(self, prompt, prompt_id):
         """Returns a prompt's result, which must be that of ComfyUI alone."""
         result = self.comfyui.wait_for_result(prompt_id)
@@ -149,6 +157,13 @@ class LostJobs(Scene):
         self.comfyui.close_gate("child", find_seed(prompt), 2, action)
         return self.run_and_compare([make_prompt(), prompt])[1]
 
+    def assert_cancellable(self, prompt_id):
+        self.comfyui.request("/interrupt", {})
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
+        self.assertEqual((result.local_steps, result.files), (0, []))
+        self.assertEqual(self.rig.settle()["jobs"], 0)
+
     def test_a_pc_is_lost_during_a_job(self):
         prompt = make_prompt()
         _, gate = self.rig.hold(make_prompt())
@@ -157,9 +172,73 @@ class LostJobs(Scene):
         self.rig.lose_other_pc()
         status = self.rig.settle()["status"]
         self.assertEqual(status["other_pcs"], [])
-        self.assertIn("was lost with its PC", status["note"])
+        self.assertRegex(status["note"], "was lost with its PC|the connection to that PC has ended")
         self.comfyui.open_gate(gate)
         self.assert_local(self.finish(prompt, prompt_id))
+
+    def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
+        before_sampling = ("RouteAsked", "PromptBegan", "TurnReached", "TurnPlaced", "OutputsHeld", "SamplingBegan")
+        for event in (*before_sampling, "PlacementAsked", "StepMade", "SamplingEnded"):
+            with self.subTest(event):
+                self.comfyui.request("/probe/break", {"event": event})
+                self.assert_local(self.comfyui.run(make_prompt()))
+                self.assertIn("the test has broken the dispatcher", self.read_log())
+                self.log_start = len(self.comfyui.read_log())
+
+    def test_a_node_fails_in_the_child(self):
+        self.assert_local(self.fail_job(script.FAIL))
+        self.assertIn("the test has made this sampler fail", self.read_log())
+
+    def test_cancel_ends_the_wait_for_a_job_and_that_job(self):
+        self.assert_cancellable(self.rig.begin_wait(make_prompt(), 2)[0])
+
+    def test_deleting_a_prompt_frees_its_child_for_the_next_one(self):
+        _, gate = self.rig.hold(make_prompt())
+        deleted, _ = self.rig.begin_job(make_prompt(), 1)
+        self.comfyui.request("/queue", {"delete": [deleted]})
+        prompt = make_prompt()
+        (prompt_id,) = self.rig.queue_ahead([prompt])
+        self.comfyui.open_gate(gate)
+        self.assert_served(self.finish(prompt, prompt_id))
+
+    def test_a_deleted_prompt_is_sampled_again_if_it_returns(self):
+        _, gate = self.rig.hold(make_prompt())
+        prompt = make_prompt()
+        self.comfyui.request("/queue", {"delete": self.rig.queue_ahead([prompt])})
+        self.rig.settle()
+        (prompt_id,) = self.rig.queue_ahead([prompt])
+        self.comfyui.open_gate(gate)
+        self.assert_served(self.finish(prompt, prompt_id))
+
+
+class LostGuestJobs(LostJobs, Scene):
+    def read_engine(self):
+        return self.rig.read_status()["gpus"][0]["engine"]
+
+    def test_a_new_guest_repeats_the_job_after_one_crash(self):
+        prompt = make_prompt()
+        _, held = self.rig.hold(make_prompt())
+        crash = self.comfyui.close_gate("child", find_seed(prompt), 2, script.CRASH)
+        prompt_id = self.comfyui.submit(prompt)
+        self.comfyui.wait_until("the guest has crashed", lambda: "exit code 70" in self.read_log())
+        self.comfyui.open_gate(crash)
+        self.rig.settle()
+        self.comfyui.open_gate(held)
+        self.assert_served(self.finish(prompt, prompt_id))
+        self.assertEqual(self.read_engine(), "comfyui")
+
+    def test_repeated_crashes_leave_the_jobs_to_the_agent_until_try_again(self):
+        self.assert_local(self.fail_job(script.CRASH))
+        self.assertEqual(self.read_engine(), "agent")
+        self.comfyui.request("/distorch/retry", {})
+        self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
+        self.assertEqual(self.read_engine(), "comfyui", self.read_log())
+
+
+class LostAgentJobs(LostJobs, Scene):
+    """The job runs in a child on this PC, which sends its forwards to the agent."""
+
+    SETTINGS = WITH_AGENT
 
     def test_a_pc_is_lost_during_a_replay(self):
         lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.8)
@@ -183,19 +262,6 @@ class LostJobs(Scene):
         self.assert_local(returned)
         self.assertIn("the test has made this patch fail", returned.text)
         self.assert_replayed(following)
-
-    def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
-        before_sampling = ("RouteAsked", "PromptBegan", "TurnReached", "TurnPlaced", "OutputsHeld", "SamplingBegan")
-        for event in (*before_sampling, "PlacementAsked", "StepMade", "SamplingEnded"):
-            with self.subTest(event):
-                self.comfyui.request("/probe/break", {"event": event})
-                self.assert_local(self.comfyui.run(make_prompt()))
-                self.assertIn("the test has broken the dispatcher", self.read_log())
-                self.log_start = len(self.comfyui.read_log())
-
-    def test_a_node_fails_in_the_child(self):
-        self.assert_local(self.fail_job(script.FAIL))
-        self.assertIn("the test has made this sampler fail", self.read_log())
 
     def test_a_child_crashes(self):
         self.assert_local(self.fail_job(script.CRASH))
@@ -221,29 +287,5 @@ class LostJobs(Scene):
         self.rig.plan(KILL_SECONDS)
         self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
 
-    def test_cancel_ends_the_wait_for_a_job_and_that_job(self):
-        for begin, make in ((self.rig.begin_wait, make_prompt), (self.rig.begin_replay, make_replayed_prompt)):
-            prompt_id, _ = begin(make(), 2)
-            self.comfyui.request("/interrupt", {})
-            result = self.comfyui.wait_for_result(prompt_id)
-            self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
-            self.assertEqual((result.local_steps, result.files), (0, []))
-            self.assertEqual(self.rig.settle()["jobs"], 0)
-
-    def test_deleting_a_prompt_frees_its_child_for_the_next_one(self):
-        _, gate = self.rig.hold(make_prompt())
-        deleted, _ = self.rig.begin_job(make_prompt(), 1)
-        self.comfyui.request("/queue", {"delete": [deleted]})
-        prompt = make_prompt()
-        (prompt_id,) = self.rig.queue_ahead([prompt])
-        self.comfyui.open_gate(gate)
-        self.assert_served(self.finish(prompt, prompt_id))
-
-    def test_a_deleted_prompt_is_sampled_again_if_it_returns(self):
-        _, gate = self.rig.hold(make_prompt())
-        prompt = make_prompt()
-        self.comfyui.request("/queue", {"delete": self.rig.queue_ahead([prompt])})
-        self.rig.settle()
-        (prompt_id,) = self.rig.queue_ahead([prompt])
-        self.comfyui.open_gate(gate)
-        self.assert_served(self.finish(prompt, prompt_id))
+    def test_cancel_ends_a_replay_and_its_job(self):
+        self.assert_cancellable(self.rig.begin_replay(make_replayed_prompt(), 2)[0])

@@ -1,13 +1,13 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Routes from end to end, through the hooks and two agents. Each image is compared with ComfyUI's. See rig/."""
+"""Routes from end to end, through the hooks, a guest and two agents. Each image is compared with ComfyUI's."""
 
 import re
 import urllib.error
 
 import script
-from rig import OTHER_PC, SWITCH_ON, THIS_PC
+from rig import OTHER_PC, THIS_PC, WITH_AGENT
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, find_seed, make_prompt, make_sampler, node
 
@@ -15,9 +15,10 @@ from comfyui.lookahead.core.placement.origins import STAMP_KEY
 
 
 class Routes(Scene):
+    REMOTE_STEPS = 0  # ComfyUI makes so many steps of a prompt that the other PC computes.
+
     def choose(self, route):
-        """Single images move only by the menu, so that no forecast decides a test."""
-        self.rig.write_settings({**SWITCH_ON, "distorch.route": route, "distorch.shareSingleImages": False})
+        self.rig.write_settings({**self.SETTINGS, "distorch.route": route})
 
     def list_gpus(self, result):
         return [gpu for sampler in result.history["distorch"]["samplers"].values() for gpu in sampler["gpus"]]
@@ -27,7 +28,7 @@ class Routes(Scene):
             self.choose(route)
             prompt = make_prompt()
             result = self.comfyui.run(prompt)
-            self.assert_counts(result, *((STEPS, 0) if route == "here" else (0, STEPS)))
+            self.assert_counts(result, *{"here": (STEPS, 0), "together": (0, STEPS), OTHER_PC: (0, self.REMOTE_STEPS)}[route])
             if route == "together":  # The coordinator may leave a GPU out.
                 gpus = [gpu for gpu, pc in zip(gpus, (THIS_PC, OTHER_PC)) if re.search(rf"{pc} \d+ %", result.text)]
             self.assertEqual(self.list_gpus(result), gpus)
@@ -35,7 +36,8 @@ class Routes(Scene):
 
     def test_a_chosen_gpu_samples_again_although_the_cache_has_another_gpus_image(self):
         prompt = make_prompt()
-        for route, gpu, counts in (("here", "this GPU", (STEPS, 0)), (OTHER_PC, OTHER_PC, (0, STEPS))) * 2:
+        choices = ("here", "this GPU", (STEPS, 0)), (OTHER_PC, OTHER_PC, (0, self.REMOTE_STEPS))
+        for route, gpu, counts in 2 * choices:
             self.choose(route)
             result = self.comfyui.run(prompt)
             self.assert_counts(result, *counts)
@@ -52,7 +54,8 @@ class Routes(Scene):
         self.choose("automatic")
         self.assert_local(self.comfyui.run(make_prompt()))
         again = self.comfyui.run(picked)
-        self.assert_counts(again, 0, STEPS)
+        self.assert_counts(again, 0, self.REMOTE_STEPS)
+        self.assertEqual(self.list_gpus(again), [OTHER_PC])
         self.assertTrue(again.values.equal(first.values))
         self.assertIsNone(again.files[0]["extra_pnginfo"])
         self.rig.write_settings({})
@@ -66,8 +69,8 @@ class Routes(Scene):
         prompts = [make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0])) for _ in range(2)]
         self.comfyui.close_gate("parent", find_seed(prompts[0]), 0, script.OUT_OF_MEMORY)
         results = [self.comfyui.run(prompt) for prompt in prompts]
-        for prompt, result in zip(prompts, results, strict=True):
-            self.assert_counts(result, 0, STEPS)
+        for prompt, result, steps in zip(prompts, results, (STEPS, self.REMOTE_STEPS), strict=True):
+            self.assert_counts(result, 0, steps)  # The agent always continues the first one.
             self.assertEqual(self.list_gpus(result), [OTHER_PC])
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertTrue(self.comfyui.run(prompts[0]).values.equal(results[0].values))
@@ -87,3 +90,8 @@ class Routes(Scene):
         prompt = make_prompt()
         self.comfyui.close_gate("parent", find_seed(prompt), 0, script.OUT_OF_MEMORY)
         self.assertNotIn("distorch", self.comfyui.run(prompt).messages["execution_error"]["exception_message"])
+
+
+class AgentRoutes(Routes):
+    SETTINGS = WITH_AGENT
+    REMOTE_STEPS = STEPS

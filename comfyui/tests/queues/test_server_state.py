@@ -6,11 +6,14 @@
 import contextlib
 import sqlite3
 
+from rig import WITH_AGENT
 from rig.scene import Scene
 from rig.workflows import find_seed, make_prompt, make_sampler, node, write_lora
 
 
 class StartUps(Scene):
+    SETTINGS = WITH_AGENT  # No guest may run a pack's loader of LoRAs.
+
     def run_with_lora(self, name):
         lora = node("IndexedLora", model=["model", 0], name=name)
         prompt = make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0]))

@@ -4,6 +4,8 @@
 """With Use my other GPUs, a second PC samples the queued prompts of unchanged workflows, beside other node packs.
 
 The agents a and b count as ComfyUI's PC. The other PC has PyTorch, so it also decodes.
+The route is As before, and the agent computes: these checks cover an upgraded ComfyUI and the replay of forwards.
+test/setup covers Automatic with guest children.
 """
 
 import copy

@@ -1,7 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Two PCs: the double of ComfyUI with the pack, its confined child, a real coordinator and two real agents.
+"""Two PCs: the double of ComfyUI with the pack, its confined children, a real coordinator and two real agents.
+
+By default, the route is Automatic, and the other PC computes in a guest child.
 
 No outcome depends on the machine's speed. The dispatcher reads a virtual clock, on which only ComfyUI's own steps
 take time, and samplers stop at the gates that a test closes (double/script.py). While a prompt waits before its first
@@ -21,6 +23,8 @@ from unittest import mock
 import script
 import test_cluster
 
+from comfyui.setup import switch
+
 from . import workflows
 from .comfyui import ComfyUI
 
@@ -28,7 +32,11 @@ TESTS = pathlib.Path(__file__).resolve().parents[1]
 THIS_PC = "den"
 OTHER_PC = "attic"
 SECOND_GPU = "den/cuda:1"
-SWITCH_ON = {"distorch.useOtherPCs": True}
+NEW_SETUP = {switch.USE_OTHER_PCS: True, **switch.NEW_SETUP_VALUES}  # Automatic, with direct jobs.
+# Other GPUs take no virtual time, so their speed must not move single images. tests/simulation covers that choice.
+SWITCH_ON = {**NEW_SETUP, "distorch.shareSingleImages": False}
+WITH_AGENT = {**SWITCH_ON, "distorch.directJobs": False}
+AS_BEFORE = {switch.USE_OTHER_PCS: True}  # An upgraded ComfyUI has no route until its user chooses one.
 
 
 class Cluster(test_cluster.Cluster):
@@ -36,17 +44,19 @@ class Cluster(test_cluster.Cluster):
 
     names = THIS_PC, OTHER_PC
 
-    def __init__(self, models, guest_command=()):
-        """With a command, the other PC accepts direct jobs."""
+    def __init__(self, models, guest_command, gates):
+        """The other PC starts its guest children with a command. They stop at ComfyUI's gates."""
+        self._gates = gates
         self._shared_models = models
         self._guest_command = list(map(str, guest_command))
         super().__init__()
 
     def run(self, name, *args):
         variables = {}
-        if name == OTHER_PC and self._guest_command:
+        if name == OTHER_PC:
             variables["DISTORCH_AGENT_DIRECT_JOBS_COMMAND"] = json.dumps(self._guest_command)
             variables["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "tests"
+            variables[script.GATES_VARIABLE] = str(self._gates)
             variables.update(RIG_IS_OTHER_PC="1", OMP_NUM_THREADS="1")
         with mock.patch.dict(os.environ, variables):
             return super().run(name, *args)
@@ -67,11 +77,11 @@ class Cluster(test_cluster.Cluster):
 
 
 class Rig:
-    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False, accepts_guests=False):
+    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False):
         """packs are further files or folders for custom_nodes. Call close at the end.
 
         With has_two_gpus, the only helper is a second GPU of this PC, which a direct child pretends to open.
-        With accepts_guests, the other PC starts guest children from the same ComfyUI.
+        Otherwise the other PC starts guest children from the same ComfyUI.
         """
         self.helper = SECOND_GPU if has_two_gpus else OTHER_PC
         with contextlib.ExitStack() as self._stack:
@@ -84,11 +94,12 @@ class Rig:
             self.write_settings(settings)
             program = self.root / "custom_nodes" / "distorch" / "lookahead" / "child" / "program.py"
             command = [sys.executable, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
-            self.cluster = Cluster(self.models, command if accepts_guests else ())
+            self.cluster = Cluster(self.models, command, self.folder / "user" / "gates")
             self._stack.callback(self.cluster.close)
             variables = {"DISTORCH_CONNECTION": self.cluster.line, "DISTORCH_LOCAL_NODES": THIS_PC}
             variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""
             self.comfyui = self._start("user", [], variables)
+            self.comfyui.guest_folder = pathlib.Path(self.cluster.dir, OTHER_PC)
             self._stack = self._stack.pop_all()
 
     def close(self):

@@ -74,6 +74,7 @@ class ComfyUI:
         self.folder = folder
         self.gates = folder / "gates"
         self.output = folder / "output"
+        self.guest_folder = None  # The scratch folders of the other PC's guest children are below it.
         self.port = free_port()
         for path in (self.gates, self.output):
             path.mkdir(parents=True, exist_ok=True)
@@ -136,11 +137,12 @@ class ComfyUI:
         return list((self.folder / "temp").glob("distorch-child-*"))
 
     def read_child_events(self):
-        """Returns the events of the children that still run."""
+        """Returns the events of the children that still run, including the guests."""
         events = []
-        for folder, _, names in os.walk(self.folder / "temp"):  # unlike glob, it ignores a folder that disappears
-            if script.EVENTS_FILE in names and "distorch-child-" in folder:
-                events += read_events(self.folder / folder / script.EVENTS_FILE)
+        for root in filter(None, (self.folder / "temp", self.guest_folder)):
+            for folder, _, names in os.walk(root):  # unlike glob, it ignores a folder that disappears
+                if script.EVENTS_FILE in names and "child-" in folder:
+                    events += read_events(root / folder / script.EVENTS_FILE)
         return events
 
     def close_gate(self, process, seed, step=0, action=script.WAIT):

@@ -28,6 +28,7 @@ def measure_error(values, expected):
 class Scene(unittest.TestCase):
     """Begins with an idle ComfyUI, and another PC that has the models of make_prompt. A test must leave both so."""
 
+    SETTINGS = SWITCH_ON  # A class has WITH_AGENT if no guest may run its workflows, or if it tests the agent.
     hanging_test = ""  # after which the rig's state is unknown
     restores_models = False
 
@@ -37,14 +38,20 @@ class Scene(unittest.TestCase):
         self.rig = start_shared_rig()
         self.comfyui = self.rig.comfyui
         self.log_start = len(self.comfyui.read_log())
+        self.rig.write_settings(self.SETTINGS)
         self.rig.warm_up(make_prompt())
+        (gpu,) = self.rig.read_status()["gpus"]
+        engine = "comfyui" if self.SETTINGS.get("distorch.directJobs", True) else "agent"
+        self.assertEqual(gpu["engine"], engine, gpu["engine_text"])
         self.addCleanup(self.restore_rig)
 
     def restore_rig(self):
         self.comfyui.request("/queue", {"clear": True})
         for gate in self.comfyui.gates.iterdir():
             self.comfyui.open_gate(gate)
-        self.rig.write_settings(SWITCH_ON)
+        self.rig.write_settings(self.SETTINGS)
+        if any(gpu["can_retry"] for gpu in self.rig.read_status()["gpus"]):  # The test has suspended the direct jobs.
+            self.comfyui.request("/distorch/retry", {})
         if self.restores_models:
             self.comfyui.request("/free", {"free_memory": True})
         self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])

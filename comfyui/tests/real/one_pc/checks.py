@@ -95,6 +95,7 @@ class OnePC(unittest.TestCase):
         self.assertTrue(served.equal(self.compute_alone(prompt)))
 
     def compute_alone(self, prompt):
+        self.pc.set_switch(False)  # Automatic would return an equal prompt to the GPU that has sampled it.
         self.pc.comfy.post("/free", {"free_memory": True})
         (run,) = self.pc.run(prompt)
         self.assertEqual(self.pc.find_engine(run), "")

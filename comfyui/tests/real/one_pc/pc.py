@@ -65,7 +65,7 @@ class PC:
             )
             cluster.agent("den", "1GB")
             self.comfy.wait()
-            self.comfy.post("/settings", {"distorch.shareSingleImages": False})
+            self.comfy.post("/settings", {"distorch.route": "automatic", "distorch.shareSingleImages": False})
             self.stop = stack.pop_all().close
 
     def install(self, checkout, folder, models):

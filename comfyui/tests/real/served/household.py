@@ -116,6 +116,7 @@ class Household:
         self.cluster.models = str(self._folder / "attic-models")
         self.cluster.env = {**self.cluster.env, **patches.TORCH}
         self.cluster.agent("attic", "2GB")
+        self.comfy.post("/settings", {"distorch.route": "automatic", "distorch.shareSingleImages": False})
         self._configure(is_on=True)
         wait_for("the other PC", WAIT_SECONDS, lambda: self._read_status().get("other_pcs") == ["attic"], 0.2)
         self._configure(is_on=False)
