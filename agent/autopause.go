@@ -149,7 +149,7 @@ func (p *pauser) detectUse(ctx context.Context, u *localDevice, samples <-chan s
 		isWorking := hasRun() || isComputing // on any GPU
 		s.HasOwnWork = isWorking && (allocated > 0 || u.loads.Load() > 0) || isLent || allocated != before
 		s.IsMeasuring, s.IsSlowed = a.rates.IsMeasuring() || a.isTryingKernels.Load(), u.tracker().IsFull()
-		s.Guest = a.guests.TakeUsage(name)
+		s.Guest = a.takeChildUsage(u, allocated > 0)
 		if detector.Observe(s, func() tensor.Bytes {
 			if lost == nil {
 				a.handleFailure(name, u.tracker().ReadOthers(ctx))

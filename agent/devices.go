@@ -44,6 +44,7 @@ type localDevice struct {
 	unmetPlan atomic.Int64
 	loads     atomic.Int32 // in progress on it
 	wasUsed   atomic.Bool  // by a stage or a load, since releaseUnusedGPUs last looked
+	child     localChild
 
 	mu           sync.Mutex
 	session      engine.Session     // nil for a GPU that has been full since the start

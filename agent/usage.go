@@ -22,6 +22,8 @@ func (a *Agent) sampleUsage() *pb.NodeUsage {
 		}
 		d := a.serve.DeviceUsage(s)
 		d.OthersBytes, d.Contended = uint64(u.tracker().Others(d.GetLentBytes() > 0)), u.tracker().IsFull()
+		d.Child = a.findChild(u)
+		usage.InUse = usage.InUse || d.Child.GetWorking()
 		ram, _, _ := s.HostAccount() // the sessions share this account
 		usage.RamUsedBytes = max(usage.RamUsedBytes, uint64(ram))
 		usage.Devices = append(usage.Devices, d)

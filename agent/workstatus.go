@@ -66,7 +66,7 @@ func (a *Agent) describeDevices(hasRun bool) (devices []workfile.Device) {
 			activity = workfile.Yielding
 		case u.loads.Load() > 0:
 			activity = workfile.Loading
-		case hasRun && (hasModel(u) || isFollower):
+		case hasRun && (hasModel(u) || isFollower), a.findChild(u).GetWorking():
 			activity = workfile.Computing
 		case a.rates.IsMeasuring() || a.isTryingKernels.Load():
 			activity = workfile.Measuring

@@ -114,7 +114,7 @@ func (s *Server) nodeUsage() *pb.NodeUsage {
 		return nil
 	}
 	u := s.cfg.Usage()
-	u.UptimeSeconds, u.InUse = time.Since(s.started).Seconds(), s.usage.hasOpenRuns()
+	u.UptimeSeconds, u.InUse = time.Since(s.started).Seconds(), u.InUse || s.usage.hasOpenRuns()
 	return u
 }
 

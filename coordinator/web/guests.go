@@ -30,6 +30,7 @@ func (s *Server) guestRoutes() []route {
 		{method: "GET", pattern: "/v1/nodes/{name}/child", scope: coordinator.ScopeRun, serve: s.openGuest},
 		{method: "GET", pattern: "/v1/nodes/{name}/standby-child", scope: coordinator.ScopeRun, serve: s.openStandbyGuest},
 		{method: "POST", pattern: "/v1/nodes/{name}/files", scope: coordinator.ScopeDeploy, serve: s.provideFiles},
+		{method: "PUT", pattern: "/v1/client/children", scope: coordinator.ScopeRun, serve: s.reportChildren},
 	}
 }
 
@@ -66,6 +67,39 @@ func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) 
 		return err
 	}
 	writeJSON(w, http.StatusOK, provision)
+	return nil
+}
+
+// childRegistry is the optional part of Control that tells agents about a client's own children.
+type childRegistry interface {
+	ReportChildren(ctx context.Context, isWorking map[string]bool) error
+}
+
+var _ childRegistry = (*coordinator.Coordinator)(nil)
+
+// reportChildren passes the children on the client's machine to its agents.
+func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client) error {
+	registry, ok := s.cfg.Control.(childRegistry)
+	if !ok {
+		return noRoute(r)
+	}
+	var b struct {
+		Children []struct {
+			UUID      string `json:"gpu_uuid"`
+			IsWorking bool   `json:"working"`
+		} `json:"children"`
+	}
+	if err := s.readJSON(w, r, "the client's children", &b); err != nil {
+		return err
+	}
+	isWorking := map[string]bool{}
+	for _, child := range b.Children {
+		isWorking[child.UUID] = isWorking[child.UUID] || child.IsWorking
+	}
+	if err := registry.ReportChildren(r.Context(), isWorking); err != nil {
+		return err
+	}
+	writeJSON(w, http.StatusOK, struct{}{})
 	return nil
 }
 

@@ -71,6 +71,13 @@ func (c *cluster) ProvideFiles(ctx context.Context, node string, files []*pb.Loc
 	return guestCluster{}.ProvideFiles(ctx, node, files)
 }
 
+func (*cluster) ReportChildren(_ context.Context, isWorking map[string]bool) error {
+	for uuid := range isWorking {
+		return refuseByName(uuid)
+	}
+	return nil
+}
+
 // upgrade asks for a stream to a node's guest child.
 func (r *rig) upgrade(node, subject string) (net.Conn, *bufio.Reader, int) {
 	r.Helper()
@@ -95,6 +102,14 @@ func (r *rig) guestAnswers() {
 			if _, _, got := r.upgrade(node, subject); got != want {
 				r.Errorf("the stream to %s/%s: %d, want %d", node, subject, got, want)
 			}
+		}
+	}
+	for uuid, want := range map[string]int{
+		`"a"`: 200, "1": 400, `"gone"`: 404, `"old_agent"`: 409, strings.Repeat(" ", maxJSONBody): 413, `"unavailable"`: 503,
+	} {
+		body := `{"children":[{"gpu_uuid":` + uuid + `,"working":true}]}`
+		if a := r.do("all", "PUT", "/v1/client/children", []byte(body)); a.status != want {
+			r.Errorf("a child on %.20s: %d %s, want %d", uuid, a.status, a.body, want)
 		}
 	}
 	const files = `{"files":[{"path":"/a"}]}`

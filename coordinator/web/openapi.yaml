@@ -752,6 +752,26 @@ paths:
         "404": {$ref: "#/components/responses/NotFound"}
         "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
+  /v1/client/children:
+    put:
+      summary: Tell the agents on this client's machine about its direct children, for 15 s. Scope run.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, additionalProperties: false, properties: {children: {type: array, items: {type: object, additionalProperties: false, properties: {gpu_uuid: {type: string}, working: {type: boolean, description: it has a job}}}}}}
+      responses:
+        "200":
+          description: An agent has accepted each child.
+          content: {application/json: {schema: {type: object, additionalProperties: false}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/plan:
     post:
       summary: Plan a deployment without changing anything. Scope run.
@@ -2478,6 +2498,14 @@ components:
         flops_per_second: {type: number, description: its best measured rate of matrix products}
         utilisation: {type: number, minimum: 0, maximum: 1, description: the part of the last 10 s spent computing forwards; absent if unknown}
         deployments: {type: array, items: {type: string}, description: that compute on it}
+        child:
+          description: The process that computes a client's direct jobs on it. An older agent reports none.
+          type: object
+          required: [client, working]
+          additionalProperties: false
+          properties:
+            client: {type: string}
+            working: {type: boolean, description: it has a job}
     Memory:
       description: The owners' bytes and free_bytes add up to total_bytes, which is the memory that the agent manages.
       type: object

@@ -199,6 +199,17 @@ func (h *Host) find(device string) *session {
 // HasChild reports whether a child owns a device.
 func (h *Host) HasChild(device string) bool { return h.find(device) != nil }
 
+// DescribeChild returns the client of the child that owns a device, and whether it has a job. ok is false without one.
+func (h *Host) DescribeChild(device string) (client string, isWorking, ok bool) {
+	s := h.find(device)
+	if s == nil {
+		return "", false, false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.client, s.endJob != nil, true
+}
+
 func (h *Host) describePause(device string) *Error {
 	return &Error{Paused, fmt.Sprintf("%s of %s is paused; try again when it has resumed", device, h.cfg.NodeName)}
 }

@@ -39,7 +39,7 @@ type Sample struct {
 	HasOwnWork  bool         // the agent has used the GPU since the previous sample
 	IsMeasuring bool         // a calibration or trial runs, whose memory counts as another program's
 	IsSlowed    bool         // forwards are slow because the GPU is full
-	Guest       *GuestUsage  // nil unless a guest child has the GPU
+	Guest       *GuestUsage  // nil unless a child has the GPU; a local child reports no memory
 }
 
 // isUnderLoad reports whether the GPU works as hard as for a game. Without any reading, its utilisation must decide.

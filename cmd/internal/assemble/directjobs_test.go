@@ -4,9 +4,11 @@
 package assemble
 
 import (
+	"bufio"
 	"bytes"
 	"encoding/binary"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -164,6 +166,41 @@ func (r *directRig) provide(c *webClient) (digest, reason string) {
 	return "", ""
 }
 
+// expectChildren waits until the dashboard has exactly one child, as "NODE/DEVICE CLIENT WORKING", or none for "".
+func expectChildren(t *testing.T, viewer *webClient, want string) {
+	t.Helper()
+	eventually(t, "the dashboard's child "+want, func() bool {
+		res, err := viewer.http.Do(viewer.request(t.Context(), "GET", "/v1/watch?kinds=machine", nil))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer res.Body.Close()
+		stream := bufio.NewReader(res.Body)
+		var snapshot struct {
+			Objects struct {
+				Machine map[string]struct {
+					Devices []struct {
+						Name  string
+						Child *pb.Child
+					}
+				}
+			}
+		}
+		stream.ReadString('{')
+		stream.UnreadByte()
+		json.NewDecoder(stream).Decode(&snapshot)
+		got := ""
+		for node, machine := range snapshot.Objects.Machine {
+			for _, d := range machine.Devices {
+				if d.Child != nil {
+					got += fmt.Sprintf("%s/%s %s %t", node, d.Name, d.Child.Client, d.Child.Working)
+				}
+			}
+		}
+		return len(snapshot.Objects.Machine) > 0 && got == want
+	})
+}
+
 // This test starts processes, so it cannot be a simulation.
 func TestDirectJobs(t *testing.T) {
 	r := newDirectRig(t, func(*config.Config, []byte) {})
@@ -182,6 +219,11 @@ func TestDirectJobs(t *testing.T) {
 	stream, greeting := r.start()
 	if !slices.Contains(greeting["secret_files"].([]any), any(filepath.Join(r.attic.DataDir, "node.key"))) || greeting["gpu_uuid"] != "" {
 		t.Errorf("the greeting is %v", greeting)
+	}
+	viewer := newWebClient(t, r.conn, "viewer", "watch")
+	for _, isWorking := range []bool{true, false} {
+		writeFrame(stream, map[string]any{"type": "usage", "is_working": isWorking}, 0)
+		expectChildren(t, viewer, fmt.Sprint("attic/cpu comfy ", isWorking))
 	}
 	digest, _ := r.provide(r.client)
 	writeFrame(stream, map[string]any{"type": "find", "digests": []string{digest}}, 0)

@@ -221,6 +221,48 @@ func TestGPUsBesideAClientAreOnlyMarked(t *testing.T) {
 	})
 }
 
+func TestLocalChildIsNoGame(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		r := newTwoGPURig(t, 60e6, func(a *Agent) { a.Config.Agent.BesideClient = true })
+		report := func(c *webClient, uuid string, isWorking bool) int {
+			body := fmt.Appendf(nil, `{"children": [{"gpu_uuid": %q, "working": %t}]}`, uuid, isWorking)
+			status, _ := c.do("PUT", "/v1/client/children", body)
+			return status
+		}
+		viewer := newWebClient(t, r.conn, "viewer", "watch")
+		r.client.json("PUT", "/v1/client/machine", map[string]any{"nodes": []string{"den"}})
+		if status := report(newWebClient(t, r.conn, "elsewhere"), "sim:1", true); status != http.StatusNotFound {
+			t.Errorf("a client on another PC reports a child: %d", status)
+		}
+		if status := report(r.client, "sim:2", true); status != http.StatusNotFound {
+			t.Errorf("a child on an unknown GPU: %d", status)
+		}
+		expectChildren(t, viewer, "")
+
+		r.busyGPU.Store("sim:1")
+		for range 10 {
+			if status := report(r.client, "GPU-SIM:1", true); status != http.StatusOK {
+				t.Fatalf("the report: %d", status)
+			}
+			r.expectUses(2*time.Second, "den: sim:0: sim:1:")
+		}
+		expectChildren(t, viewer, "den/sim:1 comfy true")
+
+		// The load continues after the job, so it is a game's.
+		report(r.client, "sim:1", false)
+		r.expectUses(5*time.Second, "den: sim:0: sim:1:gpu_busy")
+		expectChildren(t, viewer, "den/sim:1 comfy false")
+
+		// A ComfyUI that is killed during a job sends no further report.
+		r.busyGPU.Store("")
+		r.expectUses(125*time.Second, "den: sim:0: sim:1:")
+		report(r.client, "sim:1", true)
+		r.busyGPU.Store("sim:1")
+		r.expectUses(20*time.Second, "den: sim:0: sim:1:gpu_busy")
+		expectChildren(t, viewer, "")
+	})
+}
+
 // ComfyUI's GPU loses the agent's context while the second GPU is in use, and gets no other.
 func TestSecondGPUOfTheFirstPCOnPyTorch(t *testing.T) {
 	pc := torchtest.NewPC(t, "linux rtx3090 rtx3060 memory_mib=4096 context_mib=128")

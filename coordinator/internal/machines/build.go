@@ -159,6 +159,9 @@ func newDevice(d *pb.Device, tenants []tenant, sample Sample) Device {
 	if u, ok := sample.Utilisation[v.Name]; ok {
 		v.Utilisation = &u
 	}
+	if child := sample.device(v.Name).GetChild(); child != nil {
+		v.Child = &Child{child.GetClient(), child.GetWorking()}
+	}
 	for _, t := range tenants {
 		if t.computes[v.Name] {
 			v.Deployments = append(v.Deployments, t.name)

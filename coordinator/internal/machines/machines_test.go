@@ -126,6 +126,10 @@ func TestMemoryAlwaysAddsUp(t *testing.T) {
 }
 
 func TestHeadlineAndTroubles(t *testing.T) {
+	withChild := func(isWorking bool) func(*Input) {
+		device := &pb.DeviceUsage{Name: "cuda:0", Child: &pb.Child{Client: "comfy", Working: isWorking}}
+		return func(in *Input) { in.Samples["a"] = Sample{Usage: &pb.NodeUsage{Devices: []*pb.DeviceUsage{device}}} }
+	}
 	for _, c := range []struct {
 		nodes  []string
 		change func(*Input)
@@ -134,6 +138,8 @@ func TestHeadlineAndTroubles(t *testing.T) {
 		{nil, func(*Input) {}, "No machine has joined yet."},
 		{[]string{"a"}, func(in *Input) { in.deploy("wan", stage("a", 1)) }, "The only machine, a, is ready. 1 model is loaded."},
 		{[]string{"a", "b"}, func(*Input) {}, "Both machines are ready. No model is loaded."},
+		{[]string{"a"}, withChild(true), "The only machine, a, is ready. 1 ComfyUI job is running."},
+		{[]string{"a"}, withChild(false), "The only machine, a, is ready."},
 		{[]string{"a", "b"}, func(in *Input) { in.addMissing("c") }, "2 of 3 machines are ready. No model is loaded. | warning: c is missing."},
 		{nil, func(in *Input) { in.addMissing("a", "b", "c", "d", "e") }, "None of the 5 machines is ready. No model is loaded. | error: a, b, c and 2 more are missing."},
 		{[]string{"a", "b", "c"}, func(in *Input) {

@@ -77,6 +77,13 @@ type Device struct {
 	FLOPS       float64  `json:"flops_per_second,omitempty"`
 	Utilisation *float64 `json:"utilisation,omitempty"` // from 0 to 1; nil: unknown
 	Deployments []string `json:"deployments"`           // that compute on it
+	Child       *Child   `json:"child,omitempty"`
+}
+
+// Child is the process that computes a client's direct jobs on a device. The cluster knows nothing of their content.
+type Child struct {
+	Client    string `json:"client"`
+	IsWorking bool   `json:"working"`
 }
 
 // UnusedGPU is a GPU that was detected or lost, and runs no stages.

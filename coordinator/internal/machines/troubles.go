@@ -72,10 +72,32 @@ func headline(all []Machine, deployments []*pb.DeploymentStatus) string {
 			loaded++
 		}
 	}
-	if loaded == 0 {
-		return text + " No model is loaded."
+	children, jobs := countChildren(all)
+	if jobs > 0 {
+		text += fmt.Sprintf(" %s %s running.", plaintext.Count(jobs, "ComfyUI job"), pick(jobs, "is", "are"))
 	}
-	return fmt.Sprintf("%s %s %s loaded.", text, plaintext.Count(loaded, "model"), pick(loaded, "is", "are"))
+	switch {
+	case loaded > 0:
+		return fmt.Sprintf("%s %s %s loaded.", text, plaintext.Count(loaded, "model"), pick(loaded, "is", "are"))
+	case children > 0: // A child's models are not known.
+		return text
+	}
+	return text + " No model is loaded."
+}
+
+// countChildren returns the number of children, and how many of them have a job.
+func countChildren(all []Machine) (children, jobs int) {
+	for _, m := range all {
+		for _, d := range m.Devices {
+			if d.Child != nil {
+				children++
+			}
+			if d.Child != nil && d.Child.IsWorking {
+				jobs++
+			}
+		}
+	}
+	return children, jobs
 }
 
 // troubles returns the cluster's problems, errors first.

@@ -770,6 +770,12 @@ export type Machine = {
 };
 
 export type MachineDevice = {
+  /** The process that computes a client's direct jobs on it. An older agent reports none. */
+  child?: {
+    client: string;
+    /** it has a job */
+    working: boolean;
+  };
   /** that compute on it */
   deployments: Array<string>;
   /** its best measured rate of matrix products */

@@ -3723,7 +3723,7 @@ type NodeUsage struct {
 	Devices       []*DeviceUsage         `protobuf:"bytes,2,rep,name=devices,proto3" json:"devices,omitempty"`
 	RamUsedBytes  uint64                 `protobuf:"varint,3,opt,name=ram_used_bytes,json=ramUsedBytes,proto3" json:"ram_used_bytes,omitempty"` // of the node's RAM account, including donated_bytes
 	DonatedBytes  uint64                 `protobuf:"varint,4,opt,name=donated_bytes,json=donatedBytes,proto3" json:"donated_bytes,omitempty"`   // RAM that holds blocks of other nodes
-	InUse         bool                   `protobuf:"varint,5,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                        // a run is open or a stage is loading
+	InUse         bool                   `protobuf:"varint,5,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                        // a run is open, a stage is loading or a child has a job
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3803,6 +3803,7 @@ type DeviceUsage struct {
 	BusySeconds   float64                `protobuf:"fixed64,5,opt,name=busy_seconds,json=busySeconds,proto3" json:"busy_seconds,omitempty"` // spent in forwards since the agent started, without waiting for other nodes
 	Contended     bool                   `protobuf:"varint,6,opt,name=contended,proto3" json:"contended,omitempty"`                         // forwards are slow because other programs fill the GPU
 	Idle          []string               `protobuf:"bytes,7,rep,name=idle,proto3" json:"idle,omitempty"`                                    // ids of deployments that have left the device to the other model of their pair
+	Child         *Child                 `protobuf:"bytes,8,opt,name=child,proto3" json:"child,omitempty"`                                  // absent if the device has none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3886,6 +3887,66 @@ func (x *DeviceUsage) GetIdle() []string {
 	return nil
 }
 
+func (x *DeviceUsage) GetChild() *Child {
+	if x != nil {
+		return x.Child
+	}
+	return nil
+}
+
+// Child is a process that computes a client's direct jobs on one device, with ComfyUI's own code.
+type Child struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`    // name, as a coordinator has authenticated it
+	Working       bool                   `protobuf:"varint,2,opt,name=working,proto3" json:"working,omitempty"` // it has a job
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Child) Reset() {
+	*x = Child{}
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Child) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Child) ProtoMessage() {}
+
+func (x *Child) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Child.ProtoReflect.Descriptor instead.
+func (*Child) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *Child) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *Child) GetWorking() bool {
+	if x != nil {
+		return x.Working
+	}
+	return false
+}
+
 // ShareRequest asks for files by what they hold.
 type ShareRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3901,7 +3962,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3913,7 +3974,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3926,7 +3987,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3976,7 +4037,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3988,7 +4049,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4001,7 +4062,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -4064,7 +4125,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4076,7 +4137,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4089,7 +4150,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SharedFile) GetName() string {
@@ -4118,7 +4179,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4130,7 +4191,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4143,7 +4204,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -4174,7 +4235,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4186,7 +4247,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4199,7 +4260,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -4225,7 +4286,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4237,7 +4298,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4250,7 +4311,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -4269,7 +4330,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[52]
+	mi := &file_distorch_v1_data_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4281,7 +4342,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[52]
+	mi := &file_distorch_v1_data_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4294,7 +4355,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -4312,7 +4373,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[57]
+	mi := &file_distorch_v1_data_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4324,7 +4385,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[57]
+	mi := &file_distorch_v1_data_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4348,7 +4409,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[58]
+	mi := &file_distorch_v1_data_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4360,7 +4421,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[58]
+	mi := &file_distorch_v1_data_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4687,7 +4748,7 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\adevices\x18\x02 \x03(\v2\x18.distorch.v1.DeviceUsageR\adevices\x12$\n" +
 	"\x0eram_used_bytes\x18\x03 \x01(\x04R\framUsedBytes\x12#\n" +
 	"\rdonated_bytes\x18\x04 \x01(\x04R\fdonatedBytes\x12\x15\n" +
-	"\x06in_use\x18\x05 \x01(\bR\x05inUse\"\xd7\x01\n" +
+	"\x06in_use\x18\x05 \x01(\bR\x05inUse\"\x81\x02\n" +
 	"\vDeviceUsage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4697,7 +4758,11 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\fothers_bytes\x18\x04 \x01(\x04R\vothersBytes\x12!\n" +
 	"\fbusy_seconds\x18\x05 \x01(\x01R\vbusySeconds\x12\x1c\n" +
 	"\tcontended\x18\x06 \x01(\bR\tcontended\x12\x12\n" +
-	"\x04idle\x18\a \x03(\tR\x04idle\"n\n" +
+	"\x04idle\x18\a \x03(\tR\x04idle\x12(\n" +
+	"\x05child\x18\b \x01(\v2\x12.distorch.v1.ChildR\x05child\"9\n" +
+	"\x05Child\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\tR\x06client\x12\x18\n" +
+	"\aworking\x18\x02 \x01(\bR\aworking\"n\n" +
 	"\fShareRequest\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04sums\x18\x02 \x01(\tR\x04sums\x12\x14\n" +
@@ -4768,7 +4833,7 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
@@ -4817,172 +4882,174 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*StageStatsResponse)(nil),      // 44: distorch.v1.StageStatsResponse
 	(*NodeUsage)(nil),               // 45: distorch.v1.NodeUsage
 	(*DeviceUsage)(nil),             // 46: distorch.v1.DeviceUsage
-	(*ShareRequest)(nil),            // 47: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 48: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 49: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 50: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 51: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 52: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 53: distorch.v1.ProbeResponse
-	nil,                             // 54: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 55: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 56: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 57: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 58: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 59: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 60: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 61: google.protobuf.Duration
-	(*StageStats)(nil),              // 62: distorch.v1.StageStats
-	(*ErrorCause)(nil),              // 63: distorch.v1.ErrorCause
-	(*ContentBlock)(nil),            // 64: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 65: distorch.v1.UnusedFile
-	(*ModelRecord)(nil),             // 66: distorch.v1.ModelRecord
-	(*MeasureLinkRequest)(nil),      // 67: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 68: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 69: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 70: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 71: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 72: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 73: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 74: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 75: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 76: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 77: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 78: distorch.v1.EventsResponse
+	(*Child)(nil),                   // 47: distorch.v1.Child
+	(*ShareRequest)(nil),            // 48: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 49: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 50: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 51: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 52: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 53: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 54: distorch.v1.ProbeResponse
+	nil,                             // 55: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 56: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 57: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 58: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 59: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 60: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 61: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 62: google.protobuf.Duration
+	(*StageStats)(nil),              // 63: distorch.v1.StageStats
+	(*ErrorCause)(nil),              // 64: distorch.v1.ErrorCause
+	(*ContentBlock)(nil),            // 65: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 66: distorch.v1.UnusedFile
+	(*ModelRecord)(nil),             // 67: distorch.v1.ModelRecord
+	(*MeasureLinkRequest)(nil),      // 68: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 69: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 70: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 71: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 72: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 73: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 74: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 75: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 76: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 77: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 78: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 79: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	54,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	55,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	55,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	56,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
 	2,   // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
-	60,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	61,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
 	1,   // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
 	1,   // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	61,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	56,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	61,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	61,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	62,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	57,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	62,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	62,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
 	9,   // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
 	10,  // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
 	1,   // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
 	8,   // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	61,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	61,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	60,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	62,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	62,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	62,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	61,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	63,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
 	11,  // 18: distorch.v1.ForwardChunk.response:type_name -> distorch.v1.ForwardResponse
 	16,  // 19: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
 	15,  // 20: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
 	16,  // 21: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
 	15,  // 22: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	57,  // 23: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	58,  // 23: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
 	2,   // 24: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
-	63,  // 25: distorch.v1.RunReady.cause:type_name -> distorch.v1.ErrorCause
-	63,  // 26: distorch.v1.ConditioningReady.cause:type_name -> distorch.v1.ErrorCause
+	64,  // 25: distorch.v1.RunReady.cause:type_name -> distorch.v1.ErrorCause
+	64,  // 26: distorch.v1.ConditioningReady.cause:type_name -> distorch.v1.ErrorCause
 	17,  // 27: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
 	20,  // 28: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
 	5,   // 29: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
 	19,  // 30: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
 	19,  // 31: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	61,  // 32: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	61,  // 33: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	62,  // 32: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	62,  // 33: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
 	25,  // 34: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
 	9,   // 35: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
 	19,  // 36: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
 	0,   // 37: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	63,  // 38: distorch.v1.StageFault.cause:type_name -> distorch.v1.ErrorCause
+	64,  // 38: distorch.v1.StageFault.cause:type_name -> distorch.v1.ErrorCause
 	18,  // 39: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	61,  // 40: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	62,  // 40: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
 	21,  // 41: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
 	22,  // 42: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
 	24,  // 43: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
 	26,  // 44: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	62,  // 45: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	63,  // 45: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
 	28,  // 46: distorch.v1.StageEvent.progress:type_name -> distorch.v1.StageProgress
 	16,  // 47: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
 	16,  // 48: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
 	15,  // 49: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	61,  // 50: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	62,  // 50: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
 	29,  // 51: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	61,  // 52: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	58,  // 53: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	62,  // 52: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	59,  // 53: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
 	30,  // 54: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	61,  // 55: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	59,  // 56: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	62,  // 55: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	60,  // 56: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
 	16,  // 57: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
 	16,  // 58: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
 	15,  // 59: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
 	37,  // 60: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
 	15,  // 61: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
 	15,  // 62: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	61,  // 63: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	61,  // 64: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	62,  // 63: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	62,  // 64: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
 	33,  // 65: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	61,  // 66: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	62,  // 66: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
 	20,  // 67: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
 	35,  // 68: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
 	36,  // 69: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
 	34,  // 70: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	61,  // 71: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	62,  // 71: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
 	21,  // 72: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
 	38,  // 73: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
 	39,  // 74: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
 	40,  // 75: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	62,  // 76: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	63,  // 76: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
 	45,  // 77: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
 	46,  // 78: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	16,  // 79: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	49,  // 80: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	64,  // 81: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	15,  // 82: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	65,  // 83: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	66,  // 84: distorch.v1.LookResponse.models:type_name -> distorch.v1.ModelRecord
-	3,   // 85: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,   // 86: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,   // 87: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12,  // 88: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	7,   // 89: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
-	43,  // 90: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	23,  // 91: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	17,  // 92: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	67,  // 93: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	31,  // 94: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	41,  // 95: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	68,  // 96: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	69,  // 97: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	70,  // 98: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	50,  // 99: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	47,  // 100: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	71,  // 101: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	72,  // 102: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	52,  // 103: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	52,  // 104: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	52,  // 105: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,   // 106: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,   // 107: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11,  // 108: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13,  // 109: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	14,  // 110: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
-	44,  // 111: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	27,  // 112: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	18,  // 113: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	73,  // 114: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	32,  // 115: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	42,  // 116: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	74,  // 117: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	75,  // 118: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	76,  // 119: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	51,  // 120: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	48,  // 121: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	77,  // 122: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	78,  // 123: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	53,  // 124: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	53,  // 125: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	53,  // 126: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	106, // [106:127] is the sub-list for method output_type
-	85,  // [85:106] is the sub-list for method input_type
-	85,  // [85:85] is the sub-list for extension type_name
-	85,  // [85:85] is the sub-list for extension extendee
-	0,   // [0:85] is the sub-list for field type_name
+	47,  // 79: distorch.v1.DeviceUsage.child:type_name -> distorch.v1.Child
+	16,  // 80: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	50,  // 81: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	65,  // 82: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	15,  // 83: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	66,  // 84: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	67,  // 85: distorch.v1.LookResponse.models:type_name -> distorch.v1.ModelRecord
+	3,   // 86: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 87: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 88: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 89: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	7,   // 90: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
+	43,  // 91: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	23,  // 92: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	17,  // 93: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	68,  // 94: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	31,  // 95: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	41,  // 96: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	69,  // 97: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	70,  // 98: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	71,  // 99: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	51,  // 100: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	48,  // 101: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	72,  // 102: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	73,  // 103: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	53,  // 104: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	53,  // 105: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	53,  // 106: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 107: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 108: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 109: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 110: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	14,  // 111: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
+	44,  // 112: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	27,  // 113: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	18,  // 114: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	74,  // 115: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	32,  // 116: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	42,  // 117: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	75,  // 118: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	76,  // 119: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	77,  // 120: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	52,  // 121: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	49,  // 122: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	78,  // 123: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	79,  // 124: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	54,  // 125: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	54,  // 126: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	54,  // 127: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	107, // [107:128] is the sub-list for method output_type
+	86,  // [86:107] is the sub-list for method input_type
+	86,  // [86:86] is the sub-list for extension type_name
+	86,  // [86:86] is the sub-list for extension extendee
+	0,   // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -5041,7 +5108,7 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   59,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   5,
 		},

@@ -522,11 +522,91 @@ func (x *CheckFilesResponse) GetStates() []CheckFilesResponse_State {
 	return nil
 }
 
+type ReportChildrenRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Children      map[string]*Child      `protobuf:"bytes,1,rep,name=children,proto3" json:"children,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by device name
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportChildrenRequest) Reset() {
+	*x = ReportChildrenRequest{}
+	mi := &file_distorch_v1_guests_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportChildrenRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportChildrenRequest) ProtoMessage() {}
+
+func (x *ReportChildrenRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_guests_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportChildrenRequest.ProtoReflect.Descriptor instead.
+func (*ReportChildrenRequest) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ReportChildrenRequest) GetChildren() map[string]*Child {
+	if x != nil {
+		return x.Children
+	}
+	return nil
+}
+
+type ReportChildrenResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportChildrenResponse) Reset() {
+	*x = ReportChildrenResponse{}
+	mi := &file_distorch_v1_guests_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportChildrenResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportChildrenResponse) ProtoMessage() {}
+
+func (x *ReportChildrenResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_guests_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportChildrenResponse.ProtoReflect.Descriptor instead.
+func (*ReportChildrenResponse) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{9}
+}
+
 var File_distorch_v1_guests_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_guests_proto_rawDesc = "" +
 	"\n" +
-	"\x18distorch/v1/guests.proto\x12\vdistorch.v1\"j\n" +
+	"\x18distorch/v1/guests.proto\x12\vdistorch.v1\x1a\x16distorch/v1/data.proto\"j\n" +
 	"\n" +
 	"GuestInput\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\tR\x06client\x12\x16\n" +
@@ -560,12 +640,20 @@ const file_distorch_v1_guests_proto_rawDesc = "" +
 	"\aMISSING\x10\x00\x12\v\n" +
 	"\aHASHING\x10\x01\x12\v\n" +
 	"\aPRESENT\x10\x02\x12\v\n" +
-	"\aDIFFERS\x10\x032\xed\x01\n" +
+	"\aDIFFERS\x10\x03\"\xb6\x01\n" +
+	"\x15ReportChildrenRequest\x12L\n" +
+	"\bchildren\x18\x01 \x03(\v20.distorch.v1.ReportChildrenRequest.ChildrenEntryR\bchildren\x1aO\n" +
+	"\rChildrenEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
+	"\x05value\x18\x02 \x01(\v2\x12.distorch.v1.ChildR\x05value:\x028\x01\"\x18\n" +
+	"\x16ReportChildrenResponse2\xed\x01\n" +
 	"\x06Guests\x12<\n" +
 	"\x03Run\x12\x17.distorch.v1.GuestInput\x1a\x18.distorch.v1.GuestOutput(\x010\x01\x12V\n" +
 	"\rIdentifyFiles\x12!.distorch.v1.IdentifyFilesRequest\x1a\".distorch.v1.IdentifyFilesResponse\x12M\n" +
 	"\n" +
-	"CheckFiles\x12\x1e.distorch.v1.CheckFilesRequest\x1a\x1f.distorch.v1.CheckFilesResponseB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"CheckFiles\x12\x1e.distorch.v1.CheckFilesRequest\x1a\x1f.distorch.v1.CheckFilesResponse2j\n" +
+	"\rLocalChildren\x12Y\n" +
+	"\x0eReportChildren\x12\".distorch.v1.ReportChildrenRequest\x1a#.distorch.v1.ReportChildrenResponseB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_guests_proto_rawDescOnce sync.Once
@@ -580,34 +668,42 @@ func file_distorch_v1_guests_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_guests_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_guests_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_distorch_v1_guests_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_distorch_v1_guests_proto_goTypes = []any{
-	(CheckFilesResponse_State)(0), // 0: distorch.v1.CheckFilesResponse.State
-	(*GuestInput)(nil),            // 1: distorch.v1.GuestInput
-	(*GuestOutput)(nil),           // 2: distorch.v1.GuestOutput
-	(*LocalFile)(nil),             // 3: distorch.v1.LocalFile
-	(*IdentifyFilesRequest)(nil),  // 4: distorch.v1.IdentifyFilesRequest
-	(*IdentifiedFile)(nil),        // 5: distorch.v1.IdentifiedFile
-	(*IdentifyFilesResponse)(nil), // 6: distorch.v1.IdentifyFilesResponse
-	(*CheckFilesRequest)(nil),     // 7: distorch.v1.CheckFilesRequest
-	(*CheckFilesResponse)(nil),    // 8: distorch.v1.CheckFilesResponse
+	(CheckFilesResponse_State)(0),  // 0: distorch.v1.CheckFilesResponse.State
+	(*GuestInput)(nil),             // 1: distorch.v1.GuestInput
+	(*GuestOutput)(nil),            // 2: distorch.v1.GuestOutput
+	(*LocalFile)(nil),              // 3: distorch.v1.LocalFile
+	(*IdentifyFilesRequest)(nil),   // 4: distorch.v1.IdentifyFilesRequest
+	(*IdentifiedFile)(nil),         // 5: distorch.v1.IdentifiedFile
+	(*IdentifyFilesResponse)(nil),  // 6: distorch.v1.IdentifyFilesResponse
+	(*CheckFilesRequest)(nil),      // 7: distorch.v1.CheckFilesRequest
+	(*CheckFilesResponse)(nil),     // 8: distorch.v1.CheckFilesResponse
+	(*ReportChildrenRequest)(nil),  // 9: distorch.v1.ReportChildrenRequest
+	(*ReportChildrenResponse)(nil), // 10: distorch.v1.ReportChildrenResponse
+	nil,                            // 11: distorch.v1.ReportChildrenRequest.ChildrenEntry
+	(*Child)(nil),                  // 12: distorch.v1.Child
 }
 var file_distorch_v1_guests_proto_depIdxs = []int32{
-	3, // 0: distorch.v1.IdentifyFilesRequest.files:type_name -> distorch.v1.LocalFile
-	5, // 1: distorch.v1.IdentifyFilesResponse.files:type_name -> distorch.v1.IdentifiedFile
-	5, // 2: distorch.v1.CheckFilesRequest.files:type_name -> distorch.v1.IdentifiedFile
-	0, // 3: distorch.v1.CheckFilesResponse.states:type_name -> distorch.v1.CheckFilesResponse.State
-	1, // 4: distorch.v1.Guests.Run:input_type -> distorch.v1.GuestInput
-	4, // 5: distorch.v1.Guests.IdentifyFiles:input_type -> distorch.v1.IdentifyFilesRequest
-	7, // 6: distorch.v1.Guests.CheckFiles:input_type -> distorch.v1.CheckFilesRequest
-	2, // 7: distorch.v1.Guests.Run:output_type -> distorch.v1.GuestOutput
-	6, // 8: distorch.v1.Guests.IdentifyFiles:output_type -> distorch.v1.IdentifyFilesResponse
-	8, // 9: distorch.v1.Guests.CheckFiles:output_type -> distorch.v1.CheckFilesResponse
-	7, // [7:10] is the sub-list for method output_type
-	4, // [4:7] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	3,  // 0: distorch.v1.IdentifyFilesRequest.files:type_name -> distorch.v1.LocalFile
+	5,  // 1: distorch.v1.IdentifyFilesResponse.files:type_name -> distorch.v1.IdentifiedFile
+	5,  // 2: distorch.v1.CheckFilesRequest.files:type_name -> distorch.v1.IdentifiedFile
+	0,  // 3: distorch.v1.CheckFilesResponse.states:type_name -> distorch.v1.CheckFilesResponse.State
+	11, // 4: distorch.v1.ReportChildrenRequest.children:type_name -> distorch.v1.ReportChildrenRequest.ChildrenEntry
+	12, // 5: distorch.v1.ReportChildrenRequest.ChildrenEntry.value:type_name -> distorch.v1.Child
+	1,  // 6: distorch.v1.Guests.Run:input_type -> distorch.v1.GuestInput
+	4,  // 7: distorch.v1.Guests.IdentifyFiles:input_type -> distorch.v1.IdentifyFilesRequest
+	7,  // 8: distorch.v1.Guests.CheckFiles:input_type -> distorch.v1.CheckFilesRequest
+	9,  // 9: distorch.v1.LocalChildren.ReportChildren:input_type -> distorch.v1.ReportChildrenRequest
+	2,  // 10: distorch.v1.Guests.Run:output_type -> distorch.v1.GuestOutput
+	6,  // 11: distorch.v1.Guests.IdentifyFiles:output_type -> distorch.v1.IdentifyFilesResponse
+	8,  // 12: distorch.v1.Guests.CheckFiles:output_type -> distorch.v1.CheckFilesResponse
+	10, // 13: distorch.v1.LocalChildren.ReportChildren:output_type -> distorch.v1.ReportChildrenResponse
+	10, // [10:14] is the sub-list for method output_type
+	6,  // [6:10] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_guests_proto_init() }
@@ -615,15 +711,16 @@ func file_distorch_v1_guests_proto_init() {
 	if File_distorch_v1_guests_proto != nil {
 		return
 	}
+	file_distorch_v1_data_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_guests_proto_rawDesc), len(file_distorch_v1_guests_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   8,
+			NumMessages:   11,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_distorch_v1_guests_proto_goTypes,
 		DependencyIndexes: file_distorch_v1_guests_proto_depIdxs,

@@ -205,3 +205,111 @@ var Guests_ServiceDesc = grpc.ServiceDesc{
 	},
 	Metadata: "distorch/v1/guests.proto",
 }
+
+const (
+	LocalChildren_ReportChildren_FullMethodName = "/distorch.v1.LocalChildren/ReportChildren"
+)
+
+// LocalChildrenClient is the client API for LocalChildren service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// LocalChildren is served by every agent, to coordinators.
+type LocalChildrenClient interface {
+	// ReportChildren names the children that a client has started itself on this node's PC. A report expires after 15 s.
+	ReportChildren(ctx context.Context, in *ReportChildrenRequest, opts ...grpc.CallOption) (*ReportChildrenResponse, error)
+}
+
+type localChildrenClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewLocalChildrenClient(cc grpc.ClientConnInterface) LocalChildrenClient {
+	return &localChildrenClient{cc}
+}
+
+func (c *localChildrenClient) ReportChildren(ctx context.Context, in *ReportChildrenRequest, opts ...grpc.CallOption) (*ReportChildrenResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportChildrenResponse)
+	err := c.cc.Invoke(ctx, LocalChildren_ReportChildren_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// LocalChildrenServer is the server API for LocalChildren service.
+// All implementations must embed UnimplementedLocalChildrenServer
+// for forward compatibility.
+//
+// LocalChildren is served by every agent, to coordinators.
+type LocalChildrenServer interface {
+	// ReportChildren names the children that a client has started itself on this node's PC. A report expires after 15 s.
+	ReportChildren(context.Context, *ReportChildrenRequest) (*ReportChildrenResponse, error)
+	mustEmbedUnimplementedLocalChildrenServer()
+}
+
+// UnimplementedLocalChildrenServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedLocalChildrenServer struct{}
+
+func (UnimplementedLocalChildrenServer) ReportChildren(context.Context, *ReportChildrenRequest) (*ReportChildrenResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportChildren not implemented")
+}
+func (UnimplementedLocalChildrenServer) mustEmbedUnimplementedLocalChildrenServer() {}
+func (UnimplementedLocalChildrenServer) testEmbeddedByValue()                       {}
+
+// UnsafeLocalChildrenServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to LocalChildrenServer will
+// result in compilation errors.
+type UnsafeLocalChildrenServer interface {
+	mustEmbedUnimplementedLocalChildrenServer()
+}
+
+func RegisterLocalChildrenServer(s grpc.ServiceRegistrar, srv LocalChildrenServer) {
+	// If the following call panics, it indicates UnimplementedLocalChildrenServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&LocalChildren_ServiceDesc, srv)
+}
+
+func _LocalChildren_ReportChildren_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportChildrenRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LocalChildrenServer).ReportChildren(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: LocalChildren_ReportChildren_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LocalChildrenServer).ReportChildren(ctx, req.(*ReportChildrenRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// LocalChildren_ServiceDesc is the grpc.ServiceDesc for LocalChildren service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var LocalChildren_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "distorch.v1.LocalChildren",
+	HandlerType: (*LocalChildrenServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "ReportChildren",
+			Handler:    _LocalChildren_ReportChildren_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "distorch/v1/guests.proto",
+}

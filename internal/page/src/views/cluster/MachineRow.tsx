@@ -147,9 +147,15 @@ function stateLabel(machine: Machine): string {
   return state === "draining" && machine.deployments.length > 0 ? "Draining" : STATES[state].label;
 }
 
+/** Returns the devices whose child process has a direct job. */
+function listJobDevices(machine: Machine): MachineDevice[] {
+  return machine.devices.filter((device) => device.child?.working);
+}
+
 function Brief({ machine }: { machine: Machine }) {
   const state = shownState(machine);
   if (state !== "ready") return <span class={STATES[state].class}>{stateLabel(machine)}</span>;
+  if (listJobDevices(machine).length > 0) return <span class="soft">ComfyUI job</span>;
   const computes = machine.devices.some((device) => device.deployments.length > 0);
   return <span class="soft">{computes ? `${utilisationOf(machine) || "Unknown"} busy` : "Idle"}</span>;
 }
@@ -162,8 +168,11 @@ function Now({ machine }: { machine: Machine }) {
   const { since, deployments } = machine;
   const state = shownState(machine);
   const computes = machine.devices.some((device) => device.deployments.length > 0);
+  const jobDevices = listJobDevices(machine);
+  if (state === "ready" && jobDevices.length > 0) return <Jobs devices={jobDevices} />;
   if (state === "ready") {
     const utilisation = utilisationOf(machine);
+    const idleText = machine.devices.some((device) => device.child) ? "Waits for ComfyUI jobs" : "No model is loaded";
     return (
       <>
         {deployments.length > 0 ? <Work deployments={deployments} /> : "Idle"}
@@ -175,7 +184,7 @@ function Now({ machine }: { machine: Machine }) {
               <span class="cluster-wide"> of the time</span>
             </>
           )}
-          {!computes && (deployments.length > 0 ? "Donates RAM" : "No model is loaded")}
+          {!computes && (deployments.length > 0 ? "Donates RAM" : idleText)}
         </small>
       </>
     );
@@ -189,6 +198,18 @@ function Now({ machine }: { machine: Machine }) {
       <small>
         {since && <Age key={since} since={since} />}
         {(state === "cordoned" || state === "draining" || state === "paused") && "Gets no new work"}
+      </small>
+    </>
+  );
+}
+
+/** Names the GPUs and the clients of a machine's direct jobs. */
+function Jobs({ devices }: { devices: MachineDevice[] }) {
+  return (
+    <>
+      {devices.length > 1 ? `${devices.length} ComfyUI jobs` : "ComfyUI job"}
+      <small>
+        <Name name={devices.map(({ name, child }) => `${name} for ${child?.client}`).join(", ")} />
       </small>
     </>
   );

@@ -10,10 +10,13 @@ import { UnloadButton } from "../deployment/Unload";
 /** Lists the deployments, each with its Unload button. */
 export function Models() {
   const all = [...objects.deployment.value.values()].sort((a, b) => a.label.localeCompare(b.label));
+  const hasChild = [...objects.machine.value.values()].some(({ devices }) => devices.some((device) => device.child));
+  const isEmpty = isLoaded("deployment") && all.length === 0;
   return (
     <Card title="Models">
       {!isLoaded("deployment") && <Loading />}
-      {isLoaded("deployment") && all.length === 0 && (
+      {isEmpty && hasChild && <p class="soft">ComfyUI jobs load their own models, which are not listed here.</p>}
+      {isEmpty && !hasChild && (
         <p class="soft">
           No model is loaded. Queue a workflow in ComfyUI with <i>Use my other GPUs</i> or a distorch loader, or run{" "}
           <code>distorch deploy</code>.
