@@ -167,7 +167,7 @@ class Dispatcher:
         return self.plans.find(entry, self.query(lambda state: state.plan_rules), is_shared)
 
     def read_usage(self) -> gpus.Usage:
-        return self.claims.read_usage(self.effects.children.list_used_gpus(gpus.OTHER_USE_SECONDS))
+        return self.claims.read_usage(self.effects.children.reports.list_unconfirmed())
 
     def read_household(self) -> Household:
         """Asks the cluster for its GPUs now. It raises ClusterError."""

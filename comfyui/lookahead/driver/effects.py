@@ -81,6 +81,7 @@ class Effects:
         self._requests.start()
         self._estimates.start()
         self._cleanup.start()
+        self.children.reports.start()
 
     def submit(self, action: actions.Action) -> None:
         """Does no I/O, so that the caller can keep the actions in order by holding its lock."""
@@ -212,6 +213,7 @@ class Effects:
                 self.guests.start(action, data, data.request)
             else:
                 child.send_job(data.request, data.payloads)
+                self.children.reports.wake()
         data.request = None
         data.payloads = {}
 

@@ -30,6 +30,7 @@ from ..checks import Checks
 from ..hardware.memory import Budget
 from ..job_data.preparation import JobData
 from ..planning import catalog
+from .child_reports import ChildReports
 from .noise import Noise
 from .process import Child
 from .relay import is_outage
@@ -59,7 +60,7 @@ class Children:
         self._checks = checks
         self._running: dict[int, Child] = {}  # By the core's ids.
         self._direct_uuids: dict[int, str] = {}  # By the ids of the running direct children.
-        self._last_work: dict[str, float] = {}  # By UUID: the time of a direct child's latest message.
+        self.reports = ChildReports(self._read_direct_jobs)
 
     def find(self, child_id: int) -> Child | None:
         return self._running.get(child_id)
@@ -73,12 +74,10 @@ class Children:
             for child_id, child in running
         }
 
-    def list_used_gpus(self, seconds: float) -> frozenset[str]:
-        """Returns the UUIDs of the GPUs on which a direct child is working, or has worked within some seconds."""
-        now = time.monotonic()
-        recent = {uuid for uuid, last in dict(self._last_work).items() if now - last < seconds}
+    def _read_direct_jobs(self) -> dict[str, bool]:
+        """Returns by GPU UUID whether the direct child there has a job."""
         direct = dict(self._direct_uuids).items()
-        return frozenset(recent).union(uuid for number, uuid in direct if (child := self.find(number)) and child.has_job)
+        return {uuid: child.has_job for number, uuid in direct if (child := self.find(number))}
 
     def start(self, action: StartChild, known: catalog.Catalog) -> None:
         if not action.lowers_integrity and sys.platform == "win32":
@@ -96,25 +95,21 @@ class Children:
             self._post(events.ChildStartFailed(action.child, failure))
 
     def stop(self, action: StopChild) -> None:
-        self._note_work(action.child)
         self._direct_uuids.pop(action.child, None)
+        self.reports.wake()
         if child := self._running.pop(action.child, None):
             child.stop()
             if action.frees_gpu:
                 child.await_exit(EXIT_SECONDS)
 
-    def _note_work(self, child_id: int) -> None:
-        child = self.find(child_id)
-        if (uuid := self._direct_uuids.get(child_id)) and child is not None and child.has_job:
-            self._last_work[uuid] = time.monotonic()
-
     def _note_exit(self, child_id: int, child: Child, code: int) -> None:
+        child.has_job = False
         self._post(events.ChildExited(child_id, code, tuple(child.output)))
 
     def _receive(self, child_id: int, child: Child, message: messages.FromChild, body: bytes) -> None:
-        self._note_work(child_id)
         if message["type"] == "end":
             child.has_job = False
+            self.reports.wake()
         if message["type"] == "draw":
             self.noise.answer(message, body, child.send)
         elif message["type"] == "abort":

@@ -1,0 +1,77 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The reports of direct children to this PC's agent."""
+
+import json
+import unittest
+from unittest import mock
+
+import test_cluster
+
+from comfyui import connection
+from comfyui.client import Client
+from comfyui.endpoint import state as endpoint_state
+from comfyui.errors import ClusterError
+from comfyui.lookahead.driver.processes import child_reports
+
+
+class Reporting(unittest.TestCase):
+    def setUp(self):
+        self.now = 0.0
+        self.children = {}
+        self.reports = child_reports.ChildReports(lambda: self.children, lambda: self.now)
+
+    def use_client(self, client):
+        patch = mock.patch.object(endpoint_state, "cluster", mock.Mock(client=lambda: client))
+        patch.start()
+        self.addCleanup(patch.stop)
+
+
+class Reports(Reporting):
+    def setUp(self):
+        super().setUp()
+        self.send = mock.Mock()
+        self.use_client(mock.Mock(send=self.send))
+
+    def test_a_killed_childs_job_is_reported_as_ended_once(self):
+        self.children = {"a": True}
+        self.assertEqual(self.reports.report(), child_reports.WORKING_SECONDS)
+        self.children = {}
+        self.assertEqual([self.reports.report() for _ in range(2)], [child_reports.IDLE_SECONDS, None])
+        sent = [call.args[2]["children"] for call in self.send.call_args_list]
+        self.assertEqual(sent, [[{"gpu_uuid": "a", "working": is_working}] for is_working in (True, False)])
+
+    def test_an_older_agents_mark_is_ignored_until_it_expires(self):
+        self.send.side_effect = ClusterError("den is too old", "old_agent")
+        self.children = {"a": True, "b": False}
+        self.reports.report()
+        self.send.side_effect = None  # A later report does not remove the mark.
+        self.reports.report()
+        self.now += child_reports.MARK_SECONDS - 1
+        self.assertEqual(self.reports.list_unconfirmed(), {"a"})
+        self.now += 1
+        self.assertEqual(self.reports.list_unconfirmed(), set())
+
+    def test_a_late_report_is_unconfirmed(self):
+        self.send.side_effect = lambda *_: setattr(self, "now", self.now + child_reports.LATE_SECONDS)
+        self.children = {"a": True}
+        self.reports.report()
+        self.assertEqual(self.reports.list_unconfirmed(), {"a"})
+
+
+class RealAgent(Reporting):
+    def test_the_agent_confirms_only_a_child_on_its_own_device(self):
+        cluster = test_cluster.Cluster()
+        self.addCleanup(cluster.close)
+        client = Client(connection.parse(cluster.line, "the test"))
+        self.addCleanup(client.close)
+        self.use_client(client)
+        node = client.get("/v1/nodes")["nodes"][0]
+        client.send("PUT", "/v1/client/machine", {"nodes": [node["name"]]})
+        self.children = {node["devices"][0]["uuid"]: True}
+        self.reports.report()
+        self.assertEqual(self.reports.list_unconfirmed(), set(), json.dumps(node))
+        self.children = {"unknown": True}
+        self.reports.report()
+        self.assertEqual(self.reports.list_unconfirmed(), {"unknown"})
