@@ -333,7 +333,6 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
     run = state.recorded_run = Run(headers=headers)
     run.choices = speed.choices(options, state.watch.compiled)
     run.wanted = precision.with_choices(deployment.target.wanted, options)
-    run.notices.append(form)
     if speed.override_name(options.get(speed.OVERRIDE)):  # the options are this sampling's copy
         del options[speed.OVERRIDE]  # the spec selects the cluster's equivalent of this kernel
     try:
@@ -350,7 +349,7 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
 
 
 def sample_and_report(sample, run: Run, target, device: torch.device, form: str):
-    """Runs a sampling as one run of the cluster. Shows and logs which PCs computed it, and what that gained."""
+    """Runs a sampling as one run of the cluster. Shows which GPUs computed it, and logs what that gained."""
     share = sharing.Sharing(target, device)
     share.before()
     run.routing.begin_sampling()
@@ -363,11 +362,10 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
         result = sample()
         for placed in run.routing.describe():
             log.info("distorch: %s", placed)
-            run.notices.append(placed)
         target.cluster.last_image = run.outcome.finish(target.part, target.needed, int(run.headers.get("Distorch-Steps", 0)))
         if line := run.outcome.describe():
             log.info("distorch: %s", line)
-            late.show("\n".join([*run.notices, line]))
+            late.show("\n".join([*run.notices, run.outcome.summarise()]))
         return result
     finally:
         if run.forwards:

@@ -1,9 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The line that ends each sampling: each PC's share, the measured duration, and its ratio to ComfyUI alone.
+"""Describes a finished sampling. The sampler gets one sentence, with the GPUs that computed and the measured duration.
 
-The shares come with the answers to the run's forwards. A forecast is never part of the ratio.
+The log and the tab also get each PC's share, and the ratio to ComfyUI alone. The shares come with the answers to the
+run's forwards. A forecast is never part of the ratio.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ class Outcome:
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock, self._created = clock, clock()
         self._duration = ""  # with its ratio; set by finish
+        self._total_seconds: float | None = None  # set by finish
+        self._is_early = False
         self._answers = self._answers_ahead = 0
         self.has_parallel_steps = False  # set before the first step
         self._lock = threading.Lock()
@@ -77,9 +80,10 @@ class Outcome:
         """Names the PC that computed the whole image."""
         self._place = text
 
-    def note_ahead(self, text: str, start: float, end: float) -> None:
-        """Does the same for a forward that was computed before its prompt's turn, between two times."""
+    def note_ahead(self, text: str, start: float, end: float, is_early: bool = True) -> None:
+        """Does the same for a job's forward, between two times. is_early is False if the job began at its turn."""
         with self._lock:
+            self._is_early = is_early
             self._place, self._ahead_start, self._ahead_end = text, min(self._ahead_start, start), max(self._ahead_end, end)
             self._answers_ahead += 1
 
@@ -107,8 +111,18 @@ class Outcome:
             self._epochs.add(metadata.get("epoch", ""))
             self._pipelines.add(metadata.get("pipeline", "0"))
 
+    def summarise(self) -> str:
+        """Returns the sentence below the sampler. It is empty before finish, and if no answer named a node."""
+        gpus = self.list_pcs()
+        if not gpus or self._total_seconds is None:
+            return ""
+        # Beside another GPU of ComfyUI's PC, the PC's name would not tell which GPU is meant.
+        own = {node for node in endpoint_state.machine.nodes if any(gpu.startswith(f"{node}/") for gpu in gpus)}
+        names = [wording.THIS_GPU if gpu in own else gpu for gpu in gpus]
+        return wording.describe_origin(names, self._total_seconds) + (", before its turn" if self._is_early else "")
+
     def describe(self) -> str:
-        """Returns the line, which is empty if no answer named a node."""
+        """Returns the line for the log, which is empty if no answer named a node."""
         with self._lock:
             parts = self._describe_shares(), self._duration if self._shares else "", self._describe_notes()
             return "; ".join(filter(None, parts))
@@ -124,6 +138,7 @@ class Outcome:
             if self._answers_ahead:  # it ran beside other prompts, so only its queue has a ratio
                 seconds, alone = self._ahead_end - self._ahead_start, None
                 total = seconds + (total if self._answers > self._answers_ahead else 0.0)
+            self._total_seconds = total
             self._duration = wording.describe_duration(total, alone)
             return Image(
                 deployment=deployment,

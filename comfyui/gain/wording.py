@@ -1,13 +1,23 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Formats a measured duration and its ratio to ComfyUI alone."""
+"""Formats a measured duration, with the GPUs that computed or with its ratio to ComfyUI alone."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from .. import cluster
 
 SAME_SPEED = 1.05  # a smaller ratio counts as no gain and no loss
+THIS_GPU = "this GPU"
+MAX_NAMED_GPUS = 3
+
+
+def describe_origin(gpus: Sequence[str], seconds: float) -> str:
+    """Returns the sentence below a sampler, such as "Made on den and attic in 12 s". gpus must not be empty."""
+    names = " and ".join(filter(None, (", ".join(gpus[:-1]), gpus[-1])))
+    return f"Made on {names if len(gpus) <= MAX_NAMED_GPUS else f'{len(gpus)} GPUs'} in {cluster.seconds(seconds)}"
 
 
 def describe_duration(seconds: float, alone_seconds: float | None) -> str:

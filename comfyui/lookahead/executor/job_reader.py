@@ -136,9 +136,8 @@ class JobReader:
         end = of_job.end or of_job.begin
         outcome = Outcome()
         outcome.record({"shares": json.dumps([{"node_name": self._job.gpu, "share": 1.0}])}, end - of_job.begin)
-        outcome.note_ahead(self._replay.count_whole_sampling(), of_job.begin, end)
+        outcome.note_ahead(self._replay.count_whole_sampling(), of_job.begin, end, not self._job.purpose.is_awaited)
         endpoint_state.cluster.last_image = outcome.finish(report["deployment"], report["workload"], report["steps"])
-        lines = [*report["notices"], outcome.describe()]
-        for line in lines:
+        for line in (*report["notices"], outcome.describe()):
             log.info("distorch: %s", line)
-        late.show("\n".join(lines))
+        late.show("\n".join([*report["notices"], outcome.summarise()]))

@@ -144,7 +144,7 @@ class Replay:
             line += self._difference
         elif other_class is not None:
             line += f" (numerics class {other_class}); to repeat it, set run_on to {job.gpu} in the loader"
-        request.of.outcome.note_ahead(line, answer.begin, answer.end)
+        request.of.outcome.note_ahead(line, answer.begin, answer.end, not job.purpose.is_awaited)
         self._count_hit(line, other_class is not None)
 
     def count_whole_sampling(self) -> str:

@@ -17,7 +17,9 @@ import comfy.model_management
 import execution
 from comfy_execution import progress
 
+from ... import late
 from ...forwards import call_cache, replicas
+from ...gain import wording
 from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode
 from ...recording.deployment import RecordedTarget
@@ -259,7 +261,17 @@ class Turn(progress.ProgressHandler):
                     self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
                 self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
                 self._stamp_workflow()
+                self._show_local_sampling(node)
         return result
+
+    def _show_local_sampling(self, sampler: str) -> None:
+        """Shows the sentence below a sampler that ComfyUI has computed. Other GPUs' samplings have shown their own."""
+        timed = self._running.times.nodes.get(sampler)
+        if timed is None or timed.shares or self._find_origin(sampler)[0] != HERE:
+            return
+        reason = self._fallback and self._fallback.reason or self._adoption and self._adoption.reason
+        warnings = [f"computed with ComfyUI's own model: {reason}"] if reason else []
+        late.show("\n".join([*warnings, wording.describe_origin([wording.THIS_GPU], timed.seconds)]))
 
     def _find_origin(self, sampler: str) -> tuple[str, Engine]:
         """Returns the place and the engine that have computed a sampler."""

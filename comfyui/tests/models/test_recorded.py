@@ -127,8 +127,8 @@ class Recorded(WithBothForms):
         with self.assertLogs("distorch", "INFO") as logs, mock.patch("comfyui.late.show") as show:
             torch.testing.assert_close(self.sample(self.patched(), steps=1), self.expected())
         self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, 1))
-        for text in (logs.output[0], show.call_args.args[0]):
-            self.assertIn("recorded graph, because of the model patch double_block", text)
+        self.assertIn("recorded graph, because of the model patch double_block", logs.output[0])
+        self.assertNotIn("recorded graph", show.call_args.args[0])
         self.assertTrue(torch.equal(self.sample(self.model, steps=1), plain))
         self.assertEqual(len(self.server.forwards), 2)
 

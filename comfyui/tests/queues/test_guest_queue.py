@@ -132,7 +132,7 @@ class GuestChanges(GuestScene):
     def test_run_on_uses_the_guest(self):
         before = self.count_forwards()
         result = self.comfyui.run(make_guest_prompt("a ring"), distorch_run_on=OTHER_PC)
-        self.assertIn(f"sampled on {OTHER_PC}", result.text)
+        self.assertIn(f"Made on {OTHER_PC} in", result.text)
         self.assertEqual((result.local_steps, self.count_forwards()), (0, before))
 
     def test_a_replaced_file_is_loaded_again(self):

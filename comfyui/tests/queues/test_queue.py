@@ -116,7 +116,7 @@ class Agent(Scene):
         self.assert_local(self.comfyui.run(prompt))
         result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
         self.assert_counts(result, 0, STEPS)
-        self.assertIn(f"{OTHER_PC} 100 %", result.text)
+        self.assertIn(f"Made on {OTHER_PC} in", result.text)
         self.assert_like_alone([prompt], [result])
 
 
@@ -172,9 +172,9 @@ class OwnLoader(Scene):
         self.comfyui.request("/queue", {"delete": [long_id]})
         self.comfyui.open_gate(gate)
         results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
-        (home,) = re.findall(r"(\w+) 100 %", results[0].text)
+        (home,) = re.findall(r"Made on (\w+) in", results[0].text)
         (spare,) = {THIS_PC, OTHER_PC} - {home}
-        self.assertRegex(results[1].text + results[2].text, f"{spare} 100 %.*sampled ahead on {spare}")
+        self.assertRegex(results[1].text + results[2].text, f"Made on {spare} in .*, before its turn")
         for prompt, result in zip(prompts, results):
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 

@@ -165,7 +165,7 @@ class AutomaticCheck(Base):
         self.fault.write_text("wrong")
         served = self.serve_one([self.prompt(5, pace) for _ in range(6)])
         wrong = self.image(served)
-        self.assertIn(SERVED, "".join(served.texts))
+        self.assertRegex("".join(served.texts), SERVED)
         state, text = self.wait_for_check()
         report.row("automatic check: a wrong attention kernel", f"{self.read_error():.3f}", f"> {LIMIT}", state == "excluded")
         self.assertEqual(state, "excluded", text)

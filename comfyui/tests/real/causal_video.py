@@ -115,11 +115,13 @@ class CausalVideo(unittest.TestCase):
     def compare(self, cases: dict):
         for name, how in cases.items():
             with self.subTest(name):
+                log_start = self.comfy.process.log.stat().st_size
                 run, saved = self.queue(**how)
                 apart = distance(self.latent(run, saved), self.local(**how))
                 row(f"causal WAN: {name}", f"{apart:.1e}", f"{LIMIT:g}", apart <= LIMIT)
                 self.assertLessEqual(apart, LIMIT)
-                self.assertEqual("recorded graph" in "".join(run.texts), name.startswith("recorded"))
+                log = self.comfy.process.log.read_bytes()[log_start:]
+                self.assertEqual(b"recorded graph, because" in log, name.startswith("recorded"))
 
     def test_previews_and_a_batch_from_one_image(self):
         run, saved = self.queue(image=True, batch_size=2)

@@ -13,6 +13,7 @@ import http.server
 import json
 import os
 import pathlib
+import re
 import subprocess
 import sys
 import threading
@@ -30,7 +31,7 @@ from world import FLAGS, HERE, MODEL
 ATTIC, VAE = "attic", "ae.safetensors"
 MILLISECONDS = 80
 ROUNDING = 0.05  # relative L2 between the PCs, because the cluster computes the demo model in bf16
-SERVED = f"sampled ahead on {ATTIC}"
+SERVED = rf"Made on {ATTIC} in [\d.]+ m?s, before its turn"
 SWITCH = "distorch.useOtherPCs"
 
 
@@ -108,7 +109,11 @@ class Household(Base):
         return self.comfy.finish(run).latent(self.comfy, run.graph.latent)
 
     def is_served(self, run):
-        return SERVED in "".join(self.comfy.finish(run).texts)
+        return bool(re.search(SERVED, "".join(self.comfy.finish(run).texts)))
+
+    def read_last_image(self):
+        """Returns the tab's headline about the latest sampling on another GPU."""
+        return self.comfy.get("/distorch/sidebar")["image"]["headline"]
 
     def run_alone(self, recipes):
         """Returns the runs of the same prompts with the switch off."""
@@ -166,7 +171,7 @@ class OtherPCs(Household):
         self.assertEqual(nodes, {ATTIC})
         self.assertNotIn("not sampled ahead whole", self.log())
         self.assertGreaterEqual(self.log().count("computed ahead"), len(ahead), "each decoding is a hit")
-        self.assertIn(f'press "Run on {ATTIC}"', ahead[0].last_text)
+        self.assertIn(f'press "Run on {ATTIC}"', self.log())
         (repeated,) = self.queue([self.prompt(**ahead[0].graph.recipe)], extra_data={"distorch_run_on": ATTIC})
         self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
         self.assertTrue(torch.equal(self.latent(repeated), self.latent(ahead[0])))
@@ -182,14 +187,16 @@ class OtherPCs(Household):
         paced = STEPS * MILLISECONDS / 1000
         self.assertTrue((len(runs) - served) * paced <= queue["seconds"] <= time.monotonic() - start, queue)
         self.assertGreaterEqual(queue["rows"][1]["time"], len(runs) * paced)
-        self.assertRegex(ahead[0].last_text, rf"{ATTIC} 100 %; [\d.]+ m?s; {SERVED}")
+        self.assertRegex(ahead[0].last_text, f"(?m)^{SERVED}$")
         self.assertTrue((self.comfy.base / "user" / "distorch-times.json").exists())
 
         def run_there(**changes):
             g = self.prompt(1, habit=lambda _, inputs: inputs.update(changes))
-            return self.comfy.finish(*self.queue([g], extra_data={"distorch_run_on": ATTIC})).last_text
+            run = self.comfy.finish(*self.queue([g], extra_data={"distorch_run_on": ATTIC}))
+            self.assertRegex(run.last_text, rf"(?m)^Made on {ATTIC} in [\d.]+ m?s$")
+            return self.read_last_image()
 
-        self.assertRegex(run_there(), rf"{ATTIC} 100 %; [\d.]+ m?s, .* ComfyUI alone; sampled on")
+        self.assertRegex(run_there(), r"^Sampling took [\d.]+ m?s, .* ComfyUI alone$")
         self.assertNotIn("ComfyUI alone", run_there(steps=STEPS + 1))
 
     def test_b_packs_were_imported_without_side_effects(self):
@@ -390,7 +397,7 @@ class OtherPCs(Household):
         script = pathlib.Path(__file__).with_suffix(".mjs")
         done = subprocess.run(["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        self.assertIn(SERVED, self.log())
+        self.assertIn(f"sampled ahead on {ATTIC}", self.log())
         self.assertGreater(self.last_queue()["prompts"], 1)
 
     def test_j_pc_is_lost_with_a_job_half_done(self):
@@ -457,11 +464,12 @@ class OtherPCs(Household):
         shared = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (10, 11, 12)]
         self.assertIn("share this workflow's images", self.log())
         self.assertLessEqual({run.graph.tag for run in shared}, set(self.journal("end", "comfyui")))
-        self.assertIn("ComfyUI alone", shared[-1].last_text)
+        self.assertIn("ComfyUI alone", self.read_last_image())
 
         (self.input / "hold-link").touch()
-        slow = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (20, 21, 22, 23)]
-        self.assertIn("times as long as ComfyUI alone", slow[0].last_text)
+        self.comfy.finish(*self.queue([self.prompt(20, habit=habit)]))
+        self.assertIn("times as long as ComfyUI alone", self.read_last_image())
+        slow = [self.comfy.finish(*self.queue([self.prompt(seed, habit=habit)])) for seed in (21, 22, 23)]
         self.assertIn(slow[-1].graph.tag, self.journal("local", "comfyui"))
         self.assertIn(f"{MODEL} itself again", self.status()["returned"][0])
         self.release()

@@ -432,7 +432,7 @@ class QueueAhead(Base):
         home = self.status()["prompts"][0]["machine"]
         (self.input / f"hold-{runs[0].graph.tag}").unlink()
         lines = (self.comfy.finish(run).last_text for run in runs[1:])
-        self.assertIn(f"{home} 100 %", next(line for line in lines if "sampled ahead" not in line))
+        self.assertIn(f"Made on {home} in", next(line for line in lines if "before its turn" not in line))
         self.assert_right_images(runs)
 
     def test_k_hung_child(self):
@@ -516,7 +516,8 @@ class QueueAhead(Base):
         self.release()
         for run in runs:
             self.image(run)
-        named = {run.id: re.search(r"\(numerics class .*set run_on to (\S+)", "".join(run.texts)) for run in runs}
+        other_gpus = "|".join(map(re.escape, re.findall(r"\(numerics class .*set run_on to (\S+)", self.log())))
+        named = {run.id: re.search(f"Made on ({other_gpus}) in .*before its turn", "".join(run.texts)) for run in runs}
         self.assert_right_images([run for run in runs if not named[run.id]])
         other = next(run for run in runs if named[run.id])
         repeated = self.prompt(other.graph.recipe["seed"], is_paced=False, run_on=named[other.id][1])

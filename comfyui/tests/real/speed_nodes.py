@@ -91,7 +91,7 @@ class SpeedNodes(unittest.TestCase):
     def test_the_last_line(self) -> None:
         line = self.sample()[0].last_text
         print(f"  {line}")
-        self.assertRegex(line, r"^[ab] 50 %, [ab] 50 %; [\d.]+ m?s(, .* ComfyUI alone)?; this machine computed everything$")
+        self.assertRegex(line, r"^Made on a and b in [\d.]+ m?s$")
         g = Graph()
         status = g.add("DistorchClusterStatus")[0]
         text = self.world.comfy.run(g).outputs[status]["text"][0]

@@ -78,7 +78,7 @@ class Scene(unittest.TestCase):
         """Asserts that the other PC had computed all steps before the prompt's turn."""
         self.assert_counts(result, 0, steps)
         self.assertEqual(result.own_forwards, 0, self.read_log())
-        self.assertRegex(result.text, f"{OTHER_PC} 100 %.*sampled ahead on {OTHER_PC}")
+        self.assertRegex(result.text, rf"(?m)^Made on {OTHER_PC} in [\d.]+ m?s, before its turn$")
 
     def reload_models_afterwards(self):
         """Is needed after a node of another pack has received the model, which has no keys from then on."""

@@ -66,6 +66,21 @@ class Line(unittest.TestCase):
         with mock.patch.object(outcome.timing, "record_sampling", return_value=5.0):
             run.finish("there", {}, 1)
         self.assertEqual(run.describe(), "den 100 %; 6 s; sampled ahead on den")
+        self.assertEqual(run.summarise(), "Made on den in 6 s, before its turn")
+
+    def test_the_sentence_names_only_the_gpus_that_answered(self) -> None:
+        for names, expected in (
+            (["attic"], "Made on attic in 12 s"),
+            (["den", "loft", "attic"], "Made on attic, den and loft in 12 s"),
+            (["den", "den/cuda:1"], "Made on this GPU and den/cuda:1 in 12 s"),
+            (["a", "b", "c", "d"], "Made on 4 GPUs in 12 s"),
+            ([], ""),
+        ):
+            run = outcome.Outcome(iter([0.0, 12.0, 12.0]).__next__)
+            run.record(answer([{"node_name": node, "share": 0.5} for node in names], 1), seconds=1.0)
+            with mock.patch.object(outcome.endpoint_state.machine, "nodes", ("den",)):
+                run.finish("there", {}, 1)
+                self.assertEqual(run.summarise(), expected)
 
     def test_a_forecast_is_labelled(self) -> None:
         self.assertEqual(self.line([beside_comfyui(BOTH, 0)], ("den",)), "den 63 %, attic 37 %; expected to be too large for ComfyUI alone")
@@ -119,15 +134,15 @@ class Sampling(case.Connected):
             with self.assertLogs("distorch", "INFO") as logs:
                 self.sample(model, cfg)
             line = self.shown[-1]
-            self.assertRegex(line, r"^den 63 %, attic 37 %; [\d.]+ m?s$")
+            self.assertRegex(line, r"^Made on attic and den in [\d.]+ m?s$")
             self.assertEqual(self.shown, [" ", line])
-            self.assertIn(f"INFO:distorch:distorch: {line}", logs.output)
+            self.assertIn(f"INFO:distorch:distorch: den 63 %, attic 37 %; {line.partition(' in ')[2]}", logs.output)
 
     def test_notices_stay_above_the_line(self) -> None:
         self.server.told["delay"] = "node c lost"
         with self.assertLogs(level="WARNING"):
             self.sample(self.load())
-        self.assertRegex(self.shown[-1], r"^step 1 took longer: node c lost\nden 63 %")
+        self.assertRegex(self.shown[-1], r"^step 1 took longer: node c lost\nMade on attic and den in")
 
     def test_a_failed_run_clears_the_previous_line(self) -> None:
         model = self.load()

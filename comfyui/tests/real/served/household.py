@@ -172,7 +172,7 @@ class Household:
             text = file.read().decode(errors="replace")
         assert "sampling ahead failed" not in text, text
         shown = "\n".join(run.texts)
-        is_served = bool(re.search("sampled (ahead )?on attic", shown)) and "own model" not in shown
+        is_served = bool(re.search("Made on attic in", shown)) and "own model" not in shown
         if extra and not is_served:  # A sentence is logged only once in a queue.
             text += self._read_status()["note"]
         return Result(load_file(self.comfy.base / "output" / str(g.tag)), g, run.outputs, is_served, text)
