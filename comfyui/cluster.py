@@ -117,6 +117,7 @@ class Cluster:
         self.last = {}  # deployment to a sentence on its last run
         self.last_image = None  # outcome.Image of the last sampling that finished
         self.gpu_names: frozenset[str] = frozenset()  # Of the GPUs other than ComfyUI's own, once they are known.
+        self.own_gpu_names: frozenset[str] = frozenset()  # The spellings of ComfyUI's own GPU, likewise.
 
     def client(self) -> Client:
         if self.fixed_client is not None:

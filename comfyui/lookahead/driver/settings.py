@@ -13,9 +13,10 @@ from typing import Any
 import folder_paths
 
 from ... import connection
+from ...endpoint import state as endpoint_state
 from ...host import user_settings
 from ...setup import data_dirs, marker
-from ..core.options import LIST_FILE, UNCHOSEN, Permissions, Settings
+from ..core.options import ALL_TOGETHER, AUTOMATIC, LIST_FILE, THIS_GPU, UNCHOSEN, Permissions, Settings
 from ..protocol import messages
 from .planning import catalog
 from .planning.catalog import Catalog
@@ -34,7 +35,7 @@ def read(previous: Settings = DEFAULTS) -> Settings:
         samples_ahead=stored.get("distorch.sampleAhead") is not False,
         uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
         shares_images=shares_images if isinstance(shares_images, bool) else None,
-        route=route if isinstance(route, str) else UNCHOSEN,
+        route=_parse_route(route) if isinstance(route, str) else UNCHOSEN,
         model_routes=_parse_model_routes(stored.get("distorch.modelRoutes")),
         prepares_next=stored.get("distorch.prepareNext") is True,
         allows_direct_jobs=stored.get("distorch.directJobs") is not False,
@@ -53,9 +54,15 @@ def _parse_gpu_choices(stored: Any) -> tuple[tuple[str, bool], ...]:
     return tuple(sorted((key, is_on) for key, is_on in entries if isinstance(is_on, bool)))
 
 
+def _parse_route(stored: str) -> str:
+    """The core knows only the names of the other GPUs."""
+    is_own_gpu = stored in endpoint_state.cluster.own_gpu_names and stored not in (AUTOMATIC, ALL_TOGETHER)
+    return THIS_GPU if is_own_gpu else stored
+
+
 def _parse_model_routes(stored: Any) -> tuple[tuple[str, str], ...]:
     entries = stored.items() if isinstance(stored, dict) else ()
-    return tuple(sorted((file, route) for file, route in entries if route and isinstance(route, str)))
+    return tuple(sorted((file, _parse_route(route)) for file, route in entries if route and isinstance(route, str)))
 
 
 def has_cache() -> bool:

@@ -33,7 +33,7 @@ from comfyui.lookahead.core.placement.workflows import Demand
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import State
 from comfyui.lookahead.core.workers.worker import Trigger, Worker
-from comfyui.lookahead.driver import dispatcher
+from comfyui.lookahead.driver import dispatcher, settings
 from comfyui.lookahead.driver.hardware import claims, comfyui_gpus, gpus, survey, workflow_devices
 from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
 from comfyui.lookahead.view import overview
@@ -193,6 +193,27 @@ class DirectJobs(Case):
             answer = make_answer(make_node("den", make_device(0), make_device(1, **fields)))
             (gpu,) = gpus.list_gpus(answer, {}, gpus.Usage(FIRST, (), frozenset()))
             self.assertEqual(gpu.is_full, is_full)
+
+    def test_each_spelling_of_a_gpu_switches_it_off(self):
+        answer = make_answer(make_node("den", make_device(0), make_device(1)), make_node("attic", make_device(0)))
+        for gpu in gpus.list_gpus(answer, {}, gpus.Usage(FIRST)):
+            for name in (gpu.key, gpu.name, gpu.path, gpu.node):
+                listed = gpus.list_gpus(answer, {name: False}, gpus.Usage(FIRST))
+                self.assertEqual([each.name for each in listed if not each.is_on], [gpu.name], name)
+            listed = gpus.list_gpus(answer, {gpu.path: False, gpu.key: True}, gpus.Usage(FIRST))
+            self.assertTrue(all(each.is_on for each in listed), "the tab's switch stores the key")
+
+    def test_a_route_to_comfyuis_own_gpu_means_here(self):
+        answer = make_answer(make_node("den", make_device(0), make_device(1)))
+        own = gpus.list_own_names(answer, gpus.list_gpus(answer, {}, gpus.Usage(FIRST)))
+        for name, route in (("den/cuda:0", "here"), ("den/cuda:1", "den/cuda:1"), ("den", "den")):
+            stored = {"distorch.route": name, "distorch.modelRoutes": {"model": name}}
+            with (
+                mock.patch.object(settings.endpoint_state.cluster, "own_gpu_names", own),
+                mock.patch.object(settings.user_settings, "read", return_value=stored),
+            ):
+                read = settings.read()
+            self.assertEqual((read.route, read.model_routes), (route, (("model", route),)))
 
     def test_a_direct_child_is_not_taken_for_a_game(self):
         answer = make_answer(make_node("den", make_device(0), make_device(1, other_use="gpu_busy")))

@@ -32,7 +32,6 @@ GUEST_OBSTACLES = {
 OLD_AGENT = "distorch is too old for ComfyUI's own code there or on the coordinator. An update makes it faster"
 NO_WHOLE_CALLS = "this ComfyUI is too new or too old for whole calls"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
-OTHER_USE_SECONDS = 150.0  # The agent keeps that code for two minutes, and needs some seconds to notice a change.
 OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
 CONDITIONS = {
     "paused": "its PC is paused",
@@ -56,7 +55,7 @@ class Usage(NamedTuple):
 
     own: Traits | None = None  # None if it computes on the CPU.
     claims: tuple[Claim, ...] = ()  # The further ones.
-    of_children: frozenset[str] = frozenset()  # The UUIDs of those whose other_use may come from a direct child.
+    of_children: frozenset[str] = frozenset()  # See ChildReports.list_unconfirmed.
 
 
 class _LocalGPU(NamedTuple):
@@ -100,6 +99,15 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
             obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
             gpus.append(dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle))
     return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
+
+
+def list_own_names(answer: Answer, others: Sequence[GPU]) -> frozenset[str]:
+    """Returns the spellings of ComfyUI's own GPU. others is the result of list_gpus, which leaves only that GPU out."""
+    taken = {name for gpu in others for name in (gpu.key, gpu.path, gpu.node)}
+    local_nodes = filter(endpoint_state.machine.is_local, answer["nodes"])
+    local = ((node, device) for node in local_nodes for device in list_accelerators(node))
+    names = {name for node, d in local for name in (_choose_key(node, d), f"{node['name']}/{d['name']}", node["name"])}
+    return frozenset(names - taken)
 
 
 def list_accelerators(node: Node) -> list[Device]:
@@ -265,10 +273,16 @@ def _choose_key(node: Node, device: Device) -> str:
 
 
 def _find_choice(node: Node, device: Device, choices: Mapping[str, bool]) -> bool | None:
-    """A GPU stays switched off when its key changes with an update of PyTorch or of the coordinator."""
+    """The GPU's key wins over its name, which a user may type into the setting.
+
+    A GPU stays switched off when its key changes with an update of PyTorch or of the coordinator.
+    """
     former_keys = (f"{node['name']}/{device.get('model')}", node["name"])
     was_off = any(choices.get(key) is False for key in former_keys)
-    return choices.get(_choose_key(node, device), False if was_off else None)
+    typed = choices.get(f"{node['name']}/{device['name']}")
+    if typed is None and not _list_neighbours(node, device):
+        typed = choices.get(node["name"])
+    return choices.get(_choose_key(node, device), False if was_off and typed is None else typed)
 
 
 def _name_other_program(device: Device) -> str:

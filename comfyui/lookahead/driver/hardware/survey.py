@@ -171,9 +171,10 @@ class Survey:
 
 
 def _list_and_announce(answer: gpus.Answer, choices: Mapping[str, bool], usage: gpus.Usage) -> tuple[GPU, ...]:
-    """Also gives the names to forwards/outcome.py, so that the line below a sampler and the shares use them."""
+    """Also gives the names to forwards/outcome.py, for the line below a sampler, and to settings.py."""
     listed = gpus.list_gpus(answer, choices, usage)
     endpoint_state.cluster.gpu_names = frozenset(gpu.name for gpu in listed)
+    endpoint_state.cluster.own_gpu_names = gpus.list_own_names(answer, listed)
     return listed
 
 
