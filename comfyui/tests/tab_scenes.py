@@ -260,11 +260,45 @@ def on_chosen_gpu(scene):
 
 
 @state
-def together(scene):
+def together_starting(scene):
     scene.settle()
     scene.configure(route="together")
     scene.take_prompt(scene.prompt(1), "1")
+
+
+@state
+def together(scene):
+    together_starting(scene)
+    for value in (1, 2):  # The coordinator has left loft out.
+        scene.now += 9
+        scene.report(events.StepMade("sampler", value, len(STEPS), gpus=["attic", "den"]))
+
+
+@state
+def together_untested(scene):
+    """attic's direct child has passed its test, but the agent would compute."""
+    scene.set_gpus("attic")
+    scene.change_gpu("attic", accepts_guests=True)
+    scene.settle()
+    scene.configure(route="together")
+    scene.tick()
+
+
+@state
+def frozen_worker(scene):
+    """attic's agent answers, but its forwards do not end."""
+    scene.settle()
+    scene.configure(route="attic")
+    scene.take_prompt(scene.prompt(1), "1")
+    scene.post(events.TurnPlaced(None, "attic", is_delegated=True))
     scene.step_all((1, 2))
+    scene.now += 120
+
+
+@state
+def frozen_agent(scene):
+    on_chosen_gpu(scene)
+    scene.machines["attic"]["state"] = "unresponsive"
 
 
 @state

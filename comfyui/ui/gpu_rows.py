@@ -41,9 +41,11 @@ USE_OTHER_GPUS = "distorch.useOtherPCs"
 START_EARLY = "distorch.sampleAhead"
 OWN_KEY = "comfyui"
 PAUSED_BY_OWNER = "owner"  # This is the subject of the coordinator's problem about a pause.
+UNRESPONSIVE = "unresponsive"  # This is the state of a machine whose agent is registered but silent.
 WORK = {
     Kind.CURRENT: "Computing the current prompt",
     Kind.TOGETHER: "Computing with the other GPUs",
+    Kind.INVITED: "Getting ready to share the current prompt",
     Kind.QUEUED: "Computing a queued prompt",
     Kind.NEXT: "Preparing the next image",
     Kind.LOADING: "Loading the models",
@@ -170,6 +172,8 @@ def _find_status(content: Content, gpu: Content, machine: Content, check: Conten
     lookahead = content["lookahead"]
     activity = lookahead["activities"].get(gpu["name"])
     copy = next((each for each in lookahead["copies"] if each["node"] == find_node(gpu["name"])), None)
+    if machine.get("state") == UNRESPONSIVE:  # Its job would look like work until ComfyUI gives it up.
+        return _describe_frozen(machine)
     if copy and gpu["is_used"] and not (activity and activity["step"]):
         return _describe_copy(copy)
     if activity and activity["kind"] in WORK:
@@ -231,6 +235,8 @@ def _explain_pc(machine: Content) -> Status | None:
         hint = f"It connects by itself while {name} is on and runs ComfyUI or distorch."
         advice = f"If it is on, or if you have just paired it, finish the steps on the screen of {name}."
         return Status("missing", Tone.WARNING, "Not connected", hint, details=(advice,))
+    if machine.get("state") == UNRESPONSIVE:
+        return _describe_frozen(machine)
     if machine.get("state") == "measuring":
         return Status("measuring", Tone.BUSY, "Starting, and measuring its speed", bar=Bar(None))
     if condition == "paused":
@@ -240,6 +246,14 @@ def _explain_pc(machine: Content) -> Status | None:
         details = _describe_problems(_list_problems(machine, "card", "node", "port"))
         return Status(condition, Tone.FAULT, text, buttons=(HOW_TO_FIX,), details=details)
     return None
+
+
+def _describe_frozen(machine: Content) -> Status:
+    name = shorten_name(machine["name"])
+    text = f"distorch on {name} does not answer."
+    advice = f"Check that {name} is awake, is on the network and has free RAM. Otherwise restart distorch there."
+    details = (*_describe_problems(_list_problems(machine, "node", "port")), advice)
+    return Status(UNRESPONSIVE, Tone.FAULT, text, buttons=(HOW_TO_FIX,), details=details)
 
 
 def _explain_pause(name: str, problems: list[Content]) -> Status:
@@ -292,6 +306,13 @@ def _explain_full_gpu(machine: Content, gpu: Content) -> Status | None:
     return Status("full", Tone.WARNING, "Other programs fill its memory.", buttons=(HOW_TO_FIX,), details=details)
 
 
+def _needs_agent(route: Content | None, gpu: Content) -> bool:
+    """Returns whether the agent would compute the next prompt on a GPU, instead of a direct child."""
+    upcoming = route and route["next"]
+    is_shared = bool(route and route["choice"] == options.ALL_TOGETHER or upcoming and upcoming["route"] == "together")
+    return is_shared or gpu["engine"] == "agent"
+
+
 def _explain_idle(lookahead: Content, gpu: Content) -> Status:
     """Returns the status of a usable GPU without work."""
     idleness = lookahead["idleness"]
@@ -310,6 +331,8 @@ def _explain_idle(lookahead: Content, gpu: Content) -> Status:
         return _make_idle("unneeded", Tone.IDLE, "Idle during this queue", idleness["reason"])
     readiness = next((each for each in lookahead["readiness"]["pcs"] if each["name"] == gpu["name"]), None)
     if readiness is None or readiness["state"] == health.READY:
+        if _needs_agent(route, gpu) and not gpu["has_tested_agent"]:
+            return Status("untested", Tone.IDLE, "Not tested yet", "Its test did not cover the next prompt's route.")
         return Status("ready", Tone.READY, "Idle and ready")
     if readiness["state"] == health.WAITING and readiness["is_starting"]:
         return Status("starting", Tone.BUSY, "Getting ready", bar=Bar(None), details=make_details(readiness["text"]))

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from ..checking.workflow_verdict import name_gpus
 from ..gain import wording
@@ -19,9 +19,11 @@ from .view import (
     Button,
     Choice,
     Gain,
+    Icon,
     Item,
     PackQuestion,
     Route,
+    Row,
     Switch,
     Tone,
     View,
@@ -62,7 +64,16 @@ def build_view(content: Content) -> View:
         check=_describe_check(content.get("workflow_check"), lookahead.get("other_pcs", []) if is_used else []),
         links=(Button("Open the dashboard", Action.OPEN_DASHBOARD), SAVE_REPORT),
         folds=folds.build_folds(content),
+        icon=_build_icon(rows, alerts),
     )
+
+
+def _build_icon(rows: Sequence[Row], alerts: Sequence[Item]) -> Icon:
+    """Counts the working GPUs, and adds "!" for an alert or a GPU's fault. A pause or an absent PC is no fault."""
+    working = sum(row.status.code in gpu_rows.WORK for row in rows) if len(rows) > 1 else 0
+    has_fault = any(each.tone is Tone.FAULT for each in alerts) or any(row.status.tone is Tone.FAULT for row in rows)
+    tone = Tone.FAULT if has_fault else Tone.WARNING if alerts else Tone.BUSY if working else Tone.IDLE
+    return Icon(f"{working or ''}{'!' if has_fault or alerts else ''}", tone, working)
 
 
 def _build_problem_view(content: Content) -> View:
@@ -71,7 +82,8 @@ def _build_problem_view(content: Content) -> View:
     if problem := content.get("problem"):
         fix = f"{problem['fix']} `{problem['command']}`" if problem["command"] else problem["fix"]
         alerts.insert(0, folds.make_notice(problem["what"], Tone.WARNING, fix))
-    return View(alerts=tuple(alerts), links=(SAVE_REPORT,))
+    icon = Icon() if content["state"] == "no_connection" else _build_icon((), alerts)
+    return View(alerts=tuple(alerts), links=(SAVE_REPORT,), icon=icon)
 
 
 def _list_alerts(content: Content) -> Iterator[Item]:

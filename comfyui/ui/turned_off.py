@@ -9,7 +9,7 @@ from typing import Any
 
 from .. import boundary
 from ..host import running_prompt
-from .view import Item, Tone, View
+from .view import Icon, Item, Tone, View
 
 PROBLEM = {
     "what": "distorch cannot run in this ComfyUI.",
@@ -27,7 +27,8 @@ def serve() -> None:
 
     async def describe(_: Any) -> web.Response:
         causes = boundary.list_sentences()
-        view = View(alerts=(Item(PROBLEM["what"], tone=Tone.FAULT, lines=(PROBLEM["fix"], *causes)),))
+        alert = Item(PROBLEM["what"], tone=Tone.FAULT, lines=(PROBLEM["fix"], *causes))
+        view = View(alerts=(alert,), icon=Icon("!", Tone.FAULT))
         return web.json_response({"state": "error", "problem": PROBLEM, "turned_off": causes, "view": view.to_json()})
 
     routes.get("/distorch/sidebar")(describe)

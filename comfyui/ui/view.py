@@ -158,6 +158,15 @@ class PackQuestion:
 
 
 @dataclasses.dataclass(frozen=True)
+class Icon:
+    """The badge on the sidebar's icon, which is also visible while the tab is closed."""
+
+    text: str = ""  # There is no badge without it.
+    tone: Tone = Tone.IDLE
+    working_gpus: int = 0
+
+
+@dataclasses.dataclass(frozen=True)
 class View:
     """The parts of the tab from top to bottom. The page hides a part that is None or empty."""
 
@@ -171,6 +180,7 @@ class View:
     check: Item | None = None
     links: tuple[Button, ...] = ()
     folds: tuple[Fold, ...] = ()
+    icon: Icon = dataclasses.field(default_factory=Icon)
 
     def to_json(self) -> dict[str, Any]:
         return dataclasses.asdict(self)

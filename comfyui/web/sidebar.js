@@ -12,6 +12,7 @@ import { mountSetup } from "./setup.js";
 import { mountPackQuestion } from "./setup_packs.js";
 import { ACTIONS, attempt, changeSettings, useGPU } from "./sidebar_actions.js";
 import { drawFix, element, isolated, redrawOnChange } from "./sidebar_elements.js";
+import { followIcon } from "./sidebar_icon.js";
 import { drawButtons, drawItem, mountKeyed, mountSummary, mountToggle } from "./view.js";
 
 export { drawFix };
@@ -27,6 +28,7 @@ export { drawFix };
 const POLL_MILLISECONDS = 2000;
 // The server's planning thread needs about this long to see a click.
 const FOLLOW_UP_MILLISECONDS = 400;
+const NO_BADGE = { text: "", tone: "idle", working_gpus: 0 };
 
 /** @param {Limit} limit A problem on a screen of the setup. */
 export function drawLimit({ severity, what, fix }) {
@@ -52,6 +54,7 @@ function describeFailure(title, fix) {
     check: null,
     links: [],
     folds: [],
+    icon: NO_BADGE,
   };
 }
 
@@ -62,7 +65,8 @@ async function readView() {
     const view = answer.ok && (await answer.json()).view;
     const fix =
       "Restart ComfyUI after an update of the node pack. On a coordinator's ComfyUI address, run `distorch open`.";
-    return view || describeFailure(`This server has no data for the tab (status ${answer.status}).`, fix);
+    if (view) return { icon: NO_BADGE, ...view }; // Until its restart, an updated pack serves the older view.
+    return describeFailure(`This server has no data for the tab (status ${answer.status}).`, fix);
   } catch {
     return describeFailure("ComfyUI does not answer.", "This tab updates when it is back.");
   }
@@ -185,8 +189,9 @@ function mountView(tab, refresh) {
 /**
  * Fills the tab, and polls while it is visible. It returns a function that stops the polling.
  * @param {HTMLElement} container
+ * @param {(view: View) => void} showIcon
  */
-function mount(container) {
+function mount(container, showIcon) {
   const tab = element("div", "distorch-tab", element("h2", "", "distorch"));
   const show = mountView(tab, () => {
     refresh();
@@ -201,6 +206,7 @@ function mount(container) {
     const view = await readView();
     isReading = false;
     show(view);
+    showIcon(view);
   }
   expireReport();
   const timer = setInterval(refresh, POLL_MILLISECONDS);
@@ -221,15 +227,16 @@ app.registerExtension({
     document.head.append(Object.assign(document.createElement("link"), { rel: "stylesheet", href }));
     /** @type {(() => void) | undefined} */
     let stop;
+    const showIcon = followIcon(readView);
     app.extensionManager?.registerSidebarTab?.({
       id: "distorch",
       type: "custom",
-      icon: "pi pi-server",
+      icon: "pi pi-server distorch-icon",
       title: "distorch",
       tooltip: "distorch: your other GPUs",
       render(container) {
         stop?.();
-        stop = mount(container);
+        stop = mount(container, showIcon);
       },
       destroy: () => stop?.(),
     });

@@ -24,7 +24,8 @@ import { drawButton, drawFix, element, isolated, pair, redrawOnChange } from "./
  * @typedef {{ unanswered: string[], risk: string }} PackQuestion
  * @typedef {{ switch: Switch | null, alerts: Item[], rows: Row[], route: Route | null, gain: Gain | null }} Overview
  * @typedef {{ prepare_next: Switch | null, check: Item | null, links: Button[], folds: Fold[] }} Extras
- * @typedef {Overview & Extras & { pack_question: PackQuestion }} View
+ * @typedef {{ text: string, tone: string, working_gpus: number }} Icon
+ * @typedef {Overview & Extras & { pack_question: PackQuestion, icon: Icon }} View
  * @typedef {(button: Button) => Promise<void>} Press
  */
 

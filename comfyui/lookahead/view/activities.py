@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ...prompts.plan import Plan
+from ...prompts.plan import Mode, Plan
 from ..core.placement import outlook
 from ..core.queued import Queued, Running
 from ..core.retries import stalls
@@ -24,6 +24,7 @@ from ..core.workers.job import Job, Purpose
 class Kind(str, enum.Enum):
     CURRENT = "current"  # It computes the running prompt.
     TOGETHER = "together"  # It computes the running prompt with the other GPUs.
+    INVITED = "invited"  # It may get a part of the running prompt, of which no step has been answered yet.
     WAITING = "waiting"  # ComfyUI waits while another GPU computes the running prompt.
     QUEUED = "queued"  # It computes a prompt before that prompt's turn.
     NEXT = "next"  # It computes the prompt that Run would queue.
@@ -75,8 +76,13 @@ def find_activities(state: State, find_label: Callable[[Queued], str]) -> dict[s
         activities |= _describe_running(state, state.running, find_label(state.running.item))
     elif state.is_executing:
         activities[HERE] = Activity(Kind.CURRENT)
-    stalled = stalls.list_stalled_gpus(state)  # Their rows show that failure instead.
+    stalled = list_stalled_gpus(state)  # Their rows show that failure instead.
     return {gpu: activity for gpu, activity in activities.items() if gpu not in stalled}
+
+
+def list_stalled_gpus(state: State) -> list[str]:
+    """Returns the GPUs whose child or agent has stopped making progress."""
+    return list(filter(None, (*stalls.list_stalled_gpus(state), stalls.find_stalled_agent(state))))
 
 
 def _classify(state: State, job: Job) -> Kind | None:
@@ -116,13 +122,18 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     job = running.job if running.is_placed else state.jobs.get(plan.key)
     if job is not None and job.gpu and not job.is_done:
         return {HERE: Activity(Kind.WAITING, label)}
+    has_left_job = running.taken_job is not None and running.job is None and not running.gpu
+    if plan.mode is Mode.OTHER_PCS and (has_left_job or stalls.find_stalled_agent(state)):  # ComfyUI has taken over.
+        return {HERE: Activity(Kind.CURRENT, label)}
     place = running.gpu or running.chosen_gpu or running.route.place
     seconds_left = outlook.forecast_first_turn(state) if _has_forecast(state, plan, place, running.pace) else None
     activity = Activity(Kind.CURRENT, label, running.pace.done, running.pace.count_steps(plan), seconds_left)
     if job is not None:  # ComfyUI only takes over the finished steps.
         return {HERE: activity}
     if place == TOGETHER:
-        members = sorted(running.list_members()) or [HERE, *state.household.others]
+        members = sorted(running.list_members())
+        if not members:
+            return dict.fromkeys((HERE, *state.household.others), Activity(Kind.INVITED, label))
         shared = activity._replace(kind=Kind.TOGETHER if len(members) > 1 else Kind.CURRENT)
         return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(members, shared)}
     if place != HERE:

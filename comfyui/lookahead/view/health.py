@@ -16,6 +16,7 @@ from ..core.retries.failures import Failure
 from ..core.state import State
 from ..core.workers import idle_jobs
 from ..core.workers.job import Purpose
+from . import activities
 
 READY = "ready"
 WAITING = "waiting"
@@ -53,7 +54,7 @@ def _list_current_works(state: State) -> list[Scope]:
 def _find_current_failures(state: State) -> dict[Scope, Failure]:
     """Returns the stalls, and the unresolved failures of the child, the readiness jobs and the latest workflow."""
     causes = {scope: cause for scope in _list_current_works(state) if (cause := state.backoffs.find_cause(scope))}
-    for gpu in stalls.list_stalled_gpus(state):
+    for gpu in activities.list_stalled_gpus(state):
         causes[Scope(Attempt.WORK, gpu)] = Failure(failures.STALL, stalls.describe(gpu), "")
     return causes
 
@@ -103,6 +104,12 @@ def describe_readiness(state: State) -> dict[str, Any]:
     if unready:
         return {"state": unready[0]["state"], "text": unready[0]["text"], "pcs": gpus}
     return {"state": READY, "text": " ".join(gpu["text"] for gpu in gpus), "pcs": gpus}
+
+
+def has_tested_agent(state: State, gpu: GPU) -> bool:
+    """Returns whether the agent has computed on a GPU. A direct child's test proves nothing about the agent."""
+    has_answered = any(gpu.name in members for members in state.origins.cached_members.values())
+    return has_answered or state.proofs.is_proven((gpu.identity, state.settings.permissions, False))
 
 
 def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:

@@ -79,13 +79,14 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "reason": health.write_sentence(absence, state) if absence else "",
         "engine": "agent" if agent_reason else "comfyui",
         "engine_text": engine_text,
+        "has_tested_agent": health.has_tested_agent(state, gpu),
         "can_retry": bool(state.explain_direct_backoff(plan, gpu.name)),
     }
 
 
 def _explain(state: State, texts: Texts) -> str:
     """Returns why no GPU works on a queued prompt, or "" if there is no queue or a GPU does."""
-    if stalled := stalls.list_stalled_gpus(state):
+    if stalled := activities.list_stalled_gpus(state):
         return f"{stalls.describe(stalled[0])}."
     if texts.copies:
         return " ".join(f"{copy.describe()}." for copy in texts.copies)

@@ -123,7 +123,8 @@ def describe_history(state: State) -> dict[str, Any]:
     samplers = {}
     for node, origin in origins.items():
         is_shared = origin.key.startswith(TOGETHER)
-        members = state.origins.cached_members.get(running.item.name_sampling(node)) or {HERE, *state.household.others}
+        cached = state.origins.cached_members.get(running.item.name_sampling(node), set())
+        members = running.members.get(node, set()) if node in running.origins else cached
         samplers[node] = {
             "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
             "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],

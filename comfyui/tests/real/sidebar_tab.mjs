@@ -31,7 +31,7 @@ try {
   const opener = page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]");
   const tab = page.locator(".distorch-tab");
   await opener.waitFor();
-  assert.equal(answers.length, 0, "a closed tab polls");
+  assert.equal(answers.length, 0, "a closed tab polls although no GPU works");
   await opener.click();
   await tab.locator("[data-gpu=comfyui]").waitFor();
 

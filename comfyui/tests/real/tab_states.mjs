@@ -19,6 +19,7 @@ const USUAL_WIDTH = 300;
 const MAX_ROWS = 4; // These are ComfyUI's own GPU and three others.
 // These states add a question or several hundred characters to the first pixels.
 const TALL_STATES = ["pack-question", "long-texts"];
+const OPENER = ".distorch-tab-button, [data-testid=distorch-tab-button]";
 const FIRST_PARTS = ".distorch-overview, .distorch-route, .distorch-gain";
 
 /** Returns each state's name, and the answers of the two routes that the tab reads. */
@@ -90,7 +91,7 @@ class Tab {
     const settings = { "Comfy.TutorialCompleted": true, "distorch.routeOfferDismissed": false }; // SidebarTab sets it.
     await page.request.post(`${url}/api/settings`, { data: settings });
     await page.goto(url);
-    await page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]").click();
+    await page.locator(OPENER).click();
     await this.root.waitFor();
     await page.evaluate(() => window.app.canvas.stopRendering()); // Without a GPU, that takes most of the time.
   }
@@ -155,6 +156,26 @@ class Tab {
     const height = await this.measure(FIRST_PARTS);
     const limit = TALL_STATES.includes(name) ? 2 * FIRST_PIXELS : FIRST_PIXELS;
     if (height > limit) failures.push(`the overview of ${name} ends at ${Math.round(height)} pixels`);
+  }
+}
+
+/** Closes the tab. The icon must then follow the server by itself, as soon as ComfyUI has a queue. */
+async function checkIcon(tab) {
+  const { page } = tab;
+  const opener = page.locator(OPENER);
+  await opener.click();
+  await tab.root.waitFor({ state: "hidden" });
+  for (const name of ["queue", "job-failed", "prompt-waits", "ready"]) {
+    tab.state = listStates().find((state) => state.name === name);
+    const { text } = tab.state.view.icon;
+    await page.evaluate(() => window.app.api.dispatchCustomEvent("status", { exec_info: { queue_remaining: 1 } }));
+    const hasBadge = (content) =>
+      getComputedStyle(document.querySelector(".distorch-icon"), "::after").content === content;
+    await page.waitForFunction(hasBadge, text ? `"${text}"` : "none");
+    for (const theme of ["light", "dark"]) {
+      await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), theme);
+      await opener.screenshot({ path: join(out, `icon-${name}-${theme}.png`) });
+    }
   }
 }
 
@@ -225,6 +246,7 @@ try {
   }
   assert.deepEqual(failures, []);
   await checkButtons(tab);
+  await checkIcon(tab);
 } finally {
   await browser.close();
 }

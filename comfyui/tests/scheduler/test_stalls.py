@@ -75,6 +75,7 @@ class Guest(Stalls):
         self.assertEqual(self.read_readiness(), f"failed: {STALL}.")
         self.assertNotIn(ATTIC, self.read_tab()["activities"])
         self.post(events.JobAbandoned(is_wrong=False))
+        self.assertEqual({gpu: each["kind"] for gpu, each in self.read_tab()["activities"].items()}, {"": "current"})
         self.end(fallback_reason="attic did not answer in time")
         self.take_prompt(self.prompt(1))
         self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))

@@ -32,7 +32,11 @@ ROWS = {
     "preparing-next": ["idle", "next", "ready: Run on loft"],
     "next-is-ready": ["idle", "prepared", "ready: Run on loft"],
     "on-chosen-gpu": ["waiting", "current", "ready: Run on loft"],
-    "together": ["together", "together", "together"],
+    "together-starting": ["invited", "invited", "invited"],
+    "together": ["together", "together", "ready: Run on loft"],
+    "together-untested": ["idle", "untested"],
+    "frozen-worker": ["current", f"failed: {FIX}", "ready: Run on loft"],
+    "frozen-agent": ["waiting", "unresponsive: How to fix it", "ready: Run on loft"],
     "switch-off": ["idle", "switch_off: Turn on", "switch_off: Turn on"],
     "distorch-loaders": ["waiting", "current", "switch_off: Turn on"],
     "gpu-off": ["idle", "ready: Run on attic", "off: Turn on"],
@@ -86,6 +90,31 @@ class States(unittest.TestCase):
 
     def test_each_row_has_its_status_and_buttons(self):
         self.assertEqual({name: list(map(summarise, read_view(name)["rows"])) for name in tab_scenes.STATES}, ROWS)
+
+    def test_the_icon_counts_working_gpus_and_marks_alerts(self):
+        for name, text, tone in (
+            ("ready", "", "idle"),
+            ("no-connection", "", "idle"),
+            ("paused", "", "idle"),
+            ("not-connected", "", "idle"),
+            ("queue", "3", "busy"),
+            ("on-chosen-gpu", "1", "busy"),
+            ("together", "2", "busy"),
+            ("prompt-waits", "!", "warning"),
+            ("cluster-error", "!", "warning"),
+            ("job-failed", "!", "fault"),
+            ("helper-crashed", "!", "fault"),
+            ("frozen-worker", "1!", "fault"),
+        ):
+            icon = read_view(name)["icon"]
+            self.assertEqual((icon["text"], icon["tone"]), (text, tone), name)
+
+    def test_a_frozen_process_is_named(self):
+        for name, text in (
+            ("frozen-worker", "attic has stopped making progress."),
+            ("frozen-agent", "distorch on attic does not answer."),
+        ):
+            self.assertEqual(read_view(name)["rows"][1]["status"]["text"], text)
 
     def test_work_has_a_bar_with_the_remaining_time(self):
         for name, index, fraction, label, time_left in (

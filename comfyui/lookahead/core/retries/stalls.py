@@ -111,12 +111,17 @@ def _choose_grace(running: Running) -> Grace:
 
 def leave_stalled_agent(state: State) -> None:
     """Ends the requests of a sampler that one agent computes without a job, so that ComfyUI's model takes over."""
+    if gpu := find_stalled_agent(state):
+        state.outbox.add(FailForwards(gpu, describe(gpu)))
+
+
+def find_stalled_agent(state: State) -> str:
+    """Returns the GPU that leave_stalled_agent gives up, or ""."""
     running = state.running
     if running is None or not running.gpu or running.taken_job is not None or running.pace.is_between_samplers:
-        return
+        return ""
     limit = find_limit(state, running.item.plan, running.gpu, running.pace, _choose_grace(running))
-    if can_fall_back(running) and state.now - running.pace.last_report > limit:
-        state.outbox.add(FailForwards(running.gpu, describe(running.gpu)))
+    return running.gpu if can_fall_back(running) and state.now - running.pace.last_report > limit else ""
 
 
 def list_stalled_gpus(state: State) -> list[str]:

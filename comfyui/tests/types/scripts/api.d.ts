@@ -7,7 +7,7 @@ export const api: {
   fetchApi(route: string, options?: RequestInit): Promise<Response>;
   addEventListener(event: "promptQueued" | "graphChanged" | "reconnected", listener: () => void): void;
   addEventListener<T>(
-    event: "distorch_check" | "executed" | "promptQueueing",
+    event: "distorch_check" | "executed" | "promptQueueing" | "status",
     listener: (event: CustomEvent<T>) => void,
   ): void;
   dispatchCustomEvent?(type: string, detail?: unknown): boolean;
