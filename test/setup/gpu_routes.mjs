@@ -81,7 +81,7 @@ export async function outOfMemory(household) {
   const { otherSeed } = await makeOwnImages(household, "sdxl");
   const [failing, next] = household.makePrompts("sdxl", 2, steps);
   const logLength = den.readLog().length;
-  await den.setGPU(`held_mib=${den.readFreeMemory() - 4}`);
+  await den.setGPU(`held_mib=${den.readFreeMemory()}`);
   let rescued;
   try {
     rescued = await expectRoute(household, failing, "elsewhere");
