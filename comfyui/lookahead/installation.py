@@ -16,7 +16,6 @@ from .. import boundary
 from ..host import versions
 from ..host.running_prompt import CHILD_VARIABLE
 from ..sentences import capitalise
-from .core import events
 
 if TYPE_CHECKING:
     from .executor.hooks import Hooks
@@ -66,7 +65,7 @@ class Installation:
 
     def defers_free(self, flags: dict[str, bool]) -> bool:
         """Returns whether queued prompts need the cluster's models. If so, they are unloaded at the queue's end."""
-        return self.hooks is not None and bool(self.hooks.dispatcher.post(events.FreeRequested(flags)))
+        return self.hooks is not None and self.hooks.dispatcher.request_free(flags)
 
     def describe(self) -> dict[str, Any]:
         """Returns which GPU works on which prompt, and what prevents sampling ahead. Any thread may call it."""

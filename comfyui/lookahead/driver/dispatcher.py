@@ -182,6 +182,13 @@ class Dispatcher:
             self.claims.note_vacated()
         self.effects.await_freed_gpus()
 
+    def request_free(self, flags: dict[str, bool]) -> bool:
+        """Handles a POST /free. Returns whether the cluster's models stay until the queue's end."""
+        is_deferred = bool(self.post(events.FreeRequested(flags)))
+        if not is_deferred:
+            self.claims.forget_latest()
+        return is_deferred
+
     def _may_have_job(self, names: Collection[str]) -> bool:
         """Returns True until the core knows that these GPUs are left out, and their cancelled jobs have ended."""
 

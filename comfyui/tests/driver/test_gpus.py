@@ -453,6 +453,14 @@ class Claims(Case):
         self.begin(make_prompt("VAELoader"))
         self.assertFalse(self.read_gpu().is_claimed)
 
+    def test_unloading_the_models_ends_the_claim_of_the_latest_prompt(self):
+        self.measure_by_name()
+        self.begin(self.make_workflow(2))
+        self.queue.currently_running = {}
+        self.assertTrue(self.read_gpu().is_claimed)
+        self.assertFalse(self.dispatcher.request_free({"unload_models": True}))
+        self.assertFalse(self.read_gpu().is_claimed)
+
     def test_a_gpu_is_shared_only_while_it_holds_the_models_of_each_prompt(self):
         self.measure_by_name()
         self.begin(self.make_workflow(13))

@@ -81,7 +81,8 @@ class Claims:
         if (default := self._default) is not None:
             reasons[default] = IS_DEFAULT
         demands = self._read_queue() if others else []
-        for index, choice in self._latest.chosen.items() if self._latest else ():
+        latest = self._latest
+        for index, choice in latest.chosen.items() if latest else ():
             if index in self._emptied and self._fits_child(index, demands):  # A new claim would restart the child.
                 reasons[index] = f"{choice.node} of the latest prompt uses it"
         for demand in reversed(demands):  # The earliest prompt counts.
@@ -102,8 +103,8 @@ class Claims:
         if not others:
             return False
         self._default = self._gpus.find_default()
-        self._latest = _Demand(prompt, outputs, others)
-        claims = {(index, "chosen") for index in self._latest.chosen}
+        self._latest = latest = _Demand(prompt, outputs, others)
+        claims = {(index, "chosen") for index in latest.chosen}
         claims |= {(index, "held") for index in others if index == self._default or self._gpus.holds_memory(index)}
         claims |= {(index, "whole") for index, _ in claims if not self._fits_child(index, [])}
         has_new_claim = bool(claims - self._vacated)
@@ -113,6 +114,10 @@ class Claims:
     def note_vacated(self) -> None:
         """Is called when the agent and the children have left the GPUs of the latest prompt."""
         self._emptied = self._emptied | {index for index, _ in self._vacated}
+
+    def forget_latest(self) -> None:
+        """Is called when the user unloads all models. The latest prompt then no longer claims a GPU."""
+        self._latest = None
 
     def _fits_child(self, index: int, queued: Sequence[_Demand]) -> bool:
         """Returns whether a GPU holds the models of each prompt's job, beside the VAEs and encoders of ComfyUI."""
