@@ -13,7 +13,8 @@ from comfyui import connection
 from comfyui.client import Client
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.lookahead.driver.processes import child_reports
+from comfyui.lookahead.core import actions
+from comfyui.lookahead.driver.processes import child_reports, children
 
 
 class Reporting(unittest.TestCase):
@@ -58,6 +59,16 @@ class Reports(Reporting):
         self.children = {"a": True}
         self.reports.report()
         self.assertEqual(self.reports.list_unconfirmed(), {"a"})
+
+
+class NewChild(Reporting):
+    def test_it_is_reported_before_its_first_job(self):
+        self.use_client(mock.Mock())
+        running = children.Children(mock.Mock(), {}, mock.Mock(), mock.Mock())
+        self.enterContext(mock.patch.multiple(children, Child=mock.Mock(), settings=mock.Mock()))
+        with mock.patch.object(running.reports, "wake") as wake:
+            running.start(actions.StartChild(1, True, "a test", "a"), mock.Mock())
+        wake.assert_called_once_with()
 
 
 class RealAgent(Reporting):

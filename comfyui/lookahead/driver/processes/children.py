@@ -90,6 +90,7 @@ class Children:
             if action.gpu_uuid:
                 self._direct_uuids[action.child] = action.gpu_uuid
             self._running[action.child] = Child(setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit)
+            self.reports.wake()
         except (ClusterError, OSError) as error:
             failure = failures.Failure(failures.START, pool.START_SUMMARIES[failures.START], str(error))
             self._post(events.ChildStartFailed(action.child, failure))
