@@ -132,12 +132,13 @@ class Poller:
         files = dispatcher.query(lambda state: state.latest.plan.files if state.latest else frozenset())
         direct_gpus = dispatcher.query(lambda state: state.pool.direct_gpus)
         has_direct_child = dispatcher.query(lambda state: bool(state.pool.list_direct()))
+        needs_ram = may_need_child or has_direct_child
         return events.Tick(
             children=dispatcher.effects.read_statuses(),
             checks=dispatcher.checks.list_due(household, files, direct_gpus),
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,
-            is_ram_exhausted=may_need_child and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
+            is_ram_exhausted=needs_ram and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
             is_gpu_full=may_need_child and memory.is_gpu_full(),
             has_cache=settings.has_cache(),
         )

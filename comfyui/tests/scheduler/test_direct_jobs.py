@@ -84,6 +84,16 @@ class LowRAM(SecondGPU):
         self.report(events.UserPresent())
         self.assertEqual(len(self.state.pool), 0)
 
+    def test_an_idle_child_ends_at_once_if_other_programs_have_taken_the_ram(self):
+        self.tick()
+        self.assertEqual(len(self.state.pool), 1)
+        self.facts["is_ram_exhausted"] = True
+        self.tick()
+        self.assertEqual([each.reason for each in self.list_actions(actions.StopChild)], ["other programs need its RAM"])
+        self.facts.update(is_ram_low=False, is_ram_exhausted=False)
+        self.wait(60)
+        self.assertEqual(len(self.state.pool), 0)
+
     def test_it_stays_where_ram_is_ample(self):
         self.facts["is_ram_low"] = False
         self.run_alone(1)

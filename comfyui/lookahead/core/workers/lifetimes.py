@@ -61,19 +61,26 @@ def _could_serve(state: State, child: Child) -> bool:
 
 
 def yield_ram(state: State, tick: events.Tick) -> None:
-    """Ends the idle direct children if a single prompt lacks RAM. No warm-up or check starts them again.
+    """Ends the idle direct children if a single prompt or another program lacks RAM.
 
-    It waits for that prompt's first step, because the first prompt of a queue also begins with none behind it.
+    No warm-up or check starts them again. It waits for a prompt's first step, because the first prompt of a queue also
+    begins with none behind it.
     """
     running = state.running
     is_queued = any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
     if is_queued or running and running.chosen_gpu or idle_jobs.list_due_proofs(state):
         state.has_yielded_ram = False
     elif tick.is_ram_low and running and running.is_single and running.pace.done and not running.is_delegated:
-        for child in state.pool.list_direct():
-            if child.job is None:
-                state.pool.stop(state.now, child, "ComfyUI needs its RAM")
-                state.has_yielded_ram = True
+        _stop_idle_direct(state, "ComfyUI needs its RAM")
+    elif tick.is_ram_exhausted and state.is_comfyui_idle:
+        _stop_idle_direct(state, "other programs need its RAM")
+
+
+def _stop_idle_direct(state: State, reason: str) -> None:
+    for child in state.pool.list_direct():
+        if child.job is None:
+            state.pool.stop(state.now, child, reason)
+            state.has_yielded_ram = True
 
 
 def list_fastest_first(state: State) -> dict[str, float]:
