@@ -14,7 +14,7 @@ from prompts import node, plan_of, sampler, unchanged
 from scripted import WITH_AGENTS, Script
 
 from comfyui import wire
-from comfyui.forwards import call_cache
+from comfyui.forwards import call_cache, forward_cache
 from comfyui.host import values
 from comfyui.lookahead.calls import digests, keys
 from comfyui.lookahead.calls.description import NoKey
@@ -39,7 +39,8 @@ class Digests(unittest.TestCase):
 
     def test_an_equal_tensor_is_hashed_once_until_it_is_evicted(self):
         for value in (1, 2, 1, 3, 1, 2):
-            self.recent.compute(torch.full((4, 6), float(value)))
+            tensor = torch.full((4, 6), float(value))
+            self.assertEqual(self.recent.compute(tensor), forward_cache.digest([], {"": tensor}))
         self.assertEqual([call.args[0][0, 0] for call in self.hash.call_args_list], [1, 2, 3, 2])
 
     def test_each_change_gives_the_tensors_own_digest(self):

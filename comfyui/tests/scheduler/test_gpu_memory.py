@@ -38,6 +38,9 @@ class Memory(Script):
             self.post(events.JobEnded(self.job.id, failures.Failure(failures.RAM, "attic has too little RAM", "")))
             self.wait(10)
         self.assertEqual(self.state.list_active_jobs(), [])
+        (shown,) = self.read_tab()["failures"]
+        self.assertTrue(shown["is_stopped"])
+        self.assertNotIn("hour", shown["fix"])
         self.wait(backoffs.MINUTE)
         self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
 

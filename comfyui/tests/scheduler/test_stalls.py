@@ -176,6 +176,13 @@ class DirectChild(Stalls):
         self.pass_time(2, cpu_share=1.0)
         self.assertEqual(self.count_stops(), 1)
 
+    def test_a_child_is_active_after_its_compiler_has_left_the_sum_of_cpu_time(self):
+        self.begin_cold_job()
+        self.pass_time(600, cpu_share=1.0)
+        self.child_status = events.ChildStatus(cpu_seconds=5.0)
+        self.pass_time(300, cpu_share=1.0)
+        self.assertEqual(self.count_stops(), 0)
+
     def test_neither_a_sleep_of_this_pc_nor_a_wait_for_noise_ends_a_child(self):
         self.begin_cold_job()
         self.pass_time(2)

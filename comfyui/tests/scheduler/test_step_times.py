@@ -95,6 +95,19 @@ class OneSampler(Case):
         self.forecast.record_end(65.0, self.plan, HERE, self.sample(HERE, 1.0, loading_seconds=60.0))
         self.assertEqual(self.forecast.seconds(self.plan, HERE), 5.0)
 
+    def test_a_gpu_loads_as_fast_as_comfyui_until_its_own_load_is_timed(self):
+        def find_loading_seconds(gpu):
+            return self.forecast.seconds(self.plan, gpu, Change.FILES) - self.forecast.seconds(self.plan, gpu)
+
+        def load(gpu, seconds):
+            self.forecast.record_end(seconds + 4.0, self.plan, gpu, self.sample(gpu, 1.0, loading_seconds=seconds))
+
+        load(HERE, 10.0)
+        self.sample("attic", 1.0)
+        self.assertEqual(find_loading_seconds("attic"), 10.0)
+        load("attic", 60.0)
+        self.assertEqual([find_loading_seconds(gpu) for gpu in (HERE, "attic")], [10.0, 60.0])
+
     def test_remaining_time_and_stall(self):
         pace = self.sample("attic", 1.0, steps=2)
         self.assertEqual(self.forecast.remaining(2.25, self.plan, "attic", pace), 1.75)

@@ -1,0 +1,61 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The safeguards that make an adopted output equal to that of a new ComfyUI."""
+
+import asyncio
+import os
+import pathlib
+import random
+import tempfile
+import unittest
+from unittest import mock
+
+from comfyui.lookahead.child import fresh_cache
+from comfyui.lookahead.executor.output_adoption import OutputAdoption
+from comfyui.lookahead.outputs import absent, file_stamps, results
+from executor.test_output_adoption import CONDITIONS, RESULT
+
+
+class FileStamps(unittest.TestCase):
+    def test_a_new_file_changes_the_folder_that_a_node_has_listed(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        os.utime(folder, (0, 0))  # The clock of a file system is coarse.
+        stamps = {folder: file_stamps.stamp(folder)}
+        self.assertEqual(file_stamps.find_changed(stamps), "")
+        pathlib.Path(folder, "wildcards.txt").touch()
+        self.assertEqual(file_stamps.find_changed(stamps), folder)
+
+
+class RepeatedNode(unittest.TestCase):
+    def test_it_draws_the_numbers_that_it_had_in_the_child(self):
+        self.addCleanup(random.setstate, random.getstate())
+        child = random.Random()
+        child.setstate(random.getstate())
+        drawn = child.random()
+        result = {**RESULT, "outputs": [None], "generators_after": {"python": child.getstate()}}
+        job = mock.Mock(is_guest=False, gpu="attic")
+        job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
+        job.own_plan.configure_mock(adoptable={"upscale"}, samplers=(), loaders={})
+        job.plan.loaders = {}
+        sent = {results.name_conditions("upscale"): CONDITIONS, results.name_result("upscale"): result}
+        calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)
+        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), calls)
+        call = mock.AsyncMock(side_effect=lambda *_: ([[random.random()]], {}, False, False))
+        with mock.patch.object(adoption, "_compare_conditions"):
+            (proxy,) = asyncio.run(adoption.run("upscale", call, object(), {}))[0]
+        call.assert_not_called()
+        self.assertEqual(asyncio.run(absent.complete({"value": proxy})), {"value": [drawn]})
+        self.assertEqual(random.random(), child.random())
+
+
+class PatchedLoader(unittest.TestCase):
+    def test_each_of_its_changed_patchers_is_restored(self):
+        patchers = [mock.Mock(), mock.Mock()]
+        prompt = {"checkpoint": {"class_type": "CheckpointLoaderSimple", "inputs": {}}}
+        cache = mock.Mock(get_local=lambda _: mock.Mock(outputs=[]))
+        fresh = fresh_cache.FreshCache()
+        fresh.begin_job(prompt, cache)
+        fresh.add("checkpoint", [], {}, takes_model=False, has_changed_model=False).patchers.extend(patchers)
+        self.assertEqual(list(fresh.begin_job(prompt, cache)), ["checkpoint"])
+        self.assertEqual([patcher.restore.call_count for patcher in patchers], [1, 1])
