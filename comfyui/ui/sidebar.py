@@ -10,6 +10,7 @@ The connection line and its token stay in this process.
 from __future__ import annotations
 
 import functools
+import socket
 from typing import Any
 
 from .. import boundary, connection
@@ -66,6 +67,8 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
         machine["local"] = endpoint_state.machine.is_local(machine)
         if connection.is_managed():
             advice.replace_fixes(machine)
+    if connection.is_managed():
+        _mark_starting_agent(machines)
     content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
     if waiting := endpoint_state.waiter.describe():  # the node shows only two lines of it, and may be off the screen
@@ -80,6 +83,15 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
         content["image"] = _describe_image(image)
         content["comparison"] = _describe_comparison(client, image, machines)
     return content
+
+
+def _mark_starting_agent(machines: list[dict[str, Any]]) -> None:
+    """Recognises this PC while its agent starts. It has no address then, but the setup names it after its host."""
+    if any(machine["local"] for machine in machines):
+        return
+    own_name = socket.gethostname().partition(".")[0].lower()
+    for machine in machines:
+        machine["local"] = machine.get("state") == "missing" and machine["name"] == own_name
 
 
 def _read_switches(lookahead: dict[str, Any]) -> dict[str, bool]:

@@ -10,12 +10,12 @@ from unittest import mock
 import case
 import server
 
-from comfyui import page
+from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.endpoint import state as endpoint_state
 from comfyui.gain import queues
 from comfyui.lookahead import state as lookahead_state
-from comfyui.ui import comparison, sidebar
+from comfyui.ui import comparison, gpu_rows, sidebar
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
 
@@ -53,6 +53,15 @@ class Sidebar(case.Connected):
     def test_missing_machine_has_a_fix(self):
         with mock.patch.dict(MACHINES[1], state="missing"):
             self.assertIn("Switch b on", self.describe()["limits"][0]["fix"])
+
+    def test_this_pc_is_not_shown_as_disconnected_while_its_agent_starts(self):
+        self.enterContext(mock.patch.object(connection, "is_managed", return_value=True))
+        self.enterContext(mock.patch.object(sidebar.socket, "gethostname", return_value="A.home"))
+        self.enterContext(mock.patch.object(endpoint_state.machine, "is_local", return_value=False))
+        for machine in MACHINES:
+            self.enterContext(mock.patch.dict(machine, state="missing"))
+        rows = gpu_rows.build_rows(self.describe())
+        self.assertEqual([(row.name, row.status.text) for row in rows[1:]], [("b", "Not connected")])
 
     def test_a_wait_is_shown_while_the_coordinator_answers(self) -> None:
         with mock.patch.object(endpoint_state.waiter, "describe", return_value="Waiting for a paused PC"):
