@@ -91,16 +91,14 @@ class Rescue:
                     raise
                 raise comfy.model_management.OOM_EXCEPTION(f"{error}\n\ndistorch: {reply.text}") from error
             message = str(error)
-        self._leave_gpu(reply.route)  # The error's frames have held the node's tensors until here.
+        self._leave_gpu(reply.route, reply.excludes)  # The error's frames have held the node's tensors until here.
         try:
             return await self._run_elsewhere(node, call, instance, inputs)
         except (ClusterError, Unavailable, comfy.model_management.OOM_EXCEPTION) as error:
             text = f"It could not continue on {name_place(reply.route.place)} either: {error}"
             raise comfy.model_management.OOM_EXCEPTION(f"{message}\n\ndistorch: {text}") from error
 
-    def _leave_gpu(self, route: Route) -> None:
-        household = self._dispatcher.query(lambda state: state.household)
-        excludes = household.list_excludes(route.gpu) if route.gpu else household.shared_excludes
+    def _leave_gpu(self, route: Route, excludes: tuple[str, ...]) -> None:
         prompt = self._item.prompt
         moves = {node: move for node, move in self._plan.moves.items() if node in self._derived}
         self._prompt = {node: replace_loader(prompt, node, moves) for node in self._plan.digests}

@@ -595,7 +595,8 @@ class Memory(Routes):
     def test_the_failed_node_continues_elsewhere_and_later_prompts_start_there(self):
         self.expect_times(8, 20)
         self.reach_turn()
-        self.assertEqual(self.exhaust().route.place, ATTIC)
+        reply = self.exhaust()
+        self.assertEqual((reply.route.place, reply.excludes), (ATTIC, ("den",)))
         self.finish()
         self.assertIn("run out of memory", self.read_tab()["records"][-1]["reason"])
         self.assertEqual([*self.run_images(2), self.run_image(**OTHER_MODEL)], [ATTIC, ATTIC, HERE])

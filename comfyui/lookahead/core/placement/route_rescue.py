@@ -17,7 +17,7 @@ from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
 from ..timing.pace import Loaded
 from ..workers import jobs, ownership
-from . import choices, pins, route_events, routes, situations
+from . import choices, pins, placements, route_events, routes, situations
 from .routes import Engine, Route
 
 
@@ -46,7 +46,8 @@ def rescue(state: State, running: Running, event: events.MemoryExhausted) -> Non
         state.outbox.add(Refusal(Reason.CANNOT_CONTINUE(cause=obstacle, place=name)))
     else:
         _move(state, running, dataclasses.replace(route, engine=Engine.AGENT, is_required=True))
-        state.outbox.add(RouteChosen(running.route))
+        excludes = placements.place_on_agent(plan, route.gpu, state.household).excludes
+        state.outbox.add(RouteChosen(running.route, excludes=excludes))
 
 
 def _explain_untried(node: str) -> str:
