@@ -32,6 +32,8 @@ class Reason(enum.Enum):
     # These say why a GPU or its backend is refused a prompt. core/placement/filters.py chooses them.
     NOT_LISTED = "it is not listed"
     UNKNOWN_GPU = "{name} is unknown, paused, excluded or unreachable"
+    SWITCHED_OFF = "it is switched off"
+    IN_ANOTHER_PC = "it is in another PC"
     FAILED_CHECK = "it has failed a check"
     NO_CHILD = "{inventory}"
     DIRECT_JOBS_OFF = 'the setting "Run ComfyUI\'s own code on other GPUs" is off'
@@ -148,6 +150,8 @@ class Reason(enum.Enum):
     JOB_OUTAGE = "its job on {gpu} ended when that PC or the coordinator became unavailable"
     JOB_LEFT_OUT = "its job on {gpu} ended, because {absence}"
     JOB_LOST_WITH_PC = "its job on {gpu} was lost with its PC"
+    JOB_MISPREDICTED = "a job has differed from its prompt"
+    NOT_SHARED = "only {place} computed"
     RESULT_LOST = "its decoded result was lost on its way"
     GPU_UNUSABLE = "{gpu} cannot use its GPU"
     GPU_EXCLUDED = "{gpu} has failed a check"
@@ -164,6 +168,7 @@ class Reason(enum.Enum):
     # These say why a workflow needs a replay. Each follows "because of".
     REPLAY_FOR_LOADERS = "distorch's loaders"
     REPLAY_FOR_FILE = "{name}, which this PC lacks"
+    REPLAY_FOR_RAM = "models that exceed this PC's memory"
     REPLAY_FOR_NODE = "{node}, which may change a model"
 
     # These are notes in the tab about the consequences of such failures.
@@ -202,6 +207,8 @@ class Reason(enum.Enum):
         "or {nodes} counts, draws random numbers or depends on an earlier prompt"
     )
     NO_EARLY_INPUT = "a queued prompt is not sampled ahead: {cause}"
+    MAY_HAVE_SIDE_EFFECTS = "must run before a model in ComfyUI, and may have side effects"  # It follows a node's name.
+    MAY_BE_LISTED = "{cause}. To let ComfyUI run it early, add the line {name} to {file} in ComfyUI's user folder"
     SOME_EARLY_INPUTS = "a queued prompt is not sampled ahead whole: {cause}"
     IMAGES_RETURN = (
         "ComfyUI computes single images of the workflow with {files} itself again, because the cluster {cause}."

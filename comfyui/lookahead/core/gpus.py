@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from ..reasons import Reason
 
-SWITCHED_OFF = "it is switched off"  # This is the absence of a GPU that the user has switched off.
+SWITCHED_OFF = Reason.SWITCHED_OFF()  # This is the absence of a GPU that the user has switched off.
+IN_ANOTHER_PC = Reason.IN_ANOTHER_PC()
 
 
 class Identity(NamedTuple):
@@ -53,7 +54,7 @@ class GPU:
     is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
-    direct_obstacle: str = "it is in another PC"  # A clause that says why it takes no direct jobs.
+    direct_obstacle: str = IN_ANOTHER_PC  # A clause that says why it takes no direct jobs.
 
     @property
     def is_withheld(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 from ...prompts import graph
 from ...prompts.graph import Prompt
 from ...prompts.plan import Cut, Plan
+from ..reasons import Reason
 from .options import LIST_FILE
 from .placement.origins import Origin
 from .placement.routes import Route
@@ -99,10 +100,9 @@ class Queued:
 
     def describe_impure(self, node: str) -> str:
         kind = self.plan.classes[node]
-        reason = kind.obstacle or "must run before a model in ComfyUI, and may have side effects"
+        reason = kind.obstacle or Reason.MAY_HAVE_SIDE_EFFECTS()
         if kind.may_be_listed:
-            name = self.prompt[node]["class_type"]
-            reason += f". To let ComfyUI run it early, add the line {name} to {LIST_FILE} in ComfyUI's user folder"
+            reason = Reason.MAY_BE_LISTED(cause=reason, name=self.prompt[node]["class_type"], file=LIST_FILE)
         return f"{graph.describe_node(self.prompt, node)} {reason}"
 
 

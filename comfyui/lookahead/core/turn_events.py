@@ -196,7 +196,7 @@ def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> N
     running.job = None
     if event.is_wrong:
         state.epoch += 1  # The child may have cached a file that was replaced.
-        state.backoffs.count(backoffs.identify_prediction(job.plan), "a job has differed from its prompt")
+        state.backoffs.count(backoffs.identify_prediction(job.plan), Reason.JOB_MISPREDICTED())
         state.notes.report_miss(job, running.miss_reason)
         jobs.drop_kind(state, job.plan.kind, "a job of its workflow has differed from its prompt")
     jobs.give_up(state, job, "its prompt does not wait for it")

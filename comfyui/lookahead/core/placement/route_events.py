@@ -140,7 +140,7 @@ def begin(state: State, running: Running, route: Route) -> None:
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest not in results}
     remember(state, running)
     if route_times.find_estimates(state, route_times.make_subject(state, plan)).exceeds_ram:
-        jobs.require_replay(state, plan, "models that exceed this PC's memory")
+        jobs.require_replay(state, plan, Reason.REPLAY_FOR_RAM())
     job = state.jobs.get(item.plan.key)
     running.has_had_job_before = job is not None
     if job is not None and (pin := state.find_pin(item).pin) and not state.follows_pin(pin, plan, job.gpu):

@@ -93,7 +93,8 @@ def _note_unshared(state: State, running: Running) -> None:
     plan = running.item.plan
     state.routing.loaded[TOGETHER] = Loaded.of(plan)
     if running.route.cause is Cause.SPEED:
-        failure = failures.Failure(failures.UNSHARED, f"only {name_place(min(running.list_members()))} computed", "")
+        summary = Reason.NOT_SHARED(place=name_place(min(running.list_members())))
+        failure = failures.Failure(failures.UNSHARED, summary, "")
         state.backoffs.count(backoffs.identify_route(plan, TOGETHER), failure)
 
 
