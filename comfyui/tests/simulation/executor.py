@@ -218,7 +218,7 @@ class Executor:
             if gpu in self.lost_gpus:
                 return (yield from self._fall_back(f"{gpu} is lost"))
             if reports_steps:
-                world.post(events.StepMade(SAMPLER, done, len(work.step_seconds)))
+                world.post(events.StepMade(SAMPLER, done, len(work.step_seconds), gpus=names))
         yield from self._sleep(work.tail_seconds)
         return gpu or TOGETHER, engine
 
