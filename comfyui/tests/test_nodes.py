@@ -60,7 +60,7 @@ class Connections(case.Connected):
             "\n".join(line[i : i + 76] for i in range(0, len(line), 76)),
         ):
             self.assertEqual(connection.parse(carried, "").token, connection.parse(line, "").token)
-        os.makedirs(os.path.join(USER, "default"))
+        os.makedirs(os.path.join(USER, "default"), exist_ok=True)
         for value, source in ((line, "setting"), (path, path)):
             with open(os.path.join(USER, "default", "comfy.settings.json"), "w") as f:
                 json.dump({"distorch.connection": value}, f)

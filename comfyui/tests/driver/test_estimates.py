@@ -93,7 +93,8 @@ class Reading(unittest.TestCase):
             sampler=prompts.sampler(latent_image=["latent", 0], steps=steps),
         )
         item = Queued("id", 0, prompt, prompts.plan_of(prompt), {})
-        action = actions.ReadEstimates(Subject(item.plan.shape, forwards, False), item, self.household, frozenset())
+        direct_gpus = frozenset(gpu.name for gpu in self.household.gpus if gpu.takes_direct_jobs)
+        action = actions.ReadEstimates(Subject(item.plan.shape, forwards, False), item, self.household, direct_gpus)
         return estimates.read(action, usage)
 
     def test_a_file_that_only_the_other_pc_has(self):

@@ -145,7 +145,8 @@ class Menus(Laptop):
         super().setUp()
         self.settings = self.enterContext(mock.patch.object(user_settings, "read", return_value=ON))
         self.enterContext(mock.patch.object(connection, "given", return_value=True))
-        self.enterContext(mock.patch.object(endpoint_state, "cluster", None))  # No menu may ask it.
+        without_client = mock.Mock(["own_gpu_names"], own_gpu_names=frozenset())  # No menu may ask the cluster.
+        self.enterContext(mock.patch.object(endpoint_state, "cluster", without_client))
         kinds = ("diffusion_models", "text_encoders", "upscale_models", "loras")
         self.refresh(*(f"{kind}/{name}" for kind in kinds for name in ("a.gguf", "b.sft", "sub/c.sft")))
 

@@ -16,7 +16,7 @@ class NodeTexts(Scene):
 
     def test_a_prompt_with_the_switch_off_clears_the_line(self):
         self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
-        self.assertIn(f"{OTHER_PC} 100 %", self.read_page()["sampler"])
+        self.assertIn(f"Made on {OTHER_PC} in ", self.read_page()["sampler"])
         self.rig.write_settings({})
         prompt_id, gate = self.rig.hold(make_prompt())
         self.assertEqual(self.read_page(), {})
