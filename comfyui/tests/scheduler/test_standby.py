@@ -122,6 +122,16 @@ class OnePC(LocalGPU):
         self.assertEqual(self.count_starts(), 5)
         self.assertEqual(self.state.explain_agent(None, ATTIC), "")
 
+    def test_a_frozen_start_on_standby_is_no_stall_of_the_agent(self):
+        self.end_child()
+        self.share_image()
+        (child,) = self.state.pool.list_direct()
+        self.child_status = events.ChildStatus(cpu_seconds=0.0)
+        self.stay_awake(2 * stalls.Grace.FIXED.value)
+        self.assertEqual((child.is_ready, self.state.pool.workers[ATTIC].stage), (False, Stage.STANDBY))
+        self.assertEqual(self.read_tab()["failures"], [])
+        self.assertEqual(stalls.list_stalled_gpus(self.state), [])
+
     def test_a_prompt_that_needs_all_memory_ends_the_child(self):
         self.share_image()
         self.run_too_large()

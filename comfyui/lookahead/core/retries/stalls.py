@@ -132,11 +132,16 @@ def list_stalled_gpus(state: State) -> list[str]:
 
 
 def _list_stalled_starts(state: State) -> list[str]:
-    """A start has no forecast, so only a lack of CPU time counts. A new relaying child is for the chosen GPU."""
+    """A start has no forecast, so only a lack of CPU time counts. A new relaying child is for the chosen GPU.
+
+    No prompt waits for a child on standby, because the agent computes on its GPU.
+    """
     pool = state.pool
     chosen = state.running.chosen_gpu if state.running else ""
     relayed = chosen if chosen in pool.guest_gpus and pool.find_own(chosen) is None else ""
-    starts = ((child.gpu or relayed, child.silence) for child in pool.children.values() if not child.is_ready)
+    starting = (child for child in pool.children.values() if not child.is_ready)
+    needed = (child for child in starting if not child.is_direct or pool.workers[child.gpu].is_direct)
+    starts = ((child.gpu or relayed, child.silence) for child in needed)
     return [gpu for gpu, silence in starts if gpu and silence and silence.inactive_seconds >= Grace.FIXED.value]
 
 
