@@ -10,6 +10,7 @@ import (
 	"io"
 	"strings"
 
+	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/internal/guest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
@@ -21,6 +22,9 @@ type DirectJobs struct {
 	Clients     []string // the names of the clients that may send jobs
 	Dir         string   // for the children's scratch folders; the agent deletes it at its start
 	SecretFiles []string // that a child must not read
+
+	// ReadRAM returns the state of the machine's RAM. If it is set, no child runs below the RAM reserve.
+	ReadRAM func() (device.Memory, error)
 }
 
 // newGuestHost returns the owner of the guest children.
@@ -29,6 +33,7 @@ func (a *Agent) newGuestHost() *guest.Host {
 	return guest.NewHost(guest.Config{
 		NodeName: a.cfg.Credentials.Self().Name, Command: cfg.Command, Clients: cfg.Clients, Dir: cfg.Dir,
 		SecretFiles: cfg.SecretFiles, Log: a.log, CheckDevice: a.checkGuestDevice, CheckUnused: a.checkUnused,
+		ReadRAM: cfg.ReadRAM, RAMReserve: a.cfg.Reserve,
 		NewFiles: func() guest.Files { return a.files.NewPins() },
 		BeginJob: func() func() { return a.serve.Open() },
 		FreeGPU: func(ctx context.Context) {

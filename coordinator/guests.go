@@ -122,6 +122,9 @@ func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, first *p
 		return nil, describeUnreachable(n, err)
 	case answer.GetRefusal() != "":
 		message := clusterstate.Truncate(naming.Printable(answer.GetMessage()), maxErrorBytes)
+		if answer.GetRefusal() == "low_ram" { // An older client knows this code, and retries with a backoff.
+			return nil, &GuestError{Code: "unavailable", Message: message, Details: map[string]any{"reason": "low_ram"}}
+		}
 		if !slices.Contains([]string{"not_allowed", "no_comfyui", "not_found", "paused", "busy"}, answer.GetRefusal()) {
 			return nil, status.Error(codes.Unavailable, message)
 		}

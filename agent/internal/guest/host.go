@@ -17,8 +17,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/internal/sharing"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 const (
@@ -30,13 +32,14 @@ const (
 // Code is the stable name of the reason why a stream is refused or closed.
 type Code string
 
-// The codes of refusals. Paused also closes streams.
+// The codes of refusals. Paused and LowRAM also close streams.
 const (
 	NotAllowed Code = "not_allowed"
 	NoComfyUI  Code = "no_comfyui"
 	NotFound   Code = "not_found"
 	Busy       Code = "busy"
 	Paused     Code = "paused"
+	LowRAM     Code = "low_ram"
 )
 
 // The codes of closed streams.
@@ -71,6 +74,11 @@ type Config struct {
 	Dir         string   // holds the scratch folders and nothing else
 	SecretFiles []string // that a child must not read
 	Log         *slog.Logger
+
+	// ReadRAM returns the state of the machine's RAM. If it is nil, children have no limit.
+	ReadRAM func() (device.Memory, error)
+	// RAMReserve raises the available RAM below which no child runs.
+	RAMReserve tensor.Bytes
 
 	// CheckDevice returns the UUID of a device's GPU, or an *Error if the device is unknown.
 	CheckDevice func(device string) (uuid string, err error)

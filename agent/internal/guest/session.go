@@ -61,6 +61,10 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	if err != nil {
 		return err
 	}
+	if err := h.checkRAM(); err != nil { // An earlier child on this device has freed its RAM by now.
+		h.release(s)
+		return err
+	}
 	var p *process
 	scratch, err := makeScratch(h.cfg.Dir)
 	if err == nil {
@@ -81,6 +85,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	defer p.stdout.Close()
 	defer context.AfterFunc(ctx, func() { _ = p.stdout.Close() })() // A wrapper's own child may keep the pipe open.
 	h.cfg.Log.Info("guest child started", "client", s.client, "device", s.device, "standby", stream.IsStandby)
+	go h.watchRAM(running, stop)
 	r := &relay{toChild: p.stdin}
 	if stream.IsStandby {
 		r.beforeSecondFrame = func() error { return h.endStandby(running, s) }

@@ -341,6 +341,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	cfg.Donate = min(tensor.Bytes(give), cfg.Memory)
 	cfg.Sharing = a.configureSharing()
 	cfg.DirectJobs = configureDirectJobs(a.Config)
+	cfg.DirectJobs.ReadRAM = readRAM
 	cfg.BesideComfyUI = c.Torch.ComfyUI != ""
 	if cfg.Devices, err = deviceLimits(c.Devices); err != nil {
 		return cfg, err

@@ -14,14 +14,18 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -70,7 +74,7 @@ type directRig struct {
 	stopAttic func()
 }
 
-func newDirectRig(t *testing.T, change func(attic *config.Config, raw []byte)) *directRig {
+func newDirectRig(t *testing.T, change func(attic *config.Config, raw []byte), changeAgent ...func(*Agent)) *directRig {
 	r := &directRig{T: t, conn: operator(t, startCoordinator(t, testConfig(t.TempDir()))), attic: testConfig(t.TempDir())}
 	den := testConfig(t.TempDir())
 	den.Models.Dirs[0], r.path, r.raw = ownCopy(t)
@@ -78,7 +82,7 @@ func newDirectRig(t *testing.T, change func(attic *config.Config, raw []byte)) *
 	r.attic.Models.Dirs = []string{t.TempDir()}
 	r.attic.Agent.DirectJobs = config.DirectJobs{Command: []string{os.Args[0], guestArgument}, Clients: []string{"comfy"}}
 	change(r.attic, r.raw)
-	r.stopAttic = startAgentWith(t, "attic", token(t, r.conn), r.attic).stop
+	r.stopAttic = startAgentWith(t, "attic", token(t, r.conn), r.attic, changeAgent...).stop
 	r.client = newWebClient(t, r.conn, "comfy")
 	r.client.json("PUT", "/v1/client/machine", map[string]any{"nodes": []string{"den"}})
 	return r
@@ -91,7 +95,7 @@ type errorAnswer struct {
 	}
 }
 
-// open returns a stream to a guest child, or the code of the refusal.
+// open returns a stream to a guest child, or the code of the refusal with its reason, if it has one.
 func (r *directRig) open(c *webClient, node string) (io.ReadWriter, string) {
 	return r.openDevice(c, node, "cpu")
 }
@@ -114,7 +118,7 @@ func (r *directRig) upgrade(c *webClient, route string) (io.ReadWriter, string) 
 	}
 	var answer errorAnswer
 	json.NewDecoder(res.Body).Decode(&answer)
-	return nil, answer.Error.Code
+	return nil, strings.TrimSpace(answer.Error.Code + " " + answer.Error.Details.Reason)
 }
 
 // start returns a stream to attic's child, and its greeting.
@@ -287,6 +291,27 @@ func TestGuestOnStandbyLeavesTheModelsAlone(t *testing.T) {
 	expectAnswer()
 	r.client.json("PUT", "/v1/deployments/demo", spec)
 	r.expectClosed(stream, "gpu_needed")
+}
+
+// This test starts processes too.
+func TestLowRAMEndsGuestsButNotTheAgent(t *testing.T) {
+	var available atomic.Int64
+	available.Store(32e9)
+	r := newDirectRig(t, func(attic *config.Config, _ []byte) { attic.Agent.AutoPause = false }, func(a *Agent) {
+		a.readRAM = func() (device.Memory, error) {
+			return device.Memory{Total: 64e9, Available: tensor.Bytes(available.Load())}, nil
+		}
+	})
+	stream, _ := r.start()
+	available.Store(200e6)
+	r.expectClosed(stream, "low_ram")
+	r.expectRefusal(r.client, "attic", "unavailable low_ram")
+	spec := demoSpec()
+	spec["excludes"] = []string{"den"}
+	r.client.json("PUT", "/v1/deployments/demo", spec)
+	await(t, r.conn, "the model on attic", ready)
+	available.Store(32e9)
+	r.start()
 }
 
 func TestDirectJobsDoNotEvictAnOperatorsModel(t *testing.T) {

@@ -202,7 +202,7 @@ type Agent struct {
 	// RAM for the agent: 96 MB for the process and the rest for models. With 0 it uses 90
 	// % of the free RAM, and a node with a GPU follows that amount while it runs.
 	Memory Bytes `mapstructure:"memory"`
-	// Part of `agent.memory` to keep free.
+	// Part of `agent.memory` to keep free. No guest child runs while less RAM is free.
 	Reserve Bytes `mapstructure:"reserve"`
 	// Part of `agent.memory` that may hold offloaded blocks of other nodes, such as 8GB,
 	// or `none`. If empty, all memory that this node's own stages leave free.

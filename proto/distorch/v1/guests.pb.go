@@ -150,7 +150,7 @@ func (x *GuestInput) GetStandby() bool {
 // GuestOutput is a message from an agent. The first one is empty or has a refusal, and all others have data.
 type GuestOutput struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Refusal       string                 `protobuf:"bytes,1,opt,name=refusal,proto3" json:"refusal,omitempty"` // not_allowed, no_comfyui, not_found, paused or busy
+	Refusal       string                 `protobuf:"bytes,1,opt,name=refusal,proto3" json:"refusal,omitempty"` // not_allowed, no_comfyui, not_found, paused, busy or low_ram
 	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"` // of the refusal
 	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`       // the next bytes of the frames for the client
 	unknownFields protoimpl.UnknownFields
