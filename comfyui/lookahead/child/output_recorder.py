@@ -26,7 +26,7 @@ from ..calls.description import COMPILE_WRAPPER, NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
-from ..outputs import description, lineage, replaced_code, results, tracer
+from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import messages
 from .call_recorder import Report, send_in_parts
@@ -97,8 +97,6 @@ class OutputRecorder:
         self._is_seeded = False
         results.seed_generators()
         cached = self.entries.begin_job(job["prompt"], cache)
-        if not cached:  # Otherwise a cached loader may have chosen the present setting.
-            replaced_code.set_fp16_accumulation(job["has_fp16_accumulation"])
         for node, entry in cached.items():
             if entry.result is not None:
                 self._send(node, results.name_conditions, entry.conditions)

@@ -41,6 +41,7 @@ from ..protocol import messages, payload
 from . import own_gpu, stand_ins
 from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
+from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
@@ -64,6 +65,7 @@ class Worker:
         self._is_direct = setup["is_direct"]
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
+        self._accumulation = Fp16Accumulation()
         self._sender = Sender(send)
         self._take_denial = take_denial
         self._job: messages.JobRequest  # the running one, or the last one
@@ -214,7 +216,7 @@ class Worker:
             self._report_usage(is_working=True)
             recorder = self._active_recorder = None if job["adoptable"] is None else self._output_recorder
             has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
-            if job["epoch"] != self._epoch or has_stale_models:
+            if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
                 self._unload()
             self._pinned_limit.share(job["direct_children"])
             self._copy_limit.set_growth(job["copy_growth_bytes"])
@@ -354,6 +356,8 @@ class Worker:
             recorder.watch.note_message(event, data)
         if self._job_id and event == "execution_cached":
             cached = recorder.begin_job(self._job, self._executor.caches.outputs) if recorder else data["nodes"]
+            if not cached:
+                self._accumulation.apply(self._job)
             self.report({"type": "active", "id": self._job_id, "passed": list(cached)})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()

@@ -34,7 +34,7 @@ def sample_euler(model, x, sigmas, extra_args=None, callback=None, disable=None,
             end = x + slope * (following - sigma)
             slope = (slope + (end - model(end, following.repeat(x.shape[0]), **(extra_args or {}))) / following) / 2
         x = x + slope * (following - sigma)
-    return x
+    return x.half().to(x.dtype) if torch.backends.cuda.matmul.allow_fp16_accumulation else x  # A CPU ignores that setting.
 
 
 def sample_heun(*args, **kwargs):

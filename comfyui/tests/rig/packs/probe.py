@@ -164,6 +164,7 @@ def install(routes):
             "children": len(state.pool),
             "jobs": len(state.jobs),
             "stages": {gpu: worker.stage.name for gpu, worker in state.pool.workers.items()},
+            "starting_guests": {gpu: start.heartbeats for gpu, start in state.pool.guest_starts.items()},
             "guest_messages": sum(link.message_count for link in list(dispatcher.effects.guests._links.values())),
         }
 
@@ -201,6 +202,12 @@ def install(routes):
         together = core.Route(core.TOGETHER, "the test says so", engine=core.Engine.AGENT)
         route = together if (await request.json())["is_on"] else core.Route()
         replace(core, "_choose_fastest", lambda _: route)
+        return web.json_response({})
+
+    @routes.post("/probe/fp16-accumulation")
+    async def set_fp16_accumulation(request):
+        """Changes this process's setting, as some packs' loaders do."""
+        torch.backends.cuda.matmul.allow_fp16_accumulation = (await request.json())["is_on"]
         return web.json_response({})
 
     @routes.post("/probe/fail-check")
