@@ -24,6 +24,7 @@ import signal
 import struct
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, Any
@@ -35,6 +36,8 @@ GUEST_FLAG = "--guest"
 PR_SET_PDEATHSIG = 1
 MAX_OOM_SCORE = 1000
 IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
+HEARTBEAT_SECONDS = 2.0
+MIN_CPU_SECONDS = 0.1  # A starting guest uses this much CPU time between two heartbeats, as in stalls.py.
 # Constants of the Windows API.
 CURRENT_PROCESS = -1
 CURRENT_THREAD = -2
@@ -103,8 +106,36 @@ def read_as_guest(channel: Any, rules: Any, incoming: IO[bytes], inbox: Inbox) -
         os._exit(0)
 
 
-def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> Any:
-    """Reads the first messages of this PC's agent and of the other PC, and returns a messages.Setup."""
+class StartHeartbeats:
+    """Tells the other PC that a guest's start uses CPU time. No other thread may send between start and stop."""
+
+    def __init__(self, send: Callable[[messages.Heartbeat], None]) -> None:
+        self._send = send
+        self._is_stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._is_stopped.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        reported_seconds = 0.0
+        with contextlib.suppress(OSError, ValueError):  # The reader ends the process when the pipes close.
+            while not self._is_stopped.wait(HEARTBEAT_SECONDS):
+                if (cpu_seconds := time.process_time()) - reported_seconds >= MIN_CPU_SECONDS:
+                    reported_seconds = cpu_seconds
+                    self._send({"type": "heartbeat"})
+
+
+def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> tuple[Any, bool]:
+    """Reads the first messages of this PC's agent and of the other PC.
+
+    Returns a messages.Setup, and whether the other PC accepts heartbeats during the start.
+    """
     is_control, host, _ = channel.receive_frame(incoming)
     if not is_control:
         raise ValueError("only distorch's agent can start a guest")
@@ -113,7 +144,7 @@ def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: 
     guest_setup = load_module("distorch_guest_setup", "lookahead", "child", "guest_setup.py")
     setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
     guest_setup.apply_precision(setup, hello, rules.PRECISION_FLAGS)
-    return setup
+    return setup, hello.get("accepts_early_heartbeats") is True
 
 
 @functools.cache
@@ -155,13 +186,13 @@ def describe_start_failure(error: BaseException, stage: str) -> messages.StartFa
 
 
 def start_worker(
-    setup: messages.Setup, launch: Any, start_reading: Callable[[], None], send: Callable[..., None], is_guest: bool
+    setup: messages.Setup, launch: Any, start_threads: Callable[[], None], send: Callable[..., None], is_guest: bool
 ) -> tuple[Any, messages.Ready]:
     """Returns the worker, and its first message."""
     confinement = load_confinement()
     kernel_cache = "" if is_guest else setup["kernel_cache"]
     gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"], kernel_cache)
-    start_reading()  # a thread that started before the confinement would stay free
+    start_threads()  # a thread that started before the confinement would stay free
     gc.disable()  # imports make few cycles, and each full collection visits all modules
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
@@ -207,13 +238,23 @@ def main() -> None:
     try:
         if is_guest:
             rules = load_module("distorch_guest_rules", "lookahead", "protocol", "guest.py")
-            setup = read_guest_setup(channel, rules, incoming, sys.argv[2])
+            setup, sends_heartbeats = read_guest_setup(channel, rules, incoming, sys.argv[2])
             read = functools.partial(read_as_guest, channel, rules, incoming, inbox)
         else:
             setup, _ = channel.receive(incoming)
+            sends_heartbeats = False
             read = functools.partial(read_until_closed, channel, incoming, inbox)
-        reader = threading.Thread(target=read, daemon=True)
-        worker, ready = start_worker(setup, launch, reader.start, send, is_guest)
+        heartbeats = StartHeartbeats(send)
+
+        def start_threads() -> None:
+            threading.Thread(target=read, daemon=True).start()
+            if sends_heartbeats:
+                heartbeats.start()
+
+        try:
+            worker, ready = start_worker(setup, launch, start_threads, send, is_guest)
+        finally:
+            heartbeats.stop()
     except launch.GPUError as error:
         send(describe_start_failure(error.__cause__, "gpu"))
     except BaseException as error:  # ComfyUI's start-up may also call sys.exit

@@ -108,6 +108,7 @@ class Tick(Event):
     is_ram_exhausted: bool = False  # No child would fit even in the place of another one.
     is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
+    starting_guests: Mapping[str, int] = field(default_factory=dict)  # The heartbeats of each one so far, by its GPU.
 
 
 @dataclass(frozen=True)
@@ -191,6 +192,7 @@ class GuestRefused(Event):
 
     gpu: str
     reason: str  # A clause.
+    lacks_ram: bool = False  # Its PC is below the RAM reserve, which may pass soon.
 
 
 @dataclass(frozen=True)

@@ -141,6 +141,7 @@ class Poller:
             is_ram_exhausted=needs_ram and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
             is_gpu_full=may_need_child and memory.is_gpu_full(),
             has_cache=settings.has_cache(),
+            starting_guests=dispatcher.effects.guests.count_start_messages(),
         )
 
 

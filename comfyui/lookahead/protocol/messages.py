@@ -87,6 +87,7 @@ class Hello(TypedDict):
     type: Literal["hello"]
     flags: list[str]  # The precision flags that are set.
     fast: list[str]
+    accepts_early_heartbeats: bool  # An older pack omits it, and would end the stream at a heartbeat before GuestReady.
 
 
 class GuestFile(TypedDict):
@@ -168,7 +169,10 @@ class Sources(TypedDict):
 
 
 class Heartbeat(TypedDict):
-    """A guest child sends it regularly, because ComfyUI cannot read the CPU time of a process on another PC."""
+    """A guest child sends it regularly, because ComfyUI cannot read the CPU time of a process on another PC.
+
+    Before GuestReady, it is sent only while the guest uses CPU time.
+    """
 
     type: Literal["heartbeat"]
 

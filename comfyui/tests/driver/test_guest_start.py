@@ -7,7 +7,9 @@ import unittest
 from unittest import mock
 
 from comfyui.errors import ClusterError
-from comfyui.lookahead.driver.processes import guests
+from comfyui.lookahead.child import program
+from comfyui.lookahead.core import events
+from comfyui.lookahead.driver.processes import guest_link, guests
 
 BUSY = ClusterError("the agent of attic has a model on cuda:0", "busy")
 
@@ -33,3 +35,54 @@ class Start(unittest.TestCase):
     def test_another_refusal_is_final(self):
         with self.assertRaisesRegex(ClusterError, "no consent"):
             self.open_stream(ClusterError("no consent", "not_allowed"), "stream")
+
+
+class LowRAM(unittest.TestCase):
+    REFUSED = events.GuestRefused("attic", "that PC is short of RAM", lacks_ram=True)
+
+    def setUp(self):
+        self.posted = []
+        self.guests = guests.Guests(self.posted.append, mock.Mock(), list)
+        self.job_run = guests._Run(mock.Mock(job=mock.Mock(id=1, gpu="attic", device="cuda:0")), mock.Mock(), {}, {})
+
+    def end_guest(self, is_on_standby=False):
+        frame = (True, {"type": "closed", "code": "low_ram"}, b"")
+        with mock.patch.object(guest_link, "threading"), mock.patch.object(guest_link, "_make_hello"):
+            link = guest_link.Link(mock.Mock(), mock.Mock(), lambda closed: self.guests._note_close("attic", closed))
+        link.is_on_standby = is_on_standby
+        self.guests._links["attic"] = self.job_run.link = link
+        with mock.patch.object(guest_link.channel, "receive_frame", return_value=frame):
+            link._read()
+
+    def test_a_refusal_suspends_all_direct_jobs(self):
+        refusal = ClusterError("attic has 200 MB of free RAM", "unavailable", {"reason": "low_ram"})
+        self.guests._runs[1] = self.job_run
+        with (
+            mock.patch.object(guests.endpoint_state, "cluster"),
+            mock.patch.object(guests.guest_routes, "open_stream", side_effect=refusal),
+            mock.patch.object(guests.guest_requests, "make_prompt", return_value={}),
+        ):
+            self.guests._begin(self.job_run)
+        self.assertEqual(self.posted[-2:], [self.REFUSED, events.JobEnded(1, guest_link.LOW_RAM)])
+
+    def test_the_end_of_a_working_guest_counts_only_against_its_job(self):
+        self.guests._runs[1] = self.job_run
+        self.end_guest()
+        self.assertEqual(self.posted, [events.JobEnded(1, guest_link.LOW_RAM), events.GuestClosed("attic")])
+
+    def test_the_end_of_an_idle_guest_counts_unless_it_was_on_standby(self):
+        self.end_guest(is_on_standby=True)
+        self.end_guest()
+        self.assertEqual(self.posted, [events.GuestClosed("attic"), self.REFUSED, events.GuestClosed("attic")])
+
+
+class Heartbeats(unittest.TestCase):
+    def test_a_starting_guest_sends_one_only_after_it_has_used_cpu_time(self):
+        cpu_seconds = [1.0, 1.0, 1.06, 1.12, 1.12]
+        sent = []
+        heartbeats = program.StartHeartbeats(lambda message: sent.append(len(cpu_seconds)))
+        heartbeats._is_stopped = mock.Mock(wait=lambda seconds: not cpu_seconds)
+        with mock.patch.object(program, "time", process_time=lambda: cpu_seconds.pop(0)):
+            heartbeats.start()
+            heartbeats.stop()
+        self.assertEqual(sent, [4, 1])

@@ -6,7 +6,9 @@
 That PC's device draws other noise than this one's, and its CPU's noise differs in the last bit.
 """
 
+import contextlib
 import pathlib
+import sys
 import unittest
 
 import torch
@@ -15,6 +17,12 @@ from rig.scene import measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
 MAX_ROUNDING = 1e-5
+UPSCALE = {
+    "model": node("UpscaleModelLoader", model_name="twice.safetensors"),
+    "photo": node("Photo", seed=1),
+    "upscale": node("ImageUpscaleWithModel", upscale_model=["model", 0], image=["photo", 0]),
+    "save": node("SaveImage", images=["upscale", 0], filename_prefix="image"),
+}
 
 
 def make_guest_prompt(text="a circle", **nodes):
@@ -22,6 +30,16 @@ def make_guest_prompt(text="a circle", **nodes):
     lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.7)
     sampler = make_sampler(model=["lora", 0], sampler_name="euler_ancestral")
     return make_prompt(**{"lora": lora, "sampler": sampler, "text": node("Text", text=text), **nodes})
+
+
+def read_oom_scores(folder):
+    """Returns the oom_score_adj of each guest child whose setup is in a folder."""
+    scores = []
+    for process in pathlib.Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # It has ended meanwhile.
+            if b"--guest\0" + bytes(folder) in (process / "cmdline").read_bytes():
+                scores.append(int((process / "oom_score_adj").read_bytes()))
+    return scores
 
 
 class GuestScene(unittest.TestCase):
@@ -40,6 +58,10 @@ class GuestScene(unittest.TestCase):
     def count_forwards(self):
         return sum(event["kind"] == "forward" for event in self.comfyui.read_events())
 
+    def write_upscaler(self):
+        weights = {"weight": torch.rand(12, 3, 1, 1), "bias": torch.rand(12)}
+        write_file(self.rig.models / "upscale_models" / "twice.safetensors", weights)
+
     def serve(self, prompt):
         """Requires the other PC to make ComfyUI's own image. Returns whether a guest has made it."""
         before = self.count_forwards()
@@ -53,6 +75,10 @@ class GuestScene(unittest.TestCase):
 class GuestQueue(GuestScene):
     def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+
+    @unittest.skipUnless(sys.platform == "linux", "only Linux has this score")
+    def test_linux_ends_a_guest_before_the_owners_programs(self):
+        self.assertEqual(set(read_oom_scores(self.rig.folder)), {1000})
 
     def test_a_guest_sends_heartbeats_through_its_agent(self):
         count = self.rig.settle()["guest_messages"]
@@ -87,18 +113,11 @@ class GuestOutputs(GuestScene):
         self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
     def test_a_guest_serves_a_lone_upscale(self):
-        weights = {"weight": torch.rand(12, 3, 1, 1), "bias": torch.rand(12)}
-        write_file(self.rig.models / "upscale_models" / "twice.safetensors", weights)
-        prompt = {
-            "model": node("UpscaleModelLoader", model_name="twice.safetensors"),
-            "photo": node("Photo", seed=1),
-            "upscale": node("ImageUpscaleWithModel", upscale_model=["model", 0], image=["photo", 0]),
-            "save": node("SaveImage", images=["upscale", 0], filename_prefix="image"),
-        }
-        result = self.run_chosen(prompt)
+        self.write_upscaler()
+        result = self.run_chosen(UPSCALE)
         self.assertIn(f"on {OTHER_PC}", result.text, self.comfyui.read_log())
         self.assertEqual(result.select("upscale"), [])
-        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
+        self.assertTrue(result.values.equal(self.rig.alone.run(UPSCALE).values))
 
     def test_outputs_of_other_data_are_not_used(self):
         prompt = {**make_guest_prompt(), "text": node("FickleText", text="a circle")}
@@ -106,6 +125,19 @@ class GuestOutputs(GuestScene):
         self.assertEqual(result.local_steps, STEPS)
         self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
         self.assertIn("(KSampler), which had other inputs", self.rig.read_status()["note"])
+
+
+class GuestPrecision(GuestScene):
+    def test_one_jobs_fp16_accumulation_does_not_reach_the_next(self):
+        self.write_upscaler()
+        self.comfyui.request("/probe/fp16-accumulation", {"is_on": True})
+        self.assertIn(f"on {OTHER_PC}", self.comfyui.run(UPSCALE, distorch_run_on=OTHER_PC).text)
+        self.comfyui.request("/probe/fp16-accumulation", {"is_on": False})
+        prompt = make_guest_prompt("a square")
+        before = self.count_forwards()
+        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assertEqual((result.local_steps, self.count_forwards()), (0, before), self.comfyui.read_log())
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
 
 class GuestOnStandby(GuestScene):
@@ -129,6 +161,13 @@ class GuestOnStandby(GuestScene):
 
 
 class GuestChanges(GuestScene):
+    def test_a_starting_guest_sends_heartbeats(self):
+        source = self.rig.root / "main.py"
+        original = source.read_bytes()
+        self.addCleanup(self.restart_with, source, original)
+        self.restart_with(source, b"while True:\n    pass\n")
+        self.comfyui.wait_until("a heartbeat has arrived", lambda: any(self.rig.plan(1)["starting_guests"].values()))
+
     def test_run_on_uses_the_guest(self):
         before = self.count_forwards()
         result = self.comfyui.run(make_guest_prompt("a ring"), distorch_run_on=OTHER_PC)

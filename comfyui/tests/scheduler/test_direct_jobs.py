@@ -400,6 +400,22 @@ class Guests(Script):
         self.report(events.JobComputed(job.id))
         self.assertIs(self.job, job)
 
+    def test_a_job_that_has_filled_the_owners_ram_is_not_sent_again_at_once(self):
+        self.start(self.prompts(3))
+        plan = self.job.plan
+        self.end_job(Failure("ram", "that PC is short of RAM", ""), "")
+        self.assertEqual([job.is_guest for job in self.list_sent()].count(True), 1)
+        self.assertEqual((self.state.is_direct(plan, "attic"), self.state.is_direct(None, "attic")), (False, True))
+        self.stay_awake(601)
+        self.assertTrue(self.state.is_direct(plan, "attic"))
+
+    def test_a_pc_that_is_short_of_ram_is_asked_again_after_ten_minutes(self):
+        self.run_alone()
+        self.report(events.GuestRefused("attic", "that PC is short of RAM", lacks_ram=True))
+        self.assertIn("short of RAM", self.state.explain_agent(None, "attic"))
+        self.stay_awake(601)
+        self.assertTrue(self.state.is_direct(None, "attic"))
+
     def test_a_pause_is_no_reason_for_the_agent(self):
         self.start(self.prompts(3))
         self.end_job(Failure("paused", "that PC is paused", ""))

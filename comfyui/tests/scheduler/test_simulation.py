@@ -276,10 +276,10 @@ class Failures(unittest.TestCase):
         self.assert_bounded(itertools.product(scenes.CHILDREN, ["menu"], ["loading", "decoding"]))
 
     def test_so_does_a_child_that_freezes_during_its_start(self):
-        self.assert_bounded(case for case in scenes.FROZEN_STARTS if "menu" in case)
+        self.assert_bounded(case for case in scenes.FROZEN_STARTS + scenes.FROZEN_GUEST_STARTS if "menu" in case)
 
     def test_so_does_each_process_on_each_route_in_each_phase(self):
-        self.assert_bounded(scenes.FREEZES + scenes.FROZEN_STARTS)
+        self.assert_bounded(scenes.FREEZES + scenes.FROZEN_STARTS + scenes.FROZEN_GUEST_STARTS)
 
     def test_direct_jobs_resume_within_two_minutes_of_a_crash(self):
         for case in scenes.CRASHES:

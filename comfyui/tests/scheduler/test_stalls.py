@@ -142,6 +142,46 @@ class Guest(Stalls):
             self.finish()
 
 
+class StartingGuest(Stalls):
+    GPU_FIELDS = {"accepts_guests": True}
+
+    def await_start(self, seconds, is_active):
+        """The job reports while it waits for its guest, as in the driver."""
+        for _ in range(seconds // 2):
+            self.facts["starting_guests"] = {ATTIC: int(self.now) if is_active else 0}
+            if self.job is not None:
+                self.post(events.JobActive(self.job.id))
+            self.wait(2)
+
+    def test_a_slow_start_keeps_its_prompt_and_its_guest(self):
+        self.begin_cold_job()
+        self.await_start(int(stalls.GUEST_START_SECONDS), is_active=True)
+        self.assertIs(self.wait_for_decision(events.TurnReached(), 0)[0], Choice.WAIT)
+        self.assertEqual((self.list_actions(actions.CloseGuest), self.read_tab()["failures"]), ([], []))
+
+    def test_comfyui_takes_over_from_a_frozen_start_which_is_ended_only_at_its_limit(self):
+        self.begin_cold_job()
+        job = self.job
+        self.await_start(50, is_active=False)
+        self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))
+        self.post(events.TurnPlaced())
+        self.report(events.JobEnded(job.id))
+        self.assertEqual((self.finish(), self.read_readiness()), (HERE, f"failed: {STALL}."))
+        self.take_prompt(self.prompt(2))
+        self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))
+        self.post(events.TurnPlaced())
+        self.finish()
+        self.assertEqual(self.list_actions(actions.CloseGuest), [])
+        self.await_start(int(stalls.GUEST_START_SECONDS), is_active=False)
+        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest(ATTIC)])
+        self.assertEqual(self.state.explain_agent(None, ATTIC), "", "a new guest gets the next job")
+
+    def test_a_start_that_continues_is_no_longer_named(self):
+        self.await_start(50, is_active=False)
+        self.await_start(2, is_active=True)
+        self.assertEqual(self.read_tab()["failures"], [])
+
+
 class DirectChild(Stalls):
     GPU_FIELDS = {"is_local": True, "uuid": "second"}
 

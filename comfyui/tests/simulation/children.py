@@ -18,7 +18,6 @@ GUEST = "guest"
 
 MESSAGE_SECONDS = 0.002  # For a thread to wake, or a message to arrive.
 CHILD_START_SECONDS = 15.0
-GUEST_START_LIMIT = 600.0  # The driver waits so many seconds for a guest's start.
 HEARTBEAT_SECONDS = 2.0  # Of a guest.
 READINESS_SECONDS = 1.0
 UNLOAD_SECONDS = 0.3
@@ -26,7 +25,6 @@ DELIVERY_SECONDS = 0.02  # For a guest's decoded image.
 RESULT_BYTES = 1 << 20
 LOST_GUEST = Failure("connection", "its connection has ended", "")
 CRASHED_GUEST = Failure(failures.PROCESS, "its guest child crashes", "exit code -1")
-SILENT_GUEST = Failure(failures.START, "ComfyUI's code does not start there", "")
 # Each has the node in which it occurs.
 JOB_FAILURES = {
     "node error": (Failure(failures.NODE, "a node fails", "ValueError"), SAMPLER),
@@ -48,7 +46,7 @@ class Children:
         self._starting = set()  # The ids of children, as is the next.
         self._hanging = set()
         self._guests_ready_at = {}  # By GPU.
-        self._frozen_guests = set()  # The names of GPUs.
+        self._frozen_guests = {}  # By GPU: the time at which its guest froze.
         self._cancelled = set()  # The ids of jobs, as is the next.
         self._ended = set()
 
@@ -56,13 +54,19 @@ class Children:
         def describe(child, job):
             now = self._world.now
             if job is not None and job.is_guest:
-                heartbeats = 0 if job.gpu in self._frozen_guests else int(now / HEARTBEAT_SECONDS)
+                heartbeats = self._count_heartbeats(job.gpu)
                 return events.ChildStatus(cpu_seconds=0.0, guest_messages=heartbeats if self._has_guest(job) else None)
             is_working = (job is not None or child in self._starting) and child not in self._hanging
             awaits_cluster = is_working and job is not None and not job.is_direct
             return events.ChildStatus(awaits_cluster, cpu_seconds=now if is_working else 0.0)
 
         return {child: describe(child, job) for child, job in self._running.items()}
+
+    def read_starting_guests(self):
+        return {gpu: self._count_heartbeats(gpu) for gpu, time in self._guests_ready_at.items() if time > self._world.now}
+
+    def _count_heartbeats(self, gpu):
+        return int(self._frozen_guests.get(gpu, self._world.now) / HEARTBEAT_SECONDS)
 
     def carry_out(self, action):
         world = self._world
@@ -107,7 +111,7 @@ class Children:
         if gpu.is_local:
             self._hanging.add(self._opened[gpu.name])
         elif gpu.name in self._guests_ready_at:
-            self._frozen_guests.add(gpu.name)
+            self._frozen_guests.setdefault(gpu.name, self._world.now)
             if self._guests_ready_at[gpu.name] > self._world.now:
                 self._guests_ready_at[gpu.name] = math.inf
 
@@ -178,7 +182,7 @@ class Children:
         return child in self._hanging
 
     def _close_guest(self, gpu, failure=LOST_GUEST):
-        self._frozen_guests.discard(gpu)
+        self._frozen_guests.pop(gpu, None)
         self._guests_ready_at.pop(gpu, None)
         self._world.unload(GUEST, gpu)
         for child, job in self._running.items():
@@ -258,12 +262,8 @@ class Children:
         active = events.JobActive(job.id)
         yield MESSAGE_SECONDS, active
         if job.is_guest:
-            limit = world.now + GUEST_START_LIMIT
             self._guests_ready_at.setdefault(gpu.name, world.now + CHILD_START_SECONDS)
             while world.now < (ready_at := self._guests_ready_at.get(gpu.name, 0.0)):
-                if world.now > limit:
-                    world.post(events.GuestRefused(gpu.name, SILENT_GUEST.text))
-                    world.spawn(self._end_job(job, child, SILENT_GUEST))
                 yield min(1.0, ready_at - world.now + 1e-6), active
         if job.purpose is Purpose.READINESS:
             yield READINESS_SECONDS, active

@@ -93,7 +93,7 @@ class Invariants:
         if place is None or not history:
             return
         entry = history["samplers"][SAMPLER]
-        named = {"here": HERE, "together": TOGETHER}.get(entry["route"], entry["gpus"][0])
+        named = entry["gpus"][0] if entry["route"] == "elsewhere" else {"here": HERE, "together": TOGETHER}[entry["route"]]
         require(named == place, f"the history of {item.id} names the GPU that has sampled it")
         digest = item.plan.digests[SAMPLER]
         if self._is_chosen:

@@ -260,7 +260,8 @@ class World:
         shortage = "its RAM is full" if len(statuses) >= self.household.max_children else ""
         checks = [check for check in self.checks.values() if check and not self.settings.allows_direct_jobs]
         quiet_seconds = QUIET_SHARE * (self.now - self._last_news)
-        for reply in self.post(events.Tick(statuses, checks, shortage)):
+        tick = events.Tick(statuses, checks, shortage, starting_guests=self.children.read_starting_guests())
+        for reply in self.post(tick):
             if isinstance(reply, actions.TickAfter) and reply.seconds is not None:
                 self._tick_at = min(self._tick_at, self.now + max(MIN_TICK_SECONDS, quiet_seconds, reply.seconds))
         if self.household.fault_rate:

@@ -84,6 +84,7 @@ TRANSIENT_POLICIES = {
     (Attempt.DIRECT, failures.START): Policy(2, 2, HOUR, DAY),
     (Attempt.DIRECT, failures.GPU): Policy(2, 2, 10 * MINUTE, DAY),  # Windows' second child has normal integrity.
     (Attempt.DIRECT, failures.CHILD_MEMORY): Policy(1, 1, 10 * MINUTE, DAY),
+    (Attempt.DIRECT, failures.RAM): Policy(1, 1, 10 * MINUTE, HOUR),  # A guest's PC is below its RAM reserve.
     (Attempt.DIRECT, failures.COPY): Policy(1, 1, 10 * MINUTE, DAY),
     (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
     (Attempt.READINESS, failures.PLAN): Policy(1, 1, 5.0, 5.0),

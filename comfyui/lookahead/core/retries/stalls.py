@@ -12,6 +12,7 @@ inactive, if its next message exceeds a fixed limit, or if it does not release i
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 
 from ....prompts.plan import Plan
 from ...reasons import Reason
@@ -23,7 +24,7 @@ from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Change, Pace
 from ..workers.job import Job
-from ..workers.pool import Awaited, Child, Silence
+from ..workers.pool import Awaited, Child, GuestStart, Silence
 from ..workers.worker import Worker
 
 UNTIMED_SECONDS = 600.0  # A fixed GPU gets this much more time for a phase that it has never been timed in.
@@ -31,6 +32,7 @@ INACTIVE_SECONDS = 60.0  # An overdue child hangs if it has used no CPU time, or
 MIN_CPU_SECONDS = 0.1  # A child counts as inactive until it has used this much further CPU time.
 MAX_READING_SECONDS = 30.0  # A longer time between two readings of a child's status may be a sleep of this PC.
 RELEASE_SECONDS = 10.0  # For a child to free its GPU.
+GUEST_START_SECONDS = 600.0  # For a guest to start ComfyUI and import all its packs.
 LIMITS = {  # The seconds within which a child must send a message.
     Awaited.READINESS: 300.0,
     Awaited.IMPORT: 120.0,
@@ -88,6 +90,8 @@ def should_stop_waiting(state: State, running: Running, gpu: str, job: Job | Non
     """Returns whether the running prompt gives up the GPU of its route or of Run on. job is None until it has one."""
     if not can_fall_back(running) or job is not None and job.is_done:
         return False
+    if job is not None and gpu in _list_stalled_guest_starts(state):  # A job reports while it waits for its guest.
+        return True
     grace = _choose_grace(running)
     if job is not None and (job.pace.done or grace is Grace.FIXED):
         return has_stalled(state, job, grace)
@@ -128,7 +132,7 @@ def list_stalled_gpus(state: State) -> list[str]:
     """Returns the GPUs for which no prompt would wait any longer. The coordinator watches an agent's work itself."""
     held = (child.job for child in state.pool.children.values() if child.job and not child.status.awaits_cluster)
     with_job = [job.gpu for job in held if job.purpose.is_for_prompt and has_stalled(state, job, Grace.FIXED)]
-    return with_job + _list_stalled_starts(state)
+    return with_job + _list_stalled_starts(state) + _list_stalled_guest_starts(state)
 
 
 def _list_stalled_starts(state: State) -> list[str]:
@@ -142,7 +146,41 @@ def _list_stalled_starts(state: State) -> list[str]:
     starting = (child for child in pool.children.values() if not child.is_ready)
     needed = (child for child in starting if not child.is_direct or pool.workers[child.gpu].is_direct)
     starts = ((child.gpu or relayed, child.silence) for child in needed)
-    return [gpu for gpu, silence in starts if gpu and silence and silence.inactive_seconds >= Grace.FIXED.value]
+    return [gpu for gpu, silence in starts if gpu and silence and _has_start_stalled(silence)]
+
+
+def _list_stalled_guest_starts(state: State) -> list[str]:
+    starts = state.pool.guest_starts.items()
+    return [gpu for gpu, start in starts if gpu in state.pool.guest_gpus and _has_start_stalled(start.silence)]
+
+
+def _has_start_stalled(silence: Silence) -> bool:
+    return silence.inactive_seconds >= Grace.FIXED.value
+
+
+def measure_guest_starts(state: State, heartbeats: Mapping[str, int]) -> None:
+    """Records a reading of Tick.starting_guests. A starting guest sends heartbeats only while it uses CPU time."""
+    earlier = state.pool.guest_starts
+    state.pool.guest_starts = {}
+    for gpu, count in heartbeats.items():
+        start = earlier.get(gpu) or GuestStart(Silence(Awaited.READINESS, state.now))
+        _advance(state.now, start.silence)
+        if count != start.heartbeats:
+            start.heartbeats = count
+            start.silence.inactive_seconds = 0.0
+        state.pool.guest_starts[gpu] = start
+
+
+def list_late_guests(state: State) -> list[str]:
+    """Returns the GPUs whose starting guests must be ended."""
+    return [gpu for gpu, start in state.pool.guest_starts.items() if start.silence.seconds > GUEST_START_SECONDS]
+
+
+def _advance(now: float, silence: Silence) -> None:
+    seconds = min(now - silence.read_at, MAX_READING_SECONDS)
+    silence.read_at = now
+    silence.seconds += seconds
+    silence.inactive_seconds += seconds
 
 
 def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
@@ -153,12 +191,9 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
         child.silence = Silence(Awaited.PROGRESS, now)
     if (silence := child.silence) is None:
         return
-    seconds = min(now - silence.read_at, MAX_READING_SECONDS)
+    _advance(now, silence)
     cpu_seconds = (status.cpu_seconds or 0.0) - (previous.cpu_seconds or 0.0)  # It is negative after a compiler's end.
-    silence.read_at = now
-    silence.seconds += seconds
     silence.cpu_seconds += cpu_seconds
-    silence.inactive_seconds += seconds
     silence.inactive_cpu_seconds += cpu_seconds
     if child.job is not None and child.job.is_guest:
         is_active = status.guest_messages is None or status.guest_messages != previous.guest_messages

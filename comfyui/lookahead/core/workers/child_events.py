@@ -52,7 +52,8 @@ def note_exit(state: State, event: events.ChildExited) -> None:
 
 
 def refuse_guests(state: State, event: events.GuestRefused) -> None:
-    jobs.count_direct_failure(state, None, event.gpu, textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS))
+    reason = textwrap.shorten(event.reason, MAX_ERROR_CHARACTERS)
+    jobs.count_direct_failure(state, None, event.gpu, reason, failures.RAM if event.lacks_ram else "")
 
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:

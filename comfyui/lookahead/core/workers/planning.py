@@ -37,6 +37,9 @@ def plan(state: State, tick: events.Tick) -> None:
         stalls.measure_silence(state.now, child, tick.children.get(child.id, events.ChildStatus()))
         if stalls.is_hanging(state, child):
             child_events.apply_loss(state, state.pool.kill_hanging(state.now, child))
+    stalls.measure_guest_starts(state, tick.starting_guests)
+    for gpu in stalls.list_late_guests(state):
+        child_events.apply_loss(state, state.pool.kill_starting_guest(state.now, state.pool.find_worker(gpu)))
     stalls.leave_stalled_agent(state)
     idle_jobs.cancel_unwanted(state)
     lifetimes.forget_agents_models(state)

@@ -60,6 +60,14 @@ class Silence:
     inactive_cpu_seconds: float = 0.0  # It has used these during those seconds.
 
 
+@dataclasses.dataclass
+class GuestStart:
+    """A guest that is not ready yet. It may start without a job, and continues when its job is cancelled."""
+
+    silence: Silence
+    heartbeats: int = 0
+
+
 @dataclasses.dataclass(eq=False)
 class Child:
     id: int
@@ -99,6 +107,7 @@ class Pool:
         """table and history get the failures of the children themselves."""
         self.children: dict[int, Child] = {}
         self.workers: dict[str, Worker] = {}  # By GPU. ownership.py adds them, and decides who owns each GPU.
+        self.guest_starts: dict[str, GuestStart] = {}  # By GPU. stalls.py updates them.
         self.has_started = False  # It is False again if the latest child ended before it was ready.
         self._outbox = outbox
         self._backoffs = table
@@ -205,6 +214,13 @@ class Pool:
     def kill_hanging(self, now: float, child: Child) -> Loss:
         return self._lose(now, child, Reason.CHILD_SILENT(), (), has_crashed=False)
 
+    def kill_starting_guest(self, now: float, worker: Worker) -> Loss:
+        """A guest on standby does not count as a failure, like a local child in fail_start."""
+        self._outbox.add(CloseGuest(worker.gpu))
+        self.note_closed_guest(now, worker)
+        failure = Failure(failures.PROCESS, Reason.CHILD_HANGS_AT_START(), Reason.CHILD_SILENT())
+        return Loss(direct_gpu=worker.gpu, failure=failure) if worker.is_direct else Loss()
+
     def shrink(self, now: float, max_children: int) -> list[Loss]:
         """Ends the children beyond a number."""
         idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
@@ -241,6 +257,7 @@ class Pool:
             self.note_closed_guest(now, worker)
 
     def note_closed_guest(self, now: float, worker: Worker) -> None:
+        self.guest_starts.pop(worker.gpu, None)
         if worker.is_guest and worker.has_child:
             worker.apply(now, Trigger.END)
 

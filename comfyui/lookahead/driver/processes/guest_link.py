@@ -22,10 +22,12 @@ from ..planning import loader_host
 log = logging.getLogger("distorch")
 
 LOST = failures.Failure("connection", "the connection to that PC has ended", "")
+LOW_RAM = failures.Failure(failures.RAM, "that PC is short of RAM", "")
 # These are by the code with which an agent ends a stream. Any other code is a fault.
 INTERRUPTIONS = {
     "paused": failures.Failure("paused", "that PC is paused", ""),
     "gpu_needed": failures.Failure("connection", "the cluster needs that GPU for other work", ""),
+    "low_ram": LOW_RAM,
     "replaced": LOST,
     "stalled": LOST,
 }
@@ -153,6 +155,7 @@ def _make_hello() -> messages.Hello:
         "type": "hello",
         "flags": sorted(loader_host.read_flags().intersection(guest.PRECISION_FLAGS)),
         "fast": sorted(str(getattr(feature, "value", feature)) for feature in fast),
+        "accepts_early_heartbeats": True,
     }
 
 

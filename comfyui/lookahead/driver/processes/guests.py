@@ -31,7 +31,7 @@ from ..job_data.requests import Payloads
 from ..planning import sources
 from . import guest_requests
 from .children import Children
-from .guest_link import LOST, Link
+from .guest_link import LOST, LOW_RAM, Link
 from .relay import is_outage
 
 log = logging.getLogger("distorch")
@@ -40,7 +40,6 @@ POLL_SECONDS = 0.05
 COPY_POLL_SECONDS = 1.0
 BUSY_POLL_SECONDS = 0.5
 BUSY_SECONDS = 25.0  # The coordinator ends the run of a crashed or killed child only after 20 s.
-START_SECONDS = 600.0  # A guest has this long to start ComfyUI and import its packs.
 
 
 class _Ended(Exception):
@@ -67,6 +66,8 @@ def open_stream(gpu: str, device: str, wait: Callable[[float], None]) -> guest_r
         try:
             return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
         except ClusterError as error:
+            if error.details.get("reason") == "low_ram":
+                raise _Ended(LOW_RAM, needs_agent_for_all=True) from None
             if error.code != "busy":
                 raise
         wait(BUSY_POLL_SECONDS)
@@ -115,6 +116,11 @@ class Guests:
         with self._lock:
             return {run.action.child: run.link.message_count for run in self._runs.values() if run.link is not None}
 
+    def count_start_messages(self) -> dict[str, int]:
+        """Returns the number of messages from each guest that is not ready yet, by its GPU."""
+        with self._lock:
+            return {gpu: link.message_count for gpu, link in self._links.items() if link.sources is None}
+
     def unload(self, gpu: str) -> None:
         if (link := self._links.get(gpu)) and not link.is_on_standby:
             link.send({"type": "unload"})
@@ -157,7 +163,7 @@ class Guests:
             failure = ended.failure or LOST
             failed_node = ended.node
             if ended.needs_agent_for_all:
-                self._post(events.GuestRefused(run.action.job.gpu, failure.text))
+                self._post(events.GuestRefused(run.action.job.gpu, failure.text, lacks_ram=failure is LOW_RAM))
         except guest.Refused as refusal:
             failure = failures.Failure(failures.PREPARE, str(refusal), "")
         except ClusterError as error:
@@ -262,14 +268,12 @@ class Guests:
         return digests
 
     def _await_guest(self, run: _Run, link: Link, prompt: Prompt) -> None:
-        """Waits until the guest has started. Raises _Ended unless it has this PC's code for a prompt."""
+        """Waits until the guest has started, which the core limits. Raises _Ended unless it has this PC's code for a prompt."""
         own = sources.describe()
-        for _ in range(int(START_SECONDS / POLL_SECONDS)):
-            if link.failure is not None or link.sources is not None:
-                break
+        while link.failure is None and link.sources is None:
             self._wait(run, POLL_SECONDS)
         if link.sources is None:
-            failure = link.failure or failures.Failure(failures.START, "ComfyUI's code does not start there", "")
+            failure = link.failure or LOST
             may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
             raise _Ended(failure, needs_agent_for_all=not may_pass)
         if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
@@ -292,5 +296,7 @@ class Guests:
             job_ids = [job_id for job_id, run in self._runs.items() if run.link is link]
         for job_id in job_ids:
             self._end(job_id, link.failure or LOST)
+        if link.failure is LOW_RAM and not job_ids and not link.is_on_standby:  # The next job would fill the RAM again.
+            self._post(events.GuestRefused(gpu, LOW_RAM.text, lacks_ram=True))
         if is_unexpected:
             self._post(events.GuestClosed(gpu))
