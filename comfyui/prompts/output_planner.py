@@ -111,12 +111,43 @@ class _OutputPlanner(CallPlanner):
         kind = self.classes[node]
         if node in self.samplers:
             return True
-        if kind.is_output or not WEIGHT_TYPES.isdisjoint(self.list_used_types(node)):
+        if kind.is_output:
             return False
+        if not WEIGHT_TYPES.isdisjoint(self.list_used_types(node)):
+            return self.is_computing_patch(node) and self.may_skip_patch(node)
         if self.is_loader(node) and not self.makes_data(node) and "load" in self.prompt[node]["class_type"].lower():
             return False  # ComfyUI caches an adoptable node once for each GPU, and would hold its model twice.
         may_load = not kind.is_builtin and (self.takes_tensor(node) or self.has_own_model(node))
         return may_load or bool(self.taken[node])
+
+    def is_computing_patch(self, node: str) -> bool:
+        """Returns whether a pack's node may encode a tensor for a model that it returns, as an IPAdapter does.
+
+        A pipe has the same sockets, but no setting of its own.
+        """
+        kind = self.classes[node]
+        has_setting = not all(map(graph.is_link, self.prompt[node]["inputs"].values()))
+        patches = "MODEL" in self.list_used_types(node) and any(model.type == "MODEL" for model in self.taken[node])
+        is_pack_code = not kind.is_builtin and not kind.is_lazy and not kind.is_output
+        return is_pack_code and patches and has_setting and self.takes_tensor(node) and node not in self.sampled
+
+    def may_skip_patch(self, node: str) -> bool:
+        """Returns whether ComfyUI needs neither the result of a patch nor the models that the patch may change.
+
+        ComfyUI caches an adoptable node once for each GPU, so a patch that it had to repeat would hold its weights twice.
+        """
+        in_job = self.list_job_nodes()
+        if any(self.taken[node] & self.list_used_models(other) for other in self.order if other not in in_job):
+            return False
+        holders = {node}
+        for other in self.order:  # Each node follows its ancestors.
+            if any(link[0] in holders and self.find_models(*link) for link in links(self.prompt[other]).values()):
+                kind = self.classes[other]
+                is_own = kind.is_builtin and not kind.is_lazy and not kind.is_output
+                if other not in in_job or not (is_own or self.is_likely_costly(other) or self.is_computing_patch(other)):
+                    return False
+                holders.add(other)
+        return True
 
     def is_transforming(self, node: str) -> bool:
         has_result = not self.list_used_types(node).isdisjoint(("MASK", *RESULT_TYPES))
@@ -142,13 +173,16 @@ class _OutputPlanner(CallPlanner):
             return True
         return self.is_likely_costly(node)
 
+    def list_job_nodes(self) -> set[str]:
+        return set(ancestors(self.prompt, filter(self.is_target, self.order))) - self.blocked.keys()
+
     def keep_shared_models(self) -> None:
         """Leaves a pack's costly node to ComfyUI if a node outside the job gets one of its models.
 
         The costly node may change that model, and ComfyUI's copy would lack the change.
         """
         while True:
-            in_job = set(ancestors(self.prompt, filter(self.is_target, self.order))) - self.blocked.keys()
+            in_job = self.list_job_nodes()
             users = {model: node for node in self.order if node not in in_job for model in self.list_used_models(node)}
             costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
             shared = sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)

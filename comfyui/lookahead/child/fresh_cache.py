@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 import torch
@@ -26,6 +26,7 @@ class Entry:
     state: str  # The result of describe_objects. It is empty for a loader, whose models may keep any state.
     patchers: list[LoadedPatcher]  # Those of a loader.
     has_changed_model: bool
+    is_adoptable: bool = False  # In the job that has run it. ComfyUI's cache has a proxy only for an adoptable node.
     conditions: results.Conditions | None = None
     result: results.Result | None = None
     data: str = ""  # It describes the outputs in result, into which a later node may write.
@@ -49,11 +50,11 @@ class FreshCache:
         self._entries: dict[Any, Entry] = {}  # By the keys of ComfyUI's cache.
         self._keys: dict[str, Any] = {}  # By the nodes of the running job.
 
-    def begin_job(self, prompt: graph.Prompt, cache: Any) -> dict[str, Entry]:
+    def begin_job(self, prompt: graph.Prompt, cache: Any, adoptable: Container[str]) -> dict[str, Entry]:
         """Returns the nodes that stay cached. prompt has each node after its ancestors."""
         self._keys = {node: cache.cache_key_set.get_data_key(node) for node in prompt}
         try:
-            valid = self._list_valid(prompt, cache)
+            valid = self._list_valid(prompt, cache, adoptable)
         except Exception:  # A node may have put any object into a cached value.
             valid = {}
         kept = {self._keys[node] for node in valid}
@@ -64,7 +65,7 @@ class FreshCache:
         self._entries = {self._keys[node]: entry for node, entry in valid.items()}
         return valid
 
-    def _list_valid(self, prompt: graph.Prompt, cache: Any) -> dict[str, Entry]:
+    def _list_valid(self, prompt: graph.Prompt, cache: Any, adoptable: Container[str]) -> dict[str, Entry]:
         valid = {}
         changed = set()  # The keys of the nodes whose descendants must run again.
         for node, value in prompt.items():
@@ -73,7 +74,8 @@ class FreshCache:
             if (cached := cache.get_local(node)) is None:
                 continue
             is_derived = any(self._keys[source] in changed for source, _ in graph.links(value).values())
-            if entry is None or is_derived or entry.is_outdated(cached.outputs):
+            is_replanned = entry is not None and entry.is_adoptable != (node in adoptable)
+            if entry is None or is_derived or is_replanned or entry.is_outdated(cached.outputs):
                 changed.add(key)
                 continue
             valid[node] = entry

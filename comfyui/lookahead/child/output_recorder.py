@@ -20,6 +20,7 @@ from ...forwards import call_cache
 from ...forwards.call_cache import Call
 from ...host import speed, values
 from ...prompts import graph
+from ...prompts.call_planner import WEIGHT_TYPES
 from ..calls import keys, model_state, reviews
 from ..calls import results as call_results
 from ..calls.description import COMPILE_WRAPPER, NoKey
@@ -50,9 +51,15 @@ class _Run:
     inputs: Inputs
     patchers: list[Any]
     has_pack_code: bool
+    is_own: bool  # Its class has only code of ComfyUI or of this pack.
+    is_patch: bool  # It comes before the samplers, and may return one of ComfyUI's models.
+    follows_proxy: bool  # It is adopted even if it is cheap. See _follows_proxy.
     conditions: results.Conditions | None = None  # It is None if ComfyUI runs the node in any case.
     activity: Activity = dataclasses.field(default_factory=Activity)
-    has_changed_model: bool = False
+    has_changed_modules: bool = False
+    has_changed_model: bool = False  # It has changed modules, and the child may still keep that model.
+    leaves_state: bool = False  # See results.Result.
+    leaves_local_state: bool = False  # That state is in a function, or in an object that ComfyUI has too.
     last_step: list[Any] = dataclasses.field(default_factory=list)
 
 
@@ -96,7 +103,7 @@ class OutputRecorder:
         self._sent_bytes = 0
         self._is_seeded = False
         results.seed_generators()
-        cached = self.entries.begin_job(job["prompt"], cache)
+        cached = self.entries.begin_job(job["prompt"], cache, job["adoptable"] or ())
         for node, entry in cached.items():
             if entry.result is not None:
                 self._send(node, results.name_conditions, entry.conditions)
@@ -115,30 +122,49 @@ class OutputRecorder:
     async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Callable[[], Awaitable[Any]]) -> Any:
         """Returns the result of compute, which is get_output_data for that node. It raises MustStay."""
         has_model = any(isinstance(value, torch.nn.Module) for value in tracer.list_objects(inputs))
-        run = _Run(node, inputs, tracer.list_patchers(inputs), tracer.may_run_pack_code(cls, inputs))
-        if node in (self._job["adoptable"] or ()) or self._takes_kept_object(node):
+        run = _Run(
+            node,
+            inputs,
+            tracer.list_patchers(inputs),
+            has_pack_code=tracer.may_run_pack_code(cls, inputs),
+            is_own=tracer.has_only_own_code(cls),
+            is_patch=node not in self._job["sampled"] and not WEIGHT_TYPES.isdisjoint(map(str, cls.RETURN_TYPES)),
+            follows_proxy=self._follows_proxy(node, cls),
+        )
+        is_adoptable = node in (self._job["adoptable"] or ())
+        if is_adoptable or run.follows_proxy:
             try:
-                run.conditions = self._read_conditions(node, cls, inputs)
+                run.conditions = self._read_conditions(node, cls, _with_proxies(inputs))
             except NoKey as error:
                 raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
             self._send(node, results.name_conditions, run.conditions)
         name = self._job["prompt"].get(node, {}).get("class_type", "")  # It is empty for a node from an expansion.
         if has_model and not reviews.is_known_node(name, cls):
             self.models.note_receiver(node)
-        state = describe_objects(inputs.values()) if run.conditions else ""
+        state = _describe_inputs(inputs) if run.conditions else ("", "")
         generators = results.read_generators() if run.conditions else {}
         with self._checking_models(run):
             returned = await self._compute(run, compute)
         if name and not any(returned[2:]):
             entry = self.entries.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
+            entry.is_adoptable = is_adoptable
             for made in (listed.lineage for listed in returned[0] if isinstance(listed, Traced)):
                 made.has_used_gpu = run.activity.has_used_gpu
                 if made.has_pack_code and not has_model:
                     self.models.require_class(name)
-            if self._is_adopted(run, returned[0], returned[1]):
-                self._adopt(run, entry, returned[0], state, generators)
+            if self._may_adopt(run, returned[0], returned[1]):
+                self._note_state(run, state)
+                if self._may_keep_objects(run) or any(map(values.is_data, self._list_connected(node, returned[0]))):
+                    self._adopt(run, entry, returned[0], generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
+
+    def _note_state(self, run: _Run, before: tuple[str, str]) -> None:
+        """before is the result of _describe_inputs from before the node."""
+        assert run.conditions is not None
+        after = _describe_inputs(run.inputs)
+        run.leaves_local_state = after[0] != before[0] or self._tracer.code.describe() != run.conditions["code"]
+        run.leaves_state = run.leaves_local_state or after != before
 
     def _read_conditions(self, node: str, cls: Any, inputs: Inputs) -> results.Conditions:
         """Hashes no adopted output that only this node receives. Hashing a video takes seconds in each process."""
@@ -203,7 +229,8 @@ class OutputRecorder:
             after = {id(patcher.model): self._tracer.describe_changes([patcher]) for patcher in run.patchers}
             changed = {model for model in before if before[model] != after[model]}
             has_written = weights.have_changed()
-            is_skipped = run.conditions is not None and run.activity.is_costly
+            run.has_changed_modules = bool(changed)
+            is_skipped = run.conditions is not None and run.activity.is_costly and not run.is_patch
             if has_written or changed and (is_skipped or not has_ended or not changed.isdisjoint(self._used_models)):
                 self.models.spoil()
             elif changed:
@@ -214,35 +241,37 @@ class OutputRecorder:
         if run.activity.has_used_gpu:
             self._used_models.update(before)
 
-    def _is_adopted(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
-        """Returns False for a cheap node, and for one before the samplers that shows something or sends no data.
+    def _may_adopt(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
+        """Returns False for a cheap node, and for one before the samplers that shows something or changes modules.
 
         A guest sends cheap data too. See Plan.for_guest.
         """
         activity = run.activity
         is_worth_sending = activity.is_costly or self._is_guest and all(map(values.is_data, outputs))
         is_sampled = run.node in self._job["sampled"]
-        if run.conditions is None or not is_worth_sending and not self._takes_kept_object(run.node):
+        if run.conditions is None or not is_worth_sending and not run.follows_proxy:
             return False
         if any(shown.values()) or activity.has_sent_message or any(map(os.path.exists, activity.written)):
             if is_sampled:
                 raise MustStay("shows or saves its result")
             return False
-        return self._may_keep_objects(run) or any(map(values.is_data, self._list_connected(run.node, outputs)))
+        return is_sampled or not run.has_changed_modules
 
     def _may_keep_objects(self, run: _Run) -> bool:
-        """Returns whether ComfyUI may get proxies, so that it skips the cheap nodes that receive them too.
+        """Returns whether ComfyUI may skip a node, and get proxies for its objects.
 
-        Before the samplers, those must be ComfyUI's own nodes, because a pack's node may be impure.
+        Before the samplers, that is only worthwhile if ComfyUI may also skip the nodes after it.
         """
         job = self._job
-        if run.node in job["sampled"] or self._takes_kept_object(run.node):
+        if run.node in job["sampled"]:
             return True
+        if run.leaves_local_state and not run.is_own:
+            return False
         group = {run.node}
         for node, value in job["prompt"].items():  # Each node follows its ancestors.
             if node not in job["sampled"] and any(source in group for source, _ in graph.links(value).values()):
                 group.add(node)
-        names = (job["prompt"][node]["class_type"] for node in group)
+        names = (job["prompt"][node]["class_type"] for node in group.difference(job["adoptable"] or ()))
         is_needed = not group.isdisjoint(job["exported"])
         return not is_needed and all(tracer.has_only_own_code(nodes.NODE_CLASS_MAPPINGS[name]) for name in names)
 
@@ -251,8 +280,8 @@ class OutputRecorder:
         links.update((node, socket) for socket in self._job["exported"].get(node, ()))
         return [listed for socket, listed in enumerate(outputs) if (node, socket) in links]
 
-    def _adopt(self, run: _Run, entry: Entry, outputs: Outputs, state: str, generators: results.Generators) -> None:
-        """state and generators are from before the node."""
+    def _adopt(self, run: _Run, entry: Entry, outputs: Outputs, generators: results.Generators) -> None:
+        """generators are from before the node."""
         assert run.conditions is not None
         data = [listed if values.is_data(listed) else None for listed in outputs]
         is_sampled = run.node in self._job["sampled"]
@@ -262,14 +291,14 @@ class OutputRecorder:
         entry.files.update(run.activity.named)
         for socket, listed in enumerate(data):
             if listed is None and not is_repeated:
-                outputs[socket] = lineage.trace(outputs[socket], lineage.of_adopted(run.conditions["key"], socket))
+                proxy = results.make_proxy(None, run.conditions["key"], socket, _with_proxies(run.inputs))
+                outputs[socket] = _attach_proxy(outputs[socket], proxy)
         after = results.read_generators()
         of_torch = call_results.list_generators()
         used = [
             name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch
         ]
         continues_seed = self._is_seeded and not run.activity.has_seeded
-        has_other_code = self._tracer.code.describe() != run.conditions["code"]
         readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
         result: results.Result = {
             "outputs": data,
@@ -277,7 +306,7 @@ class OutputRecorder:
             "files": self.entries.list_files(readers),
             "generators_before": {name: generators[name] for name in used if continues_seed and name in of_torch},
             "generators_after": {name: after[name] for name in used},
-            "leaves_state": has_other_code or describe_objects(run.inputs.values()) != state,
+            "leaves_state": run.leaves_state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
         }
         self._check_size(run.node, result)
@@ -324,9 +353,41 @@ class OutputRecorder:
                 b"",
             )
 
-    def _takes_kept_object(self, node: str) -> bool:
+    def _follows_proxy(self, node: str, cls: Any) -> bool:
+        """Returns whether ComfyUI skips a node even if it is cheap, because it has a proxy for one of its inputs.
+
+        A pack's cheap node may be impure, and a lazy node has other inputs in each process. So ComfyUI runs those after
+        it has made their objects itself, unless that would repeat a sampler.
+        """
         value = self._job["prompt"].get(node)  # A node that another one has expanded into is not in the job.
-        return value is not None and not self._kept_objects.isdisjoint(graph.links(value).values())
+        sources = {source for source, _ in self._kept_objects & set(graph.links(value).values())} if value else set()
+        if not sources.isdisjoint(self._job["sampled"]):
+            return True
+        return bool(sources) and tracer.has_only_own_code(cls) and not tracer.is_lazy(cls)
+
+
+def _has_proxy(listed: list[Any]) -> bool:
+    return isinstance(listed, Traced) and listed.proxy is not None
+
+
+def _with_proxies(inputs: Inputs) -> Inputs:
+    """Returns a node's inputs as ComfyUI has them."""
+    return {name: isinstance(listed, Traced) and listed.proxy or listed for name, listed in inputs.items()}
+
+
+def _attach_proxy(listed: list[Any], proxy: Traced) -> Traced:
+    """The values keep their own lineage, because ComfyUI has that one too once it has made them itself."""
+    if not isinstance(listed, Traced):
+        listed = lineage.trace(listed, lineage.Lineage(proxy.lineage.name))
+        listed.lineage.obstacle = f"an output of {proxy.lineage.name}, which cannot be compared"
+    listed.proxy = proxy
+    return listed
+
+
+def _describe_inputs(inputs: Inputs) -> tuple[str, str]:
+    """Returns the state of the objects that ComfyUI has too, and the state of the others."""
+    in_both = describe_objects(itertools.filterfalse(_has_proxy, inputs.values()))
+    return in_both, describe_objects(filter(_has_proxy, inputs.values()))
 
 
 def _describe_traced_options(patcher: Any) -> str:

@@ -105,12 +105,10 @@ class OutputAdoption(JobReader):
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
             self._report_sampling(node, 0, {"deployment": "", "workload": {}, "steps": 0, "notices": []})
-
-        def make_proxy(socket: int) -> list[Any]:
-            proxy = absent.Absent([skipped, socket, *tracer.list_patchers(inputs)])
-            return lineage.trace([proxy], lineage.of_adopted(key, socket))
-
-        outputs = [make_proxy(socket) if each is None else each for socket, each in enumerate(result["outputs"])]
+        outputs = [
+            results.make_proxy(skipped, key, socket, inputs) if listed is None else listed
+            for socket, listed in enumerate(result["outputs"])
+        ]
         return outputs, {}, False, False
 
     def _name(self, node: str) -> str:

@@ -54,7 +54,6 @@ class Lineage:
         self.samples: list[Sample] = []  # Of the tensors inside new objects.
         self.weights: list[list[float]] = []  # Samples of new models.
         self.has_used_gpu = False  # Only a child knows this, and its limits apply.
-        self.is_adopted = False  # The child has made this value, and ComfyUI has at most its data.
         self.obstacle = ""  # Why it has no description. It completes "because of".
         self._part: Part | None = None
 
@@ -96,6 +95,7 @@ class Traced(list[Any]):
     """The values of an output that holds objects. ComfyUI caches this list, and passes it to the next nodes."""
 
     lineage: Lineage
+    proxy: Traced | None = None  # It is set in a child if ComfyUI has a proxy instead of these values.
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """A pack's deep copy of its input must not copy the lineage."""
@@ -112,7 +112,6 @@ def of_adopted(key: Key, socket: int) -> Lineage:
     """Returns the lineage of a value that the child has made. key is the child's key of the node that made it."""
     lineage = Lineage(key[-1]["name"])
     lineage.items = [key, socket]
-    lineage.is_adopted = True
     return lineage
 
 

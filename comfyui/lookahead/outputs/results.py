@@ -14,7 +14,7 @@ import torch
 from ...prompts.graph import Link
 from ..calls import results as call_results
 from ..core.queued import Inputs
-from . import lineage, tracer
+from . import absent, lineage, tracer
 from .file_stamps import Stamps
 from .lineage import Traced
 
@@ -56,13 +56,21 @@ def identify_forwarded(listed: list[Any], producers_key: lineage.Key, socket: in
     return lineage.trace(listed, lineage.of_adopted(producers_key, socket))
 
 
+def make_proxy(node: absent.SkippedNode | None, key: lineage.Key, socket: int, inputs: Inputs) -> Traced:
+    """Returns the value that stands for an adopted node's objects. key and inputs belong to that node.
+
+    A child makes the same proxy without a node, so that both processes describe a receiver's inputs alike.
+    """
+    proxy = absent.Absent([node, socket, *tracer.list_patchers(inputs)])
+    return lineage.trace([proxy], lineage.of_adopted(key, socket))
+
+
 def read_conditions(node_tracer: tracer.Tracer, node: str, cls: Any, inputs: Inputs) -> Conditions:
     """It raises NoKey, or any error for an object that cannot be searched."""
-    in_both = {name: each for name, each in inputs.items() if isinstance(each, Traced) and not each.lineage.is_adopted}
     return {
         "key": node_tracer.describe_inputs(node, cls, inputs).make_key(),
         "forwarded": {},
-        "changes": node_tracer.describe_changes(tracer.list_patchers(in_both)),
+        "changes": node_tracer.describe_changes(tracer.list_patchers(inputs)),
         "code": node_tracer.code.describe(),
     }
 

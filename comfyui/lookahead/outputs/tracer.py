@@ -140,7 +140,7 @@ class Tracer:
     ) -> Lineage:
         cls: Any = type(instance)
         inherited = received.inputs
-        if _is_lazy(cls):  # Its other inputs have values only if ComfyUI's cache happens to hold them.
+        if is_lazy(cls):  # Its other inputs have values only if ComfyUI's cache happens to hold them.
             chosen = (
                 each for each in inputs.values() if len(each) == len(listed) and all(map(operator.is_, each, listed))
             )
@@ -235,6 +235,6 @@ def _list_hidden(cls: Any) -> frozenset[str]:
     return frozenset() if hasattr(cls, "define_schema") else frozenset(cls.INPUT_TYPES().get("hidden", ()))
 
 
-def _is_lazy(cls: Any) -> bool:
+def is_lazy(cls: Any) -> bool:
     method = getattr(cls, "check_lazy_status", None)
     return method is not None and not str(getattr(method, "__module__", "")).startswith("comfy_api.")

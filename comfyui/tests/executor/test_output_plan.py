@@ -166,6 +166,25 @@ class Targets(unittest.TestCase):
         ):
             self.assertEqual("first" in plan_outputs(**changes).adoptable, is_adoptable, changes)
 
+    def test_patch_is_adoptable_if_it_takes_a_tensor_and_has_a_setting(self):
+        for inputs, is_adoptable in (({"image": IMAGE, "weight": 1.0}, True), ({"weight": 1.0}, False)):
+            found = plan_outputs(**starting_with("OtherStack", model=MODEL, **inputs))
+            self.assertEqual("first" in found.adoptable, is_adoptable, inputs)
+
+    def test_patch_is_adoptable_only_if_comfyui_skips_all_its_receivers(self):
+        adapter = node("OtherStack", model=MODEL, image=IMAGE, weight=1.0)
+        adapted = ["adapter", 0]
+        for changes, is_adoptable in (
+            (starting_with("LoraLoader", model=adapted), True),
+            (starting_with("OtherStack", model=adapted, image=IMAGE, weight=0.5), True),
+            (starting_with("OtherCycler", model=adapted), False),
+            (starting_with("ComfySwitchNode", on_true=adapted), False),
+            ({"lora": node("LoraLoader", model=adapted), **starting_with("OtherCycler", model=["lora", 0])}, False),
+            ({"sampler": sampler(model=adapted), "show": node("Save", model=adapted)}, False),
+            ({"sampler": sampler(model=adapted), "show": node("Save", model=MODEL)}, False),
+        ):
+            self.assertEqual("adapter" in plan_outputs(adapter=adapter, **changes).adoptable, is_adoptable, changes)
+
     def test_sampler_that_passes_its_model_on_is_adoptable(self):
         self.assertIn("first", plan_outputs(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).adoptable)
 

@@ -23,6 +23,13 @@ def make_refined_prompt(denoise=0.5, **nodes):
     return make_prompt(refiner=refiner, save=save, **nodes)
 
 
+def make_adapted_prompt(model="adapter", habit="", **nodes):
+    """A pack's costly node patches the model. model is the node whose output the sampler gets."""
+    adapter = node("Adapter", model=["model", 0], image=["photo", 0], habit=habit)
+    sampler = make_sampler("AdaptedSampler", model=[model, 0])
+    return make_prompt(**{"photo": node("Photo", seed=1), "adapter": adapter, "sampler": sampler, **nodes})
+
+
 class DirectQueue(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -75,6 +82,55 @@ class DirectQueue(unittest.TestCase):
         self.assert_from_second_gpu(served)
         self.assert_like_fresh(prompts[2], served)
         self.assertIn("SamplerWithModel", [event["name"] for event in served.select("hooked")])
+
+    def serve_adapted(self, prompts):
+        """Each prompt must be served with fresh values. Returns how often ComfyUI has run an adapter in each one."""
+        results = [self.run_chosen(prompt) for prompt in prompts]
+        for prompt, result in zip(prompts, results):
+            self.assert_from_second_gpu(result)
+            self.assert_like_fresh(prompt, result)
+        return [len(result.select("adapter")) for result in results]
+
+    def test_comfyui_skips_a_costly_patch_and_the_nodes_after_it(self):
+        lora = node("LoraLoaderModelOnly", model=["adapter", 0], lora_name=LORA, strength_model=0.7)
+        second = node("Adapter", model=["lora", 0], image=["photo", 0], habit="")
+        prompts = [make_adapted_prompt(), make_adapted_prompt(), make_adapted_prompt(photo=node("Photo", seed=2))]
+        prompts.append(make_adapted_prompt("second", lora=lora, second=second))
+        self.assertEqual(self.serve_adapted(prompts), [0, 0, 0, 0])
+
+    def test_comfyui_repeats_a_costly_patch_for_a_packs_cheap_node(self):
+        cheap = node("CountingPatch", model=["adapter", 0], image=["photo", 0], seed=1)
+        prompt = make_adapted_prompt("cheap", cheap=cheap)
+        result = self.run_chosen(prompt)
+        self.assert_from_second_gpu(result)
+        self.assert_like_fresh(prompt, result)
+        self.assertEqual((len(result.select("adapter")), len(result.select("counted"))), (1, 1))
+
+    def test_comfyui_repeats_a_costly_patch_that_changes_its_input(self):
+        for habit in ("input", "modules"):
+            with self.subTest(habit):
+                self.assertEqual(self.serve_adapted([make_adapted_prompt(habit=habit)]), [1])
+                self.comfyui.request("/free", {"free_memory": True})
+
+    def test_a_skipped_patch_is_served_after_an_edit_that_makes_comfyui_run_it(self):
+        kept = node("PassModel", model=["adapter", 0])
+        second = make_sampler("AdaptedSampler", model=["kept", 0], latent_image=["sampler", 0], denoise=0.5)
+        save = node("SaveLatent", samples=["second", 0], filename_prefix="image")
+        prompts = [make_adapted_prompt(), make_adapted_prompt(kept=kept, second=second, save=save), make_adapted_prompt()]
+        self.assertEqual(self.serve_adapted(prompts), [0, 1, 0])
+
+    def test_comfyui_runs_a_skipped_patch_after_a_miss(self):
+        self.serve_adapted([make_adapted_prompt()])
+        prompt = make_adapted_prompt(text=node("FickleText", text="a circle"))
+        result = self.run_chosen(prompt)
+        self.assertEqual((result.local_steps, len(result.select("adapter"))), (STEPS, 1))
+        self.assert_like_fresh(prompt, result)
+
+    def test_changed_modules_are_compared_behind_a_proxy(self):
+        self.serve_adapted([make_adapted_prompt()])
+        result = self.run_chosen(make_adapted_prompt(text=node("TunedText", model=["model", 0], seed=1)))
+        self.assertEqual(result.local_steps, STEPS)
+        self.assertIn("TunedText, which has changed a loaded model", self.rig.read_status()["note"])
 
     def test_node_outputs_of_other_inputs_are_not_used(self):
         prompt = make_prompt(text=node("FickleText", text="a circle"), sampler=make_sampler("SamplerWithModel"))

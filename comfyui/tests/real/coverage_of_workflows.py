@@ -45,7 +45,7 @@ UNKEYED_CLASSES = re.compile(
 )
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
-OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE"}  # Those that the sample's costly nodes return.
+OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE", "GUIDER"}  # Those that the sample's costly nodes return or reach.
 MEDIA_OUTPUTS = {"videos": re.compile("Video|Animat"), "sounds": re.compile("Audio")}  # In the classes of output nodes.
 TEMPLATES_PACKAGE = "comfyui_workflow_templates_json"
 LABELS = configparser.ConfigParser(allow_no_value=True, delimiters=["="], interpolation=None)
@@ -169,18 +169,39 @@ def explain_repetition(prompt, job, node):
     """Returns why ComfyUI repeats a costly node of a job with node outputs, or "". It follows OutputRecorder."""
     if node not in job.adoptable:
         return "is not adoptable"
-    uses = [(user, link) for user in prompt for link in graph.links(prompt[user]).values() if link[0] == node]
-    uses = [(user, link[1]) for user, link in uses if holds_objects(prompt, job, *link)]
-    if node in job.sampled:
-        return "" if all(is_in_job(prompt, job, user) for user, _ in uses) else "returns objects that ComfyUI needs"
-    return "returns objects before the samplers" if uses else ""
+    users = list_receivers(prompt, job, node)
+    if node in job.sampled or not users:
+        return "" if all(is_in_job(prompt, job, user) for user in users) else "returns objects that ComfyUI needs"
+    group = {other for other in prompt if other not in job.sampled and node in graph.ancestors(prompt, [other])}
+    takers = (other for other in prompt if any(link[0] in group for link in graph.links(prompt[other]).values()))
+    local = [other for other in takers if not is_in_job(prompt, job, other)]
+    local += [other for other in sorted(group - job.adoptable) if not job.classes[other].is_builtin]
+    local += list_local_receivers(prompt, job, node)
+    return f"returns objects, and ComfyUI runs {graph.describe_node(prompt, local[0])}" if local else ""
 
 
-def list_direct_causes(found, plan, allows_patches):
-    """Yields why costly nodes run outside a direct job. It chooses the job as State.find_output_plan does.
+def list_receivers(prompt, job, node):
+    """Returns the nodes that receive one of a node's objects."""
+    uses = ((user, link) for user in prompt for link in graph.links(prompt[user]).values() if link[0] == node)
+    return [user for user, link in uses if holds_objects(prompt, job, *link)]
 
-    With allows_patches, ComfyUI may repeat a node that returns only a patched model, such as IPAdapter.
-    """
+
+def list_local_receivers(prompt, job, node):
+    """Yields the lazy nodes and the packs' cheap nodes that an object reaches before a sampler. ComfyUI runs those."""
+    for user in list_receivers(prompt, job, node):
+        kind = job.classes[user]
+        if kind.is_lazy or not kind.is_builtin and not (is_costly(prompt[user]) and user in job.adoptable):
+            yield user
+        elif user not in job.sampled:
+            yield from list_local_receivers(prompt, job, user)
+
+
+def is_costly(node):
+    return has_label(node, "calls") or has_label(node, "other")
+
+
+def list_direct_causes(found, plan):
+    """Yields why costly nodes run outside a direct job. It chooses the job as State.find_output_plan does."""
     enabled = graph.drop_disabled_branches(found.prompt)
     prompt = {node: enabled[node] for node in graph.ancestors(enabled, found.outputs)}
     unkeyed = find_unkeyed_node(found.prompt, plan)
@@ -193,14 +214,12 @@ def list_direct_causes(found, plan, allows_patches):
         yield f"only an agent's job: {cause}"
         return
     for node, value in prompt.items():
-        if not has_label(value, "calls") and not has_label(value, "other"):
+        if not is_costly(value):
             continue
         if has_label(value, "side_effects"):
             cause = "shows or saves something"
         elif not is_in_job(prompt, job, node):
             cause = "is not in the job" + (f" ({job.obstacle})" if job.obstacle else "")
-        elif job.classes[node].outputs == ("MODEL",):
-            cause = "" if allows_patches else "is a patch that ComfyUI repeats"
         elif has_outputs:
             cause = explain_repetition(prompt, job, node)
         else:
@@ -210,7 +229,7 @@ def list_direct_causes(found, plan, allows_patches):
 
 
 def print_direct_shares(workflows):
-    served = {}  # By medium: whether each workflow counts without and with repeated patches.
+    served = {}  # By medium: whether each workflow is served, and whether a costly node has a side effect.
     milliseconds = []
     for name, _, workflow in workflows:
         found, known = read_workflow(workflow)
@@ -218,13 +237,16 @@ def print_direct_shares(workflows):
         start = time.thread_time()
         plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS, failing=failing)
         milliseconds.append(1000 * (time.thread_time() - start))
-        causes, with_patches = (list(list_direct_causes(found, plan, allows)) for allows in (False, True))
-        served.setdefault(name_medium(found), []).append((not causes, not with_patches))
+        causes = list(list_direct_causes(found, plan))
+        enabled = graph.drop_disabled_branches(found.prompt)
+        has_effect = any(has_label(enabled[node], "side_effects") for node in graph.ancestors(enabled, found.outputs))
+        served.setdefault(name_medium(found), []).append((not causes, has_effect))
         for cause in causes:
             print(f"direct {name_medium(found)} {name}: {cause}")
     for medium, listed in sorted(served.items()):
-        shares = [f"{sum(column)} of {len(column)} ({statistics.mean(column):.1%})" for column in zip(*listed)]
-        print(f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} with repeated patches")
+        columns = [hit for hit, _ in listed], [hit for hit, has_effect in listed if not has_effect]
+        shares = [f"{sum(column)} of {len(column)} ({sum(column) / max(1, len(column)):.1%})" for column in columns]
+        print(f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} of those without side effects")
     print(f"CPU time of a plan: median {statistics.median(milliseconds):.1f} ms, maximum {max(milliseconds):.1f} ms")
 
 

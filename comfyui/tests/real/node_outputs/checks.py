@@ -104,6 +104,26 @@ class NodeOutputs(Case):
             with self.subTest(build.__name__):
                 self.assert_served(build, build)
 
+    def test_a_costly_patch_runs_only_in_the_child(self):
+        def adapted(g):
+            return g.detail(g.load().adapt().render())
+
+        def with_own_nodes(g):
+            g.load().adapt().patch("LoraLoaderModelOnly", lora_name="xl_lokr.safetensors").adapt(0.2)
+            return g.sample_custom()
+
+        results = self.assert_served(adapted, adapted, with_own_nodes)
+        self.assertEqual([result.products for result in results], [0, 0, 0])
+
+    def test_comfyui_repeats_a_costly_patch_for_an_impure_node(self):
+        def make(choice):
+            return lambda g: g.load().adapt().patch("PickLora", choice=choice).render()
+
+        result = self.serve(make(0))
+        self.assertEqual(result.engine, "comfyui", result.log)
+        self.assert_like_fresh(result, make(0))
+        self.assert_stays(make(BY_PROCESS), "sampled again.*PickLora")
+
     def test_a_plain_workflow_is_served_after_an_unknown_node(self):
         self.assert_served(passed, plain)
 
@@ -286,15 +306,17 @@ class NodeOutputs(Case):
                     self.check_edit(edit, seed, results[seed], earlier_patches)
                     earlier_patches.update(edit.patches)
                 total += len(results)
-                served += sum(not result.products for result in results.values())
+                served += sum(result.engine == "comfyui" for result in results.values())
         print(f"{served} of {total} prompts of {len(self.options.seeds)} seeds were adopted")
 
     def check_edit(self, edit, seed, result, earlier_patches):
         result.log += f"\n{edit} after {earlier_patches}"
         if result.counts.get(f"differences of {seed}"):
             self.assertIn("sampled again, because of", result.log)
+        elif result.products and result.engine == "comfyui":  # ComfyUI has made a model for a pack's cheap node.
+            self.assertIn("Adapt", edit.patches, result.log)
         elif result.products:  # Only ComfyUI's own model keeps an earlier prompt's padding.
             self.assertIn("PickPadding", earlier_patches - set(edit.patches), result.log)
             self.assertIn("PickPadding, which has changed a loaded model", result.log)
-        if not result.products or earlier_patches.isdisjoint(workflows.LASTING_PATCHES):
+        if result.engine == "comfyui" or not result.products or earlier_patches.isdisjoint(workflows.LASTING_PATCHES):
             self.assert_like_fresh(result, edit, seed)

@@ -48,6 +48,10 @@ class Workflow(Graph):
         self.model = self.add(class_type, model=self.model, **inputs)
         return self
 
+    def adapt(self, weight=0.1):
+        image = self.add("EmptyImage", width=SIDE, height=SIDE, color=0x4080C0)
+        return self.patch("Adapt", encoder=self.add("LoadOwnModel", choice=0), image=image, weight=weight)
+
     def make_latent(self, batch_size=1):
         return self.add("EmptyLatentImage", width=SIDE, height=SIDE, batch_size=batch_size)
 
@@ -85,7 +89,7 @@ class Workflow(Graph):
 
 
 IMPURE_PATCHES = ("PickLora", "PickScale", "PickPadding")
-PATCHES = (*IMPURE_PATCHES, "Momentum", "ScaleLatents", "LoraLoaderModelOnly", "PassModel")
+PATCHES = (*IMPURE_PATCHES, "Momentum", "ScaleLatents", "LoraLoaderModelOnly", "PassModel", "Adapt")
 LASTING_PATCHES = ("PickPadding", "Momentum", "ScaleLatents")  # In ComfyUI alone, they affect later prompts.
 SAMPLERS = ("KSampler", "ChainSampler", "PickCFG")
 ENDINGS = ("", "", "detail", "restore", "grain")
@@ -113,7 +117,10 @@ class Edit:
         }
         g.patch("PassModel")  # Without a pack's node, the job would return whole calls.
         for name in self.patches:
-            g.patch(name, **inputs.get(name, {}))
+            if name == "Adapt":
+                g.adapt(self.strength / 10)
+            else:
+                g.patch(name, **inputs.get(name, {}))
         if self.sampler == "PickCFG":
             image = g.decode(g.sample_custom(g.add("PickCFG", model=g.model, **g.texts, **impure)))
         else:

@@ -10,6 +10,7 @@ import threading
 import zlib
 from typing import ClassVar
 
+import comfy.sd
 import execution
 import folder_paths
 import nodes
@@ -186,6 +187,63 @@ class KeepsModel(nodes.Node):
     def run(self, model):
         self.kept.append(model)
         return (model,)
+
+
+class Adapter(nodes.Node):
+    """Encodes an image with a model and returns a patched model, as an IPAdapter does.
+
+    habit is "", or names what it also changes in place: "modules" or "input".
+    """
+
+    INPUTS = {"model": "MODEL", "image": "IMAGE", "habit": "STRING"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model, image, habit):
+        script.record("adapter")
+        encoder = object.__new__(comfy.sd.VAE)  # Its constructor would draw random numbers on the double's GPU.
+        encoder.first_stage_model = torch.nn.Identity()
+        shift = float(encoder.decode(image).mean())
+        if habit == "modules":
+            model.model.diffusion_model.tuning = 1.0
+        patched = model if habit == "input" else model.clone()
+        patched.model_options["adapter_shift"] = patched.model_options.get("adapter_shift", 0) + shift
+        return (patched,)
+
+
+class AdaptedSampler(nodes.KSampler):
+    """Adds the effect of the adapters to its result."""
+
+    def run(self, model, **inputs):
+        return ({"samples": super().run(model, **inputs)[0]["samples"] + model.model_options["adapter_shift"]},)
+
+
+class CountingPatch(nodes.Node):
+    """Is cheap, and records that it has run."""
+
+    INPUTS = {"model": "MODEL", "image": "IMAGE", "seed": "INT"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model, image, seed):
+        script.record("counted")
+        return (model.clone(),)
+
+
+class PassModel(nodes.Node):
+    INPUTS = {"model": "MODEL"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model):
+        return (model,)
+
+
+class TunedText(Text):
+    """Changes a module differently in each process."""
+
+    INPUTS = {"model": "MODEL", "seed": "INT"}
+
+    def run(self, model, seed):
+        model.model.diffusion_model.tuning = Text if script.name_process() == "child" else TunedText
+        return super().run("a circle")
 
 
 class NotedSampler(nodes.KSampler):

@@ -139,6 +139,16 @@ def Caption(model: OWN_MODEL, image: IMAGE):
     return (f"a fox of size {Restore(model, image)[0].mean():.1f}",)
 
 
+@node(MODEL)
+def Adapt(model: MODEL, encoder: OWN_MODEL, image: IMAGE, weight: FLOAT):
+    """Encodes an image on the GPU and returns a patched model, as an IPAdapter does."""
+    counts["adapters"] += 1
+    shift = weight * Restore(encoder, image)[0].mean().to(comfy.model_management.get_torch_device())
+    patched = model.clone()
+    patched.set_model_sampler_post_cfg_function(lambda arguments: arguments["denoised"] + shift)
+    return (patched,)
+
+
 # The following nodes are cheap, and may be impure.
 
 
