@@ -85,6 +85,27 @@ test("a causal model gets the forecast of a stream, which the shown command repe
   await page.getByText("caches for window=500").waitFor();
 });
 
+test("an answer that arrives during typing leaves the typed text", async (t) => {
+  const own = await signIn(browser, cluster);
+  t.after(() => own.context().close());
+  await show(own, twoPCs);
+  const answers = [];
+  let isHeld = true;
+  await own.route("**/what-if", async (route) => {
+    if (!isHeld) return route.continue();
+    const response = await route.fetch();
+    answers.push(() => route.fulfill({ response }));
+  });
+  await field(own, "Model").selectOption("model:wan2.1-causal-1.3b");
+  await until("the held answer", () => answers.length > 0);
+  isHeld = false;
+
+  await field(own, "Sink").fill("1");
+  await Promise.all(answers.map((release) => release()));
+  await settle(own);
+  assert.equal(await field(own, "Sink").inputValue(), "1");
+});
+
 test("the saved cluster file and the shown command give the page's answer", async () => {
   await show(page, twoPCs);
   const [step] = await figures(page);

@@ -21,9 +21,11 @@ export function TextField({ label, value, check, onCommit, inputMode }: TextFiel
   const id = useId();
   const [draft, setDraft] = useState<string>();
   const [problem, setProblem] = useState<string>();
+  const hasUncommittedText = useRef(false);
   // The timer must see the newest question, which may have changed since the last key.
   const commit = useRef((_: string) => {});
   commit.current = (text) => {
+    hasUncommittedText.current = false;
     setProblem(check(text));
     if (!check(text) && text !== value) onCommit(text);
   };
@@ -33,6 +35,8 @@ export function TextField({ label, value, check, onCommit, inputMode }: TextFiel
     return () => clearTimeout(timer);
   }, [draft]);
   useEffect(() => {
+    // An answer may bring a new default value while the user types.
+    if (hasUncommittedText.current) return;
     setDraft(undefined);
     setProblem(undefined);
   }, [value]);
@@ -48,7 +52,10 @@ export function TextField({ label, value, check, onCommit, inputMode }: TextFiel
         value={draft ?? value}
         aria-invalid={problem !== undefined}
         aria-describedby={problem && `${id}-problem`}
-        onInput={(event) => setDraft(event.currentTarget.value)}
+        onInput={(event) => {
+          hasUncommittedText.current = true;
+          setDraft(event.currentTarget.value);
+        }}
         onChange={(event) => commit.current(event.currentTarget.value)}
       />
       {problem && (
