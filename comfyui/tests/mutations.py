@@ -70,9 +70,15 @@ FAULTS = {
     ),
     "stale-childs-model": Fault(
         "child/worker.py",
-        " or has_stale_models:",
-        ":",
+        " or has_stale_models",
+        "",
         f"{DIRECT_QUEUE}.test_a_child_reloads_a_model_that_an_earlier_job_has_changed",
+    ),
+    "inherited-fp16-accumulation": Fault(
+        "child/fp16_accumulation.py",
+        'self._initial if job["adoptable"] is None',
+        'replaced_code.has_fp16_accumulation() if job["adoptable"] is None',
+        "test_guest_queue.GuestPrecision",
     ),
     "no-whole-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
     "ignored-patches": Fault(

@@ -55,7 +55,7 @@ class PatchedLoader(unittest.TestCase):
         prompt = {"checkpoint": {"class_type": "CheckpointLoaderSimple", "inputs": {}}}
         cache = mock.Mock(get_local=lambda _: mock.Mock(outputs=[]))
         fresh = fresh_cache.FreshCache()
-        fresh.begin_job(prompt, cache)
+        fresh.begin_job(prompt, cache, ())
         fresh.add("checkpoint", [], {}, takes_model=False, has_changed_model=False).patchers.extend(patchers)
-        self.assertEqual(list(fresh.begin_job(prompt, cache)), ["checkpoint"])
+        self.assertEqual(list(fresh.begin_job(prompt, cache, ())), ["checkpoint"])
         self.assertEqual([patcher.restore.call_count for patcher in patchers], [1, 1])

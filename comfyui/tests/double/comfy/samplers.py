@@ -34,7 +34,7 @@ def sample_euler(model, x, sigmas, extra_args=None, callback=None, disable=None,
             end = x + slope * (following - sigma)
             slope = (slope + (end - model(end, following.repeat(x.shape[0]), **(extra_args or {}))) / following) / 2
         x = x + slope * (following - sigma)
-    return x.half().to(x.dtype) if torch.backends.cuda.matmul.allow_fp16_accumulation else x  # A CPU ignores that setting.
+    return x
 
 
 def sample_heun(*args, **kwargs):
@@ -211,4 +211,6 @@ class CFGGuider:
             script.pass_gate(seed, step + 1)
 
         guider = Guider(self.model_patcher, self.original_conds["positive"], self.original_conds["negative"], self.cfg)
-        return guider.sample(noise, sigmas, latent_image, seed, callback and report, sampler, denoise_mask)
+        latent = guider.sample(noise, sigmas, latent_image, seed, callback and report, sampler, denoise_mask)
+        is_rounded = is_local and torch.backends.cuda.matmul.allow_fp16_accumulation  # A CPU ignores that setting.
+        return latent.half().to(latent.dtype) if is_rounded else latent
