@@ -27,14 +27,17 @@ async function runTemplate(household, template) {
   return `attic served ${countServed(results)} of 8, ${await compareWithComfyUI(household, results)}`;
 }
 
-/** Runs a short queue, and waits until the tab names a cause. Returns that sentence, its tab and the results. */
-async function expectCause(household, cause, { template = "sdxl", onTab } = {}) {
+/**
+ * Runs a short queue, and waits until the tab names a cause. Returns that sentence, its tab and the results.
+ * delayMs is the time for which the pack tolerates that fault by design.
+ */
+async function expectCause(household, cause, { template = "sdxl", onTab, delayMs = 0 } = {}) {
   const { results, tabs } = await household.runQueue(household.makePrompts(template, 4, shortSteps), onTab);
   const findSentence = (tab) => listTrouble(tab).find((sentence) => cause.test(sentence));
   const readLater = () => [household.readTab()].find(findSentence);
   const tab =
     tabs.find(findSentence) ??
-    (await poll(`the tab to say ${cause}`, readLater, 60_000).catch((error) => {
+    (await poll(`the tab to say ${cause}`, readLater, delayMs + 60_000).catch((error) => {
       const said = new Set([...tabs, household.readTab()].flatMap(listTrouble));
       throw new Error(`${error.message}; it said: ${[...said].join(" | ")}`);
     }));
@@ -176,12 +179,16 @@ async function childCrash(household) {
   return sentence;
 }
 
-/** The child hangs after a step. Before its first one, it would be ended only after a minute without CPU time. */
+/**
+ * The child hangs after a step, and is ended 10 s after its job is cancelled. If that job ends before the fault acts,
+ * a later one hangs that no prompt cancels. The child is then ended after a minute without CPU time.
+ */
 async function childHang(household) {
   const { den } = household;
   await household.warmUp("sdxl");
   const onTab = onceAtticSamples(() => den.setGPU("faults=child-hang"));
-  const outcome = await expectCause(household, /child process hangs/, { onTab }).finally(() => den.setGPU("faults="));
+  const options = { onTab, delayMs: 60_000 };
+  const outcome = await expectCause(household, /child process hangs/, options).finally(() => den.setGPU("faults="));
   assert.notEqual(den.readScreen().title, "Your PCs are ready");
   return outcome.sentence;
 }

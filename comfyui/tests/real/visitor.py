@@ -137,6 +137,6 @@ class Visitor(unittest.TestCase):
 
 
 def list_routes():
-    """Returns the paths that the pack's source names, so that a new route is tested without a change here."""
-    sources = (path.read_text(encoding="utf-8") for path in PACK.rglob("*.py") if PACK / "tests" not in path.parents)
-    return sorted({route for source in sources for route in re.findall(r'"(/distorch/[\w/-]+)"', source)})
+    """Returns the paths of the pack's table of routes, so that a new route is tested without a change here."""
+    source = (PACK / "setup/route_table.py").read_text(encoding="utf-8")
+    return sorted(set(re.findall(r'"[A-Z]+ (/distorch/[\w/-]+)"', source)))
