@@ -58,7 +58,7 @@ func formatSeconds(seconds float64) string {
 // renderHeadlines returns the table of main figures for SummaryPage, and the table for README.
 func renderHeadlines(headlines []Headline, entries []*entry) (mainTable, readmeTable string, err error) {
 	mainTable = "| case | baseline | distorch |\n|---|--:|--:|\n"
-	readmeTable = "| two simulated RTX 3060 | ComfyUI alone | one ComfyUI per GPU | distorch |\n" +
+	readmeTable = "| on simulated GPUs | ComfyUI alone | one ComfyUI per GPU | distorch |\n" +
 		"|---|--:|--:|--:|\n"
 	for _, h := range headlines {
 		e, measured, err := h.findTiming(entries)
