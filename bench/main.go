@@ -54,7 +54,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&o.Threads, "threads", 2, "`threads` of each side")
 	flags.StringVar(&o.Python, "python", filepath.FromSlash(".cache/venv/bin/python"), "Python `program` that has torch and numpy (make bench-venv)")
 	flags.StringVar(&o.Binary, "distorch", filepath.FromSlash("bin/distorch"), "distorch `program` (make build)")
-	flags.StringVar(&o.Baseline, "baseline", "", "the distorch `program` to compare with. spans: one that reports no spans; without it, only the open page is measured. storage, evening: an earlier release")
+	flags.StringVar(&o.Baseline, "baseline", "", "the distorch `program` to compare with. spans: one that reports no spans; without it, only the open page is measured. storage: an earlier release")
 	flags.StringVar(&o.Dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+suites[0].joinSectionNames())
 	flags.StringVar(&o.Device, "device", "", "gpu: `device`, the first GPU otherwise")

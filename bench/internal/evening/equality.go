@@ -69,7 +69,7 @@ func (m eveningModel) compareResults(ctx context.Context, o *harness.Options, r 
 // computeResults runs one prompt in a new ComfyUI, which has no node pack on the side "alone". It returns the values
 // of the conditioning, the latent and the image.
 func (m eveningModel) computeResults(ctx context.Context, o *harness.Options, files, side string) (_ map[string][]float64, err error) {
-	h, err := startHome(ctx, o, m.name+"-"+side, o.Binary, files)
+	h, err := startHome(ctx, o, m.name+"-"+side, files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err

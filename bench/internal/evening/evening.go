@@ -127,31 +127,18 @@ func (m eveningModel) measure(ctx context.Context, o *harness.Options, r *harnes
 	var results [2]eveningResult
 	for i := range results {
 		if pcs := i + 1; err == nil && (o.PCs == 0 || o.PCs == pcs) {
-			results[i], err = b.runHome(ctx, fmt.Sprintf("%s-%dpc", m.name, pcs), o.Binary, pcs, scenes)
+			results[i], err = b.runHome(ctx, fmt.Sprintf("%s-%dpc", m.name, pcs), pcs, scenes)
 		}
 	}
-	reference, took := releasedCosts(), time.Since(begin)
-	if err == nil && o.Baseline != "" {
-		reference, err = b.measureBaseline(ctx, scenes)
-	}
-	b.reportFigures(results[0], results[1], reference)
-	b.reportRun(took, results[:])
+	b.reportFigures(results[0], results[1])
+	b.reportRun(time.Since(begin), results[:])
 	return err
 }
 
-// measureBaseline runs the scenes that give the CPU costs of the program -baseline.
-func (b *eveningBench) measureBaseline(ctx context.Context, scenes []eveningScene) (eveningCosts, error) {
-	scenes = slices.DeleteFunc(slices.Clone(scenes), func(s eveningScene) bool {
-		return s.name != "first" && (!b.model.isCheckpoint() || !slices.Contains([]string{"warm", "patch-added", "patched"}, s.name))
-	})
-	result, err := b.runHome(ctx, b.model.name+"-baseline", b.Baseline, 2, append(scenes, eveningScene{name: "copy", awaitCopy: true}))
-	return b.findCosts(result), err
-}
-
 // runHome starts a new household and runs scenes in it. After an error, the result has the scenes that ended.
-func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int, scenes []eveningScene) (result eveningResult, err error) {
+func (b *eveningBench) runHome(ctx context.Context, name string, pcs int, scenes []eveningScene) (result eveningResult, err error) {
 	begin := time.Now()
-	h, err := startHome(ctx, b.Options, name, binary, b.files)
+	h, err := startHome(ctx, b.Options, name, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return result, err
@@ -187,9 +174,7 @@ func (b *eveningBench) runHome(ctx context.Context, name, binary string, pcs int
 			}
 			needsCopy = false
 		}
-		if _, result.copied = monitor.take(); len(s.presses) == 0 {
-			continue
-		}
+		_, result.copied = monitor.take() // resets the peak of RAM
 		scene, err := h.runScene(ctx, b.model, s)
 		if err != nil {
 			return result, fmt.Errorf("%s, %s: %w", name, s.title, err)
@@ -217,7 +202,7 @@ func (b *eveningBench) awaitCopy(ctx context.Context, h *eveningHome) (isFetched
 		for _, file := range b.model.diffusion {
 			_, unhashed := h.Cluster.Command(ctx, "models", "verify", file.name())
 			_, uncopied := h.Cluster.Command(ctx, "models", "fetch", h.Agents[1], file.name())
-			if !h.hasCopies([]modelFile{file}) { // 0.2.0-beta.3 copies a checkpoint, and then reports a failure
+			if !h.hasCopies([]modelFile{file}) {
 				err = errors.Join(err, unhashed, uncopied)
 			}
 		}

@@ -57,7 +57,7 @@ func TestEveningFigures(t *testing.T) {
 		scenes: map[string]*sceneResult{"first": newSceneResult(10, 1), "run8-new": newSceneResult(50, 10)},
 		copied: copyEnd{time.Unix(40, 0), eveningUsage{sent: 4e9, pcs: [2]pcUsage{{agent: 99}, {agent: 8}}}},
 	}
-	b.reportFigures(one, two, eveningCosts{copying: 10})
+	b.reportFigures(one, two)
 	two.isFetched = true
 	b.reportCopy(two)
 	rows := joinRows(b.Report)
@@ -67,7 +67,7 @@ func TestEveningFigures(t *testing.T) {
 		"its GPU work and transfers | 1.020 | ≤ 1.05 |",
 		"the link's time | 1.250 | ≤ 1.3 |",
 		"the link's time | never | ≤ 1.3 (missed) |",
-		"the receiver's CPU time ÷ the earlier release's | 0.200 | ≤ 0.3 |",
+		"the receiver's CPU time in s per GB | 2.000 | ≤ 0.8 (missed) |",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)

@@ -10,30 +10,6 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
-// eveningCosts are CPU times whose targets are relative to an earlier release. A cost that was not measured is 0.
-type eveningCosts struct {
-	copying           float64 // the receiving agent's seconds per GB
-	step, patchedStep float64 // ComfyUI's ms per SDXL step
-}
-
-// releasedCosts returns the costs of release 0.2.0-beta.3 on a Xeon at 2.0 GHz, for runs without -baseline. That release
-// records every step, whether or not the model is patched.
-func releasedCosts() eveningCosts {
-	return eveningCosts{copying: 43 / 4.1, step: 309, patchedStep: 309}
-}
-
-func (b *eveningBench) findCosts(r eveningResult) (costs eveningCosts) {
-	if !r.copied.at.IsZero() {
-		costs.copying = r.copied.used.pcs[1].agent / (r.copied.used.sent / 1e9)
-	}
-	for name, cost := range map[string]*float64{"warm": &costs.step, "patched": &costs.patchedStep} {
-		if s := r.scenes[name]; s != nil && b.model.isCheckpoint() {
-			*cost = 1000 * s.comfyUI / float64(b.model.steps)
-		}
-	}
-	return costs
-}
-
 // describe returns a scene's measurements. A sum has the first PC's part, and then the second's.
 func (s *sceneResult) describe() string {
 	den, attic := s.pcs[0], s.pcs[1]
@@ -48,7 +24,7 @@ func (s *sceneResult) describeCPU() string {
 }
 
 // reportFigures reports each figure whose scenes have run.
-func (b *eveningBench) reportFigures(one, two eveningResult, reference eveningCosts) {
+func (b *eveningBench) reportFigures(one, two eveningResult) {
 	for _, s := range b.model.scenes() {
 		alone, both := one.scenes[s.name], two.scenes[s.name]
 		if alone == nil || both == nil {
@@ -68,15 +44,23 @@ func (b *eveningBench) reportFigures(one, two eveningResult, reference eveningCo
 			"%.2f s on one PC, with %.2f s of GPU work, %.2f s of unavoidable transfers and %.2f s of serial work", warm.Seconds(), warm.gpuSeconds(), transfers, warm.SerialSeconds())
 	}
 	b.reportCopy(two)
-	costs := b.findCosts(two)
-	reportCost := func(name, unit string, got, earlier, limit float64) {
-		if got > 0 && earlier > 0 {
-			b.Figure(name+" ÷ the earlier release's", got/earlier, harness.Target{Want: limit, IsMax: true}, "%.3g and %.3g %s", got, earlier, unit)
+	b.reportCPUTimes(two)
+}
+
+// reportCPUTimes reports the CPU time of the agent that receives a copy, and that of ComfyUI in a step of SDXL.
+// The targets are for an AMD EPYC.
+func (b *eveningBench) reportCPUTimes(two eveningResult) {
+	if !two.copied.at.IsZero() {
+		used := two.copied.used
+		b.Figure("the receiver's CPU time in s per GB", used.pcs[1].agent/(used.sent/1e9), harness.Target{Want: 0.8, IsMax: true}, "")
+	}
+	reportStep := func(scene, name string, maxMilliseconds float64) {
+		if s := two.scenes[scene]; s != nil && b.model.isCheckpoint() {
+			b.Figure(name, 1000*s.comfyUI/float64(b.model.steps), harness.Target{Want: maxMilliseconds, IsMax: true}, "")
 		}
 	}
-	reportCost("the receiver's CPU time", "s per GB", costs.copying, reference.copying, 0.3)
-	reportCost("ComfyUI's CPU time per step", "ms", costs.step, reference.step, 0.15)
-	reportCost("ComfyUI's CPU time per patched step", "ms", costs.patchedStep, reference.patchedStep, 0.5)
+	reportStep("warm", "ComfyUI's CPU time per step in ms", 45)
+	reportStep("patched", "ComfyUI's CPU time per patched step in ms", 160)
 }
 
 func (b *eveningBench) reportCopy(two eveningResult) {

@@ -56,7 +56,7 @@ type eveningHome struct {
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
-func startHome(ctx context.Context, o *harness.Options, name, binary, files string) (h *eveningHome, err error) {
+func startHome(ctx context.Context, o *harness.Options, name, files string) (h *eveningHome, err error) {
 	h = &eveningHome{options: o, name: name, files: files}
 	// All homes of a run have one path, because an agent stores a file's hash under its path.
 	if h.dir, err = filepath.Abs(filepath.Join(o.Dir, "home")); err != nil {
@@ -66,14 +66,14 @@ func startHome(ctx context.Context, o *harness.Options, name, binary, files stri
 		return h, err
 	}
 	h.Cluster, err = cluster.Start(ctx, cluster.Config{
-		Binary: binary, Dir: h.dir, Models: h.inComfyUI("models"), Env: []string{"DISTORCH_LOG_LEVEL=info", "DISTORCH_MODELS_COMFYUI="},
+		Binary: o.Binary, Dir: h.dir, Models: h.inComfyUI("models"), Env: []string{"DISTORCH_LOG_LEVEL=info", "DISTORCH_MODELS_COMFYUI="},
 		Network: netns.Options{Hosts: maxPCs, BitsPerSecond: eveningLink},
 		State:   func(name string) (string, error) { return filepath.Join(h.dir, name), nil },
 	})
 	if err != nil {
 		return h, err
 	}
-	if out, err := exec.CommandContext(ctx, binary, "comfy", "install", h.inComfyUI("")).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(ctx, o.Binary, "comfy", "install", h.inComfyUI("")).CombinedOutput(); err != nil {
 		return h, fmt.Errorf("install the node pack: %w\n%s", err, out)
 	}
 	return h, nil

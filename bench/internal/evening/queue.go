@@ -78,7 +78,7 @@ func (s dispatchScene) runWithDistorch(
 	ctx context.Context, o *harness.Options, r *harness.Report, files string, reference baselines,
 ) (err error) {
 	begin := time.Now()
-	h, err := startHome(ctx, o, "queue-"+s.name, o.Binary, files)
+	h, err := startHome(ctx, o, "queue-"+s.name, files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return err

@@ -66,7 +66,7 @@ func (setup routeHousehold) measure(ctx context.Context, o *harness.Options, r *
 	if o.PCs == 1 {
 		return nil
 	}
-	h, err := startHome(ctx, o, "route-"+setup.name, o.Binary, files)
+	h, err := startHome(ctx, o, "route-"+setup.name, files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return err

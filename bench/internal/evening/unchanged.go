@@ -174,7 +174,7 @@ func (b *eveningBench) compareUnchanged(ctx context.Context, scenes []unchangedS
 
 // runAlone runs a short form of the scenes in ComfyUI without the node pack.
 func (b *eveningBench) runAlone(ctx context.Context, name string, scenes []unchangedScene) (_ unchangedResults, err error) {
-	h, err := startHome(ctx, b.Options, name, b.Binary, b.files)
+	h, err := startHome(ctx, b.Options, name, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
@@ -210,7 +210,7 @@ func (b *eveningBench) runAlone(ctx context.Context, name string, scenes []uncha
 // runWithOtherPC runs the scenes with "Use my other GPUs". After an error, the result has the scenes that ended.
 func (b *eveningBench) runWithOtherPC(ctx context.Context, name string, scenes []unchangedScene, alone unchangedResults) (results unchangedResults, err error) {
 	begin := time.Now()
-	h, err := startHome(ctx, b.Options, name, b.Binary, b.files)
+	h, err := startHome(ctx, b.Options, name, b.files)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return nil, err
