@@ -10,6 +10,6 @@ import (
 	"syscall"
 )
 
-func ownMounts() *syscall.SysProcAttr { return nil }
+func ownMounts() *syscall.SysProcAttr { return nil } //nolint:unused // spawn needs it to compile
 
 func mountTmpfs(string, int, bool) error { return errors.New("no mount namespaces here") }

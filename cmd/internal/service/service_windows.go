@@ -103,6 +103,7 @@ func grant(ctx context.Context, s Spec) error {
 	for _, g := range grants(s) {
 		// A disk without access rights, such as exFAT, and a system folder refuse the change but are readable.
 		if err := icacls(ctx, g.path, "/grant", account+":"+g.rights); err != nil {
+			//nolint:sloglint // Install runs in a terminal, and the default logger writes to its standard error
 			slog.Warn("cannot grant the service access; it may not be able to use this path", "path", g.path, "error", err)
 		}
 	}
