@@ -386,6 +386,7 @@ lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruf
 	$(LINT) run ./...
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 GOFLAGS='$(GOFLAGS) $(UCX_PER_CHECKOUT)' $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
+	GO='$(GO)' sh tools/lint/othersystems.sh $(LINT) $(CROSS)
 	cd tools && $(LINT) run --config ../.golangci.yml ./...
 	@$(GO) -C tools build -o $(CACHE)/bin/deadcode golang.org/x/tools/cmd/deadcode
 	sh tools/lint/deadcode.sh $(CACHE)/bin/deadcode
