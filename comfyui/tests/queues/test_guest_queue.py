@@ -164,9 +164,11 @@ class GuestChanges(GuestScene):
     def test_a_starting_guest_sends_heartbeats(self):
         source = self.rig.root / "main.py"
         original = source.read_bytes()
-        self.addCleanup(self.restart_with, source, original)
         self.restart_with(source, b"while True:\n    pass\n")
-        self.comfyui.wait_until("a heartbeat has arrived", lambda: any(self.rig.plan(1)["starting_guests"].values()))
+        prompt_id = self.comfyui.submit(make_guest_prompt("a cross"), distorch_run_on=OTHER_PC)
+        self.addCleanup(self.comfyui.wait_for_result, prompt_id)
+        self.addCleanup(self.restart_with, source, original)
+        self.comfyui.wait_until("a heartbeat has arrived", lambda: any(self.rig.plan(0.1)["starting_guests"].values()))
 
     def test_run_on_uses_the_guest(self):
         before = self.count_forwards()
