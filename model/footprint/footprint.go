@@ -23,6 +23,7 @@ type Stage struct {
 	Slots, Ring   int  // staging slots for packing (at least 1) and for offloaded weights (0 means 2)
 	InFlight      int  // concurrent forwards, at least 1
 	Own           bool // the device has dedicated memory, separate from RAM
+	Sharded       bool // it is a member that keeps its share of the state in buffers of its own; see shares.Memory
 }
 
 // Launch is one execution of a segment, with the size of its weights in each of their formats.
@@ -34,8 +35,8 @@ type Launch struct {
 	Packed    tensor.Bytes // size in the engine's layout; 0 if the segment has no weights
 	Quantised bool         // quantised on loading, so Stored differs from the file's format
 	// Scratch is the engine's working memory, including the segment's arena. Expansion is the
-	// engine's temporary memory for packing weights. The planner does not know the engine's share
-	// of these, which each node's overhead reserve covers.
+	// engine's temporary memory for packing weights. The planner estimates the engine's share
+	// of these only for sharded members. Otherwise each node's overhead reserve covers it.
 	Scratch, Expansion tensor.Bytes
 }
 
@@ -139,7 +140,10 @@ func (f *Footprint) HostIdle(aside bool) tensor.Bytes {
 
 // Of returns the stage's footprint for its launches. It returns an error if the program has no such stage.
 func (s *Stage) Of(launches []Launch) (Footprint, error) {
-	f := Footprint{stored: s.Stored, own: s.Own, State: 2 * State(s.Program), Travel: Sum(s.Program.Travel)}
+	f := Footprint{stored: s.Stored, own: s.Own}
+	if !s.Sharded {
+		f.State, f.Travel = 2*State(s.Program), Sum(s.Program.Travel)
+	}
 	f.Caches = s.cacheBytes()
 	constants := map[string]bool{}
 	quantised := tensor.Bytes(0)

@@ -29,7 +29,7 @@ func newCodedCut(p *graph.Program, byHeads bool) (_ *Cut, err error) {
 		return nil, &Uncut{Arch: p.Model.Arch, Part: p.Model.Runs[0].Name, Why: "a coded state cannot be exchanged by heads"}
 	}
 	c := &Cut{runs: make([]cutRun, len(p.Model.Runs))}
-	if c.head, err = newHead(p); err != nil {
+	if c.head, err = newHead(p, &p.Model.Head); err != nil {
 		return nil, err
 	}
 	travels, err := p.Steady(false, 0)

@@ -16,9 +16,10 @@ import (
 // Cut is a model whose blocks are divided into pieces. It is valid for every request within the workload
 // that it was created for.
 type Cut struct {
-	head    *dividedGraph
-	runs    []cutRun
-	byHeads bool
+	head      *dividedGraph
+	runs      []cutRun
+	byHeads   bool
+	isSharded bool // see NewSharded
 	// omitted names the streams of which this member has no tokens.
 	omitted []string
 }
@@ -58,7 +59,7 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 		return newCodedCut(p, heads)
 	}
 	c := &Cut{runs: make([]cutRun, len(p.Model.Runs)), byHeads: heads}
-	if c.head, err = newHead(p); err != nil {
+	if c.head, err = newHead(p, &p.Model.Head); err != nil {
 		return nil, err
 	}
 	travels, err := p.Steady(false, 0)
@@ -202,13 +203,13 @@ func (s *Sized) Allows(own Span) bool { return len(s.omitted.indicesIn(own)) == 
 
 // newHead divides the head into pieces. The head exchanges nothing, because each member computes its own
 // rows of the first state.
-func newHead(p *graph.Program) (*dividedGraph, error) {
+func newHead(p *graph.Program, head *graph.Graph) (*dividedGraph, error) {
 	steady, err := p.Steady(true, 0)
 	if err != nil {
 		return nil, err
 	}
 	h := &dividedGraph{name: "head", groups: 1}
-	h.graph = unfuse(&p.Model.Head, func(graph.ValueID, graph.ValueID) bool { return true })
+	h.graph = unfuse(head, func(graph.ValueID, graph.ValueID) bool { return true })
 	b, err := h.traceHead(p, true)
 	if err != nil {
 		return nil, err
@@ -422,25 +423,34 @@ type Sized struct {
 	streams   []rows
 	tiles     Tiles        // nil without a coded state
 	checksums tensor.Bytes // their offset in the window, with a coded state
+
+	isSharded bool         // its cut comes from NewSharded
+	shard     *shard       // nil unless it comes from Cut.AtShard
+	signals   tensor.Bytes // their offset in a shard's window
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
 
 // At sizes the cut for a request.
-func (c *Cut) At(all *graph.Program) (*Sized, error) {
+func (c *Cut) At(all *graph.Program) (*Sized, error) { return c.at(all, nil) }
+
+// at is At for the rows of a shard, or for all rows if that is nil. It leaves a shard's window to the caller.
+func (c *Cut) at(all *graph.Program, of *shard) (*Sized, error) {
 	p, err := Single(all)
 	if err != nil {
 		return nil, err
 	}
-	s := &Sized{Program: p, runs: make([]sizedRun, len(c.runs))}
+	s := &Sized{Program: p, runs: make([]sizedRun, len(c.runs)), isSharded: c.isSharded, shard: of}
 	if s.omitted, err = tokensOf(p, c.omitted); err != nil {
 		return nil, err
 	}
 	if s.head, err = s.sizedHead(c.head, p, true); err != nil {
 		return nil, err
 	}
-	if s.batch, err = s.sizedHead(c.head, all, false); err != nil {
-		return nil, err
+	if !c.isSharded {
+		if s.batch, err = s.sizedHead(c.head, all, false); err != nil {
+			return nil, err
+		}
 	}
 	err = eachGraph(p, func(run int, name string, _ *graph.Graph, entry bool, streams map[string]rows) (*block, error) {
 		for _, r := range streams {
@@ -460,7 +470,7 @@ func (c *Cut) At(all *graph.Program) (*Sized, error) {
 			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
 		b.isExchanged, b.isScheduled = part.schedule.sent, true
-		sized := b.layOut(part.schedule, part.groups, p.Compute, state)
+		sized := b.layOut(part.schedule, part.groups, p.Compute, state, storage{shard: of, streams: streams})
 		sized.skip = part.skip
 		for a := range sized.sizes {
 			if Area(a) != Window {
@@ -480,7 +490,7 @@ func (c *Cut) At(all *graph.Program) (*Sized, error) {
 	if isCoded(p) {
 		s.tiles = s.findTiles()
 		s.layOutCodedWindow()
-	} else {
+	} else if of == nil {
 		s.layOutWindow()
 	}
 	s.sizeTail()
@@ -498,7 +508,7 @@ func (s *Sized) sizedHead(h *dividedGraph, p *graph.Program, cut bool) (*sizedBl
 	if err != nil {
 		return nil, err
 	}
-	out := b.layOut(h.schedule, h.groups, p.Compute, nil)
+	out := b.layOut(h.schedule, h.groups, p.Compute, nil, storage{shard: s.shard})
 	out.skip = h.skip
 	for _, a := range []Area{Late, Kept} {
 		s.Sizes[a] = max(s.Sizes[a], out.sizes[a])
@@ -608,7 +618,7 @@ func (i *Item) Of(own Span) []Stretch { return i.stretches(i.tokens, i.Group, ow
 
 func (p place) stretches(r rows, group int, own Span) (out []Stretch) {
 	for _, s := range r.indicesIn(own) {
-		out = append(out, Stretch{p.groupOffset(group) + tensor.Bytes(s.First)*p.row, tensor.Bytes(s.Len()) * p.row})
+		out = append(out, Stretch{p.rowOffset(group, s.First), tensor.Bytes(s.Len()) * p.row})
 	}
 	return out
 }

@@ -27,6 +27,9 @@
 // computed all rows, so the shares may change between forwards. Members exchange rows through the window,
 // a buffer with the same layout on every member.
 //
+// A cut from [NewSharded] stores only a member's own rows instead, so that its memory follows its share.
+// Each member then has its own layout, from [Cut.AtShard].
+//
 // # Coded state
 //
 // A model that encodes its state (graph.OpStateEncode) exchanges the codes instead of K and V. Its shares

@@ -38,6 +38,15 @@ type pieceBuilder struct {
 	locals   map[graph.ValueID]graph.ValueID // this member's rows, or the whole of a replicated value
 	gathered map[graph.ValueID]graph.ValueID // the rows of all members
 	sliced   map[string]graph.ValueID
+	err      error // set if the piece needs rows that a sharded member does not store
+}
+
+// locate returns the location of some rows of a head group, by their indices.
+func (m *pieceBuilder) locate(p place, group int, indices Span) Argument {
+	if !p.hasRows(group, indices) {
+		m.err = fmt.Errorf("%w: it needs rows %d to %d of another member", errNoShards, indices.First, indices.End)
+	}
+	return Argument{Area: p.area, At: p.rowOffset(group, indices.First)}
 }
 
 // none stands for a value of which this member never has rows.
@@ -151,7 +160,7 @@ func (m *pieceBuilder) local(id graph.ValueID) graph.ValueID {
 	case v.rows == nil && !crosses:
 		m.locals[id] = m.bind(v, v.shape, Argument{Area: Model, Of: v.name})
 	case v.rows == nil:
-		m.locals[id] = m.bind(v, v.shape, Argument{Area: p.area, At: p.at})
+		m.locals[id] = m.bind(v, v.shape, m.locate(p, 0, Span{End: p.rows}))
 	case len(v.rows.indicesIn(m.rows)) == 0:
 		m.locals[id] = m.bind(v, v.localShape(v.rows, m.rows), Argument{Area: p.area, At: p.at})
 	default:
@@ -159,7 +168,7 @@ func (m *pieceBuilder) local(id graph.ValueID) graph.ValueID {
 		for g := range groups {
 			var parts []graph.ValueID
 			for _, s := range v.rows.indicesIn(m.rows) {
-				parts = append(parts, m.bind(v, tensor.Shape{s.Len(), m.rowElements(v, p)}, Argument{Area: p.area, At: p.groupOffset(g) + tensor.Bytes(s.First)*p.row}))
+				parts = append(parts, m.bind(v, tensor.Shape{s.Len(), m.rowElements(v, p)}, m.locate(p, g, s)))
 			}
 			groups[g] = m.reshape(m.concat(0, parts), m.groupShape(v, v.localShape(v.rows, m.rows), p.groups))
 		}
@@ -212,7 +221,7 @@ func (m *pieceBuilder) allRows(id graph.ValueID) graph.ValueID {
 	}
 	shape := m.groupShape(v, v.shape, m.groups)
 	if m.isExchanged[id] {
-		m.gathered[id] = m.bind(v, shape, Argument{Area: m.places[id].area, At: m.places[id].groupOffset(m.group)})
+		m.gathered[id] = m.bind(v, shape, m.locate(m.places[id], m.group, Span{End: m.places[id].rows}))
 		return m.gathered[id]
 	}
 	n := &m.Nodes[m.producer[id]]
@@ -377,6 +386,14 @@ func (m *pieceBuilder) export(id, x graph.ValueID, group, groups int) {
 }
 
 func (m *pieceBuilder) exportTo(p place, v *value, x graph.ValueID, group, groups int) {
+	if p.sliced != nil {
+		if at := p.sliced.indicesIn(m.rows); len(at) > 0 {
+			for i, part := range m.splitSpans(m.reshape(x, tensor.Shape{p.rows, m.rowElements(v, p)}), 0, at) {
+				m.output(part, m.locate(p, 0, at[i]))
+			}
+		}
+		return
+	}
 	if v.rows == nil {
 		m.output(x, Argument{Area: p.area, Of: p.of, At: p.at})
 		return
@@ -405,7 +422,7 @@ func (m *pieceBuilder) exportTo(p place, v *value, x graph.ValueID, group, group
 			own = m.splitSpans(m.reshape(part, tensor.Shape{before, m.rowElements(v, p)}), 0, each)
 		}
 		for i, s := range at {
-			m.output(own[i], Argument{Area: p.area, At: p.groupOffset(group+g) + tensor.Bytes(s.First)*p.row})
+			m.output(own[i], m.locate(p, group+g, s))
 		}
 	}
 }
@@ -437,6 +454,9 @@ func (s *sizedBlock) piece(name string, at Step, group int, own Span) (*Piece, e
 				m.exportTo(p, &s.values[id], m.local(id), 0, 1)
 			}
 		}
+	}
+	if m.err != nil {
+		return nil, fmt.Errorf("%s: %w", name, m.err)
 	}
 	if len(m.out.Outputs) == 0 {
 		return nil, nil //nolint:nilnil // a member without rows has nothing to do

@@ -26,7 +26,7 @@ const (
 	Areas
 )
 
-// place is the location of a value. Head groups are stored one after another, each with all of its rows.
+// place is the location of a value. Head groups are stored one after another.
 type place struct {
 	area   Area
 	at     tensor.Bytes
@@ -34,19 +34,49 @@ type place struct {
 	row    tensor.Bytes // the size of one row of one head group
 	groups int
 	of     string // the name of a travelling value, in Model
+	// On a sharded member, only the head groups in complete have all rows. The others have the rows with the
+	// indices in own. If own is nil, all groups have all rows.
+	own      rows
+	complete Span
+	// sliced has the tokens of a replicated value of which only the rows in own are stored. It is otherwise nil.
+	sliced rows
+}
+
+// hasAllRows reports whether all rows of head group g are stored.
+func (p place) hasAllRows(g int) bool {
+	return p.own == nil || p.complete.First <= int64(g) && int64(g) < p.complete.End
+}
+
+// hasRows reports whether some rows of head group g are stored, by their indices.
+func (p place) hasRows(g int, indices Span) bool {
+	return p.hasAllRows(g) || slices.ContainsFunc(p.own, func(s Span) bool { return s.intersect(indices) == indices })
 }
 
 // groupOffset returns the offset of the rows of head group g.
-func (p place) groupOffset(g int) tensor.Bytes { return p.at + tensor.Bytes(g)*p.stride() }
+func (p place) groupOffset(g int) tensor.Bytes {
+	complete := tensor.Bytes(g)
+	if p.own != nil {
+		complete = tensor.Bytes(p.complete.intersect(Span{End: int64(g)}).Len())
+	}
+	stride := func(n int64) tensor.Bytes { return graph.Aligned(tensor.Bytes(n) * p.row) }
+	return p.at + complete*stride(p.rows) + (tensor.Bytes(g)-complete)*stride(p.own.count())
+}
 
-func (p place) stride() tensor.Bytes { return graph.Aligned(tensor.Bytes(p.rows) * p.row) }
+// rowOffset returns the offset of a stored row of head group g, by its index in the value.
+func (p place) rowOffset(g int, index int64) tensor.Bytes {
+	if !p.hasAllRows(g) {
+		index = rows(p.own.indicesIn(Span{End: index})).count()
+	}
+	return p.groupOffset(g) + tensor.Bytes(index)*p.row
+}
 
-func (p place) bytes() tensor.Bytes { return tensor.Bytes(p.groups) * p.stride() }
+func (p place) bytes() tensor.Bytes { return p.groupOffset(p.groups) - p.at }
 
 // sizedBlock is a block at the dimensions of a request, with locations for the values that pass between
 // its pieces.
 type sizedBlock struct {
 	*block
+	storage     storage
 	schedule    schedule
 	skip        []bool // by node: unused on this member; may be nil
 	groups      int    // of heads
@@ -126,13 +156,13 @@ func (b *block) headGroups(want int) int {
 
 // layOut assigns locations to the values that pass between the pieces of a block. state is the block's
 // input state.
-func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []graph.Tensor) *sizedBlock {
-	s := &sizedBlock{block: b, schedule: d, groups: groups, compute: compute, places: map[graph.ValueID]place{}, finalPlaces: map[graph.ValueID]place{}}
+func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []graph.Tensor, stored storage) *sizedBlock {
+	s := &sizedBlock{block: b, storage: stored, schedule: d, groups: groups, compute: compute, places: map[graph.ValueID]place{}, finalPlaces: map[graph.ValueID]place{}}
 	for _, v := range state {
 		if i := slices.IndexFunc(b.Inputs, func(id graph.ValueID) bool { return b.values[id].name == v.Name }); i >= 0 {
 			s.put(b.Inputs[i], State, 1)
 		} else {
-			s.sizes[State] += graph.Aligned(v.Bytes)
+			s.sizes[State] += graph.Aligned(stored.stateBytes(v))
 		}
 	}
 	needed, queryTokens := make([]int, len(b.values)), make([][]rows, len(b.values))
@@ -162,7 +192,7 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			p.at, p.of = 0, b.travelNames[k]
 			s.places[id] = p
 		} else {
-			s.put(id, Next, 1)
+			s.putOutput(k)
 		}
 		if by := b.producer[id]; d.stepOf[by].Kind == Still {
 			s.finalPlaces[id] = s.places[id]
@@ -208,14 +238,39 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 	return s
 }
 
+// putOutput places output k in Next. The head may compute a stream for all tokens, such as text that attends to itself.
+// A sharded member stores only its own rows of that too.
+func (s *sizedBlock) putOutput(k int) {
+	id := s.Outputs[k]
+	if v := &s.values[id]; s.storage.shard != nil && v.rows == nil && k < len(s.outputTokens) && s.outputTokens[k].count() > 0 {
+		s.putRows(id, s.outputTokens[k], Next, 1)
+		p := s.places[id]
+		p.sliced = s.outputTokens[k]
+		s.places[id] = p
+		return
+	}
+	s.put(id, Next, 1)
+}
+
 func (s *sizedBlock) put(id graph.ValueID, area Area, groups int) {
+	s.putRows(id, s.values[id].rows, area, groups)
+}
+
+// putRows is put for a value whose rows are those of r.
+func (s *sizedBlock) putRows(id graph.ValueID, r rows, area Area, groups int) {
 	v := &s.values[id]
 	p := place{area: area, at: s.sizes[area], rows: 1, groups: groups}
 	all := tensor.Bytes(elements(v.shape) * int64(v.kind.DType(s.compute).Size()))
-	if n := v.rows.count(); n > 0 {
+	if n := r.count(); n > 0 {
 		p.rows = n
 	}
 	p.row = all / tensor.Bytes(p.rows) / tensor.Bytes(groups)
+	if of := s.storage.shard; of != nil && r.count() > 0 && area != Model && !(area == Next && s.storage.hasAllOutputs) {
+		p.own = r.indicesIn(of.Tokens[of.member])
+		if area == Window {
+			p.complete = of.Groups(groups)[of.member]
+		}
+	}
 	s.places[id] = p
 	s.sizes[area] += graph.Aligned(p.bytes())
 }

@@ -26,15 +26,18 @@ var errTailNotShared = errors.New("the model's tail cannot be divided by tokens"
 // sizeTail places the first part of the tail, unless that mixes tokens.
 func (s *Sized) sizeTail() {
 	p, last := s.Program, len(s.runs)-1
-	first, rest := splitAfterWeights(tailOf(p))
-	b, err := traceRows(first, p.Dims, false, s.runs[last].block.outputStreams(p.Model.Runs[last].State))
+	first, rest := splitAfterWeights(s.tailGraph())
+	streams := s.runs[last].block.outputStreams(p.Model.Runs[last].State)
+	b, err := traceRows(first, p.Dims, false, streams)
 	if err != nil || len(rest.Nodes) == 0 || slices.Contains(b.isExchanged, true) {
 		return
 	}
 	d := b.assignSteps(nil)
 	clear(d.stepOf) // it is one piece
-	s.tail = b.layOut(d, 1, p.Compute, p.Runs[last].State)
-	s.Sizes[Next] = max(s.Sizes[Next], s.tail.sizes[Next])
+	s.tail = b.layOut(d, 1, p.Compute, p.Runs[last].State, storage{shard: s.shard, streams: streams, hasAllOutputs: true})
+	if s.shard == nil { // A shard's window has a range for the result.
+		s.Sizes[Next] = max(s.Sizes[Next], s.tail.sizes[Next])
+	}
 }
 
 // Tail divides the tail. It returns an error if the tail mixes tokens before its last layer.
@@ -43,7 +46,7 @@ func (s *Sized) Tail() (_ *Tail, err error) {
 		return nil, errTailNotShared
 	}
 	p := s.Program
-	_, rest := splitAfterWeights(tailOf(p))
+	_, rest := splitAfterWeights(s.tailGraph())
 	t := &Tail{Rest: &Piece{}, rows: s.tail, weights: p.Tail.Weights}
 	for _, id := range slices.Concat(rest.Inputs, rest.Constants) {
 		a := Argument{Name: rest.Values[id].Name, Area: Model, Of: rest.Values[id].Name}
@@ -73,12 +76,12 @@ func (t *Tail) Piece(own Span) (*Piece, error) {
 // Left returns the byte ranges that hold the rows of own in the result of the first part.
 func (t *Tail) Left(own Span) []Stretch { return t.rows.outputRows(own) }
 
-// tailOf returns the model's tail. With a coded state, nodes that lead to no weights come last, so
+// tailGraph returns the model's tail. With a coded state or shards, nodes that lead to no weights come last, so
 // that a tail with several streams can be divided too. Other groups may have members of an older
 // release, which divide only the original order.
-func tailOf(p *graph.Program) *graph.Graph {
-	g := p.Model.Tail
-	if !isCoded(p) {
+func (s *Sized) tailGraph() *graph.Graph {
+	g := s.Program.Model.Tail
+	if !isCoded(s.Program) && !s.isSharded {
 		return &g
 	}
 	var first, last []graph.Node
