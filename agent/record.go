@@ -46,7 +46,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		BackgroundCopies:      a.cfg.BackgroundCopies && a.cfg.Copied != nil && a.cfg.Copied.Limit > 0,
 		Beside:                true,
 		Members:               true,
-		Sharing:               5,
+		Sharing:               6,
 		Pipelines:             true,
 		Ranks:                 true,
 		Kv8:                   true,

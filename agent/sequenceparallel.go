@@ -48,8 +48,8 @@ func (a *Agent) reportNotInvariant(ctx context.Context, p *pb.Plan, s store.Seat
 	}
 	if e, ok := errors.AsType[*rowtest.UnlikeError](why); !ok {
 		row.Untried = true
-	} else if e.All > 0 && s.Exchange == members.ExchangeHeads { // of fewer heads: each may attend its own tokens
-		row.Exchange = s.Exchange
+	} else if e.All > 0 && exchangesHeads(s) { // of fewer heads: each may attend its own tokens
+		row.Exchange = members.ExchangeHeads
 	}
 	a.log.Info("sequence parallelism does not give identical output for this model on this device", "device", s.Device, "model", p.ModelName, "reason", why)
 	a.updateNotInvariant(ctx, u, func(all []*pb.UnlikeRows) []*pb.UnlikeRows {
@@ -110,6 +110,10 @@ const splitTokens = "tokens"
 // kvInt8 selects int8 for the keys and values that members exchange.
 const kvInt8 = "int8"
 
+func exchangesHeads(s store.Seat) bool {
+	return s.Exchange == members.ExchangeHeads || s.Exchange == members.ExchangeShards
+}
+
 // loadMember loads this node's shard of a stage that runs in a process group.
 func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (loader.Stage, error) {
 	if s.Split == store.SplitWeights {
@@ -127,11 +131,15 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	}
 	of := group.Config{
 		Narrow: s.Kv == kvInt8, Checked: u.invarianceResults(cfg.Session),
-		Stage: cfg, Groups: int(s.HeadGroups), Heads: s.Exchange == members.ExchangeHeads, Without: s.Members[s.Member].Without,
+		Stage: cfg, Groups: int(s.HeadGroups), Heads: exchangesHeads(s), Without: s.Members[s.Member].Without, Rank: s.Member,
+		PlannedBytes: tensor.Bytes(s.GetForecast().GetPeakBytes()),
 	}
 	for _, m := range s.Members {
 		if s.Alike {
 			of.Alike = append(of.Alike, m.Share)
+		}
+		if s.Exchange == members.ExchangeShards {
+			of.Shards = append(of.Shards, m.Share)
 		}
 		of.Attends = append(of.Attends, m.Heads)
 		for _, name := range m.Without {

@@ -21,8 +21,13 @@ type Seat struct {
 // and none can be done without.
 const SplitWeights = "tensor"
 
+// exchangeShards is the exchange of members that have memory only for their own tokens.
+const exchangeShards = "shards"
+
 // Needed says whether a stage cannot be computed without a seat.
-func (s Seat) Needed() bool { return s.Member == 0 || s.GetSplit() == SplitWeights }
+func (s Seat) Needed() bool {
+	return s.Member == 0 || s.GetSplit() == SplitWeights || s.GetExchange() == exchangeShards
+}
 
 // Seats returns the device assignments of a plan, stage by stage.
 func Seats(p *pb.Plan) []Seat {

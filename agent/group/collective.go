@@ -36,6 +36,12 @@ func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span
 		if items[n].Made != exchange || items[n].Result {
 			continue
 		}
+		if x.member.isSharded() {
+			if owner := x.owner(b, items[n].Group); owner != x.f.Rank {
+				x.sendShard(made, i, n, part, owner)
+			}
+			continue
+		}
 		to := func(do func(int)) {
 			for k, s := range x.f.Shares {
 				concerned := items[n].Concerns(s)
@@ -108,9 +114,9 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 	}
 }
 
-// await waits for the rows of others in stretches of the window.
-func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(member int) []shares.Stretch) error {
-	others, err := x.receive(ctx, item, of)
+// await waits for the rows of other members. of returns the ranges of a sender's rows in a member's window.
+func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(sender, in int) []shares.Stretch) error {
+	others, err := x.receive(ctx, item, func(sender int) []shares.Stretch { return of(sender, x.f.Rank) })
 	if err != nil || len(others) == 0 || x.copier == nil {
 		return err
 	}
@@ -122,7 +128,11 @@ func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of fu
 		if err != nil {
 			return err
 		}
-		x.copier.upload(source, of(k), at)
+		holder := k
+		if source == x.member.memory.host {
+			holder = x.f.Rank
+		}
+		x.copier.upload(source, of(k, holder), of(k, x.f.Rank), at)
 	}
 	x.last = x.copier.joinUploads(x.last)
 	return nil
@@ -231,22 +241,8 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 // owner returns the member that attends a head group in the all-to-all. Members without tokens own
 // none.
 func (x *forward) owner(b *block, group int) int {
-	weights := slices.Clone(x.f.Heads)
-	sum := 0.0
-	for k, s := range x.f.Shares {
-		if s.Len() == 0 {
-			weights[k] = 0
-		}
-		sum += weights[k]
-	}
-	if sum > 0 {
-		for k, s := range Split(int64(b.groups), weights...) {
-			if s.First <= int64(group) && int64(group) < s.End && weights[k] > 0 {
-				return k
-			}
-		}
-	}
-	return Leader
+	groups := shares.Partition{Tokens: x.f.Shares, Heads: x.f.Heads}.Groups(b.groups)
+	return slices.IndexFunc(groups, func(s shares.Span) bool { return s.First <= int64(group) && int64(group) < s.End })
 }
 
 // awaitGroup waits for the attention inputs of a head group or, if results is true, for its
@@ -265,13 +261,15 @@ func (x *forward) awaitGroup(ctx context.Context, i, exchange, group int, result
 			}
 			continue
 		}
-		from := func(member int) []shares.Stretch { return x.transferred(i, it, x.f.Shares[member]) }
+		from := func(sender, in int) []shares.Stretch {
+			return x.transferred(i, x.itemAt(in, b.run, n), x.f.Shares[sender])
+		}
 		if results { // all that is this member's comes from one
-			from = func(member int) []shares.Stretch {
-				if member != x.owner(b, group) {
+			from = func(sender, in int) []shares.Stretch {
+				if sender != x.owner(b, group) {
 					return nil
 				}
-				return it.Of(x.own)
+				return x.itemAt(in, b.run, n).Of(x.own)
 			}
 		}
 		if err := x.await(ctx, x.itemNumber(i, n), x.windowOffset(i), from); err != nil {
@@ -299,10 +297,13 @@ func (x *forward) returnResults(ctx context.Context, i, exchange, group int, mad
 			continue
 		}
 		for k, s := range x.f.Shares {
-			if k == x.f.Rank {
-				continue
+			switch {
+			case k == x.f.Rank:
+			case x.member.isSharded():
+				x.sendShard(made, i, n, s, k)
+			default:
+				x.send(made, x.itemNumber(i, n), x.windowOffset(i), it.Of(s), func(do func(int)) { do(k) })
 			}
-			x.send(made, x.itemNumber(i, n), x.windowOffset(i), it.Of(s), func(do func(int)) { do(k) })
 		}
 	}
 	x.endBatch()

@@ -68,14 +68,14 @@ func (c *hostCopier) copyOut(s shares.Stretch, made engine.Event, send func()) {
 
 // copyIn copies received ranges to the device. Work issued after the result waits for them.
 func (c *hostCopier) copyIn(parts []shares.Stretch, at tensor.Bytes, before stage.Issued) stage.Issued {
-	c.upload(c.memory.host, parts, at)
+	c.upload(c.memory.host, parts, parts, at)
 	return c.joinUploads(before)
 }
 
-// upload copies ranges of a member's host window to the same place on the device.
-func (c *hostCopier) upload(source engine.Buffer, parts []shares.Stretch, at tensor.Bytes) {
-	for _, s := range parts {
-		c.copied = c.session.Fetch(c.memory.window, s.At+at, source, s.At+at, s.Bytes)
+// upload copies ranges of a member's host window to ranges of the same sizes on the device.
+func (c *hostCopier) upload(source engine.Buffer, from, to []shares.Stretch, at tensor.Bytes) {
+	for k, s := range to {
+		c.copied = c.session.Fetch(c.memory.window, s.At+at, source, from[k].At+at, s.Bytes)
 	}
 }
 

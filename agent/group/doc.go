@@ -17,4 +17,7 @@
 // and upload the rows from the sender's window. There is no flow control. A member sends rows of a
 // block only after it has received the previous block's rows from all others, so no member is two
 // blocks ahead. The leader, member 0, ends a forward when it has all rows of the last block.
+//
+// Sharded members (Config.Shards) store only their own tokens and heads, so each has its own layout.
+// Their windows hold one block, and they wait for each other before the next one.
 package group

@@ -7,6 +7,7 @@ import (
 	"context"
 
 	"github.com/distorch/distorch/model/graph/shares"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // Leader is the member that has the forward's output.
@@ -16,14 +17,16 @@ const Leader = 0
 type Message struct {
 	// Item numbers the tensor within the forward. Lower numbers are needed first and must be sent
 	// first.
-	Item uint64
-	shares.Stretch
+	Item           uint64
+	shares.Stretch // in the sender's window
+	// Shift is added to At for the place in the receiver's window. It is 0 unless the members are sharded.
+	Shift tensor.Bytes
 }
 
 // Exchange carries rows between the members of a group during one forward. Rows of
 // another forward, or of an earlier attempt at this one, must not arrive in it.
 type Exchange interface {
-	// Send has bytes of this member's window written to the same place of another's. It
+	// Send has bytes of this member's window written to their place in another's. It
 	// does not wait. The bytes stay as they are until the other one has them, or the
 	// forward has ended.
 	Send(to int, m Message)

@@ -78,6 +78,11 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	if f.SharedTail && r.tail == nil {
 		return res, errNoSharedTail
 	}
+	if r.member.isSharded() {
+		if err := r.layOutShards(&f); err != nil {
+			return res, err
+		}
+	}
 	st := r.member.stage
 	defer func() {
 		if err != nil {
@@ -169,15 +174,29 @@ func (x *forward) step(ctx context.Context, i int, at shares.Step, group int, ow
 	if !has {
 		return nil // of streams that this member is without
 	}
-	p, err := x.piece(ctx, programKey{run: b.run, step: at, group: group, own: own}, launch, func() (*shares.Piece, error) { return x.sized.Piece(b.run, at, group, own) })
+	build := func(own shares.Span) (*shares.Piece, error) { return x.sized.Piece(b.run, at, group, own) }
+	p, err := x.rowPiece(ctx, programKey{run: b.run, step: at, group: group, own: own}, launch, at.IsRowWise(false), build)
 	if err != nil {
 		return err
 	}
 	return x.issueCached(ctx, launch, p, i, at, b.first, b.next)
 }
 
-// issue puts a piece on the queue that reads and makes these buffers of state.
+// issue queues a piece that reads and makes these buffers of state, with all of its chunks. Offloaded weights are
+// transferred once.
 func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to int) error {
+	for ; p != nil && p.next != nil; p = p.next {
+		x.holdsWeights = true
+		err := x.issueChunk(ctx, launch, p, i, from, to)
+		if x.holdsWeights = false; err != nil {
+			return err
+		}
+	}
+	return x.issueChunk(ctx, launch, p, i, from, to)
+}
+
+// issueChunk is issue for one chunk.
+func (x *forward) issueChunk(ctx context.Context, launch int, p *program, i, from, to int) error {
 	if x.f.Stop != nil && x.f.Stop() {
 		return stage.ErrStopped
 	}
@@ -223,7 +242,7 @@ func (x *forward) bind(a shares.Argument, i, from, to int) (engine.Binding, erro
 	case shares.State:
 		b.Buffer = m.state[from]
 	case shares.Kept:
-		b.Buffer, b.Offset = m.late, b.Offset+x.member.whole.Sizes[shares.Late]
+		b.Buffer, b.Offset = m.late, b.Offset+x.member.reserved.Sizes[shares.Late]
 	case shares.Next:
 		if i == headBlock {
 			b.Buffer = x.made
@@ -234,7 +253,7 @@ func (x *forward) bind(a shares.Argument, i, from, to int) (engine.Binding, erro
 			b.Buffer, b.Offset = m.window, b.Offset+2*m.block
 		}
 	case shares.Early:
-		b.Buffer = m.early[turn]
+		b.Buffer = m.early[turn%len(m.early)]
 	case shares.Late:
 		b.Buffer = m.late
 	case shares.Window:
@@ -264,7 +283,7 @@ func (x *forward) runEntry(ctx context.Context, i int, chunk shares.Span) error 
 		return nil
 	}
 	launch := x.member.launch[launchKey{block: b.number, part: entry}]
-	p, err := x.piece(ctx, programKey{run: b.run, part: entry, own: chunk}, launch, func() (*shares.Piece, error) { return x.sized.Entry(b.run, chunk) })
+	p, err := x.rowPiece(ctx, programKey{run: b.run, part: entry, own: chunk}, launch, true, func(own shares.Span) (*shares.Piece, error) { return x.sized.Entry(b.run, own) })
 	if err != nil {
 		return err
 	}
@@ -275,6 +294,11 @@ func (x *forward) runEntry(ctx context.Context, i int, chunk shares.Span) error 
 // members need.
 func (x *forward) enter(ctx context.Context, i int, chunk shares.Span) error {
 	b := &x.blocks[i]
+	if i > 0 && x.member.isSharded() {
+		if err := x.awaitBlockEnd(ctx, i-1); err != nil {
+			return err
+		}
+	}
 	if err := x.runEntry(ctx, i, chunk); err != nil {
 		return err
 	}

@@ -36,6 +36,7 @@ type world struct {
 	members      []*group.Member
 	conditioning engine.Buffer
 	leaderSplits bool
+	isSharded    bool
 	overlap      bool // use redundant keys, and the shared tail where there is one
 	chunks       int  // 0: as the members are configured
 }
@@ -142,7 +143,7 @@ func (w *world) requestOf(words map[string]int64, seed uint64) (want []byte, run
 func (w *world) forward(runs []*group.Run, stop func() bool, local *group.Local, weights ...float64) ([]byte, error) {
 	var all errgroup.Group
 	split := w.split(runs[0], weights)
-	sharedTail := w.overlap && runs[0].CheckSharedTail(w.t.Context(), split) == nil
+	sharedTail := w.isSharded || w.overlap && runs[0].CheckSharedTail(w.t.Context(), split) == nil
 	for i, r := range runs[:len(weights)] {
 		all.Go(func() error {
 			_, err := r.Do(w.t.Context(), group.Forward{Conditioning: w.conditioning, Shares: split, Heads: weights, Rank: i, Exchange: local.Of(i), Stop: stop, RedundantKeys: w.overlap, SharedTail: sharedTail, Chunks: w.chunks})

@@ -81,11 +81,11 @@ func (x *forward) head(ctx context.Context, p *graph.Program, state engine.Buffe
 			continue
 		}
 		key := programKey{part: head, step: at, own: tokens}
-		do := func() (*shares.Piece, error) { return x.sized.Head(at, tokens) }
+		do := func(own shares.Span) (*shares.Piece, error) { return x.sized.Head(at, own) }
 		if x.items > 1 {
-			key.part, do = "heads", func() (*shares.Piece, error) { return x.sized.BatchHead(at) }
+			key.part, do = "heads", func(shares.Span) (*shares.Piece, error) { return x.sized.BatchHead(at) }
 		}
-		prog, err := x.piece(ctx, key, launch, do)
+		prog, err := x.rowPiece(ctx, key, launch, at.IsRowWise(true), do)
 		if err != nil {
 			return err
 		}
@@ -235,7 +235,7 @@ func (x *forward) gather(ctx context.Context, at tensor.Bytes, left func(shares.
 	if err := x.member.stage.Wait(ctx, x.last); err != nil {
 		return err
 	}
-	return x.await(ctx, item, at, func(member int) []shares.Stretch { return left(x.f.Shares[member]) })
+	return x.await(ctx, item, at, func(member, _ int) []shares.Stretch { return left(x.f.Shares[member]) })
 }
 
 // output runs the tail, or passes on the last state.

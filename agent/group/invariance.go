@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/model/graph/shares"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // Alike is the batch-invariance check. It returns nil if members with this partition give
@@ -24,7 +25,7 @@ func (r *Run) Alike(ctx context.Context, parts []shares.Span) error {
 	key := fmt.Sprint(parts)
 	err, known := r.invariant[key]
 	if !known {
-		err = r.member.checkInvariance(ctx, r.sized, parts)
+		err = r.member.checkInFreedMemory(ctx, r.unsharded, parts)
 		if _, unlike := errors.AsType[*rowtest.UnlikeError](err); unlike || err == nil { // else it may be found out later
 			r.invariant[key] = err
 		}
@@ -70,7 +71,7 @@ func (m *Member) mergeHeadGroups(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		err = m.checkInvariance(ctx, m.full, m.split(m.full, others, m.cfg.Alike)) // all shares: members need equal groups
+		err = m.checkInvariance(ctx, m.full, m.split(m.full, others, m.cfg.Alike), m.cfg.PlannedBytes) // all shares: members need equal groups
 		less := m.fewerGroups()
 		if e, ok := errors.AsType[*rowtest.UnlikeError](err); !ok || e.All == 0 || less == 0 {
 			return err
@@ -101,7 +102,9 @@ func (m *Member) fewerGroups() int {
 // Groups returns the number of head groups. It must be equal on all members.
 func (m *Member) Groups() int { return m.cfg.Groups }
 
-func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []shares.Span) error {
+// checkInvariance runs the batch-invariance check. A sharded member uses at most the larger of maxBytes and the size of
+// its workspace for it.
+func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []shares.Span, maxBytes tensor.Bytes) error {
 	if m.invariance == nil {
 		return nil
 	}
@@ -112,7 +115,18 @@ func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []
 		split = tiles.Chunks
 	}
 	for _, own := range parts {
-		of.Parts = append(append(of.Parts, own), split(own, m.cfg.Chunks)...)
+		if m.isSharded() {
+			of.Parts = append(of.Parts, own.Chunks(m.whole.ChunkTokens())...)
+		} else {
+			of.Parts = append(append(of.Parts, own), split(own, m.cfg.Chunks)...)
+		}
+	}
+	if m.isSharded() {
+		var err error
+		if of.Tail, err = at.Tail(); err != nil {
+			return err
+		}
+		of.MaxBytes = max(maxBytes, m.reserved.Memory().Sum())
 	}
 	if err := m.checkAlignment(at, of.Parts); err != nil {
 		return err

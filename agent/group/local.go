@@ -48,7 +48,7 @@ type localEnd struct {
 }
 
 func (e *localEnd) Send(to int, m Message) {
-	copy(e.members[to].Window()[m.At:][:m.Bytes], e.members[e.member].Window()[m.At:][:m.Bytes])
+	copy(e.members[to].Window()[m.At+m.Shift:][:m.Bytes], e.members[e.member].Window()[m.At:][:m.Bytes])
 	e.count(to, m)
 }
 

@@ -52,6 +52,14 @@ type Config struct {
 	// Checked holds the session's earlier results of the batch-invariance check. It may be nil. With
 	// them, the second model of a pair loads without taking the device from the first.
 	Checked *rowtest.Results
+	// Shards holds the members' relative shares of the tokens if each allocates only for its own share, and for its
+	// heads in Attends. No member can then replace another. It requires Heads and the whole model, and its forwards
+	// need SharedTail. Rank is this member's index in it.
+	Shards []float64
+	Rank   int
+	// PlannedBytes is the device memory that the plan reserves for a sharded member. It limits the batch-invariance
+	// check of Load, and may be 0.
+	PlannedBytes tensor.Bytes
 }
 
 // Member is one device's shard of a sequence-parallel stage. Its forwards must not overlap.
@@ -64,12 +72,13 @@ type Member struct {
 	cut        *shares.Cut
 	whole      *shares.Sized // at the workload's dimensions
 	full       *shares.Sized // like whole, but with all token streams
+	reserved   *shares.Sized // the layout that its buffers are allocated for; whole unless it is sharded
 	launch     map[launchKey]int
 	steady     graph.Steady // the step-invariant pass-through values, by name
 	memory     memory
 	invariance *rowtest.Test // nil if the engine guarantees batch invariance
 
-	turnMu       longlock.RWMutex // serialises Yield and Resume
+	turnMu       longlock.RWMutex // serialises changes of the workspace
 	hasWorkspace atomic.Bool      // memory.workspace is allocated
 }
 
@@ -91,15 +100,15 @@ const (
 // memory holds the buffers that pass values between pieces. Consecutive blocks rotate through the
 // arrays.
 type memory struct {
-	state  [3]engine.Buffer
-	early  [2]engine.Buffer
+	state  []engine.Buffer
+	early  []engine.Buffer
 	late   engine.Buffer
 	travel engine.Buffer
 	batch  engine.Buffer // what the head makes of several items; nil where there is one
 	window engine.Buffer // where attention reads it
 	host   engine.Buffer // where it is sent from and arrives; the same on a device that computes in RAM
 	int8At tensor.Bytes  // offset in host of two blocks' int8 keys and values
-	block  tensor.Bytes  // of the window, for one block; there are two, and behind them the last state
+	block  tensor.Bytes  // of the window, for one block; there are two, and behind them the last state; 0 if sharded
 
 	workspace buffers.Set // owns the buffers that Yield frees
 	hostSet   buffers.Set // owns host, which other members may write to at any time
@@ -118,7 +127,12 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if cfg.Narrow && cfg.Stage.Program.Model.StateBits() > 0 {
 		return nil, errCodedInt8
 	}
-	cfg.Chunks = max(cfg.Chunks, 1)
+	if err := cfg.checkShards(); err != nil {
+		return nil, err
+	}
+	if cfg.Chunks = max(cfg.Chunks, 1); cfg.Shards != nil {
+		cfg.Chunks, cfg.Stage.Sharded = 1, true
+	}
 	m := &Member{cfg: cfg, session: cfg.Stage.Session, launch: map[launchKey]int{}}
 	if m.queryBlock, err = loadQueryBlock(ctx, &cfg.Stage); err != nil {
 		return nil, err
@@ -165,7 +179,9 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 // partition splits the stage's blocks into pieces between the exchanges.
 func (m *Member) partition() (err error) {
 	cut, p := shares.New, m.cfg.Stage.Program
-	if m.cfg.Heads {
+	if m.isSharded() {
+		cut = shares.NewSharded
+	} else if m.cfg.Heads {
 		cut = shares.NewByHeads
 	}
 	if m.cut, err = cut(p, m.cfg.Groups); err != nil {
@@ -174,14 +190,29 @@ func (m *Member) partition() (err error) {
 	if m.whole, err = m.cut.At(p); err != nil {
 		return err
 	}
-	if m.full = m.whole; len(m.cfg.Without) == 0 {
+	if m.full, m.reserved = m.whole, m.whole; m.isSharded() {
+		m.reserved, err = m.cut.Reserve(m.whole, m.cfg.Shards, m.cfg.Attends, m.cfg.Rank)
+		return err
+	}
+	if len(m.cfg.Without) == 0 {
 		return nil
 	}
 	if m.cut, err = m.cut.Without(p, m.cfg.Without...); err != nil {
 		return err
 	}
 	m.whole, err = m.cut.At(p)
+	m.reserved = m.whole
 	return err
+}
+
+// checkAreas returns an error if a layout exceeds the member's buffers.
+func (m *Member) checkAreas(layout *shares.Sized) error {
+	for a, n := range layout.Sizes {
+		if n > m.reserved.Sizes[a] {
+			return fmt.Errorf("area %d takes %v at these dimensions, the member has %v", a, n, m.reserved.Sizes[a])
+		}
+	}
+	return nil
 }
 
 // launches returns the launches of a member that has all tokens.
@@ -195,7 +226,9 @@ func (m *Member) launches() ([]graph.Launch, error) {
 	all := m.whole.Most()
 	if c.Head {
 		for _, at := range m.whole.HeadSteps() {
-			do := func() (*shares.Piece, error) { return m.whole.Head(at, all) }
+			do := func() (*shares.Piece, error) {
+				return m.largestPiece(at.IsRowWise(true), all, func(own shares.Span) (*shares.Piece, error) { return m.whole.Head(at, own) })
+			}
 			if c.Program != p {
 				do = func() (*shares.Piece, error) { return m.whole.BatchHead(at) }
 			}
@@ -225,7 +258,9 @@ func (m *Member) launches() ([]graph.Launch, error) {
 			return nil, fmt.Errorf("block %d: the model has %d", b, p.Model.Blocks())
 		}
 		if index == 0 && p.Runs[run].Entry != nil {
-			s, err := piece(launchKey{run, entry, shares.Step{}}, func() (*shares.Piece, error) { return m.whole.Entry(run, all) })
+			s, err := piece(launchKey{run, entry, shares.Step{}}, func() (*shares.Piece, error) {
+				return m.largestPiece(true, all, func(own shares.Span) (*shares.Piece, error) { return m.whole.Entry(run, own) })
+			})
 			if err != nil {
 				return nil, err
 			}
@@ -242,7 +277,9 @@ func (m *Member) launches() ([]graph.Launch, error) {
 			if step.Kind == shares.Heads && m.cfg.Heads {
 				own = shares.Span{End: m.whole.Tokens}
 			}
-			s, err := piece(launchKey{run, "", step}, func() (*shares.Piece, error) { return m.whole.Piece(run, step, 0, own) })
+			s, err := piece(launchKey{run, "", step}, func() (*shares.Piece, error) {
+				return m.largestPiece(step.IsRowWise(false), own, func(own shares.Span) (*shares.Piece, error) { return m.whole.Piece(run, step, 0, own) })
+			})
 			if err != nil {
 				return nil, err
 			}
@@ -252,19 +289,43 @@ func (m *Member) launches() ([]graph.Launch, error) {
 			add(launchKey{b, "", step}, graph.Launch{Segment: s, Run: run, Index: index, Block: b})
 		}
 	}
-	if c.Tail {
-		add(launchKey{part: tail}, graph.Launch{Segment: p.Tail, Run: -1, Block: -1})
-		if t, err := m.whole.Tail(); err == nil {
-			add(launchKey{part: tailRest}, graph.Launch{Segment: t.Rest.Segment, Run: -1, Block: -1})
-		}
+	if !c.Tail {
+		return out, nil
 	}
-	return out, nil
+	first, rest, err := m.tailSegments()
+	if add(launchKey{part: tail}, graph.Launch{Segment: first, Run: -1, Block: -1}); rest != nil {
+		add(launchKey{part: tailRest}, graph.Launch{Segment: rest, Run: -1, Block: -1})
+	}
+	return out, err
+}
+
+// tailSegments returns the segments by which the tail's launches are sized. rest is nil if members cannot share the
+// tail.
+func (m *Member) tailSegments() (first, rest *graph.Segment, err error) {
+	t, err := m.whole.Tail()
+	switch {
+	case err != nil && m.isSharded():
+		return nil, nil, err
+	case err != nil:
+		return m.whole.Program.Tail, nil, nil //nolint:nilerr // The leader computes a tail that cannot be divided.
+	case !m.isSharded():
+		return m.whole.Program.Tail, t.Rest.Segment, nil
+	}
+	chunk, err := m.whole.LargestChunk(t.Piece)
+	if err != nil {
+		return nil, nil, err
+	}
+	return chunk.Segment, t.Rest.Segment, nil
 }
 
 // allocate allocates the host window, and the workspace unless another stage has the device.
 func (m *Member) allocate() error {
-	takes := m.whole.Memory()
-	m.memory.block = m.whole.Sizes[shares.Window]
+	takes := m.reserved.Memory()
+	states, early := takes.Buffers()
+	m.memory.state, m.memory.early = make([]engine.Buffer, states), make([]engine.Buffer, early)
+	if !m.isSharded() {
+		m.memory.block = m.whole.Sizes[shares.Window]
+	}
 	m.memory.int8At = graph.Aligned(takes.Window)
 	m.memory.host = m.memory.hostSet.Take(m.session.HostBuffer, takes.Window+m.int8Bytes())
 	if err := m.memory.hostSet.Err; err != nil {
@@ -276,13 +337,13 @@ func (m *Member) allocate() error {
 	return m.allocateWorkspace()
 }
 
-// allocateWorkspace allocates the device's buffers between pieces. They fit all tokens, because a
-// member may take over the tokens of a failed member.
+// allocateWorkspace allocates the device's buffers between pieces. Unless the member is sharded they fit
+// all tokens, because it may take over the tokens of a failed member.
 func (m *Member) allocateWorkspace() error {
 	take := func(n tensor.Bytes) engine.Buffer {
 		return m.memory.workspace.Take(m.session.Buffer, max(n, graph.Align))
 	}
-	takes := m.whole.Memory()
+	takes := m.reserved.Memory()
 	for i := range m.memory.state {
 		m.memory.state[i] = take(takes.State)
 	}
@@ -325,7 +386,7 @@ func (m *Member) Need() (device, host tensor.Bytes) {
 
 // extraNeed returns the memory that the member will allocate in addition to its stage.
 func (m *Member) extraNeed() (out offload.Need) {
-	takes := m.whole.Memory()
+	takes := m.reserved.Memory()
 	if out.Device = takes.Sum(); m.session.Device().Unified {
 		out.Device += m.int8Bytes()
 	} else {
@@ -337,15 +398,15 @@ func (m *Member) extraNeed() (out offload.Need) {
 // Memory returns the member's device memory in addition to its stage.
 func (m *Member) Memory() tensor.Bytes {
 	if m.session.Device().Unified {
-		return m.whole.Memory().Sum() + m.int8Bytes()
+		return m.reserved.Memory().Sum() + m.int8Bytes()
 	}
-	return m.whole.Memory().Sum()
+	return m.reserved.Memory().Sum()
 }
 
 // int8Bytes returns the RAM for int8 keys and values.
 func (m *Member) int8Bytes() tensor.Bytes {
 	if m.cfg.Narrow {
-		return m.whole.Memory().Eight
+		return m.reserved.Memory().Eight
 	}
 	return 0
 }
@@ -355,7 +416,7 @@ func (m *Member) HostMemory() tensor.Bytes {
 	if m.session.Device().Unified {
 		return 0
 	}
-	return m.whole.Memory().Window + m.int8Bytes()
+	return m.reserved.Memory().Window + m.int8Bytes()
 }
 
 // Session is the member's device.

@@ -22,6 +22,7 @@ type Run struct {
 	program        *graph.Program // with all items of the batch
 	items          int
 	sized          *shares.Sized       // for one of them
+	unsharded      *shares.Sized       // like sized, but with all tokens on a sharded member too
 	tail           *shares.Tail        // nil if the leader must compute the tail alone
 	others         shares.Span         // the tokens that followers may have
 	constants      stepcache.Constants // for one item
@@ -30,6 +31,10 @@ type Run struct {
 	blocks         []block
 	output         tensor.Bytes
 	invariant      map[string]error // results of Alike, by partition
+
+	// On a sharded member, layouts has each member's sized for the partition of the last forward.
+	partition shares.Partition
+	layouts   []*shares.Sized
 
 	cache       stepcache.Cache[[]tensor.Bytes]
 	cacheLayout []tensor.Bytes // see cacheEntry
@@ -52,6 +57,7 @@ type program struct {
 	engine.Program
 	arguments []shares.Argument
 	work      float64
+	next      *program // for the next chunk of the same step; nil for the last
 }
 
 // block is one of the stage's, with the buffers of its state.
@@ -74,6 +80,7 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if r.sized, err = m.cut.At(p); err != nil {
 		return nil, err
 	}
+	r.unsharded = r.sized
 	if r.others, err = r.sized.Without(m.cfg.First...); err != nil {
 		return nil, err
 	}
@@ -92,9 +99,9 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if _, shared := m.launch[launchKey{part: tailRest}]; shared {
 		r.tail, _ = r.sized.Tail() // The leader computes a tail that cannot be divided.
 	}
-	for a, n := range r.sized.Sizes {
-		if n > m.whole.Sizes[a] {
-			return nil, fmt.Errorf("area %d takes %v at these dimensions, the member has %v", a, n, m.whole.Sizes[a])
+	if !m.isSharded() { // A shard's layout depends on the forward's partition.
+		if err := m.checkAreas(r.sized); err != nil {
+			return nil, err
 		}
 	}
 	state := 0
@@ -194,24 +201,7 @@ type Forward struct {
 }
 
 // Split partitions n tokens in proportion to weights, such as the members' speeds.
-func Split(n int64, weights ...float64) []shares.Span {
-	sum, before := 0.0, 0.0
-	for _, w := range weights {
-		sum += w
-	}
-	out := make([]shares.Span, len(weights))
-	at := int64(0)
-	for i, w := range weights {
-		before += w
-		end := int64(before/sum*float64(n) + 0.5)
-		if i == len(weights)-1 {
-			end = n
-		}
-		out[i] = shares.Span{First: at, End: end}
-		at = end
-	}
-	return out
-}
+func Split(n int64, weights ...float64) []shares.Span { return shares.Split(n, weights...) }
 
 // check rejects an invalid partition.
 func (f *Forward) check(tokens int64, heads bool) error {

@@ -23,6 +23,9 @@ func (r *Run) CheckSharedTail(ctx context.Context, parts []shares.Span) error {
 	if r.tail == nil {
 		return errNoSharedTail
 	}
+	if r.member.isSharded() { // Alike covers its tail.
+		return nil
+	}
 	key := fmt.Sprint("tail", parts)
 	if err, known := r.invariant[key]; known {
 		return err
@@ -47,7 +50,7 @@ func (r *Run) CheckSharedTail(ctx context.Context, parts []shares.Span) error {
 // ownTail computes the first part of the tail for this member's tokens.
 func (x *forward) ownTail(ctx context.Context) error {
 	launch := x.member.launch[launchKey{part: tail}]
-	p, err := x.piece(ctx, programKey{part: tail, own: x.own}, launch, func() (*shares.Piece, error) { return x.tail.Piece(x.own) })
+	p, err := x.rowPiece(ctx, programKey{part: tail, own: x.own}, launch, true, x.tail.Piece)
 	if err != nil {
 		return err
 	}

@@ -65,7 +65,7 @@ func (x *forward) issueCached(ctx context.Context, launch int, p *program, i int
 	copied := func(in bool) (ok bool) {
 		var e engine.Event
 		x.submit(func() {
-			e, ok = k.Buffers[0].Copy(in, k.Layout[i+1], x.member.memory.late, x.member.whole.Sizes[shares.Late], x.sized.Kept(run), x.last.Event())
+			e, ok = k.Buffers[0].Copy(in, k.Layout[i+1], x.member.memory.late, x.member.reserved.Sizes[shares.Late], x.sized.Kept(run), x.last.Event())
 		})
 		if ok {
 			x.last = stage.Copied(e)
@@ -73,7 +73,7 @@ func (x *forward) issueCached(ctx context.Context, launch int, p *program, i int
 		return ok
 	}
 	if k.Filled && copied(false) {
-		if p != nil {
+		for ; p != nil; p = p.next {
 			x.res.spared += p.work
 		}
 		return x.issue(ctx, launch, nil, i, from, to)

@@ -59,7 +59,7 @@ func appendBundle(dst, window []byte, messages []group.Message) []byte {
 	}
 	dst = slices.Grow(dst, size)
 	for _, m := range messages {
-		for _, field := range []uint64{m.Item, uint64(m.At), uint64(m.Bytes)} {
+		for _, field := range []uint64{m.Item, uint64(m.At + m.Shift), uint64(m.Bytes)} {
 			dst = binary.LittleEndian.AppendUint64(dst, field)
 		}
 		dst = append(dst, window[m.At:m.At+m.Bytes]...)

@@ -277,7 +277,7 @@ func (x *exchange) failWrite(q *queue, err error) {
 // transfer writes one message, or several in a bundle, to a member.
 func (x *exchange) transfer(q *queue, messages []group.Message) error {
 	imm, m := x.imm, messages[0]
-	at, data := uint64(m.At), x.box.memory[m.At:m.At+m.Bytes]
+	at, data := uint64(m.At+m.Shift), x.box.memory[m.At:m.At+m.Bytes]
 	switch {
 	case q.local != nil:
 		return q.local.writeLocal(q.key, m, data, imm.Sequence)

@@ -96,7 +96,7 @@ func (t *attempt) unreached(u *UnreachedError) error {
 		}
 	})
 	why := u.Err
-	if t.group.tensorParallel {
+	if t.group.needsAll {
 		why = t.group.linkError(0, u.Node, errors.New(u.reason()))
 	}
 	return t.group.lost(lost[0], why)

@@ -20,7 +20,7 @@ import (
 
 // LeadRanks is Lead for the first rank of a multi-node tensor-parallel group.
 func (s *Server) LeadRanks(plan *pb.Plan, index int, r *ranks.Group) (*Group, error) {
-	return s.lead(&Group{plan: plan, shard: weightShard{r}, tensorParallel: true}, index)
+	return s.lead(&Group{plan: plan, shard: weightShard{r}, tensorParallel: true, needsAll: true}, index)
 }
 
 // SitRank is Sit for the other ranks.
@@ -42,14 +42,15 @@ func (r *rankRun) Close() {
 	r.Run.Close()
 }
 
-// absentError says that a rank is not there: only its return or another plan helps.
+// absentError says that a needed member is not there: only its return or another plan helps.
 type absentError struct {
 	node, name string
+	part       string // of the work, which only that member can do
 	why        error
 }
 
 func (e absentError) Error() string {
-	return fmt.Sprintf("node %s holds part of the weights and is lost: %s; the deployment is placed again", e.name, e.why)
+	return fmt.Sprintf("node %s holds part of the %s and is lost: %s; the deployment is placed again", e.name, e.part, e.why)
 }
 
 // Culprit is the id of its node.
@@ -67,12 +68,12 @@ func (e *partitionError) Culprit() string { return e.to.Node }
 // Witness returns the id of the node that tried to reach it.
 func (e *partitionError) Witness() string { return e.from.Node }
 
-// linkError returns the error for a member that could not reach a node. For tensor parallelism it
-// names both nodes, because the coordinator must place the ranks again.
+// linkError returns the error for a member that could not reach a node. If all members are needed it
+// names both nodes, because the coordinator must place them again.
 func (g *Group) linkError(member int, node string, why error) error {
 	all := g.members()
 	at := slices.IndexFunc(all, func(m *pb.Member) bool { return m.Node == node })
-	if !g.tensorParallel || at < 0 || all[member].Node == node {
+	if !g.needsAll || at < 0 || all[member].Node == node {
 		return why
 	}
 	if at > 0 { // of the way to the first one the member says what to do
@@ -83,11 +84,13 @@ func (g *Group) linkError(member int, node string, why error) error {
 
 // Do runs one forward by all ranks.
 func (r *rankRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
-	g := r.shared.group
-	var res stage.Result
-	err := g.barrier(ctx, r.shared.id, f.Stop)
-	if err == nil {
-		res, err = r.try(ctx, f)
+	return r.shared.group.runOnAll(ctx, r.shared.id, f.Stop, func() (stage.Result, error) { return r.try(ctx, f) })
+}
+
+// runOnAll calls try when all members are ready for a run. It fails and names the node if one of them is lost.
+func (g *Group) runOnAll(ctx context.Context, run string, stop func() bool, try func() (stage.Result, error)) (res stage.Result, err error) {
+	if err = g.barrier(ctx, run, stop); err == nil {
+		res, err = try()
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -96,10 +99,13 @@ func (r *rankRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error)
 	if lost {
 		why = g.peers[l.member-1].checkAlive(0)
 	}
-	if g.missed = why != nil; g.missed {
-		return res, absentError{l.Node, l.Name, why}
+	if g.missed = why != nil; !g.missed {
+		return res, err
 	}
-	return res, err
+	if g.tensorParallel {
+		return res, absentError{l.Node, l.Name, "weights", why}
+	}
+	return res, absentError{l.Node, l.Name, "tokens", why}
 }
 
 // barrier waits until every rank has started the run, for as long as the ranks are alive. If the

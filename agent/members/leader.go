@@ -43,7 +43,8 @@ type Group struct {
 	inbox *inbox
 	wg    sync.WaitGroup
 
-	tensorParallel bool   // each member has unique weights, so none can be left out
+	tensorParallel bool   // each member has unique weights
+	needsAll       bool   // no member can be left out, because it is tensor-parallel or sharded
 	batchInvariant bool   // any partition gives bit-identical output
 	trials         trials // used only by the running forward
 
@@ -71,7 +72,8 @@ type Group struct {
 // Lead makes a loaded sequence-parallel member the leader of a plan's stage. The group owns the
 // member.
 func (s *Server) Lead(plan *pb.Plan, index int, m *group.Member) (*Group, error) {
-	return s.lead(&Group{plan: plan, shard: tokenShard{m}, batchInvariant: isBatchInvariant(m, plan.Stages[index])}, index)
+	st := plan.Stages[index]
+	return s.lead(&Group{plan: plan, shard: tokenShard{m}, batchInvariant: isBatchInvariant(m, st), needsAll: st.Exchange == ExchangeShards}, index)
 }
 
 // lead completes a group that has its plan and its shard. On an error it frees the shard.
@@ -94,7 +96,7 @@ func (s *Server) lead(g *Group, index int) (_ *Group, err error) {
 	var planned, heads []float64
 	for i, m := range st.Members {
 		planned = append(planned, m.Share)
-		if st.Exchange == ExchangeHeads {
+		if exchangesHeads(st) {
 			heads = append(heads, m.Heads)
 		}
 		if i > 0 {
@@ -275,8 +277,11 @@ func (r *groupRun) end() {
 }
 
 // Do runs one forward on all available members. If a member fails, the others start the forward
-// again without it.
+// again without it, unless they are sharded.
 func (r *groupRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
+	if r.group.needsAll {
+		return r.group.runOnAll(ctx, r.id, f.Stop, func() (stage.Result, error) { return r.tryShards(ctx, f) })
+	}
 	var lost []*lostError
 	for {
 		here, err := r.group.awaitMembers(ctx, r, f.Stop)
@@ -435,7 +440,7 @@ func (g *Group) waitLimit(dims graph.Dims) time.Duration {
 	for _, p := range g.peers {
 		swap = max(swap, p.at.GetForecast().GetSwitchSeconds())
 	}
-	if seconds == 0 {
+	if seconds == 0 || g.needsAll {
 		return 0
 	}
 	return time.Duration((seconds + swap) * float64(time.Second))
@@ -518,7 +523,7 @@ func (t *attempt) learn(res group.Result, chunks int, others []target) {
 		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited}, t.sending)
 		g.balancer.recordLeader(r.dims, &t.partition, (res.Compute - res.Waited).Seconds())
 		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), avoidableWait(res.Waited, transfers, res.Blocks).Seconds())
-		if len(others) > 0 {
+		if len(others) > 0 && !g.needsAll {
 			g.judgeFollowers(others, res.Compute.Seconds(), res.Waited.Seconds())
 		}
 	})

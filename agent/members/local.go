@@ -107,7 +107,7 @@ type localBuffer struct {
 func (r *localBuffer) put(at uint64, from []byte) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.memory != nil && copy(r.memory[at:], from) == len(from)
+	return r.memory != nil && at <= uint64(len(r.memory)) && copy(r.memory[at:], from) == len(from)
 }
 
 // isOpen reports whether close has not been called. r may be nil.
@@ -131,7 +131,7 @@ func (b *inbox) writeLocal(key transport.RemoteKey, m group.Message, rows []byte
 	b.mu.Lock()
 	region, room := b.region, b.local
 	b.mu.Unlock()
-	if region == nil || region.Key() != key || !room.put(uint64(m.At), rows) {
+	if region == nil || region.Key() != key || !room.put(uint64(m.At+m.Shift), rows) {
 		return fmt.Errorf("%w: attempt %d is over", transport.ErrUnexpectedFrame, attempt)
 	}
 	b.count(region, arrival{attempt, m.Item}, uint64(len(rows)))

@@ -25,6 +25,9 @@ var errOlderMember = errors.New("a member runs an older release")
 // engine that does not guarantee batch invariance must first pass the check for those.
 func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
 	g := r.group
+	if g.needsAll {
+		return overlap{chunks: 1, sharedTail: true}
+	}
 	g.mu.Lock()
 	o := overlap{chunks: g.chunking.chunks(r.Tokens())}
 	identical := !g.chunking.whole

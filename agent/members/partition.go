@@ -6,10 +6,13 @@ package members
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/rowtest"
+	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/internal/base/stopwatch"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -30,7 +33,7 @@ func plannedShares(s *pb.Stage, here []bool) weights {
 			attended += m.Heads
 		}
 	}
-	if s.Exchange == ExchangeHeads {
+	if exchangesHeads(s) {
 		if attended == 0 { // nobody who is here was to attend
 			heads[0], attended = 1, 1
 		}
@@ -124,4 +127,24 @@ func (r *groupRun) tryRebalance(ctx context.Context, stands partition, here []bo
 		return stands
 	}
 	return d
+}
+
+// tryShards is one attempt of sharded members, which always have the plan's shares. The leader cannot compute alone, so
+// a size that fails the batch-invariance check is refused.
+func (r *groupRun) tryShards(ctx context.Context, f stage.Forward) (stage.Result, error) {
+	g := r.group
+	s := g.plan.Stages[g.imm.Stage]
+	d := r.partition(plannedShares(s, slices.Repeat([]bool{true}, len(s.Members))))
+	if !s.Alike {
+		return g.try(ctx, r, f, d)
+	}
+	err := r.Alike(ctx, d.parts)
+	_, hasFailed := errors.AsType[*rowtest.UnlikeError](err)
+	if _, isShort := errors.AsType[*rowtest.RoomError](err); hasFailed || isShort {
+		err = fmt.Errorf("%w: %w; deploy the model for this size, or with --numerics tokens", engine.ErrRefused, err)
+	}
+	if err != nil {
+		return stage.Result{}, err
+	}
+	return g.try(ctx, r, f, d)
 }

@@ -48,8 +48,8 @@ func (g *Group) withdrawReports(by int) {
 
 // quarantine excludes a member, with exponential backoff. The caller holds mu.
 func (g *Group) quarantine(member, by int, why error) {
-	if g.tensorParallel {
-		return // nobody else has its weights
+	if g.needsAll {
+		return // no other member can replace it
 	}
 	a := &quarantine{length: backoff.First, why: why, by: by}
 	if old := g.quarantined[member]; old != nil {

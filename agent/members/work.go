@@ -13,6 +13,14 @@ import (
 // all tokens.
 const ExchangeHeads = "heads"
 
+// ExchangeShards is ExchangeHeads between members that allocate only for their own share. None of them can replace
+// another.
+const ExchangeShards = "shards"
+
+func exchangesHeads(s *pb.Stage) bool {
+	return s.Exchange == ExchangeHeads || s.Exchange == ExchangeShards
+}
+
 // workOf describes the work of a run's forwards.
 func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
 	w.tokens = r.Tokens()
@@ -21,7 +29,7 @@ func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
 		w.repeated, err = r.RepeatedFraction()
 		return w, err
 	}
-	if s.Exchange == ExchangeHeads {
+	if exchangesHeads(s) {
 		w.attention = attentionFraction(r.Program())
 	}
 	for _, m := range s.Members {

@@ -30,7 +30,7 @@ func TestLowRank(t *testing.T) {
 		"down": {whole: down, part: product{op: down.op, name: "down", rows: 21, in: 48, out: 8}, firstRow: 43, dtype: tensor.BF16},
 		"up":   {whole: up, part: product{op: up.op, name: "up", rows: 21, in: 8, out: 32}, first: 32, firstRow: 43, dtype: tensor.F32},
 	} {
-		if err := of.try(t.Context(), p); err != nil {
+		if err := of.try(t.Context(), p, 0); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

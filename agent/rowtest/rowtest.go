@@ -78,6 +78,9 @@ type Members struct {
 	// QueryBlock is the number of queries that an attention kernel computes together. The parts begin
 	// at its multiples. 0 is treated as 1.
 	QueryBlock int64
+	// MaxBytes limits the check's device memory, for members that cannot hold a product for all tokens. Their parts
+	// are then compared with a smaller product that fits. 0 means no limit and no smaller product.
+	MaxBytes tensor.Bytes
 }
 
 // Check returns an *[UnlikeError] if a member's rows would differ from a single device's. Any
@@ -88,7 +91,7 @@ func (t *Test) Check(ctx context.Context, m Members) error {
 		return err
 	}
 	for _, p := range t.withFormats(pairs) {
-		if err := t.tryOnce(ctx, p); err != nil {
+		if err := t.tryOnce(ctx, p, m.MaxBytes); err != nil {
 			return err
 		}
 	}
@@ -96,8 +99,8 @@ func (t *Test) Check(ctx context.Context, m Members) error {
 }
 
 // tryOnce returns the cached outcome of a trial, or runs the trial.
-func (t *Test) tryOnce(ctx context.Context, p pair) error {
-	key := t.Kernels.String() + " " + p.String()
+func (t *Test) tryOnce(ctx context.Context, p pair, maxBytes tensor.Bytes) error {
+	key := fmt.Sprint(t.Kernels.String(), " ", p.String(), " ", maxBytes > 0)
 	if cached, isKnown := t.Results.byTrial.Load(key); isKnown {
 		failure, _ := cached.(error)
 		return failure
@@ -107,7 +110,7 @@ func (t *Test) tryOnce(ctx context.Context, p pair) error {
 			return err
 		}
 	}
-	err := t.try(ctx, p)
+	err := t.tryWithin(ctx, p, maxBytes)
 	if _, hasFailed := errors.AsType[*UnlikeError](err); err == nil || hasFailed {
 		t.Results.byTrial.Store(key, err)
 	}

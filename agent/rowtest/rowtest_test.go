@@ -14,6 +14,8 @@ import (
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage/stagetest"
+	"github.com/distorch/distorch/internal/testing/wantest"
+	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -230,5 +232,44 @@ func TestOrderOfSummationShows(t *testing.T) {
 	err = rowtest.New(&reordering{Session: s, t: t}).Check(t.Context(), demo(t))
 	if unlike, ok := errors.AsType[*rowtest.UnlikeError](err); !ok || unlike.What != "linear img_in" {
 		t.Errorf("got %v, want the first linear layer to differ", err)
+	}
+}
+
+// A member that cannot hold the products for all tokens stays within its limit, and still finds rows that differ.
+func TestMaxBytes(t *testing.T) {
+	words := map[string]int64{"width": 1024, "height": 512, "frames": 1, "text_tokens": 16, "batch": 1}
+	file := filepath.Join(t.TempDir(), "wan.safetensors")
+	wantest.Write(t, file, wan.Model{Channels: 16, Hidden: 64, Heads: 8, MLP: 256, Context: 32, Blocks: 1}, tensor.F32, 1)
+	p := stagetest.Of(t, file, words).Program
+	cut, err := shares.NewSharded(p, 8)
+	if err != nil {
+		t.Fatal(err)
+	}
+	members := rowtest.Members{Runs: []int{0}, Heads: true, Parts: []shares.Span{{End: 128}}}
+	if members.Sized, err = cut.At(p); err != nil {
+		t.Fatal(err)
+	}
+	check := func(otherBelow int64) (peak tensor.Bytes, _ error) {
+		e, err := native.New(native.Config{ISA: slices.Max(isa.Supported()), Threads: 1})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = e.Session().Close() }()
+		account := engine.NewAccount(tensor.GiB, "")
+		err = rowtest.New(tight{&hasty{Session: e.Session(), op: graph.OpLinear, below: otherBelow}, account}).Check(t.Context(), members)
+		_, peak, _ = account.Use()
+		return peak, err
+	}
+	unlimited, err := check(0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	members.MaxBytes = unlimited / 2
+	if peak, err := check(0); err != nil || peak > members.MaxBytes {
+		t.Errorf("the check used %v with a limit of %v: %v", peak, members.MaxBytes, err)
+	}
+	_, err = check(129)
+	if _, hasFailed := errors.AsType[*rowtest.UnlikeError](err); !hasFailed {
+		t.Errorf("the check of a device that is not batch-invariant returned %v", err)
 	}
 }

@@ -41,15 +41,59 @@ type bench struct {
 	dtype   tensor.DType
 	choice  linear.Choice
 	codes   tensor.DType // as in pair
+
+	maxBytes tensor.Bytes                   // of device memory; 0: no limit
+	onDevice map[engine.Buffer]tensor.Bytes // sizes of the device's buffers, including freed ones
 }
 
 // maxSampledRows limits the rows that are compared. They come from both ends, where kernels handle
 // remainders, and from the middle.
 const maxSampledRows = 384
 
-// try computes a pair.
-func (t *Test) try(ctx context.Context, p pair) (err error) {
-	b := &bench{session: t.session, dtype: p.dtype, choice: linear.Choice{Kernels: t.Kernels}, codes: p.codes, inputs: map[string]engine.Buffer{}}
+// tryWithin computes a pair in at most maxBytes of device memory. It halves the whole product until that fits. The
+// smallest one is tried without the limit, as is the pair itself if maxBytes is 0.
+func (t *Test) tryWithin(ctx context.Context, p pair, maxBytes tensor.Bytes) error {
+	for {
+		half, canHalve := p.halve()
+		if maxBytes == 0 || !canHalve {
+			return t.try(ctx, p, 0)
+		}
+		err := t.try(ctx, p, maxBytes)
+		if _, isShort := errors.AsType[*RoomError](err); !isShort {
+			return err
+		}
+		p = half
+	}
+}
+
+// halvingUnit is a multiple of the rows that kernels compute together. Halving removes only its multiples, so the
+// remainder at the end of a product stays the same.
+const halvingUnit = 128
+
+// halve returns the pair with about half of the whole product's rows or heads. It reports false unless that half is
+// still twice the part.
+func (p pair) halve() (pair, bool) {
+	w := &p.whole
+	if removed := w.rows / 2 / halvingUnit * halvingUnit; removed > 0 && w.rows-removed >= 2*p.part.rows {
+		if w.mask == w.rows {
+			w.mask -= removed
+		}
+		w.rows, p.firstRow = w.rows-removed, p.firstRow-removed
+		return p, true
+	}
+	if groups := w.out / p.part.out / 2; w.op == graph.OpAttention && groups >= 2 {
+		w.out, w.of = groups*p.part.out, groups*p.part.of
+		return p, true
+	}
+	return p, false
+}
+
+// try computes a pair in at most maxBytes of device memory, or without a limit if that is 0.
+func (t *Test) try(ctx context.Context, p pair, maxBytes tensor.Bytes) (err error) {
+	b := &bench{
+		session: t.session, dtype: p.dtype, choice: linear.Choice{Kernels: t.Kernels}, codes: p.codes, inputs: map[string]engine.Buffer{},
+		maxBytes: maxBytes, onDevice: map[engine.Buffer]tensor.Bytes{},
+	}
 	defer func() {
 		err = errors.Join(err, t.session.Wait(context.WithoutCancel(ctx), b.last)) // nothing uses them any more
 		b.free(0)
@@ -150,6 +194,22 @@ func (b *bench) take(from func(tensor.Bytes) (engine.Buffer, error), n tensor.By
 	return x, nil
 }
 
+// takeOnDevice allocates device memory within maxBytes.
+func (b *bench) takeOnDevice(n tensor.Bytes) (engine.Buffer, error) {
+	total := graph.Aligned(n)
+	for _, x := range b.taken {
+		total += b.onDevice[x]
+	}
+	if b.maxBytes > 0 && total > b.maxBytes {
+		return nil, &RoomError{b.session.Device().ID, fmt.Errorf("%w: it needs %v, and may use %v", engine.ErrNoMemory, total, b.maxBytes)}
+	}
+	x, err := b.take(b.session.Buffer, n)
+	if err == nil {
+		b.onDevice[x] = graph.Aligned(n)
+	}
+	return x, err
+}
+
 // free gives back all but what was taken first, and inputs. Nothing may use it.
 func (b *bench) free(first int) {
 	kept := b.taken[:first]
@@ -165,7 +225,7 @@ func (b *bench) free(first int) {
 
 // filled is memory of the device with the numbers.
 func (b *bench) filled(n tensor.Bytes) (engine.Buffer, error) {
-	x, err := b.take(b.session.Buffer, n)
+	x, err := b.takeOnDevice(n)
 	if err != nil {
 		return nil, err
 	}
@@ -342,7 +402,7 @@ func (b *bench) run(ctx context.Context, g *graph.Graph, weights []engine.Weight
 	if err != nil {
 		return nil, err
 	}
-	packed, err := b.take(b.session.Buffer, prog.PackedBytes())
+	packed, err := b.takeOnDevice(prog.PackedBytes())
 	if err != nil {
 		return nil, err
 	}
@@ -356,8 +416,8 @@ func (b *bench) run(ctx context.Context, g *graph.Graph, weights []engine.Weight
 		}
 	}
 	out := &s.Values[s.Outputs[0]]
-	y, yErr := b.take(b.session.Buffer, out.Bytes)
-	scratch, scratchErr := b.take(b.session.Buffer, prog.Scratch())
+	y, yErr := b.takeOnDevice(out.Bytes)
+	scratch, scratchErr := b.takeOnDevice(prog.Scratch())
 	if err := errors.Join(yErr, scratchErr); err != nil {
 		return nil, err
 	}

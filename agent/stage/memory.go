@@ -63,10 +63,12 @@ func (st *Stage) allocateWork() error {
 	take := func(n tensor.Bytes) engine.Buffer { return w.memory.Take(st.session.Buffer, n) }
 	w.memory.Bytes = 0
 	w.scratch = take(w.scratchBytes)
-	for i := range w.state {
-		w.state[i] = take(footprint.State(s.Program))
+	if !s.Sharded {
+		for i := range w.state {
+			w.state[i] = take(footprint.State(s.Program))
+		}
+		w.travel = take(footprint.Sum(s.Program.Travel))
 	}
-	w.travel = take(footprint.Sum(s.Program.Travel))
 	w.states = st.newStates(take)
 	if st.session.Device().Unified {
 		return w.memory.Err
@@ -93,7 +95,7 @@ func (st *Stage) footprint() *footprint.Stage {
 	c := &st.cfg
 	return &footprint.Stage{
 		Program: c.Program, First: c.FirstBlock, Blocks: c.Blocks, Head: c.Head, Tail: c.Tail,
-		Stored: c.Stored, Slots: c.Slots, Ring: c.Ring, InFlight: c.InFlight, Own: !st.session.Device().Unified,
+		Stored: c.Stored, Slots: c.Slots, Ring: c.Ring, InFlight: c.InFlight, Own: !st.session.Device().Unified, Sharded: c.Sharded,
 	}
 }
 

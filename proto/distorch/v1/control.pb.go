@@ -1135,6 +1135,7 @@ type NodeRecord struct {
 	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
 	// 4: also compute the keys and values that only an omitted stream of tokens reads.
 	// 5: also release its device to the other model of a pair.
+	// 6: also hold only its own share of the tokens, with the exchange "shards".
 	Sharing            uint32      `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
 	Ranks              bool        `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                                          // its devices may share the weights of a stage's blocks
 	PinnedMemoryBytes  *uint64     `protobuf:"varint,510,opt,name=pinned_memory_bytes,json=pinnedMemoryBytes,proto3,oneof" json:"pinned_memory_bytes,omitempty"` // of its RAM that may be pinned; absent: no limit
@@ -3979,7 +3980,7 @@ type Stage struct {
 	// with the endpoint and with other stages, and leads the others. Empty: it is alone.
 	Members  []*Member `protobuf:"bytes,160,rep,name=members,proto3" json:"members,omitempty"`
 	Split    string    `protobuf:"bytes,161,opt,name=split,proto3" json:"split,omitempty"`       // what the members share: tokens, or tensor for the weights, where each is a rank and none can be done without
-	Exchange string    `protobuf:"bytes,162,opt,name=exchange,proto3" json:"exchange,omitempty"` // of a split by tokens, what they give each other: rows (K and V of all), heads, state
+	Exchange string    `protobuf:"bytes,162,opt,name=exchange,proto3" json:"exchange,omitempty"` // of a split by tokens, what they give each other: rows (K and V of all), heads, state, shards
 	// Of an exchange by heads: the number of equal groups that they are dealt out in.
 	HeadGroups uint32 `protobuf:"varint,220,opt,name=head_groups,json=headGroups,proto3" json:"head_groups,omitempty"`
 	// Of a plan with several copies of the model, each cut into stages: which one this is
