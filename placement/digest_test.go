@@ -70,6 +70,8 @@ func TestDigestSeesEveryFigure(t *testing.T) {
 		"client":         func(p *Problem) { p.Nodes[1].HasClient = true },
 		"in codes":       func(p *Problem) { p.Nodes[1].Devices[0].InCodes = true },
 		"no loans":       func(p *Problem) { p.Nodes[1].NoLoans = true },
+		"no shards":      func(p *Problem) { p.Nodes[1].NoShards = true },
+		"shard cost":     func(p *Problem) { p.Model.Shards.Window++ },
 		"fit":            func(p *Problem) { p.Constraints.Fit = FitStrict },
 		"degree":         func(p *Problem) { p.Constraints.MaxDegree = 2 },
 		"allocation":     func(p *Problem) { p.Constraints.Allocation = &Allocation{Node: "a", Compute: "g0"} },

@@ -268,6 +268,17 @@
 // block times above and the leader's head and tail times. Its blocks have additional Scratch: 2*KeyValue for rows,
 // and 2*(KeyValue + 2*Query) for heads.
 //
+// # Sharded groups
+//
+// If the best plan shares no tokens, or none fits, and the model has a [ShardCost], the whole model is also tried on
+// sharded groups. They consist of 2 to 4 of the eight devices with the most memory, of which at least one cannot hold
+// the buffers for all tokens. They have the times of the heads exchange with k = 1. Each head goes to the member that
+// finishes it first and has memory for it, and s = h. A member's Scratch is then, for one forward in flight:
+//
+//	Fixed + s*Tokens + s*(2-s)*Window
+//
+// The last term is also subtracted from its RAM tier. These shares are a heuristic, which the certificate ignores.
+//
 // # Text weights
 //
 // Lesser is the fraction of tokens that belongs to streams other than the image, such as the text. If the leader's

@@ -35,6 +35,8 @@ const (
 	ExchangeRows  Exchange = "rows"  // K and V of its tokens to all others: each attends its own tokens
 	ExchangeHeads Exchange = "heads" // Q, K and V by heads: each attends some heads of all tokens
 	ExchangeState Exchange = "state" // codes of the hidden state: the only exchange of a model with a [CodedState]
+	// ExchangeShards is ExchangeHeads between members that have memory only for their own share. See [ShardCost].
+	ExchangeShards Exchange = "shards"
 )
 
 // Member is one device of a sequence-parallel group. It holds the weights of all of the stage's blocks.
@@ -96,6 +98,9 @@ func (c *Constraints) Cut(s Split) {
 // describe fills in who shares a stage's blocks.
 func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 	s.Split, s.Exchange = SplitTokens, t.exchange
+	if t.isSharded {
+		s.Exchange = ExchangeShards
+	}
 	if t.kvFraction > 0 {
 		s.KV = KVInt8
 	}
@@ -205,9 +210,12 @@ func (s *Stage) HeadGroups() int {
 	if common == 0 {
 		return 0
 	}
-	groups := all / common
+	groups, least := all/common, leastGroups
+	if s.Exchange == ExchangeShards {
+		least = leastShardGroups
+	}
 	for n := groups; n <= all; n += groups {
-		if all%n == 0 && n >= leastGroups {
+		if all%n == 0 && n >= least {
 			return n
 		}
 	}
@@ -329,6 +337,9 @@ func (p *Plan) sharedLines() []string {
 		}
 	}
 	lines := []string{text}
+	if p.Stages[0].Exchange == ExchangeShards {
+		lines = append(lines, "each member has memory only for its share of the tokens, so losing one needs a new plan")
+	}
 	if late := p.late(); late != "" {
 		lines = append(lines, late)
 	}

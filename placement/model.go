@@ -35,6 +35,7 @@ type Model struct {
 	MinStep      float64 // seconds in which the client prepares a forward while the cluster computes it
 	Coded        CodedState
 	Caches       Caches
+	Shards       ShardCost
 }
 
 // Run is a number of identical blocks.

@@ -117,8 +117,17 @@ func (s *solver) nodesOfMachine(machine NodeID) (places []int) {
 	return places
 }
 
-// best returns the best plan over whole nodes or per-device nodes, or nil if nothing fits.
+// best returns the best plan, or nil if nothing fits.
 func (s *solver) best() (*candidate, error) {
+	best, err := s.bestUnsharded()
+	if err != nil {
+		return nil, err
+	}
+	return s.withShards(best), nil
+}
+
+// bestUnsharded returns the best plan over whole nodes or per-device nodes, or nil if nothing fits.
+func (s *solver) bestUnsharded() (*candidate, error) {
 	best, err := s.bestOfAllKinds()
 	if err != nil || s.perDevice == nil {
 		return best, err

@@ -78,6 +78,10 @@ func (d digester) model(m Model) {
 		d.add("coded state")
 		d.ints(int64(m.Coded.Bits), int64(m.Coded.Tiles), int64(m.Coded.MaxChunks))
 	}
+	if m.Shards != (ShardCost{}) {
+		d.add("shards")
+		d.ints(int64(m.Shards.Fixed), int64(m.Shards.Tokens), int64(m.Shards.Window))
+	}
 	d.floats(m.Tokens)
 	d.cost(m.Head)
 	d.cost(m.Tail)
@@ -182,6 +186,9 @@ func (d digester) node(n Node) {
 	}
 	if n.Wide {
 		d.add("wide")
+	}
+	if n.NoShards {
+		d.add("no shards")
 	}
 	if n.NoLoans {
 		d.add("no loans")

@@ -47,7 +47,9 @@ func (t *seqGroup) exchangeBytes(c Cost) Bytes {
 }
 
 // spares reports whether the first member has all tokens whose weights the others can do without.
-func (t *seqGroup) spares(m Model) bool { return m.Lesser > 0 && t.shares[0] >= m.Lesser }
+func (t *seqGroup) spares(m Model) bool {
+	return !t.isSharded && m.Lesser > 0 && t.shares[0] >= m.Lesser
+}
 
 // line is a time that grows or falls with a member's share of the tokens.
 type line struct{ base, slope float64 }
@@ -189,6 +191,7 @@ type seqGroup struct {
 	shares          []float64
 	heads           []int // that each attends, where heads are exchanged
 	exchange        Exchange
+	isSharded       bool      // its members exchange heads, and have memory only for their shares
 	class           string    // of numerics
 	chunks          float64   // in which blocks end
 	kvFraction      float64   // of its bytes that K and V pass in; 0: as they are
@@ -328,6 +331,9 @@ func (t *seqGroup) price(r role, of func(*engine) (stageCost, bool)) (stageCost,
 func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	n, m := len(nodes), f.model
 	t := &seqGroup{exchange: by, coded: m.Coded, nodes: f.chooseLeader(nodes)}
+	if by == ExchangeShards {
+		t.exchange, t.isSharded = ExchangeHeads, true
+	}
 	t.spansMachines = f.countOnMachine(nodes[0], nodes) < n
 	var loads []load
 	for _, i := range t.nodes {
@@ -347,6 +353,13 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	}
 	t.chooseKVFormat(f)
 	t.count, t.chunks = float64(m.Blocks()), tailChunks(t.class)
+	if t.isSharded {
+		if t.chunks = 1; !t.partitionShards(f, loads) {
+			return nil
+		}
+		t.time(m)
+		return t
+	}
 	whole := m.meanTraffic()
 	of := t.blockTraffic(whole)
 	if by == ExchangeState {
@@ -478,6 +491,9 @@ func (f *searchSpace) groupEngine(t *seqGroup) *engine {
 			for r := range e.kinds {
 				share(&e.kinds[r], m.fold.kinds[r])
 			}
+		}
+		if t.isSharded {
+			t.reserveShard(e, k, m.Shards)
 		}
 		if k > 0 { // which wait for the leader's
 			e.head.seconds, e.tail.seconds = t.members[0].head.seconds, t.members[0].tail.seconds

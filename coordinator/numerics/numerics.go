@@ -174,7 +174,7 @@ func classWithShares(s *pb.Stage, without []uint32) string {
 	}
 	present = slices.DeleteFunc(present, func(m *pb.Member) bool { return m == nil })
 	class += " at " + ratio(present, (*pb.Member).GetShare)
-	if s.GetExchange() == string(placement.ExchangeHeads) {
+	if by := placement.Exchange(s.GetExchange()); by == placement.ExchangeHeads || by == placement.ExchangeShards {
 		class += ", heads " + ratio(present, (*pb.Member).GetHeads)
 	}
 	return class

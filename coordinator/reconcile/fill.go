@@ -78,9 +78,12 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 		}
 		for k := range n.Devices {
 			d := &n.Devices[k]
+			if s.isDeviceOfOtherMember(d.Name) { // Its own assignment withholds the shortfall, and only once.
+				continue
+			}
 			need := w.usedByPlans(n.ID, p).devices[d.Name]
 			if d.Name == s.Device {
-				need += w.partnerWindowBytes(in, s)
+				need += w.partnerWindowBytes(in, &placed[i])
 			}
 			has := saturatingSub(n.memory(d), w.usedByOthers(n.ID, in).devices[d.Name], in.spec.Reserve)
 			if need <= has || need == 0 {
@@ -359,7 +362,12 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 	shape := StageShape{
 		First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail, Stored: isStored, Slots: s.Slots, InFlight: out.Workload.InFlight,
 		Tiers: stage.Tiers, Ring: s.Ring, Storage: in.spec.Storage, Compute: in.spec.Compute, Own: d.needsCopies(), Needed: needed,
-		Kernels: in.kernelsOf(d), Products: in.model.Products, Panels: len(stage.Ranks) > 0 && strings.HasPrefix(stage.Class, nativeClassPrefix),
+		Kernels: in.kernelsOf(d), Products: in.model.Products,
+		Panels: (len(stage.Ranks) > 0 || s.Exchange == placement.ExchangeShards) && strings.HasPrefix(stage.Class, nativeClassPrefix),
+	}
+	var more exchangeMemory
+	if more, shape.shard, err = in.memberMemory(s, d); err != nil {
+		return stage, 0, err
 	}
 	f, err := StageFootprint(in.table.program, in.model.Stored, shape)
 	file := f.loadBytes()
@@ -377,7 +385,6 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 	}
 	takes, host := f.Peak(), f.HostPeak()
 	if len(s.Members) > 0 {
-		more := in.table.group.memory[string(s.Exchange)]
 		if s.KV != "" && d.needsCopies() {
 			host += more.int8KV
 		} else if s.KV != "" {
@@ -399,7 +406,7 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 		Stream: s.Stream, Stall: s.Stall, LoadBytes: file,
 		Correction: in.correction(d), Calibration: d.Calibration,
 	}
-	w.forecastIdleStage(out, in, &stage, &f, in.idleWindowBytes(d, string(s.Exchange), s.KV))
+	w.forecastIdleStage(out, in, &stage, &f, more.idleBytes(d, s.KV))
 	if d.isDiscrete() {
 		stage.Forecast.RAMCopyBytes = uint64(f.HostIdle(true))
 	}

@@ -34,12 +34,14 @@ type StageShape struct {
 	Storage       string // StorageFP8: blocks are stored in fp8
 	Compute       string // ComputeInt8: int8 layers are packed as int8
 	Own           bool   // the device has its own memory, separate from RAM
-	Panels        bool   // the engine pads matrices to whole panels; set for ranks, which may have any number of rows
+	Panels        bool   // the engine pads matrices to whole panels; set for ranks, which may have any number of rows, and for shards
 	// Kernels are the stage's fused kernels, and Products the file's requirements for them, as in Model.
 	Kernels  kernels.Set
 	Products map[string]quantised.Product
 	// Needed has the weights that the stage holds, for the head and for each run's blocks. Nil means all.
 	Needed []map[string]bool
+
+	shard *shardShape // nil unless it is a sharded member
 }
 
 // tierOf returns the tier in which a block is kept.
@@ -94,7 +96,7 @@ func StageFootprint(p *graph.Program, stored map[string]tensor.DType, s StageSha
 func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor.DType, s StageShape) (Footprint, error) {
 	takes := footprint.Stage{
 		Program: p, First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail,
-		Stored: s.Stored, Slots: s.Slots, Ring: s.Ring, InFlight: s.InFlight, Own: s.Own,
+		Stored: s.Stored, Slots: s.Slots, Ring: s.Ring, InFlight: s.InFlight, Own: s.Own, Sharded: s.shard != nil,
 	}
 	file := tensor.Bytes(0)
 	kinds, tiers := footprintKinds(), make([]tensor.Bytes, len(s.Tiers))
@@ -114,6 +116,10 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 		launches[i] = footprint.Launch{
 			Segment: l.Segment, Rest: kinds[rest.Kind], File: w.file, Stored: w.stored, Packed: w.packed, Quantised: w.stored != w.file,
 			Scratch: l.Segment.Arena + w.temporaries,
+		}
+		if s.shard != nil {
+			launches[i].Scratch = s.shard.scratch + tensor.Bytes(float64(w.temporaries)*s.shard.part)
+			launches[i].Expansion = s.shard.expansionBytes(l, stored)
 		}
 		if rest.Kind == placement.TierDevice {
 			file += w.file

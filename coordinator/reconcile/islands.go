@@ -145,7 +145,7 @@ func (in *inputs) fillRank(stage *Stage, shape StageShape, ranks []placement.Sea
 // requiredAssignments returns the assignments without which a stage cannot run, its own first.
 func (s *Stage) requiredAssignments() []Stage {
 	out := []Stage{*s}
-	for k := 1; s.isIsland() && k < len(s.Members); k++ {
+	for k := 1; s.needsAllMembers() && k < len(s.Members); k++ {
 		out = append(out, s.memberAssignment(k))
 	}
 	return out

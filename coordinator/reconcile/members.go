@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/blocktable"
 )
 
 // Member is one of several devices that compute a stage together. It holds weights of all the stage's blocks.
@@ -49,6 +50,12 @@ func (s *Stage) memberAssignment(member int) Stage {
 	t := *s
 	t.Seat = s.Members[member].Seat
 	return t
+}
+
+// isDeviceOfOtherMember reports whether another sequence-parallel member of an assignment's stage computes on a device
+// of the same node.
+func (s *Stage) isDeviceOfOtherMember(device string) bool {
+	return device != s.Device && !s.isIsland() && slices.ContainsFunc(s.Members, func(m Member) bool { return m.Node == s.Node && m.Device == device })
 }
 
 // placedAssignments returns the assignments as package placement has them, in the order of the
@@ -161,6 +168,7 @@ const (
 	sharingRemoteRAM = 3 // offloading to other nodes' RAM, and being a donor for members
 	sharingForOthers = 4 // computing the keys and values that only an omitted stream reads
 	sharingByTurns   = 5 // releasing the device to the other model of a pair
+	sharingShards    = 6 // holding only its own share of the tokens
 )
 
 // hasBasicMembers reports whether some agent supports only basic sequence parallelism. All members must then
@@ -253,6 +261,8 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 		}
 		t.packed.Heads, t.stored.Heads = heads, heads
 	}
+	t.packed.Shards = blocktable.ShardCostOf(t.program)
+	t.stored.Shards = t.packed.Shards
 	for i := range t.program.Runs {
 		r := &t.program.Runs[i]
 		q, kv := r.Attended()

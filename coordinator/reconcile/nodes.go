@@ -265,6 +265,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 	out.Member = out.Member && (n.Sharing >= sharingByTurns || !in.needsSwappingMembers())
 	out.Cards, out.Wide = w.allowsPipelines && n.Sharing >= sharingHeads, in.spec.KV != "" && !n.KV8
 	out.NoLoans = n.Sharing < sharingRemoteRAM && (out.Member || n.Donate > 0)
+	out.NoShards = n.Sharing < sharingShards && out.Member && in.table.packed.Shards != placement.ShardCost{}
 	out.Ranks = w.rankSupport(n)
 	if copied {
 		out.Load = rate

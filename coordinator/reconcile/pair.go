@@ -236,26 +236,27 @@ func (w *reconciler) keepIdleWeightsInRAM(out *Plan, in *inputs, s *Stage) {
 	}
 }
 
-// idleWindowBytes returns the device memory that a member keeps for other members' rows while it is idle. A device
-// with its own memory receives them in RAM, and keeps none.
-func (in *inputs) idleWindowBytes(d *Device, exchange, kv string) uint64 {
-	if d.needsCopies() {
+// idleBytes returns the device memory that a member keeps for other members' rows while it is idle. A device with its
+// own memory receives them in RAM, and keeps none.
+func (m exchangeMemory) idleBytes(d *Device, kv string) uint64 {
+	switch {
+	case d.needsCopies():
 		return 0
+	case kv != "":
+		return uint64(m.ram + m.int8KV)
 	}
-	memory := in.table.group.memory[exchange]
-	if kv != "" {
-		return uint64(memory.ram + memory.int8KV)
-	}
-	return uint64(memory.ram)
+	return uint64(m.ram)
 }
 
 // partnerWindowBytes returns the memory that a member must leave free for the idle window of the other model of its
 // pair, as long as that model is not on the device.
-func (w *reconciler) partnerWindowBytes(in *inputs, s *Stage) uint64 {
-	if in.spec.Pair == "" || w.partnerPlan(in.spec).computesOn(s.Node, s.Device) {
+func (w *reconciler) partnerWindowBytes(in *inputs, s *placement.Stage) uint64 {
+	d := w.node[string(s.Node)].device(s.Device)
+	if in.spec.Pair == "" || d.needsCopies() || w.partnerPlan(in.spec).computesOn(string(s.Node), s.Device) {
 		return 0
 	}
-	return in.idleWindowBytes(w.node[s.Node].device(s.Device), s.Exchange, s.KV)
+	memory, _, _ := in.memberMemory(s, d) // It has succeeded for the member's own plan.
+	return memory.idleBytes(d, s.KV)
 }
 
 // noAlternationNotes returns a note for each node of a pair's plan whose agent is too old to let the models

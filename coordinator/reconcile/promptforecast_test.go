@@ -315,9 +315,19 @@ func TestPromptCountsTheLoadersFP8(t *testing.T) {
 	}
 }
 
+func TestPromptFitsOnlyTogether(t *testing.T) {
+	t.Parallel()
+	f := newPromptRig(t, "32 rtx4060", "32 rtx4060").sample(wanPair, routes.Size{Width: 1280, Height: 720, Frames: 81}).forecast()
+	checkObstacle(t, f.Here, "of working memory")
+	checkObstacle(t, f.GPUs[atticGPU], "of working memory")
+	if !fitsRoute(f.Together) || f.Advice != "" {
+		t.Errorf("together is %+v, with the advice %q", f.Together, f.Advice)
+	}
+}
+
 func TestPromptFitsNowhere(t *testing.T) {
 	t.Parallel()
-	r := newPromptRig(t, "32 rtx4060", "32 rtx4060").sample(wanPair, routes.Size{Width: 1280, Height: 720, Frames: 121})
+	r := newPromptRig(t, "32 rtx4060", "32 rtx4060").sample(wanPair, routes.Size{Width: 1280, Height: 720, Frames: 161})
 	f := r.forecast()
 	for _, e := range []*routes.Estimate{f.Here, f.GPUs[atticGPU], f.Together} {
 		checkObstacle(t, e, "of working memory, and only 7.")

@@ -77,7 +77,7 @@ func (p *Plan) requiredLinks() (out [][2]linkEnd) {
 		if i > 0 && p.Stages[i-1].Pipeline == s.Pipeline {
 			out = append(out, [2]linkEnd{{p.Stages[i-1].Node, p.Stages[i-1].Incarnation}, own})
 		}
-		for k := 1; s.isIsland() && k < len(s.Members); k++ {
+		for k := 1; s.needsAllMembers() && k < len(s.Members); k++ {
 			for _, m := range s.Members[:k] {
 				out = append(out, [2]linkEnd{{m.Node, m.Incarnation}, {s.Members[k].Node, s.Members[k].Incarnation}})
 			}

@@ -138,7 +138,7 @@ func (w *reconciler) isSupported(spec *Spec, p *Plan) bool {
 		}
 		for _, m := range s.Members {
 			n := w.node[m.Node]
-			able := n.canBeMember(p.DType) && (s.KV == "" || n.KV8)
+			able := n.canBeMember(p.DType) && (s.KV == "" || n.KV8) && (!s.isSharded() || n.Sharing >= sharingShards)
 			if s.isIsland() {
 				able = n.Islands && w.allowsIslands
 			}

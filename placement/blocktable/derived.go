@@ -76,7 +76,9 @@ func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *g
 			return placement.Model{}, nil, err
 		}
 	}
-	m.Lesser = lean.Part
+	if m.Lesser = lean.Part; s.batch == 1 {
+		m.Shards = ShardCostOf(one)
+	}
 	for i, r := range one.Runs {
 		run := placement.Run{Name: r.Name, Count: r.Count, Boundary: d.times(bytesOf(r.State)), Block: d.cost(r.Block, two.Runs[i].Block, true)}
 		run.Block.Collective = placement.Bytes(Reduces(r)) * run.Boundary

@@ -4,7 +4,6 @@
 package assemble
 
 import (
-	"maps"
 	"path/filepath"
 	"slices"
 	"testing"
@@ -14,9 +13,8 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/config"
 	film "github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/internal/testing/wantest"
 	"github.com/distorch/distorch/model/arch/wan"
-	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -27,26 +25,7 @@ var video = wan.Model{Channels: 16, Hidden: 256, Heads: 4, MLP: 1024, Context: 3
 // videoFile writes a checkpoint of that size with weights of a seed.
 func videoFile(t *testing.T, path string, seed uint64) {
 	t.Helper()
-	shapes, names := video.Build(arch.Options{}).Weights(), video.Names().Shapes
-	var all []safetensors.Data
-	for i, name := range slices.Sorted(maps.Keys(shapes)) {
-		s := shapes[name]
-		n, err := s.Elements()
-		if err != nil {
-			t.Fatal(err)
-		}
-		values := sampling.Randn(seed+uint64(i), int(n))
-		for k := range values {
-			values[k] *= 0.04
-		}
-		if as, ok := names[name]; ok {
-			s = as
-		}
-		all = append(all, safetensors.FromFloat32s(name, s, values))
-	}
-	if err := safetensors.WriteFile(path, all, map[string]string{"num_heads": "4"}); err != nil {
-		t.Fatal(err)
-	}
+	wantest.Write(t, path, video, tensor.F32, seed)
 }
 
 // generateVideo samples a video, with the second deployment for low noise levels.

@@ -1284,8 +1284,8 @@ export type PlanStage = {
   device: string;
   /** one, or a tensor-parallel group; of other nodes as node/device */
   devices: Array<string>;
-  /** what they exchange in every block: K and V of their tokens, Q, K and V by heads, or the coded state */
-  exchange?: "rows" | "heads" | "state";
+  /** what they exchange in every block: K and V of their tokens, Q, K and V by heads, or the coded state; shards is heads between members that have memory only for their own share */
+  exchange?: "rows" | "heads" | "state" | "shards";
   /** the same as streaming_seconds, as every answer has it */
   expand_seconds: number;
   first_block: number;

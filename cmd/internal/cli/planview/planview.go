@@ -228,7 +228,7 @@ func describeSequenceParallel(number int, s *view.Stage) string {
 	weights := "each holds all weights of the stage"
 	for _, m := range s.Members {
 		part := fmt.Sprintf("%s/%s %.0f %%", m.Node, m.Device, 100*m.Share)
-		if s.Exchange == string(placement.ExchangeHeads) {
+		if by := placement.Exchange(s.Exchange); by == placement.ExchangeHeads || by == placement.ExchangeShards {
 			part += fmt.Sprintf(" and %.0f %% of the heads", 100*m.Heads)
 		}
 		shared = append(shared, fmt.Sprintf("%s (%s)", part, output.Seconds(m.Compute)))
@@ -238,6 +238,9 @@ func describeSequenceParallel(number int, s *view.Stage) string {
 	}
 	if s.Exchange == string(placement.ExchangeState) {
 		weights += "; they exchange a coded state, which changes the output"
+	}
+	if s.Exchange == string(placement.ExchangeShards) {
+		weights += "; each has memory only for its share, so all of them are needed"
 	}
 	if s.KV != "" {
 		weights += "; they exchange attention keys and values in 8 bits"

@@ -1,0 +1,159 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import (
+	"errors"
+	"math"
+	"slices"
+	"sort"
+	"strings"
+	"testing"
+
+	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/placement"
+)
+
+// videoCluster returns PCs with one GPU of 16 GB each, and WAN 14B in fp8 with a workload.
+func videoCluster(t *testing.T, pcs int, width, height, frames int64) (*household, Spec) {
+	h := newHousehold(t)
+	names := []string{"den", "attic", "cellar", "porch"}[:pcs]
+	for _, name := range names {
+		n := h.cacheNode(name, 64e9, 15.5e9)
+		n.Members, n.Sharing, n.Link = true, sharingShards, &Link{BytesPerSecond: 1e10}
+		n.Devices[0].Members = n.Devices[0].Classes
+	}
+	spec := h.addPublished("wan", "wan2.1-14b", tensor.F8E4M3, 14e9, map[string]int64{"width": width, "height": height, "frames": frames})
+	for _, name := range names[1:] {
+		h.snapshot.Holders = append(h.snapshot.Holders, Holder{Model: spec.Model, Node: "n-" + name, Content: "wan", Sums: "s"})
+	}
+	spec.Cache = nil
+	return h, spec
+}
+
+func TestShardsHoldAVideoThatNoGPUHolds(t *testing.T) {
+	t.Parallel()
+	for pcs, wantHeads := range map[int][]float64{4: {10, 10, 10, 10}, 3: {14, 13, 13}} {
+		h, spec := videoCluster(t, pcs, 1920, 1088, 121)
+		h.deploy(spec)
+		h.step(t)
+		h.room(t)
+		p := h.plan(spec.Name)
+		if !p.hasStages() || p.Stages[0].Exchange != string(placement.ExchangeShards) || len(p.Stages[0].Members) != pcs {
+			t.Fatalf("%d PCs: %s %+v", pcs, p.Infeasible, p.Stages)
+		}
+		for k, m := range p.Stages[0].Members {
+			if t.Logf("%d PCs: member %d peaks at %d bytes", pcs, k, m.Forecast.PeakBytes); m.Heads != wantHeads[k]/40 {
+				t.Errorf("%d PCs: member %d has %g of 40 heads", pcs, k, 40*m.Heads)
+			}
+		}
+	}
+}
+
+func TestShardsNeedAllMembers(t *testing.T) {
+	t.Parallel()
+	h, spec := videoCluster(t, 2, 1280, 720, 241)
+	h.deploy(spec)
+	if h.step(t); !h.plan(spec.Name).sharesTokens() {
+		t.Fatal(h.plan(spec.Name).Infeasible)
+	}
+	follower := h.plan(spec.Name).Stages[0].Members[1].Name
+	h.drop(follower)
+	h.step(t)
+	if p := h.plan(spec.Name); p.hasStages() || !strings.Contains(p.Infeasible, follower+" cannot be used") || !strings.Contains(p.Infeasible, "the largest size that fits") {
+		t.Errorf("without %s: %s %+v", follower, p.Infeasible, p.Stages)
+	}
+}
+
+func TestShardsLeaveOutOlderAgents(t *testing.T) {
+	t.Parallel()
+	h, spec := videoCluster(t, 2, 1280, 720, 241)
+	h.find("attic").Sharing = sharingForOthers
+	if _, isRefused := errors.AsType[*placement.InfeasibleError](Propose(h.snapshot, spec).Err); !isRefused {
+		t.Error("an older agent holds a shard")
+	}
+}
+
+// The plan from before an outage returns, unless the node comes back with an older agent.
+func TestShardsDoNotReturnToAnOlderAgent(t *testing.T) {
+	t.Parallel()
+	for sharing, wantMembers := range map[uint32]int{sharingShards: 3, sharingForOthers: 2} {
+		h, spec := videoCluster(t, 3, 1280, 720, 241)
+		h.deploy(spec)
+		h.step(t)
+		start := h.stop("cellar")
+		h.step(t)
+		start()
+		h.find("cellar").Sharing = sharing
+		h.goBack(t)
+		if s := h.plan(spec.Name).Stages[0]; !s.isSharded() || len(s.Members) != wantMembers {
+			t.Errorf("at level %d, %d members exchange %s", sharing, len(s.Members), s.Exchange)
+		}
+	}
+}
+
+// videoPC returns one PC with several GPUs of 16 GB, and WAN 14B in fp8 at 1280x720.
+func videoPC(t *testing.T, gpus int, frames int64) (*household, Spec) {
+	h := newPromptRig(t, "64"+strings.Repeat(" rtx5060ti-16gb", gpus)).household
+	h.t = t
+	spec := h.addPublished("wan", "wan2.1-14b", tensor.F8E4M3, 14e9, map[string]int64{"width": 1280, "height": 720, "frames": frames})
+	spec.Cache = nil
+	return h, spec
+}
+
+// The live planner, which counts each member's exact memory, fits 1.6 and 2.8 times the tokens of one GPU.
+func TestMoreGPUsHoldALongerVideo(t *testing.T) {
+	t.Parallel()
+	fits := func(gpus int, latentFrames float64) bool {
+		h, spec := videoPC(t, gpus, 4*int64(math.Ceil(latentFrames))-3)
+		return Propose(h.snapshot, spec).Err == nil
+	}
+	one := float64(sort.Search(64, func(n int) bool { return !fits(1, float64(n+1)) }))
+	t.Logf("one GPU holds %g latent frames", one)
+	for gpus, ratio := range map[int]float64{2: 1.6, 4: 2.8} {
+		if one < 45 || !fits(gpus, ratio*one) {
+			t.Errorf("one GPU holds %g latent frames, and %d do not hold %g times as many", one, gpus, ratio)
+		}
+	}
+}
+
+func TestShardsWaitForALostGPU(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 2, 241)
+	h.deploy(spec)
+	if h.step(t); !h.plan(spec.Name).sharesTokens() {
+		t.Fatal(h.plan(spec.Name).Infeasible)
+	}
+	n := h.find("den")
+	n.Devices = slices.DeleteFunc(n.Devices, func(d Device) bool { return d.Name == "cuda:1" })
+	n.Lost = []Lost{{Name: "cuda:1", Reason: "it fell off the bus"}}
+	h.touch(n)
+	h.step(t)
+	if p := h.plan(spec.Name); p.hasStages() || !strings.Contains(p.Infeasible, "node den lost device cuda:1") {
+		t.Errorf("without cuda:1: %s %+v", p.Infeasible, p.Stages)
+	}
+}
+
+func TestSmallGPUGetsTheShardThatItHolds(t *testing.T) {
+	t.Parallel()
+	h, spec := videoCluster(t, 2, 1280, 720, 201)
+	h.find("attic").Devices[0].Allocatable = 7e9
+	p := Propose(h.snapshot, spec).Plan
+	if !p.sharesTokens() {
+		t.Fatal(p.Infeasible)
+	}
+	for _, m := range p.Stages[0].Members {
+		if m.Name == "attic" && (m.Share > 0.4 || m.Forecast.PeakBytes > 7e9) {
+			t.Errorf("the small GPU has %g of the tokens, and %d bytes", m.Share, m.Forecast.PeakBytes)
+		}
+	}
+}
+
+func TestFullBuffersStayWhileTheyFit(t *testing.T) {
+	t.Parallel()
+	h, spec := videoCluster(t, 2, 832, 480, 81)
+	if s := Propose(h.snapshot, spec).Plan.Stages[0]; len(s.Members) != 2 || s.needsAllMembers() {
+		t.Errorf("%d members exchange %s", len(s.Members), s.Exchange)
+	}
+}

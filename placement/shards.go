@@ -1,0 +1,154 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package placement
+
+import (
+	"cmp"
+	"math"
+	"slices"
+)
+
+// This file places sharded groups: see "Sharded groups" in doc.go.
+
+// ShardCost is the working memory of a sharded member, on a device with its own memory. The zero value means that the
+// model cannot be sharded.
+type ShardCost struct {
+	Fixed  Bytes // whatever its share
+	Tokens Bytes // the buffers that hold its own tokens, if it has all
+	Window Bytes // the exchanged values of one block, for all tokens and heads
+}
+
+// window returns the buffer for the exchange of a member with a share of both tokens and heads. It has all tokens of
+// its own heads, and its own tokens of the others. A GPU needs it again in RAM.
+func (c ShardCost) window(share float64) Bytes {
+	return Bytes(math.Ceil(float64(c.Window) * share * (2 - share)))
+}
+
+// device returns all of that member's working memory.
+func (c ShardCost) device(share float64) Bytes {
+	return c.Fixed + Bytes(math.Ceil(float64(c.Tokens)*share)) + c.window(share)
+}
+
+// maxShardCandidates is the number of devices, those with the most memory, from which sharded groups are formed.
+const maxShardCandidates = 8
+
+// leastShardGroups is leastGroups for sharded members. An engine's temporaries grow with the heads of a group.
+const leastShardGroups = 16
+
+// withShards returns the fastest sharded group if best shares no tokens and is slower. Otherwise it returns best, which
+// may be nil.
+func (s *solver) withShards(best *candidate) *candidate {
+	c, f := s.problem.Constraints, s.space
+	if s.perDevice != nil {
+		f = s.perDevice.space
+	}
+	sharesTokens := func(p *priced) bool {
+		return slices.ContainsFunc(p.stages, func(s Stage) bool { return len(s.Members) > 0 })
+	}
+	isAllowed := c.allowsSeqParallel() && c.Exchange == "" && c.KV == "" && s.problem.Objective.kind() != ObjectiveBatch
+	if f.model.Shards == (ShardCost{}) || !isAllowed || best != nil && slices.ContainsFunc(best.pipes, sharesTokens) {
+		return best
+	}
+	bound, whole := math.Inf(1), shapeOf(f.model)
+	if best != nil {
+		bound = best.bound
+	}
+	for _, nodes := range f.shardCompositions() {
+		t := f.newSeqGroup(nodes, ExchangeShards)
+		if f.problem.Budget.spend(groupWork); t == nil {
+			continue
+		}
+		p, misfit := f.price([]stagePart{{f.groupEngine(t), whole.n1, whole.n2}})
+		if misfit != nil {
+			continue
+		}
+		if found := (&candidate{pipes: []*priced{p}, worth: pipelineValue(p, s.modes()[0])}); found.better(best) {
+			best = found
+			best.bound = min(bound, found.worth.seconds)
+		}
+	}
+	return best
+}
+
+// shardCompositions returns the sets of nodes that may form a sharded group. Each has a node on which the buffers for
+// all tokens do not fit.
+func (f *searchSpace) shardCompositions() (out [][]int) {
+	available := func(i int) Bytes {
+		if d, _ := f.memberDevice(i, leastTeam); d != nil {
+			return d.available(f.problem.Constraints)
+		}
+		return 0
+	}
+	nodes := slices.DeleteFunc(f.candidateNodes(), func(i int) bool { return !f.nodes[i].Member || f.nodes[i].NoShards })
+	slices.SortStableFunc(nodes, func(a, b int) int { return cmp.Compare(available(b), available(a)) })
+	nodes = nodes[:min(len(nodes), maxShardCandidates)]
+	unsharded := f.workingMemory() + f.gatheredKVBytes() + f.minWeights()
+	most := min(maxGroupSize, cmp.Or(f.problem.Constraints.MaxNodes, maxGroupSize))
+	var choose func(chosen []int, from int)
+	choose = func(chosen []int, from int) {
+		if len(chosen) >= leastTeam && available(chosen[len(chosen)-1]) < unsharded {
+			out = append(out, chosen)
+		}
+		for k := from; k < len(nodes) && len(chosen) < most; k++ {
+			choose(append(slices.Clone(chosen), nodes[k]), k+1)
+		}
+	}
+	choose(nil, 0)
+	return out
+}
+
+// minWeights returns the weights that a device holds if it prefetches all blocks.
+func (f *searchSpace) minWeights() Bytes {
+	return f.model.Head.Weights + f.model.Tail.Weights + 2*f.largestBlock()
+}
+
+// partitionShards gives each member whole heads, and the same share of the tokens. Each head goes to the member that
+// finishes it first and has memory for it. It reports false if a head fits nowhere, or a member gets none.
+func (t *seqGroup) partitionShards(f *searchSpace, loads []load) bool {
+	m, c := f.model, f.problem.Constraints
+	weights := f.minWeights()
+	if c.Fit == FitStrict {
+		weights = m.Weights()
+	}
+	var staging Bytes
+	for _, r := range m.Runs {
+		staging = max(staging, r.Block.Staging)
+	}
+	t.heads, t.shares = make([]int, len(loads)), make([]float64, len(loads))
+	for range m.Heads {
+		to, soonest := -1, math.Inf(1)
+		for i, l := range loads {
+			share := float64(t.heads[i]+1) / float64(m.Heads)
+			fits := m.Shards.device(share)+weights+staging <= t.devices[i].available(c)
+			if seconds := share * l.compute; fits && seconds < soonest*strict {
+				to, soonest = i, seconds
+			}
+		}
+		if to < 0 {
+			return false
+		}
+		t.heads[to]++
+		t.shares[to] = float64(t.heads[to]) / float64(m.Heads)
+	}
+	return !slices.Contains(t.heads, 0)
+}
+
+// reserveShard sizes the engine of member k by its share.
+func (t *seqGroup) reserveShard(e *engine, k int, cost ShardCost) {
+	scratch := cost.device(t.shares[k])
+	e.inFlight, e.head.scratch, e.tail.scratch = 1, scratch, scratch // A group runs one forward at a time.
+	for r := range e.runs {
+		e.runs[r].scratch = scratch
+	}
+	for r := range e.kinds {
+		e.kinds[r].scratch = scratch
+	}
+	e.sources = slices.Clone(e.sources)
+	for i := range e.sources {
+		if s := &e.sources[i]; s.kind == TierRAM {
+			s.capacity = max(s.capacity-cost.window(t.shares[k]), 0)
+			s.pageable = min(s.pageable, s.capacity)
+		}
+	}
+}
