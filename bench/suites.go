@@ -67,6 +67,7 @@ func listSuites() []suite {
 			{Name: "copy", Title: "copying a model to a node that has no file of it, over 1 Gbit/s", Run: network.MeasureCopy},
 			{Name: "compress", Title: "blocks in another node's RAM over slow links, compressed and as they are", Run: network.MeasureCompression},
 			{Name: "placement", Title: "search times and certificates on drawn clusters", Run: planning.MeasureSearch},
+			{Name: "video-size", Title: "the largest video that the planner fits on several GPUs, against one", Run: planning.MeasureVideoSize},
 			{Name: "comfy", Title: "ComfyUI's API over scripted workers: loss, and overlap on a queue of 4", Run: farm.MeasureAPI},
 			{Name: "farm", Title: "the prompt scheduler against the idle-longest rule, simulated", Run: farm.MeasureScheduler},
 			{Name: "farm-replay", Title: "one simulated case through a coordinator with scripted workers", Run: farm.MeasureReplay},
