@@ -5,6 +5,7 @@ package assemble
 
 import (
 	"context"
+	"io"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -67,6 +68,14 @@ func (e watchedEngine) Open(ctx context.Context, id engine.DeviceID) (engine.Ses
 		e.store(s)
 	}
 	return s, err
+}
+
+// Close ends the engine's worker processes, if it has any.
+func (e watchedEngine) Close() error {
+	if c, ok := e.Engine.(io.Closer); ok {
+		return c.Close()
+	}
+	return nil
 }
 
 // simulatedGPU configures a PC with a simulated GPU of the native engine.
