@@ -16,6 +16,7 @@ import json
 import os
 import pathlib
 import shutil
+import subprocess
 import sys
 import tempfile
 from unittest import mock
@@ -67,6 +68,13 @@ class Cluster(test_cluster.Cluster):
 
     def list_ready(self):
         return {node["name"] for node in json.loads(self.tell("nodes", "-o", "json"))}
+
+    def can_call(self, name):
+        """The coordinator lists a restarted agent up to 250 ms before it has redialled that agent."""
+        command = [test_cluster.BIN, "models", "copies", "--node", name, "-o", "json"]
+        command += ["--data-dir", self.data, "--coordinator", self.address]
+        answer = subprocess.run(command, check=False, capture_output=True, timeout=120)
+        return answer.returncode == 0 and not answer.stderr
 
     def kill_agent(self, name):
         self.agents[name].kill()
@@ -177,6 +185,7 @@ class Rig:
     def restart_other_pc(self):
         self.cluster.restart_agent(OTHER_PC)
         self.comfyui.wait_until("the coordinator lists the PC", lambda: OTHER_PC in self.cluster.list_ready())
+        self.comfyui.wait_until("the coordinator can call the PC", lambda: self.cluster.can_call(OTHER_PC))
 
         def is_usable():
             """The virtual clock stands still, so the dispatcher would never replace a reading that came too early."""
