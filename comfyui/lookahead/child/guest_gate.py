@@ -53,6 +53,7 @@ class Gate:
         prompt = job["prompt"]
         _check_code(prompt, own_classes)
         self._find_files(job["files"])
+        guest.check_companions(prompt, self._paths)
         return {
             "type": "job",
             "id": job["id"],

@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any
 
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
@@ -113,6 +113,19 @@ def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
     if not prompt.keys() >= set(named):
         raise Refused("a job names a node that it lacks")
     _check_files(_read(job, "files", dict))
+
+
+def check_companions(prompt: Mapping[str, Any], paths: Mapping[str, str]) -> None:
+    """Raises Refused if a loader may also open a file that the job does not name. paths are by the job's names.
+
+    ComfyUI-GGUF looks for an mmproj file beside a text encoder, and silently continues without one.
+    """
+    loaders = (node for node in prompt.values() if node["class_type"].endswith("CLIPLoaderGGUF"))
+    for name in (value for node in loaders for value in node["inputs"].values() if type(value) is str):
+        if name in paths and name.lower().endswith(".gguf"):
+            beside = map(str.lower, os.listdir(os.path.dirname(paths[name])))
+            if any("mmproj" in other and other.endswith(".gguf") for other in beside):
+                raise Refused(f"{name} may use an mmproj file in its folder. If it needs none, move it to another one")
 
 
 def check_report(message: dict[str, Any], nodes: Container[str]) -> None:

@@ -8,6 +8,7 @@ import copy
 import io
 import json
 import os
+import pathlib
 import queue
 import random
 import tempfile
@@ -170,6 +171,19 @@ class Gate(unittest.TestCase):
         self.admit()
         self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), "/copies/1.safetensors")
         self.assertRaises(FileNotFoundError, folder_paths.get_full_path_or_raise, "loras", "/etc/passwd")
+
+    def test_both_pcs_refuse_a_text_encoder_beside_an_mmproj_file(self):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (folder / "qwen.gguf").touch()
+        self.paths[FILE["digest"]] = str(folder / "qwen.gguf")
+        job = {**with_node(node("DualCLIPLoaderGGUF", clip_name2="qwen.gguf")), "files": {"qwen.gguf": FILE}}
+        self.enterContext(mock.patch.object(guest_gate, "_check_code"))  # The double lacks that pack.
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip=([str(folder)], {".gguf"})))
+        self.admit(**job)
+        self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {"qwen.gguf"})
+        (folder / "Qwen-MMPROJ-BF16.gguf").touch()
+        self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", self.admit, **job)
+        self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", guest_requests.list_files, job["prompt"])
 
     def test_a_missing_copy_or_a_pickle_is_refused(self):
         for self.paths in ({}, {FILE["digest"]: "/copies/1.ckpt"}):  # noqa: B020

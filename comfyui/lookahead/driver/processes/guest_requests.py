@@ -74,6 +74,7 @@ def list_files(prompt: Prompt) -> dict[str, LocalFile]:
             raise guest.Refused(f"{reference.name} is no safetensors or GGUF file")
         if paths:
             listed[reference.name] = LocalFile(min(paths), files.identify_reference(reference))
+    guest.check_companions(prompt, {name: file.path for name, file in listed.items()})
     return listed
 
 
