@@ -59,7 +59,8 @@ func readGainRows(t *testing.T) map[string][]string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, table, _ := strings.Cut(string(page), "---|\n")
+	_, section, _ := strings.Cut(string(page), "## Forecasts\n")
+	_, table, _ := strings.Cut(section, "---|\n")
 	table, _, _ = strings.Cut(table, "\n\n")
 	rows := map[string][]string{}
 	for line := range strings.Lines(strings.ReplaceAll(table, "*", "")) {
