@@ -12,6 +12,7 @@ import unittest
 from unittest import mock
 
 from comfyui.lookahead.child import fresh_cache
+from comfyui.lookahead.driver.job_data.call_results import CallResults
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
 from comfyui.lookahead.outputs import absent, file_stamps, results
 from executor.test_output_adoption import CONDITIONS, RESULT
@@ -25,6 +26,38 @@ class FileStamps(unittest.TestCase):
         self.assertEqual(file_stamps.find_changed(stamps), "")
         pathlib.Path(folder, "wildcards.txt").touch()
         self.assertEqual(file_stamps.find_changed(stamps), folder)
+
+    def test_a_file_that_a_node_has_missed_changes_when_it_appears(self):
+        path = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "wildcards.txt")
+        stamps = {str(path): file_stamps.stamp(str(path))}
+        self.assertEqual(file_stamps.find_changed(stamps), "")
+        path.touch()
+        self.assertEqual(file_stamps.find_changed(stamps), str(path))
+
+
+class PassedNodes(unittest.TestCase):
+    def test_a_later_report_adds_to_the_earlier_ones(self):
+        calls = CallResults(mock.Mock())
+        calls.note_passed(["loader"])
+        calls.note_passed(["text"])
+        self.assertEqual([calls.is_left_out(node) for node in ("loader", "text", "sampler")], [True, True, False])
+
+
+class OutdatedNode(unittest.TestCase):
+    def test_its_descendants_run_again_too(self):
+        path = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "wildcards.txt")
+        path.write_bytes(b"a fox")
+        prompt = {"wildcard": {"inputs": {}}, "text": {"inputs": {"text": ["wildcard", 0]}}, "latent": {"inputs": {}}}
+        cache = mock.Mock(get_local=lambda _: mock.Mock(outputs=[]))
+        cache.cache_key_set.get_data_key = str
+        fresh = fresh_cache.FreshCache()
+        fresh.begin_job(prompt, cache, ())
+        for node in prompt:
+            files = {str(path): file_stamps.stamp(str(path))} if node == "wildcard" else {}
+            fresh.add(node, [], files, takes_model=False, has_changed_model=False)
+        self.assertEqual(list(fresh.begin_job(prompt, cache, ())), list(prompt))
+        path.write_bytes(b"a red panda")
+        self.assertEqual(list(fresh.begin_job(prompt, cache, ())), ["latent"])
 
 
 class RepeatedNode(unittest.TestCase):
