@@ -74,7 +74,7 @@ class Cluster(test_cluster.Cluster):
         command = [test_cluster.BIN, "models", "copies", "--node", name, "-o", "json"]
         command += ["--data-dir", self.data, "--coordinator", self.address]
         answer = subprocess.run(command, check=False, capture_output=True, timeout=120)
-        return answer.returncode == 0 and not answer.stderr
+        return answer.returncode == 0 and name.encode() not in answer.stderr  # It names nodes that do not answer.
 
     def kill_agent(self, name):
         self.agents[name].kill()
