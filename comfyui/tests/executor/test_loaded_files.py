@@ -119,7 +119,13 @@ class ReplacedFiles(Scene):
         return [make_prompt(lora=lora, sampler=node("KSampler", **values)) for values in inputs]
 
     def assert_new_version_on_both_pcs(self, old):
-        local, served = self.rig.run_queue(self.make_prompts(2))
+        prompts = self.make_prompts(2)
+        first, gate = self.rig.hold(prompts[0])
+        second = self.comfyui.submit(prompts[1])
+        self.rig.wait_for_job(second, workflows.STEPS)  # After a reload, it may begin only when the rig seems idle.
+        self.rig.settle()
+        self.comfyui.open_gate(gate)
+        local, served = map(self.comfyui.wait_for_result, (first, second))
         self.assert_local(local)
         self.assert_served(served)
         self.assertLess(measure_error(served.values, local.values), MAX_ROUNDING)
