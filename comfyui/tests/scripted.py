@@ -78,6 +78,7 @@ class Script(unittest.TestCase):
         self.refusals = []  # The fields of the JobNotPrepared of each of the next jobs.
         self.kept_memory = {}  # The fields of each ChildUnloaded, or None if no child answers.
         self.unloading = set()  # The ids of the children that answer at the first tick after their jobs.
+        self.releasing = set()  # The same for the guests, by their GPUs.
         self.actions = []  # All that the core has returned.
         self.scheduler = Scheduler()
         self.state = self.scheduler.state
@@ -108,6 +109,8 @@ class Script(unittest.TestCase):
             self.post(events.JobEnded(action.job.id))
         elif isinstance(action, actions.UnloadChild):
             self.unloading.add(action.child)
+        elif isinstance(action, actions.ReleaseGuest):
+            self.releasing.add(action.gpu)
         elif isinstance(action, actions.ReadEstimates) and self.estimates is not None:
             self.post(events.EstimatesRead(action.subject, self.estimates))
 
@@ -255,6 +258,10 @@ class Script(unittest.TestCase):
             if child.id in self.unloading and self.kept_memory is not None:
                 self.unloading.remove(child.id)
                 self.post(events.ChildUnloaded(child.id, **self.kept_memory))
+        for gpu in self.releasing - {child.gpu for child in self.state.pool.children.values() if child.job}:
+            if self.kept_memory is not None:
+                self.releasing.remove(gpu)
+                self.post(events.GuestUnloaded(gpu, **self.kept_memory))
 
     def end_job(self, failure=None, failed_node="sampler"):
         self.report(events.JobEnded(self.job.id, failure, failed_node))

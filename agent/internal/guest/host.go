@@ -100,6 +100,7 @@ type Host struct {
 	mu       sync.Mutex
 	children map[string]*session // by device
 	paused   map[string]bool     // by device
+	vacated  chan struct{}       // closed and replaced when a child exits or returns to standby
 }
 
 // NewHost deletes the scratch folders that an earlier process has left.
@@ -107,7 +108,7 @@ func NewHost(cfg Config) *Host {
 	if err := os.RemoveAll(cfg.Dir); err != nil {
 		cfg.Log.Warn("cannot delete the scratch folders of earlier direct jobs", "error", err)
 	}
-	return &Host{cfg: cfg, children: map[string]*session{}, paused: map[string]bool{}}
+	return &Host{cfg: cfg, children: map[string]*session{}, paused: map[string]bool{}, vacated: make(chan struct{})}
 }
 
 // checkConsent returns an *Error unless the client may send jobs.
@@ -174,10 +175,29 @@ func (h *Host) release(s *session) {
 	defer h.mu.Unlock()
 	delete(h.children, s.device)
 	close(s.released)
+	h.signalVacancy()
+}
+
+// signalVacancy closes the channel that Running has returned. The caller holds h.mu.
+func (h *Host) signalVacancy() {
+	close(h.vacated)
+	h.vacated = make(chan struct{})
+}
+
+// beginStandby takes the GPU from a child that has released its models.
+func (h *Host) beginStandby(s *session) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s.isOnStandby = true
+	h.signalVacancy()
 }
 
 // endStandby gives a child on standby its GPU as soon as no stage uses that. It returns an *Error after handoverTimeout.
+// It does nothing if the child owns its GPU.
 func (h *Host) endStandby(ctx context.Context, s *session) error {
+	if h.find(s.device) == s {
+		return nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, handoverTimeout)
 	defer cancel()
 	for {
@@ -246,14 +266,14 @@ func (h *Host) Stop(ctx context.Context, device string) {
 	}
 }
 
-// Running returns nil if no child owns a device. Otherwise it returns a channel that is closed when one of them has
-// exited.
+// Running returns nil if no child owns a device. Otherwise it returns a channel that is closed when a child has
+// exited or has returned to standby.
 func (h *Host) Running() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, s := range h.children {
 		if !s.isOnStandby {
-			return s.released
+			return h.vacated
 		}
 	}
 	return nil

@@ -292,6 +292,38 @@ func TestStandby(t *testing.T) {
 	p.expectClosed(GPUNeeded)
 }
 
+func TestReturnToStandby(t *testing.T) {
+	r := newRigWithChild(t)
+	p := r.open("den", "0")
+	report := func(fields ...string) {
+		t.Helper()
+		var frames []byte
+		for _, field := range fields {
+			frame, _ := encodeControl(map[string]any{"type": "usage", field: true})
+			frames = append(frames, frame...)
+		}
+		p.input.Write(encodeFrame("write", append(frames, encodeFrame("reported", nil)...)))
+		if _, text, _, err := readFrame(p.output); string(text) != "reported" {
+			t.Fatalf("the child has answered %q, %v", text, err)
+		}
+	}
+	vacated := r.host.Running()
+	report("is_on_standby")
+	<-vacated
+	r.host.Stop(t.Context(), "0")
+	if r.host.HasChild("0") || r.host.Running() != nil {
+		t.Error("a child that has released its models owns its GPU")
+	}
+	p.expectEcho(nil)
+	if !r.host.HasChild("0") {
+		t.Error("the client's next frame has not ended the standby")
+	}
+	report("is_on_standby", "is_working") // This job has passed the relay before the first report.
+	if !r.host.HasChild("0") {
+		t.Error("a working child is on standby")
+	}
+}
+
 func TestStandbyYields(t *testing.T) {
 	r := newRigWithChild(t)
 	r.isStandby = true
@@ -310,7 +342,7 @@ func TestNoJobReachesAChildBesideAModel(t *testing.T) {
 		s := &session{device: "0", isOnStandby: true}
 		hello, job := encodeFrame("hello", nil), encodeFrame("job", nil)
 		var received bytes.Buffer
-		relayed := &relay{toChild: &received, beforeSecondFrame: func() error { return r.host.endStandby(t.Context(), s) }}
+		relayed := &relay{toChild: &received, beforeWork: func() error { return r.host.endStandby(t.Context(), s) }}
 		err := relayed.copyFromClient(bytes.NewReader(slices.Concat(hello, job)), func() {})
 		if reason, ok := errors.AsType[*Error](err); !ok || reason.Code != GPUNeeded || !bytes.Equal(received.Bytes(), hello) {
 			t.Errorf("the child has got %q, and the relay ends with %v", received.Bytes(), err)

@@ -26,8 +26,8 @@ var (
 type relay struct {
 	mu      sync.Mutex // held while a frame is written to toChild
 	toChild io.Writer
-	// beforeSecondFrame may be nil. The client's first frame only lets the child start, and later ones make it work.
-	beforeSecondFrame func() error
+	// beforeWork may be nil. It is called before each frame of the client but the first, which only lets the child start.
+	beforeWork func() error
 }
 
 // Write writes to the child. The caller holds r.mu.
@@ -63,8 +63,8 @@ func (r *relay) copyFromClient(client io.Reader, onStall func()) error {
 		if h.isControl {
 			return fmt.Errorf("%w: a client may not send control frames", errProtocol)
 		}
-		if number == 2 && r.beforeSecondFrame != nil {
-			if err := r.beforeSecondFrame(); err != nil {
+		if number > 1 && r.beforeWork != nil {
+			if err := r.beforeWork(); err != nil {
 				return err
 			}
 		}

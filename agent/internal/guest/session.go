@@ -32,6 +32,7 @@ type Stream struct {
 
 // session is one child with its stream.
 type session struct {
+	host     *Host
 	cfg      *Config
 	client   string
 	device   string
@@ -54,7 +55,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	running, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	s := &session{
-		cfg: &h.cfg, client: stream.Client, device: stream.Device, stop: stop,
+		host: h, cfg: &h.cfg, client: stream.Client, device: stream.Device, stop: stop,
 		released: make(chan struct{}), needsGPU: make(chan struct{}, 1), isOnStandby: stream.IsStandby,
 	}
 	uuid, err := h.acquire(ctx, s)
@@ -86,10 +87,8 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	defer context.AfterFunc(ctx, func() { _ = p.stdout.Close() })() // A wrapper's own child may keep the pipe open.
 	h.cfg.Log.Info("guest child started", "client", s.client, "device", s.device, "standby", stream.IsStandby)
 	go h.watchRAM(running, stop)
-	r := &relay{toChild: p.stdin}
-	if stream.IsStandby {
-		r.beforeSecondFrame = func() error { return h.endStandby(running, s) }
-	} else {
+	r := &relay{toChild: p.stdin, beforeWork: func() error { return h.endStandby(running, s) }}
+	if !stream.IsStandby {
 		s.requestGPU()
 	}
 	err = s.run(running, p, r, stream, map[string]any{
@@ -148,7 +147,7 @@ func (s *session) run(ctx context.Context, p *process, r *relay, stream Stream, 
 		if message.Type == "find" {
 			return r.sendControl(map[string]any{"type": "paths", "paths": files.Find(message.Digests)})
 		}
-		s.recordUsage(message.IsWorking, tensor.Bytes(message.GPUBytes))
+		s.applyUsage(ctx, message)
 		return nil
 	})
 	if errors.Is(err, errProtocol) {
@@ -179,7 +178,19 @@ func (s *session) requestGPU() {
 	}
 }
 
-// recordUsage applies a child's report.
+// applyUsage follows a child's report. A job may have passed the relay before the child returned to standby, so work
+// also ends the standby.
+func (s *session) applyUsage(ctx context.Context, report childControl) {
+	switch {
+	case report.IsWorking:
+		s.stopAfter(s.host.endStandby(ctx, s))
+	case report.IsOnStandby:
+		s.host.beginStandby(s)
+	}
+	s.recordUsage(report.IsWorking, tensor.Bytes(report.GPUBytes))
+}
+
+// recordUsage counts a child's work and memory.
 func (s *session) recordUsage(isWorking bool, gpuBytes tensor.Bytes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

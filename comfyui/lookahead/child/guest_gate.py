@@ -94,11 +94,13 @@ class Gate:
                 raise Refused(f"it has no verified copy of {name}")
         self._paths = {name: found[file["digest"]] for name, file in wanted.items()}
 
-    def report_usage(self, is_working: bool) -> None:
+    def report_usage(self, is_working: bool, is_on_standby: bool = False) -> None:
         """Tells the agent which load and memory of the GPU are not those of the owner's programs."""
         has_context = comfy.model_management.get_torch_device().type == "cuda"
         gpu_bytes = memory.CONTEXT_BYTES + memory.measure_own_gpu_memory() if has_context else 0
-        self._send_control({"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes})
+        self._send_control(
+            {"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes, "is_on_standby": is_on_standby}
+        )
 
 
 def _refuse_pickle(*args: Any, **kwargs: Any) -> NoReturn:

@@ -202,10 +202,11 @@ class Worker:
             threading.Thread(target=self._sender.send_heartbeats, daemon=True).start()
         while True:
             job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
-            if job["type"] == "unload":
+            if job["type"] != "job":
                 self._unload()
-                self._report_usage(is_working=False)
-                if self._gate is None:
+                if self._gate is not None:
+                    self._gate.report_usage(is_working=False, is_on_standby=job["type"] == "standby")
+                if self._gate is None or job["type"] == "standby":
                     gpu_bytes = memory.measure_own_gpu_memory()
                     growth = memory.measure_own_ram() - ram_bytes
                     self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
@@ -283,7 +284,7 @@ class Worker:
                 self._steps.watched_job = message["id"]
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
-            elif message["type"] == "unload":
+            elif message["type"] in ("unload", "standby"):
                 if self._gate is None or jobs.qsize() < MAX_WAITING_JOBS:
                     jobs.put((message, {}))
             else:

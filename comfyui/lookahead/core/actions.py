@@ -158,6 +158,13 @@ class UnloadGuest(Action):
 
 
 @dataclass(frozen=True)
+class ReleaseGuest(Action):
+    """Has a guest child unload, and leave its GPU to the agent. GuestUnloaded or GuestClosed follows."""
+
+    gpu: str
+
+
+@dataclass(frozen=True)
 class StartStandbyGuest(Action):
     """Starts a guest child beside the agent's models. Its first job's driver has those leave."""
 

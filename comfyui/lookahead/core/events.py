@@ -187,6 +187,15 @@ class ChildUnloaded(Event):
 
 
 @dataclass(frozen=True)
+class GuestUnloaded(Event):
+    """The same for a guest child, which is now on standby."""
+
+    gpu: str
+    gpu_bytes: int = 0
+    ram_bytes: int = 0
+
+
+@dataclass(frozen=True)
 class GuestRefused(Event):
     """A guest child cannot start, or has other code than this PC."""
 

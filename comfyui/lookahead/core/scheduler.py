@@ -37,6 +37,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ChildStartFailed: child_events.note_failed_start,
     events.ChildExited: child_events.note_exit,
     events.ChildUnloaded: ownership.confirm_release,
+    events.GuestUnloaded: ownership.confirm_guests_release,
     events.GuestRefused: child_events.refuse_guests,
     events.GuestClosed: child_events.note_closed_guest,
     events.JobPrepared: child_events.send_job,

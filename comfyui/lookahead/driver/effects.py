@@ -135,6 +135,8 @@ class Effects:
             self.guests.close(action.gpu)
         elif isinstance(action, actions.UnloadGuest):
             self.guests.unload(action.gpu)
+        elif isinstance(action, actions.ReleaseGuest):
+            self.guests.release(action.gpu)
         elif isinstance(action, actions.UnloadChild):
             if child := self.children.find(action.child):
                 child.send({"type": "unload"})

@@ -80,7 +80,7 @@ def check_envelope(message: dict[str, Any]) -> None:
         _read(message, "call", int)
         if message.setdefault("error", None) is not None:
             _read(_read(message, "error", dict), "text", str)
-    elif kind != "unload":
+    elif kind not in ("unload", "standby"):
         raise Refused("a message has an unknown type")
 
 

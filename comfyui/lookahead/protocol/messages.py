@@ -117,7 +117,7 @@ class GuestJob(TypedDict):
 class Unload(TypedDict):
     """The child drops its models and its cache after its present job."""
 
-    type: Literal["unload"]
+    type: Literal["unload", "standby"]  # After standby, a guest also leaves its GPU to the agent.
 
 
 class Cancel(TypedDict):
@@ -201,7 +201,7 @@ class StartFailed(TypedDict):
 
 
 class Unloaded(TypedDict):
-    """The answer to Unload, with the memory that the child still holds. A guest sends none."""
+    """The answer to Unload, with the memory that the child still holds. A guest answers only to standby."""
 
     type: Literal["unloaded"]
     gpu_bytes: int

@@ -151,12 +151,16 @@ class GuestOnStandby(GuestScene):
         return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")
 
     def test_the_guest_that_starts_after_a_shared_image_serves_the_next_queue(self):
+        self.rig.write_settings({})  # That ends the guest of the readiness job.
+        self.rig.plan(0.1)
         self.rig.write_settings(NEW_SETUP)
         before = self.count_guests()
         self.share_image()
         self.comfyui.wait_until("a guest has started", lambda: self.count_guests() > before)
         self.share_image()
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+        self.share_image()  # Now the guest has models to release.
+        self.assertTrue(self.serve(make_guest_prompt("a ring")), self.read_engine())
         self.assertEqual(self.count_guests(), before + 1)
 
 

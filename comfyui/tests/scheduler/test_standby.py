@@ -235,6 +235,10 @@ class Release(LocalGPU):
 class TwoPCs(AfterSharing):
     GPU_FIELDS = {"accepts_guests": True, "device": "cuda:0", "memory_bytes": MEMORY, "free_bytes": MEMORY}
 
+    def setUp(self):
+        super().setUp()
+        self.post(events.GuestClosed(ATTIC))  # The guest of the readiness job would stay on standby.
+
     def test_a_queue_uses_the_guest_that_has_started_after_the_first_image(self):
         self.share_image()
         self.share_image()
@@ -243,6 +247,39 @@ class TwoPCs(AfterSharing):
         self.assertEqual([job.is_guest for job in self.list_sent()], [True])
         self.assertEqual(self.list_actions(actions.StartStandbyGuest), [actions.StartStandbyGuest(ATTIC, "cuda:0")])
         self.assertEqual(self.count(actions.CloseGuest), closed_before)
+
+    def serve_queue_and_share(self):
+        """Returns the number of guests that end when a shared image follows a guest's job."""
+        self.share_image()
+        self.assertEqual(self.begin_queue(), HERE)
+        self.enqueue([])
+        self.finish()
+        self.tick()
+        self.end_job()
+        closed_before = self.count(actions.CloseGuest)
+        self.assertEqual(self.reach_turn().place, TOGETHER)
+        self.assertEqual(self.list_actions(actions.ReleaseGuest), [actions.ReleaseGuest(ATTIC)])
+        self.assertIs(self.ask(events.GPUsAwaited(), actions.Decision).choice, actions.Choice.WAIT)
+        self.wait(stalls.RELEASE_SECONDS + 1 if self.kept_memory is None else 0)
+        self.assertIs(self.ask(events.GPUsAwaited(), actions.Decision).choice, actions.Choice.COMPUTE)
+        return self.count(actions.CloseGuest) - closed_before
+
+    def test_a_guest_releases_its_models_for_a_shared_image_and_serves_again(self):
+        self.assertEqual(self.serve_queue_and_share(), 0)
+        self.assertIs(self.state.pool.find_worker(ATTIC).stage, Stage.STANDBY)
+        self.finish()
+        sent_before = len(self.list_sent())
+        self.assertEqual(self.begin_queue(), HERE)
+        self.assertEqual([job.is_guest for job in self.list_sent()[sent_before:]], [True])
+        self.assertEqual(self.count(actions.StartStandbyGuest), 1)
+
+    def test_a_guest_that_keeps_memory_ends(self):
+        self.kept_memory = {"gpu_bytes": ownership.MAX_KEPT_GPU_BYTES + 1}
+        self.assertEqual(self.serve_queue_and_share(), 1)
+
+    def test_a_guest_that_does_not_confirm_ends(self):
+        self.kept_memory = None
+        self.assertEqual(self.serve_queue_and_share(), 1)
 
     def test_a_refused_guest_is_tried_again_only_after_the_next_image(self):
         self.share_image()

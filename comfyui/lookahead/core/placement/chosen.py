@@ -15,6 +15,7 @@ from ..state import State
 from ..workers import jobs, ownership
 from ..workers.job import Phase, Purpose
 from ..workers.pool import Child
+from ..workers.worker import Stage
 from . import route_events
 from .routes import Cause
 
@@ -60,6 +61,8 @@ def decide_job(
     if job is not None and job.purpose is Purpose.CHOSEN:
         is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
+    if state.pool.find_worker(gpu).stage is Stage.RELEASING:
+        return Decision(Choice.WAIT, f"{gpu}'s child is releasing its models")
     child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
     if obstacle := _find_obstacle(state, running, child):
         _leave_to_agent(state, running, purpose, obstacle)

@@ -230,12 +230,13 @@ def _may_be_in_long_step(state: State, job: Job) -> bool:
     return may_compile or not has_stalled(state, job, Grace.FIXED)
 
 
-def is_release_late(state: State, worker: Worker, child: Child, is_awaited: bool) -> bool:
+def is_release_late(state: State, worker: Worker, is_awaited: bool) -> bool:
     """Returns whether a child that releases its models must be ended instead. is_awaited means by the running prompt.
 
     Otherwise, a cancelled job may first finish its step or its load, within the usual limits.
     """
-    if (job := child.job) is None:
-        return state.now - max(worker.since, child.idle_since) > RELEASE_SECONDS
+    child = state.pool.find_own(worker.gpu) if worker.is_guest else state.pool.find_direct(worker.gpu)
+    if child is None or (job := child.job) is None:
+        return state.now - max(worker.since, child.idle_since if child else 0.0) > RELEASE_SECONDS
     next_report = job.pace.last_report + state.forecast.report_seconds(job.plan, job.gpu, job.pace)
     return is_awaited and max(state.now, next_report) - worker.since > RELEASE_SECONDS

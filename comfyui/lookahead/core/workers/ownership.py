@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from ....prompts.plan import Mode, Plan, find_cluster_node
 from .. import events
-from ..actions import Choice, Decision, FreeGPU, UnloadChild
+from ..actions import Choice, Decision, FreeGPU, ReleaseGuest, UnloadChild
 from ..gpus import GPU
 from ..placement import situations
 from ..placement.routes import Cause
@@ -78,13 +78,21 @@ def hand_over(state: State, wanted: list[GPU]) -> None:
 
 
 def confirm_release(state: State, event: events.ChildUnloaded) -> None:
-    """Ignores a report from before a job that the child still has, because a further one follows that job."""
-    child = state.pool.children.get(event.child)
-    worker = state.pool.find_worker(child.gpu if child else "")
-    if child is None or child.job is not None or worker.stage is not Stage.RELEASING:
+    if child := state.pool.children.get(event.child):
+        _confirm(state, state.pool.find_worker(child.gpu), event)
+
+
+def confirm_guests_release(state: State, event: events.GuestUnloaded) -> None:
+    _confirm(state, state.pool.find_worker(event.gpu), event)
+
+
+def _confirm(state: State, worker: Worker, kept: events.ChildUnloaded | events.GuestUnloaded) -> None:
+    """Ignores a local child's report from before a job that it still has, because a further one follows that job."""
+    child = state.pool.find_direct(worker.gpu)
+    if worker.stage is not Stage.RELEASING or child is not None and child.job is not None:
         return
-    if event.gpu_bytes > MAX_KEPT_GPU_BYTES or event.ram_bytes > MAX_KEPT_RAM_BYTES:
-        state.pool.stop(state.now, child, "it keeps memory without its models")
+    if kept.gpu_bytes > MAX_KEPT_GPU_BYTES or kept.ram_bytes > MAX_KEPT_RAM_BYTES:
+        state.pool.end_direct(state.now, worker, "it keeps memory without its models")
     else:
         worker.apply(state.now, Trigger.CONFIRM)
     state.outbox.tick_soon()
@@ -106,13 +114,15 @@ def _change_owner(state: State, worker: Worker) -> None:
         jobs.drop(state, job, reason)
     if (child := pool.find_own(worker.gpu)) is not None:  # The relaying child of another PC's GPU serves both owners.
         child.loaded = Loaded()
-    has_served_as_guest = worker.is_guest and worker.stage is Stage.DIRECT  # Its agent cannot return it to standby.
     if not worker.is_direct:
         if child is not None and not worker.is_guest:
             pool.stop(state.now, child, reason)
         worker.apply(state.now, Trigger.CLAIM)
-    elif not worker.has_child or has_served_as_guest or not _may_keep_child(state, worker.gpu):
+    elif not worker.has_child or not _may_keep_child(state, worker.gpu):
         _evict(state, worker)
+    elif worker.is_guest and worker.stage is Stage.DIRECT:
+        worker.apply(state.now, Trigger.RELEASE)
+        state.outbox.add(ReleaseGuest(worker.gpu))
     elif child is not None and child.is_direct and child.has_seen_prompt:
         worker.apply(state.now, Trigger.RELEASE)
         state.outbox.add(UnloadChild(child.id))
@@ -128,9 +138,8 @@ def _evict(state: State, worker: Worker) -> None:
 
 
 def _end_late_release(state: State, worker: Worker) -> None:
-    child = state.pool.find_direct(worker.gpu) if worker.stage is Stage.RELEASING else None
-    if child is not None and stalls.is_release_late(state, worker, child, _is_awaited(state, worker.gpu)):
-        state.pool.stop(state.now, child, "it does not release its models in time")
+    if worker.stage is Stage.RELEASING and stalls.is_release_late(state, worker, _is_awaited(state, worker.gpu)):
+        state.pool.end_direct(state.now, worker, "it does not release its models in time")
         state.outbox.tick_soon()
 
 

@@ -191,10 +191,12 @@ class Pool:
 
     def choose_child(self, gpu: str, gpus_in_use: Collection[str] = ()) -> Child | None:
         """Returns the idle child for a GPU's next job. It takes another GPU's child only if no new one is coming."""
+        worker = self.find_worker(gpu)
+        if worker.stage is Stage.RELEASING:
+            return None
         if (own := self.find_own(gpu)) is not None:
             return own if own.is_idle else None
-        worker = self.find_worker(gpu)
-        if worker.is_direct and not worker.is_guest or worker.stage is Stage.RELEASING:
+        if worker.is_direct and not worker.is_guest:
             return None
         idle = [child for child in self.list_relaying() if child.is_idle]
         idle.sort(key=lambda child: (bool(child.gpu), child.idle_since))

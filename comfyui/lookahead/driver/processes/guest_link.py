@@ -118,6 +118,8 @@ class Link:
         elif kind == "draw":
             self._check_draw()
             self._on_message(self, message, payload)
+        elif kind == "unloaded":
+            self._on_message(self, _parse_unloaded(message), b"")
         elif kind not in ("abort", "heartbeat"):
             self._check_report(message)
             self._on_message(self, message, payload)
@@ -167,6 +169,10 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
         "device": str(fields["device"]),
         "classes": dict(fields["classes"]),
     }
+
+
+def _parse_unloaded(fields: Mapping[str, Any]) -> messages.Unloaded:
+    return {"type": "unloaded", "gpu_bytes": int(fields["gpu_bytes"]), "ram_bytes": int(fields["ram_bytes"])}
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:

@@ -125,6 +125,17 @@ class Guests:
         if (link := self._links.get(gpu)) and not link.is_on_standby:
             link.send({"type": "unload"})
 
+    def release(self, gpu: str) -> None:
+        """Returns a guest to standby. One that is still starting ends instead, because its agent cannot wait for it."""
+        if (link := self._links.get(gpu)) and link.is_on_standby:  # Its cancelled job has not reached it.
+            self._post(events.GuestUnloaded(gpu))
+        elif link and link.sources is not None:
+            link.is_on_standby = True
+            link.send({"type": "standby"})
+        else:
+            self.close(gpu)
+            self._post(events.GuestClosed(gpu))
+
     def close(self, gpu: str) -> None:
         with self._lock:
             link = self._links.pop(gpu, None)
@@ -146,7 +157,7 @@ class Guests:
             is_wanted = gpu in self._opening
             self._opening.discard(gpu)
             if is_wanted and stream is not None:
-                self._links[gpu] = Link(stream, self._receive, functools.partial(self._note_close, gpu))
+                self._links[gpu] = self._make_link(gpu, stream)
                 self._links[gpu].is_on_standby = True
                 return
         if stream is not None:
@@ -216,7 +227,7 @@ class Guests:
                 claims.free_agents_models(self._read_gpus, [gpu], run.is_cancelled)
             return link
         stream = open_stream(gpu, run.action.job.device, functools.partial(self._wait, run))
-        link = Link(stream, self._receive, functools.partial(self._note_close, gpu))
+        link = self._make_link(gpu, stream)
         with self._lock:
             if not run.is_cancelled.is_set():  # Otherwise close may have found no link.
                 self._links[gpu] = link
@@ -279,7 +290,13 @@ class Guests:
         if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
             raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, link.sources)))
 
-    def _receive(self, link: Link, message: Any, body: bytes) -> None:
+    def _make_link(self, gpu: str, stream: guest_routes.Stream) -> Link:
+        return Link(stream, functools.partial(self._receive, gpu), functools.partial(self._note_close, gpu))
+
+    def _receive(self, gpu: str, link: Link, message: Any, body: bytes) -> None:
+        if message["type"] == "unloaded":
+            self._post(events.GuestUnloaded(gpu, message["gpu_bytes"], message["ram_bytes"]))
+            return
         if message["type"] == "draw":
             self._children.noise.answer(message, body, link.send)
             return
