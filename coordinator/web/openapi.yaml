@@ -2525,6 +2525,7 @@ components:
         bytes: {type: integer, description: "for a deployment, the larger of planned and used, as far as the other owners leave that much"}
         planned_bytes: {type: integer}
         used_bytes: {type: integer, description: "absent if unknown; deployments on one device share its account in proportion to their plans"}
+        includes_child: {type: boolean, description: "for others: the GPU has a child for ComfyUI jobs, whose memory is counted here"}
     Link:
       type: object
       required: [from, to, bytes_per_second, latency_seconds, measured, deployments, waits]

@@ -101,7 +101,11 @@ func summariseMemory(name string, m *machines.Memory, titles map[string]string) 
 	}
 	v := memorySummary{name, m.Total, m.Free, []ownerSummary{}}
 	for _, o := range m.Owners {
-		v.Owners = append(v.Owners, ownerSummary{o.Kind, cmp.Or(labels[o.Kind], titles[o.Name], o.Name, o.Kind), o.Name, o.Bytes})
+		label := cmp.Or(labels[o.Kind], titles[o.Name], o.Name, o.Kind)
+		if o.HasChild {
+			label = "ComfyUI jobs and other programs"
+		}
+		v.Owners = append(v.Owners, ownerSummary{o.Kind, label, o.Name, o.Bytes})
 	}
 	return v
 }

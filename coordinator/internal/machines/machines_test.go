@@ -88,6 +88,18 @@ func TestGPUMemoryByOwner(t *testing.T) {
 	}
 }
 
+func TestOthersMemoryIncludesAChild(t *testing.T) {
+	for _, child := range []*pb.Child{nil, {Client: "den"}} {
+		in := newInput("a")
+		device := &pb.DeviceUsage{Name: "cuda:0", OthersBytes: 5, Child: child}
+		in.Samples["a"] = Sample{Usage: &pb.NodeUsage{Devices: []*pb.DeviceUsage{device}}}
+		got := Build(in).Machines[0].Devices[1].Memory.Owners[0]
+		if got.Kind != OwnerOthers || got.HasChild != (child != nil) {
+			t.Errorf("with the child %v, the first owner is %+v", child, got)
+		}
+	}
+}
+
 func TestRAMByOwner(t *testing.T) {
 	in := newInput("a", "b")
 	s := in.deploy("wan", stage("a", 12)).Stages[0]

@@ -132,7 +132,7 @@ func gpuMemory(d *pb.Device, tenants []tenant, sample Sample) *Memory {
 	// The reserve is meant for other programs, so their memory counts against it.
 	return divide(d.GetMemoryTotalBytes(), append(owners,
 		Owner{Kind: OwnerLent, Bytes: usage.GetLentBytes()},
-		Owner{Kind: OwnerOthers, Bytes: usage.GetOthersBytes()},
+		Owner{Kind: OwnerOthers, Bytes: usage.GetOthersBytes(), HasChild: usage.GetChild() != nil},
 		Owner{Kind: OwnerAgent, Bytes: own},
 		Owner{Kind: OwnerReserve, Bytes: subtract(d.GetReserveBytes(), usage.GetOthersBytes())},
 	))

@@ -118,6 +118,9 @@ type Owner struct {
 	Bytes   uint64  `json:"bytes"`
 	Planned uint64  `json:"planned_bytes,omitempty"`
 	Used    *uint64 `json:"used_bytes,omitempty"` // nil: unknown
+
+	// HasChild is set for OwnerOthers on a GPU with a child. The agent cannot tell the memory of the two apart.
+	HasChild bool `json:"includes_child,omitempty"`
 }
 
 // Link is one direction of the network between two machines.

@@ -813,6 +813,8 @@ export type Memory = {
 export type MemoryOwner = {
   /** for a deployment, the larger of planned and used, as far as the other owners leave that much */
   bytes: number;
+  /** for others: the GPU has a child for ComfyUI jobs, whose memory is counted here */
+  includes_child?: boolean;
   kind: "deployment" | "evicted" | "donated" | "lent" | "others" | "agent" | "reserve";
   /** the deployment, for the first three kinds */
   name?: string;

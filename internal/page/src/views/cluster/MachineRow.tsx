@@ -9,7 +9,7 @@ import { now, objects } from "../../state/live";
 import { Name, Sentence, Status } from "../../ui";
 import { labelOf } from "../deployment/common";
 import { MachineDetails } from "./MachineDetails";
-import { MemoryBar, OTHER_OWNERS } from "./Memory";
+import { MemoryBar, ownerLabel } from "./Memory";
 
 const STATES = {
   ready: { tone: "good", label: "Ready", class: "" },
@@ -118,8 +118,8 @@ interface UsageProps {
 function Usage({ memory, device, largest, isCompact, isRAM }: UsageProps) {
   if (!memory) return null;
   if (isCompact) return <MemoryBar memory={memory} thin />;
-  const foreign = memory.owners.flatMap(({ kind, bytes }) =>
-    kind === "lent" || kind === "others" ? ` · ${OTHER_OWNERS[kind].label}: ${gib(bytes)}` : [],
+  const foreign = memory.owners.flatMap((owner) =>
+    owner.kind === "lent" || owner.kind === "others" ? ` · ${ownerLabel(owner)}: ${gib(owner.bytes)}` : [],
   );
   return (
     <div>

@@ -18,7 +18,8 @@ function otherOwner({ kind }: MemoryOwner) {
   return kind === "deployment" || kind === "evicted" || kind === "donated" ? undefined : OTHER_OWNERS[kind];
 }
 
-function ownerLabel(owner: MemoryOwner): string {
+export function ownerLabel(owner: MemoryOwner): string {
+  if (owner.includes_child) return "ComfyUI jobs and other programs";
   const suffix =
     owner.kind === "evicted" ? ", kept after eviction" : owner.kind === "donated" ? ", for another machine" : "";
   return otherOwner(owner)?.label ?? `${labelOf(owner.name ?? "")}${suffix}`;
