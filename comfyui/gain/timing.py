@@ -78,6 +78,11 @@ class PromptTime:
         """Whether a loader has run. The nodes that use its model then include reading and moving the weights."""
         return any(node.work.is_loader for node in self.nodes.values())
 
+    @property
+    def has_sampled_only_in_comfyui(self) -> bool:
+        nodes = self.nodes.values()
+        return any(node.is_sampler for node in nodes) and not any(node.shares for node in nodes)
+
     @contextlib.contextmanager
     def timing(self, name: str, inputs: dict[str, Any], uses_model: bool, is_precomputed: bool) -> Iterator[None]:
         """Surrounds the call of a node. A node that another one has expanded into is not timed."""

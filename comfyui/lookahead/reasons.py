@@ -138,6 +138,7 @@ class Reason(enum.Enum):
     CHILD_HANGS_AT_START = "the child process hangs at its start"
     CHILD_STOPPED = "its child process was stopped"
     CHILD_EXIT_CODE = "exit code {code}"
+    CHILD_KILLED = "it was killed, for example for lack of RAM"
     CHILD_SILENT = "it does not answer"
     PACK_CRASHES = "crashes when the child process imports it"  # It follows the pack's name, as does the next.
     PACK_HANGS = "hangs when the child process imports it"
@@ -177,7 +178,7 @@ class Reason(enum.Enum):
     COMFYUI_ENCODES = "ComfyUI encodes this workflow's texts for {gpu}, because {cause}"
     COMFYUI_RUNS_INPUT = "ComfyUI runs {name} for the other GPUs from now on, because {cause}"
     COMFYUI_RUNS_NODE = "ComfyUI runs {name} itself from now on, because {cause}"
-    CHILD_RESTARTS = "ComfyUI's own code starts again on {gpu}, because {cause}"
+    CHILD_RESTARTS = "distorch will try {gpu} again soon, because {cause}"
     QUEUE_STAYS = "queued prompts are not sampled ahead: {cause}"
     QUEUE_STAYS_IN_PART = "queued prompts are not sampled ahead whole: {cause}"
     JOBS_ENDED_BY_BUG = '{cause}, and has ended its jobs. Press "Save a report" and report a bug'

@@ -81,7 +81,7 @@ def _list_notices(content: Content) -> Iterator[Item]:
 
 
 def _describe_record(record: Content) -> Item:
-    value = f"{record['seconds']:.1f} s" if record["has_succeeded"] else "not finished"
+    value = f"{record['work_seconds']:.1f} s" if record["has_succeeded"] else "not finished"
     return Item(shorten_name(record["machine"]) or "This GPU", value, lines=make_details(record["reason"]))
 
 

@@ -22,6 +22,7 @@ class Record(NamedTuple):
     reason: str  # a clause
     has_succeeded: bool
     seconds: float  # from its turn to its end
+    work_seconds: float  # the same, or the longer time of a job that began before that turn
     time: float  # of its end, by the caller's clock
     prompt: Prompt  # which the reason may quote
 
@@ -33,6 +34,7 @@ class Record(NamedTuple):
             "reason": self.reason,
             "has_succeeded": self.has_succeeded,
             "seconds": round(self.seconds, 2),
+            "work_seconds": round(self.work_seconds, 2),
         }
 
 

@@ -236,12 +236,20 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
                 jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
         state.notes.report(Reason.CONTINUED_IN_COMFYUI(error=event.fallback_reason))
-    place_name, reason = explanations.explain_result(running, event)
-    record = Record(item.id, place_name, reason, event.is_success, state.now - running.began, state.now, item.prompt)
-    state.records.add(record, event.waiting_ids)
+    state.records.add(_make_record(state, running, event), event.waiting_ids)
     _judge_switch(state, running, event)
     state.outbox.add(ExpectQueue(None))
     state.outbox.tick_soon()
+
+
+def _make_record(state: State, running: Running, event: events.PromptEnded) -> Record:
+    place_name, reason = explanations.explain_result(running, event)
+    seconds = state.now - running.began
+    job = running.taken_job
+    job_seconds = job.pace.last_report - job.pace.start if job is not None and job.gpu == place_name else 0.0
+    item = running.item
+    work_seconds = max(seconds, job_seconds)
+    return Record(item.id, place_name, reason, event.is_success, seconds, work_seconds, state.now, item.prompt)
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:

@@ -18,6 +18,7 @@ import execution
 from comfy_execution import progress
 
 from ... import late
+from ...endpoint import state as endpoint_state
 from ...forwards import call_cache, replicas
 from ...gain import wording
 from ...prompts import graph
@@ -238,6 +239,8 @@ class Turn(progress.ProgressHandler):
             self._running.fallback_reason = self._adoption.reason
         self._substituter.record(self._plan, self._substitution, bool(self._running.fallback_reason), self._cache)
         self._offer_outputs()
+        if self._running.times.has_sampled_only_in_comfyui:  # The tab would show an older image as the last one.
+            endpoint_state.cluster.last_image = None
         if self._plan.mode is not Mode.OTHER_PCS and not self._plan.is_empty:
             self._dispatcher.post(events.PartsFound(survey.find_parts(self._plan.child_prompt, self._cache)))
 

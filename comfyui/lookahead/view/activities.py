@@ -17,7 +17,7 @@ from ..core.retries import stalls
 from ..core.state import State
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
-from ..core.timing.pace import Pace
+from ..core.timing.pace import Change, Pace
 from ..core.workers.job import Job, Purpose
 
 
@@ -92,7 +92,7 @@ def _classify(state: State, job: Job) -> Kind | None:
         if not job.has_sampled or is_current:
             return None
         return Kind.PREPARED if state.is_guess(job) else Kind.FINISHED if is_queued else None
-    if job.is_loading:
+    if job.is_loading or job.pace.change is Change.FILES and not job.pace.done and not is_current:
         return Kind.LOADING
     if state.is_guess(job):
         return Kind.NEXT
@@ -102,7 +102,7 @@ def _classify(state: State, job: Job) -> Kind | None:
 
 
 def _describe_job(state: State, job: Job, kind: Kind, label: str) -> Activity:
-    if job.is_done or job.is_loading:
+    if job.is_done or kind is Kind.LOADING:
         return Activity(kind, label)
     seconds_left = state.ready_in(job) if _has_forecast(state, job.plan, job.gpu, job.pace) else None
     return Activity(kind, label, job.pace.done, job.pace.count_steps(job.plan), seconds_left)

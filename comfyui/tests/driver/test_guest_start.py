@@ -37,6 +37,13 @@ class Start(unittest.TestCase):
             self.open_stream(ClusterError("no consent", "not_allowed"), "stream")
 
 
+class Exit(unittest.TestCase):
+    def test_a_signal_and_an_exit_code_are_explained(self):
+        for code, error in ((-1, "a signal has ended it, for example for lack of RAM"), (70, "exit code 70")):
+            failure = guest_link._describe_exit({"code": "exited", "exit_code": code})
+            self.assertEqual(failure.text, f"its child process has crashed: {error} (see distorch's log there)")
+
+
 class LowRAM(unittest.TestCase):
     REFUSED = events.GuestRefused("attic", "that PC is short of RAM", lacks_ram=True)
 

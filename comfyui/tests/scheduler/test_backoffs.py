@@ -58,7 +58,7 @@ class Guests(Script):
         self.start(self.prompts(20))
         for _ in range(4):
             self.end_job(KILLED)
-            self.assertIn("starts again on attic", self.read_tab()["note"])
+            self.assertIn("will try attic again", self.read_tab()["note"])
             self.step(there=True)
             self.end_job()
         self.assertEqual({job.is_guest for job in self.list_sent()}, {True})

@@ -34,6 +34,17 @@ class Records(Script):
         ]
         self.assertEqual(self.list_records(), expected)
 
+    def test_a_prompt_that_was_sampled_ahead_has_its_jobs_time(self):
+        self.warm_up()
+        self.start(self.prompts(1))
+        self.step(there=True)
+        self.end_job()
+        self.begin_next()
+        self.now += 0.25
+        self.end(has_hits=True)
+        record = self.read_tab()["records"][-1]
+        self.assertEqual((record["machine"], record["seconds"], record["work_seconds"]), ("attic", 0.25, 4.0))
+
     def test_last_prompt_has_the_reason_that_the_tab_gave(self):
         self.enqueue(self.prompts(1))
         self.begin(self.prompt(0))

@@ -580,6 +580,13 @@ class Menu(Routes):
         self.reach_turn()
         self.assertEqual(self.await_route(lambda waited: events.MemoryExhausted("", waited)), actions.Refusal(""))
 
+    def test_the_setting_for_single_images_is_no_reason_for_a_queues_first_prompt(self):
+        self.configure(shares_images=False)
+        self.assertIn("Also share single images", self.reach_turn().reason)
+        self.finish()
+        self.enqueue(self.prompts(3))
+        self.assertEqual(self.reach_turn().reason, "")
+
     def test_a_stored_false_keeps_single_images_here_unless_they_do_not_fit(self):
         self.configure(shares_images=False)
         self.expect_times(26, 4)

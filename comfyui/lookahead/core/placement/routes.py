@@ -149,7 +149,7 @@ def _choose(situation: Situation) -> Route:
         place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
         return _make_route(situation, place, Reason.HAS_RESULT(), Cause.CACHE, repeats.engine)
     if not situation.allows_single_images:
-        return Route(HERE, "" if situation.has_waited else Reason.SINGLE_IMAGES_OFF())
+        return Route(HERE, "" if situation.has_waited or situation.waiting else Reason.SINGLE_IMAGES_OFF())
     route = _choose_fastest(situation)
     return dataclasses.replace(route, cold_gpu=_find_cold_gpu(situation, route))
 

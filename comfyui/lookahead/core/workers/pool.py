@@ -34,6 +34,7 @@ from .job import Job, Phase, Purpose
 from .worker import Stage, Trigger, Worker
 
 IDLE_SECONDS = 3600.0  # The children stay this long after the last prompt or use of the page.
+KILLED_EXIT_CODE = -9  # Python reports SIGKILL so.
 START_SUMMARIES = {failures.START: Reason.CHILD_CANNOT_START(), failures.GPU: Reason.CHILD_LACKS_GPU()}
 
 
@@ -277,7 +278,8 @@ class Pool:
     def note_exit(self, now: float, child: Child, code: int, output: tuple[str, ...]) -> Loss:
         child.status = ChildStatus(output=output)
         frames = failures.list_frames("\n".join(output))
-        return self._lose(now, child, Reason.CHILD_EXIT_CODE(code=code), frames, has_crashed=True)
+        error = Reason.CHILD_KILLED() if code == KILLED_EXIT_CODE else Reason.CHILD_EXIT_CODE(code=code)
+        return self._lose(now, child, error, frames, has_crashed=True)
 
     def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
         """A direct child's failure does not count against the others, which leave its GPU to the agent."""

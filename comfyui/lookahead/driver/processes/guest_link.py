@@ -17,6 +17,7 @@ from typing import Any
 from ....endpoint.guest import Stream
 from ...core.retries import failures
 from ...protocol import channel, guest, messages
+from ...reasons import Reason
 from ..planning import loader_host
 
 log = logging.getLogger("distorch")
@@ -176,5 +177,8 @@ def _parse_unloaded(fields: Mapping[str, Any]) -> messages.Unloaded:
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:
-    error = f"exit code {int(message.get('exit_code') or 0)}" if message["code"] == "exited" else str(message["code"])[:32]
-    return failures.Failure(failures.PROCESS, "the process with ComfyUI's code has ended there (see its log)", error)
+    """An agent reports a negative exit code for any signal."""
+    code = int(message.get("exit_code") or 0)
+    error = "a signal has ended it, for example for lack of RAM" if code < 0 else Reason.CHILD_EXIT_CODE(code=code)
+    error = error if message["code"] == "exited" else str(message["code"])[:32]
+    return failures.Failure(failures.PROCESS, "its child process has crashed", f"{error} (see distorch's log there)")
