@@ -34,6 +34,7 @@ class Reply(Action):
 class Choice(enum.Enum):
     USE_JOB = enum.auto()
     WAIT = enum.auto()  # The sender asks again after a change of the job, or after a moment.
+    FREE_MEMORY = enum.auto()  # The sender evicts enough of ComfyUI's weights for a child, and asks again.
     COMPUTE = enum.auto()
 
 
@@ -74,6 +75,7 @@ class Placement:
 class Placed(Reply):
     placement: Placement | None  # None if ComfyUI computes the whole prompt.
     route: Route  # It has changed if its GPU could not begin the prompt.
+    kept_files: frozenset[frozenset[str]] = frozenset()  # The Plan.files of other prompts whose models stay cached.
 
 
 @dataclass(frozen=True)

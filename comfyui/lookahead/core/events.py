@@ -336,6 +336,7 @@ class GPUChosen(Event):
 
     gpu: GPU | None  # None for all GPUs together.
     returned: Link | None = None  # See Job. With it, the decision is to wait until the job has ended.
+    is_gpu_full: bool = False  # ComfyUI's GPU has no memory for a child.
 
 
 @dataclass(frozen=True)
@@ -346,6 +347,8 @@ class PlacementAsked(Event):
     job_obstacle: str = ""  # A clause on why the driver cannot use that job.
     household: Household | None = None  # The cluster's present GPUs, for Run on and for all GPUs together.
     must_stay: bool = False  # The prompt is cancelled, or another PC might load other weights.
+    has_changed_model: bool = False  # A node may have written into a model in ComfyUI's cache.
+    has_ram: bool = True  # That cache has the prompt's models already, or the RAM holds them beside the others.
 
 
 @dataclass(frozen=True)

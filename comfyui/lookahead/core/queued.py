@@ -117,6 +117,7 @@ class Running:
     route: Route = dataclasses.field(default_factory=Route)
     is_single: bool = False  # It has neither waited nor had prompts behind it at its start.
     is_warm: bool = False  # The place of its route had its models loaded.
+    has_freed_memory: bool = False  # ComfyUI has evicted weights for the child that prepares a guest's job.
     has_had_job_before: bool = False  # A job for it had begun before its turn.
     has_exhausted_memory: bool = False  # Of ComfyUI's GPU.
     is_rescued: bool = False  # It has continued on other GPUs after that.

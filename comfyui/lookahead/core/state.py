@@ -145,15 +145,6 @@ class State:
         """Returns the window without the prompt that an idle ComfyUI is about to begin."""
         return self.window if self.running else self.window[1:]
 
-    def list_upcoming_files(self) -> set[frozenset[str]]:
-        """Returns the Plan.files of the prompts that the GPUs work on next, one for each GPU.
-
-        Each GPU keeps to one model where it can, but ComfyUI runs the loaders of every prompt. Without these models in
-        its cache, a served prompt would evict the one that ComfyUI's own GPU needs next.
-        """
-        count = 1 + len(self.household.others) if self.household.others else 0
-        return {item.plan.files for item in self.window[:count] if item.plan.mode is Mode.OTHER_PCS}
-
     def list_open_guess(self) -> list[Queued]:
         """Returns the prompt that Run would queue, unless it is ready."""
         job = self.jobs.get(self.guess.plan.key) if self.guess else None
@@ -164,11 +155,8 @@ class State:
         return self.backoffs.is_suspended(backoffs.identify_prediction(plan))
 
     def is_eligible(self, item: Queued) -> bool:
-        stays_local = item.is_refused or self.is_paused(item.plan) or self.switch.has_returned(item.plan)
-        if not item.plan.targets or self.explain_no_taker(item.plan) or item.run_on or stays_local:
-            return False
-        pin = self.find_pin(item).pin
-        return pin is None or self.follows_pin(pin, item.plan, pin.place)
+        """Returns whether some GPU may sample a prompt before its turn."""
+        return filters.check_early_start(self, item) is None
 
     def is_next_seed(self, item: Queued) -> bool:
         """Returns whether an item only stands for the next prompts of its workflow, because it has ended."""

@@ -31,7 +31,6 @@ from ..core.gpus import GPU
 from ..core.placement import origins, situations
 from ..core.placement.routes import Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
-from ..core.state import State
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
 from ..core.workers.job import Job
@@ -111,7 +110,8 @@ class Turn(progress.ProgressHandler):
 
     def prepare(self, must_stay: bool = False) -> graph.Prompt:
         """Takes the prompt's job, and returns the prompt that ComfyUI runs. must_stay keeps ComfyUI's loaders."""
-        data, placement = self._ask_placement(must_stay)
+        data, placed = self._ask_placement(must_stay)
+        placement = placed.placement
         route = self._running.route
         if placement is not None and data is not None and data.job.returns_outputs:
             placement = _adopt_outputs(placement, data)
@@ -123,7 +123,7 @@ class Turn(progress.ProgressHandler):
             data = None
             if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
                 self._counter = counting.Counter()
-        prompt = self._substituter.make_prompt(self._item, self._substitution, self._choose_kept_files())
+        prompt = self._substituter.make_prompt(self._item, self._substitution, placed.kept_files)
         self._running.times.is_substituted = placement is not None
         self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
         keeps_loaders = placement is not None and placement.keeps_loaders
@@ -140,19 +140,6 @@ class Turn(progress.ProgressHandler):
             if self._dispatcher.query(lambda state: state.needs_key_probe(self._item)):
                 self._probe = adoption.make_probe(self._dispatcher, self._keys)
         return prompt
-
-    def _choose_kept_files(self) -> set[frozenset[str]]:
-        """Keeps the models of the next prompts, if the RAM also holds those of this one.
-
-        It keeps none if a node may have written into a model, because ComfyUI alone would load that one again.
-        """
-        plan = self._plan
-        upcoming = self._dispatcher.query(State.list_upcoming_files) - {plan.files}
-        if not upcoming or not plan.moves or self._keys.may_have_changed_model():
-            return set()
-        if self._substituter.has_models(plan):
-            return upcoming
-        return set() if memory.find_model_ram_shortage(files.measure_models(*plan.users_loaders.values())) else upcoming
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
@@ -184,10 +171,7 @@ class Turn(progress.ProgressHandler):
 
     def request_direct_job(self, gpu: GPU | None, returned: graph.Link | None = None) -> JobData | None:
         """Has a GPU compute the running prompt as its jobs do. Returns None once that GPU is free for its agent."""
-        has_child = self._dispatcher.query(lambda state: bool(state.pool.list_relaying()))
-        if gpu is not None and gpu.accepts_guests and not has_child and memory.is_gpu_full():
-            memory.evict_weights()  # A guest's job needs a child here too.
-        job = self._await_decision(events.GPUChosen(gpu, returned))
+        job = self._await_decision(events.GPUChosen(gpu, returned, memory.is_gpu_full()))
         self._dispatcher.effects.await_freed_gpus()
         return self._dispatcher.effects.jobs.get(job.id) if job else None
 
@@ -200,12 +184,14 @@ class Turn(progress.ProgressHandler):
                 self._is_cancelled = True
                 return None
             decision = self._dispatcher.decide(question, INTERRUPT_SECONDS)
-            if decision.choice is not actions.Choice.WAIT:
+            if decision.choice is actions.Choice.FREE_MEMORY:
+                memory.evict_weights()
+            elif decision.choice is not actions.Choice.WAIT:
                 log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
                 return decision.job
 
-    def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, Placement | None]:
-        """Reads the facts that the core needs from the cluster. Returns the prompt's job and the core's placement."""
+    def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, actions.Placed]:
+        """Reads the facts that the core needs from the cluster. Returns the prompt's job and the core's reply."""
         run_on = self._item.run_on
         job = self._await_decision(events.TurnReached())
         data = self._dispatcher.effects.jobs.get(job.id) if job and not run_on else None
@@ -217,10 +203,23 @@ class Turn(progress.ProgressHandler):
         if household is not None and (chosen := household.resolve(run_on)):
             data = self.request_direct_job(chosen)
         must_stay |= self._is_cancelled and data is None
-        question = events.PlacementAsked(data.job if data else None, job_obstacle, household, must_stay)
+        question = events.PlacementAsked(
+            job=data.job if data else None,
+            job_obstacle=job_obstacle,
+            household=household,
+            must_stay=must_stay,
+            has_changed_model=self._keys.may_have_changed_model(),
+            has_ram=self._has_ram_for_models(),
+        )
         placed = self._dispatcher.ask(question, actions.Placed)
         self._running.route = placed.route
-        return data, placed.placement
+        return data, placed
+
+    def _has_ram_for_models(self) -> bool:
+        plan = self._plan
+        if not plan.moves or self._substituter.has_models(plan):
+            return True
+        return not memory.find_model_ram_shortage(files.measure_models(*plan.users_loaders.values()))
 
     def begin(self) -> None:
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""

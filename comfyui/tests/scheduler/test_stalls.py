@@ -204,7 +204,7 @@ class DirectChild(Stalls):
         dispatcher.read_household = lambda: self.household
         substituter = mock.MagicMock()
         with mock.patch.object(turn, "Replay"), mock.patch.object(turn, "Fallback"):
-            turn.Turn(dispatcher, substituter, None, None, running, {}).prepare()
+            turn.Turn(dispatcher, substituter, mock.Mock(), None, running, {}).prepare()
         substituter.substitute.assert_not_called()
         self.assertIn("may differ", self.state.running.route.warning)
 

@@ -14,7 +14,7 @@ from ..retries import backoffs
 from ..state import State
 from ..timing.forecast import HERE
 from ..workers.job import Purpose
-from . import pins
+from . import filters, pins
 
 JOB_REASONS = {Purpose.GUESS: Reason.PREPARED, Purpose.CHOSEN: Reason.CHOSEN_GPU}
 
@@ -24,14 +24,12 @@ def explain_missing_job(state: State, item: Queued) -> str:
     plan = item.plan
     if plan.is_empty and not state.settings.uses_other_gpus and not item.run_on:
         return Reason.SWITCH_OFF()
-    if not plan.targets:
-        return plan.obstacle or Reason.NO_LOADER()
-    if reason := state.explain_no_taker(plan):
-        return reason
-    if reason := state.records.find_reason(item.id):
+    if reason := filters.check_workflow(state, plan) or state.records.find_reason(item.id):
         return reason
     if not state.records.has_waited(item.id):
         return Reason.WAS_IDLE()
+    if rejection := filters.check_early_start(state, item):
+        return rejection
     if loading := next((job for job in state.jobs.values() if job.is_loading), None):
         return Reason.WAS_LOADING(gpu=loading.gpu)
     if state.jobs:

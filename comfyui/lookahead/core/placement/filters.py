@@ -19,7 +19,7 @@ from ..queued import Queued
 from ..retries import backoffs
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE
-from .routes import Engine, name_place
+from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Pin, name_place
 
 if TYPE_CHECKING:
     from ..state import State
@@ -51,6 +51,51 @@ def check_guests_calls(state: State, plan: Plan) -> Clause | None:
 
 def _check_agent(plan: Plan) -> Clause | None:
     return Reason.REFUSED_BY_AGENT(obstacle_for_agent=plan.agent_obstacle) if plan.agent_obstacle else None
+
+
+def check_workflow(state: State, plan: Plan) -> Clause | None:
+    """Filters a workflow that no backend of any GPU accepts."""
+    if not plan.targets and not plan.obstacle:
+        return Reason.NO_LOADER()
+    obstacle = state.explain_no_taker(plan) if plan.targets else plan.obstacle
+    return Reason.REFUSED_BY_ALL(obstacle_for_all=obstacle) if obstacle else None
+
+
+# The following functions apply the user's choices.
+
+
+def check_early_start(state: State, item: Queued) -> Clause | None:
+    """Filters the jobs of a queued prompt on all GPUs. Run on is followed only at the prompt's turn."""
+    plan = item.plan
+    if item.run_on:
+        return Reason.RUNS_ON_CHOSEN_GPU()
+    if rejection := check_workflow(state, plan):
+        return rejection
+    if item.is_refused:
+        return Reason.JOB_WITHOUT_RESULT()
+    if state.is_paused(plan):
+        return Reason.MISPREDICTED()
+    if state.switch.has_returned(plan):
+        return Reason.WAS_SLOWER()
+    pin = state.find_pin(item).pin
+    return None if pin is None or state.follows_pin(pin, plan, pin.place) else Reason.PINNED_TO_TURN()
+
+
+def check_prompt(state: State, item: Queued, gpu: str) -> Clause | None:
+    """Filters a job that would start now, also by the menu and by the origin of a picked image."""
+    pin = state.find_pin(item).pin
+    if pin is not None and pin.place != gpu:
+        return Reason.PINNED_ELSEWHERE(place=gpu)
+    return check_owner(state, item.plan, gpu)
+
+
+def follow_as_before(state: State, plan: Plan, has_waited: bool) -> Pin:
+    """Returns the only place that the route As before allows at a prompt's turn."""
+    if state.settings.shares_images and state.household.others:
+        would_gain = not has_waited and state.switch.forecast_sharing(plan, state.forecast) >= MIN_SHARED_SPEEDUP
+        if state.switch.is_shared(plan) or would_gain:
+            return Pin(TOGETHER, Cause.SPEED, Engine.AGENT)
+    return Pin(HERE, Cause.SPEED)
 
 
 # The following functions filter the GPUs.
@@ -94,14 +139,6 @@ def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:
     if state.is_direct(plan, gpu) != (gpu in state.pool.direct_gpus):
         return Reason.OTHER_OWNER(place=gpu)
     return check_gpu(state, plan, gpu)
-
-
-def check_prompt(state: State, item: Queued, gpu: str) -> Clause | None:
-    """Also follows the menu and the origin of a picked image."""
-    pin = state.find_pin(item).pin
-    if pin is not None and pin.place != gpu:
-        return Reason.PINNED_ELSEWHERE(place=gpu)
-    return check_owner(state, item.plan, gpu)
 
 
 def check_fit(state: State, plan: Plan, place: str, estimates: Estimates) -> Clause | None:

@@ -31,7 +31,20 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     if placement is not None and plan.agent_obstacle and not placement.is_direct:
         _report_staying(state, running, plan.agent_obstacle)
         placement = None
-    state.outbox.add(Placed(placement, running.route))
+    state.outbox.add(Placed(placement, running.route, _choose_kept_files(state, plan, event)))
+
+
+def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -> frozenset[frozenset[str]]:
+    """Keeps the models of the prompts that the GPUs work on next, one prompt for each GPU.
+
+    Each GPU keeps to one model where it can, but ComfyUI runs the loaders of every prompt. Without these models in its
+    cache, a served prompt would evict the one that ComfyUI's own GPU needs next. A changed model must not stay, because
+    ComfyUI alone would load it again.
+    """
+    if not plan.moves or not state.household.others or event.has_changed_model or not event.has_ram:
+        return frozenset()
+    upcoming = state.window[: 1 + len(state.household.others)]
+    return frozenset(item.plan.files for item in upcoming if item.plan.mode is Mode.OTHER_PCS) - {plan.files}
 
 
 def _reject_job(state: State, running: Running, obstacle: str) -> None:

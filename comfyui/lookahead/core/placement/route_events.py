@@ -81,7 +81,7 @@ def choose(state: State, event: events.RouteAsked) -> None:
 def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, request_age: float) -> float:
     """Returns how long a better basis for the choice is worth waiting for, or infinity until that is asked again."""
     choice = pins.find_choice(state.settings, item.plan)
-    if not situation.is_automatic or situation.obstacle or choice == options.THIS_GPU and not situation.lacks_files:
+    if choice == options.UNCHOSEN or situation.obstacle or choice == options.THIS_GPU and not situation.lacks_files:
         return 0.0
     if not state.origins.is_restored:
         return ESTIMATE_SECONDS

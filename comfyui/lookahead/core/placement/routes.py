@@ -73,7 +73,6 @@ class Pin(NamedTuple):
 @dataclasses.dataclass(frozen=True)
 class Situation:
     options: Mapping[str, Option]  # By place. HERE is always among them.
-    is_automatic: bool = True  # False until the user has accepted Automatic.
     obstacle: str = ""  # A clause on why the workflow cannot move.
     pin: Pin | None = None
     warning: str = ""  # A clause on why a pin cannot be followed exactly.
@@ -85,7 +84,6 @@ class Situation:
     awaited: str = ""  # An absent PC or GPU that could compute it.
     repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
     allows_single_images: bool = True
-    shared_speedup: float = 0.0  # Without Automatic: that of a step on all GPUs, by the measured jobs.
     current: str = HERE  # The place of the workflow's previous single prompt.
     run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
     waiting: int = 0  # The number of prompts behind it.
@@ -138,12 +136,9 @@ def _choose(situation: Situation) -> Route:
         warning = Reason.CHOICE_LACKS_FILES(need=situation.need)
         return dataclasses.replace(_choose_fitting(situation), warning=warning)
     if pin is not None:
-        reason = Reason.CHOSEN_IN_TAB() if pin.cause is Cause.CHOICE else Reason.SAME_ROUTE()
-        return _make_route(situation, pin.place, reason, pin.cause, pin.engine)
+        return _make_route(situation, pin.place, _explain_pin(pin), pin.cause, pin.engine)
     if situation.need:
         return _choose_fitting(situation)
-    if not situation.is_automatic:
-        return _choose_without_automatic(situation)
     if (repeats := situation.repeats) is not None:
         # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
         place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
@@ -171,10 +166,10 @@ def _make_route(situation: Situation, place: str, reason: str, cause: Cause, eng
     return Route(place, reason, cause, engine or situation.options.get(place, Option()).engine)
 
 
-def _choose_without_automatic(situation: Situation) -> Route:
-    if situation.shared_speedup >= MIN_SHARED_SPEEDUP and TOGETHER in situation.options:
-        return Route(TOGETHER, Reason.SHARED_WORKFLOW(), engine=Engine.AGENT)
-    return Route()
+def _explain_pin(pin: Pin) -> str:
+    if pin.cause is Cause.SPEED:  # The route is As before.
+        return Reason.SHARED_WORKFLOW() if pin.place == TOGETHER else ""
+    return Reason.CHOSEN_IN_TAB() if pin.cause is Cause.CHOICE else Reason.SAME_ROUTE()
 
 
 def _cost(situation: Situation, place: str, prompts: float = 1.0) -> float:

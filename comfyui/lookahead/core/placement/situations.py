@@ -49,12 +49,12 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     pin, warning = state.find_pin(item)
     has_waited = is_at_turn and state.records.has_waited(item.id)
     by_place = _list_options(state, item, estimates, pin, is_at_turn)
-    if obstacle := state.explain_no_taker(plan) if plan.targets else plan.obstacle or Reason.NO_LOADER():
+    if obstacle := filters.check_workflow(state, plan):
         if not plan.targets:
             warning = obstacle if pin and pin.place != HERE else ""
         return Situation(by_place, obstacle=obstacle, warning=warning)
     if not is_automatic(state, item):
-        return Situation(by_place, is_automatic=False, shared_speedup=_find_shared_speedup(state, plan, has_waited))
+        return Situation(by_place, pin=filters.follow_as_before(state, plan, has_waited))
     if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
         pin = pin._replace(engine=None)
         cause = state.explain_agent(plan, pin.place) or Reason.EXCEEDS_RAM()
@@ -78,14 +78,6 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         queue_position=state.routing.queue_position if has_waited else 0,
         has_waited=has_waited,
     )
-
-
-def _find_shared_speedup(state: State, plan: Plan, has_waited: bool) -> float:
-    if not state.settings.shares_images:
-        return 0.0
-    if state.switch.is_shared(plan):
-        return math.inf
-    return 0.0 if has_waited else state.switch.forecast_sharing(plan, state.forecast)
 
 
 def _list_options(
