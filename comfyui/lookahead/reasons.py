@@ -48,6 +48,7 @@ class Reason(enum.Enum):
     FAILED_JOBS = "{place} has failed repeatedly with this workflow"
     FAILED_ROUTE = "the last attempt on {place} has failed: {failure}"
     TOO_LARGE = "it does not fit {place} ({cause})"
+    NEEDS_NODE_OUTPUTS = "another pack's node computes with its model"
     OTHER_OWNER = "{place} is reserved for another workflow"
     RUNS_ON_CHOSEN_GPU = "it runs on the GPU that you have chosen for it"
     PINNED_TO_TURN = "its route is fixed, and no job could have made that image"
@@ -83,6 +84,13 @@ class Reason(enum.Enum):
 
     # These say why ComfyUI computes a prompt that another GPU was to compute.
     SLOW_REPLAY = "ComfyUI needs as long to run this workflow with finished steps as to compute them"
+    SHARES_STEPS = "this GPU and {gpu} can each compute a part of every step"
+    PARTNER_LEFT = "ComfyUI computes the steps without {gpu}, because {cause}"
+    COUPLED_ROWS = "{patch} may need all parts of a step on one GPU"
+    OTHER_SAMPLING = "its child has {difference}"
+    ROWS_TOO_LATE = "ComfyUI is faster than waiting for {gpu}"
+    ROWS_UNREADABLE = "its answer cannot be read ({error})"
+    MAY_NOT_REPEAT = "this image may not repeat, because ComfyUI has computed some of {gpu}'s part of its steps"
     JOB_FAILED = "its job on {gpu} ended: {error}"
     JOB_LOST = "its job on {gpu} has ended with its process"
     JOB_WITHOUT_RESULT = "its job has ended without a result"

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from .moves import Move
 
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs only ComfyUI can compute
+PRELOAD_NODE = "DistorchLookaheadPreload"  # moves a model to a child's GPU before Run
 ABSENT_ENCODER_NODE = "DistorchLookaheadAbsentEncoder"  # replaces the loader of a local text encoder
 LOADER_PREFIX = "DistorchLoad"
 RUN_ON_CLUSTER = "DistorchRunOnCluster"

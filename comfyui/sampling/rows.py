@@ -21,6 +21,15 @@ def are_independent(conds: list[Any]) -> bool:
     return all(_is_divisible(condition) for listed in conds for condition in listed or [])
 
 
+def are_uniform(conds: list[Any]) -> bool:
+    """Returns whether the same conditions fit any part of a batch. ComfyUI slices a longer mask or hint from row 0."""
+    conditions = [condition for listed in conds for condition in listed or []]
+    values = [condition.get("mask") for condition in conditions]
+    values += [value.cond for condition in conditions for value in (condition.get("model_conds") or {}).values()]
+    members = (member for value in values for member in (value if isinstance(value, list) else [value]))
+    return are_independent(conds) and all(len(member) == 1 for member in members if torch.is_tensor(member))
+
+
 def select(conds: list[Any], row: int) -> list[Any]:
     """Returns the conditions for a batch that consists of one row. are_independent must hold."""
     return [listed and [_select_condition(condition, row) for condition in listed] for listed in conds]

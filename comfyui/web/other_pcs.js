@@ -25,6 +25,8 @@ const EDIT_MILLISECONDS = 500; // without a further edit, before the next prompt
 const PRESENCE_MILLISECONDS = 60_000; // The page reports its use at most this often.
 // These nodes take a picture or upload a file when the page builds a prompt, which must wait for Run.
 const CAPTURING_NODES = /Webcam|Load3D|Painter|RecordAudio/;
+const MODEL_FILE = /\.safetensors$/i;
+const INSTANT_MODES = ["instant", "instant-running"]; // The first is that of older frontends.
 
 /** @param {string} id */
 export const readSetting = (id) => app.extensionManager?.setting.get(id);
@@ -165,9 +167,32 @@ async function postNext() {
   if ((await post("/distorch/next", body)).ok) reportedPrompt = prompt;
 }
 
+let reportedFiles = "";
+
+/**
+ * Returns the model files that a graph names. Unlike building its prompt, that runs no code of other packs.
+ * @param {import("../../scripts/app.js").Graph | undefined} graph
+ * @returns {unknown[]}
+ */
+function listModelFiles(graph) {
+  return (graph?.nodes ?? []).flatMap((node) => [
+    ...(node.widgets ?? []).map((widget) => widget.value).filter((value) => MODEL_FILE.test(String(value))),
+    ...listModelFiles(node.subgraph),
+  ]);
+}
+
+/** Returns whether other GPUs could begin before Run: after another model was chosen, or in Run (Instant). */
+function mayWorkAhead() {
+  if (readSetting(USE_OTHER_PCS) !== true || !readSetting(ROUTE)) return false;
+  const files = listModelFiles(app.rootGraph ?? app.graph).join("\n");
+  const hasOtherFiles = files !== reportedFiles;
+  reportedFiles = files;
+  return hasOtherFiles || INSTANT_MODES.includes(app.extensionManager?.queueSettings?.mode ?? "");
+}
+
 /** Tells ComfyUI which prompt Run would queue now, if a job or the tab needs that. The reports stay in order. */
 function reportNext() {
-  isReportDue = !readSetting(PREPARE_NEXT) && !isRouteVisible();
+  isReportDue = !mayWorkAhead() && !readSetting(PREPARE_NEXT) && !isRouteVisible();
   if (isReportDue) return;
   reporting = reporting
     .then(postNext)

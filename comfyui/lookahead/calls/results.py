@@ -63,14 +63,18 @@ def follow_steps(call: Call, on_step: OnStep) -> Call:
     return call._replace(args=arguments.args, kwargs=arguments.kwargs)
 
 
+def copy_rounded(call: Call) -> dict[str, list[torch.Tensor]]:
+    """Returns the parts of a sampling's keys.ROUNDED_ARGUMENTS."""
+    given = keys.bind(call).arguments
+    return {name: [part.to("cpu", copy=True) for part in keys.list_parts(given[name])] for name in keys.ROUNDED_ARGUMENTS}
+
+
 def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tuple[Any, Result]:
     """Runs a call. Returns its value, and the result from which another process can get that value."""
     last_step: list[Any] = []
     rounded = {}
     if call.method == keys.SAMPLING:
-        arguments = keys.bind(call)
-        for name in keys.ROUNDED_ARGUMENTS:
-            rounded[name] = [part.to("cpu", copy=True) for part in keys.list_parts(arguments.arguments[name])]
+        rounded = copy_rounded(call)
 
         def keep_step(step: Sequence[Any]) -> None:
             last_step[:] = step
@@ -109,15 +113,22 @@ def leaves_other_state(call: Call, result: Result) -> bool:
 
 def find_other_data(call: Call, result: Result) -> str:
     """Compares the inputs that a key does not cover. Returns their name if they differ, and otherwise ""."""
-    for name in keys.ROUNDED_ARGUMENTS if call.method == keys.SAMPLING else ():
-        parts = keys.list_parts(keys.bind(call).arguments[name])
-        others = result["rounded"][name]
-        if len(parts) != len(others) or not all(_is_close(name, own.cpu(), other) for own, other in zip(parts, others)):
-            return DIFFERENCES[name]
+    if call.method == keys.SAMPLING and (difference := find_other_rounded(call, result["rounded"])):
+        return difference
     states = read_generators() if result["generators"] else {}
     for name, (before, _) in result["generators"].items():
         if name not in states or not torch.equal(states[name], before):
             return "other random numbers"
+    return ""
+
+
+def find_other_rounded(call: Call, rounded: dict[str, list[torch.Tensor]]) -> str:
+    """Does the same for a sampling and another process's result of copy_rounded."""
+    for name in keys.ROUNDED_ARGUMENTS:
+        parts = keys.list_parts(keys.bind(call).arguments[name])
+        others = rounded[name]
+        if len(parts) != len(others) or not all(_is_close(name, own.cpu(), other) for own, other in zip(parts, others)):
+            return DIFFERENCES[name]
     return ""
 
 

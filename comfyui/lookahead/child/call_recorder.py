@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -20,6 +21,7 @@ from ...remote import Request
 from ..calls import keys, results
 from ..calls.description import NoKey
 from ..protocol import messages
+from . import row_server
 from .direct_calls import DirectCalls, TiledFallback, check_finite
 from .pipe_client import Withheld
 from .step_sender import StepSender
@@ -40,8 +42,16 @@ class _RunningCall:
 class CallRecorder:
     """The thread that executes nodes uses it. Any thread may call note_forward."""
 
-    def __init__(self, call_keys: keys.Keys, report: Report, direct: DirectCalls | None, defer: Report | None) -> None:
+    def __init__(
+        self,
+        call_keys: keys.Keys,
+        report: Report,
+        direct: DirectCalls | None,
+        defer: Report | None,
+        exchange_rows: Callable[[int, bytes], bytes],
+    ) -> None:
         """direct is None in a child whose models are on the cluster. defer sends decoded results in the background."""
+        self._exchange_rows = exchange_rows
         self.steps = StepSender(report)
         self._keys = call_keys
         self._direct = direct
@@ -108,6 +118,9 @@ class CallRecorder:
         if self._direct is not None and running.obstacle:
             self._require_replay(job, running.obstacle)
             raise RuntimeError(f"a call has no key, because of {running.obstacle}")
+        if job["serves_rows"] and self._direct is not None and call.method == keys.SAMPLING:
+            with self._direct.running(call.method, key.traced_options):
+                row_server.serve(call, key, functools.partial(self._exchange_rows, job["id"]), job["warms_up"])
         self._report(state, b"")
         self._call = running
         try:

@@ -71,6 +71,8 @@ class Gate:
             "saving": [],
             "unexpandable": list(prompt),
             "caches_calls": job["caches_calls"],
+            "serves_rows": job["serves_rows"],
+            "warms_up": job["warms_up"],
             "adoptable": job["adoptable"],
             "exported": job["exported"],
             "gpu_model": "",

@@ -12,6 +12,7 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import comfy.model_management
 import torch
 
 from ...client import Call, Client
@@ -41,13 +42,17 @@ class Questions:
         self._send = send
         self._replies: dict[int, concurrent.futures.Future[tuple[messages.Reply, bytes]]] = {}
 
-    def ask(self, request: messages.Request | messages.Draw, data: bytes, call: Call) -> tuple[messages.Reply, bytes]:
+    def ask(
+        self, request: messages.Request | messages.Draw | messages.RowsAnswer, data: bytes, call: Call
+    ) -> tuple[messages.Reply, bytes]:
         number = request["call"]
         call.check()
         reply = self._replies[number] = concurrent.futures.Future()
         try:
             self._send(request, data)
             for _ in interrupt.until_done([reply]):
+                if request["type"] == "rows":  # Only a cancellation ends such a job.
+                    comfy.model_management.throw_exception_if_processing_interrupted()
                 if call.cancelled.is_set():
                     self._send({"type": "abort", "call": number}, b"")
                     call.check()
@@ -58,6 +63,10 @@ class Questions:
     def receive(self, reply: messages.Reply, data: bytes) -> None:
         if (waiting := self._replies.get(reply["call"])) and not waiting.done():
             waiting.set_result((reply, data))
+
+    def exchange_rows(self, job_id: int, answer: bytes) -> bytes:
+        """Returns the rows of ComfyUI's next step."""
+        return self.ask({"type": "rows", "id": job_id, "call": next(self.numbers)}, answer, Call())[1]
 
     def draw(self, function: str, count: int, dtype: torch.dtype, state: torch.Tensor) -> Drawn:
         """Returns random numbers from ComfyUI's GPU."""

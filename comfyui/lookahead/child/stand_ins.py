@@ -6,14 +6,20 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
 from typing import Any, NoReturn
 
 import comfy.ldm.modules.attention
 import comfy.model_management
+import folder_paths
 import torch
 
+from ..driver.hardware import memory
+
 MAX_OUTPUTS = 64  # of a node
+MODEL_FOLDERS = ("checkpoints", "diffusion_models")
+READ_BYTES = 4 << 20
 TEST_WIDTH = 128  # Every attention kernel supports this size of a head.
 
 
@@ -37,6 +43,28 @@ def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
             return tuple(find_outputs(digest))
 
     return Input
+
+
+class Preload:
+    """Loads a model as a sampler would. Dynamic VRAM reads weights only in a forward, so it gets the file cached."""
+
+    RETURN_TYPES = ()
+    FUNCTION = "load"
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        return {"required": {"model": ("MODEL",), "name": ("STRING", {})}}
+
+    def load(self, model: Any, name: str) -> tuple[()]:
+        comfy.model_management.load_models_gpu([model])
+        paths = (folder_paths.get_full_path(kind, name) for kind in MODEL_FOLDERS)
+        path = next(filter(None, paths), None) if memory.has_dynamic_vram() else None
+        if path is not None and os.path.getsize(path) < memory.measure_available_ram() - memory.SPARE_RAM_BYTES:
+            buffer = bytearray(READ_BYTES)
+            with open(path, "rb", buffering=0) as file:
+                while file.readinto(buffer):
+                    comfy.model_management.throw_exception_if_processing_interrupted()
+        return ()
 
 
 class CheckFinite:

@@ -91,6 +91,7 @@ class Worker:
         limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
         self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
+        nodes.NODE_CLASS_MAPPINGS[plan.PRELOAD_NODE] = stand_ins.Preload
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
@@ -105,7 +106,7 @@ class Worker:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if is_guest else None
-        recorder = CallRecorder(call_keys, self.report, direct, defer)
+        recorder = CallRecorder(call_keys, self.report, direct, defer, self._exchange_rows)
         self._steps = recorder.steps
         self._output_recorder: OutputRecorder | None = None
         if direct is not None:
@@ -249,6 +250,10 @@ class Worker:
     def _report_usage(self, is_working: bool) -> None:
         if self._gate is not None:
             self._gate.report_usage(is_working)
+
+    def _exchange_rows(self, job_id: int, answer: bytes) -> bytes:
+        self._report_usage(is_working=True)
+        return self._questions.exchange_rows(job_id, answer)
 
     def _send_control(self, message: Mapping[str, Any]) -> None:
         self._sender.send(message, is_control=True)

@@ -15,6 +15,7 @@ from .placement.routes import Engine, Route
 if TYPE_CHECKING:
     from ...prompts.plan import Plan
     from .gpus import Household
+    from .placement.division import Partner
     from .placement.origins import StoredOrigins
     from .placement.workflows import Demand
     from .queued import Outputs, Queued
@@ -76,6 +77,7 @@ class Placed(Reply):
     placement: Placement | None  # None if ComfyUI computes the whole prompt.
     route: Route  # It has changed if its GPU could not begin the prompt.
     kept_files: frozenset[frozenset[str]] = frozenset()  # The Plan.files of other prompts whose models stay cached.
+    partners: tuple[tuple[str, Partner], ...] = ()  # The samplers that share their steps, each with its partner.
 
 
 @dataclass(frozen=True)

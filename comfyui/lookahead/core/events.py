@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from ...prompts.graph import Link
 from .gpus import GPU, Candidates, Household
 from .options import Imports, Settings
+from .placement.division import Partner
 from .placement.origins import StoredOrigins
 from .placement.routes import Engine, Route
 from .placement.workflows import Demand, Models
@@ -85,7 +86,7 @@ class ChildStatus(NamedTuple):
     awaits_cluster: bool = False
     output: tuple[str, ...] = ()  # The last lines that it has printed since the end of its latest job.
     cpu_seconds: float | None = None  # It includes its compilers, and is None if it is not known.
-    awaits_noise: bool = False  # ComfyUI may draw it only after its own present step.
+    awaits_comfyui: bool = False  # For noise or for a step's rows, which ComfyUI sends only after its own step.
     guest_messages: int | None = None  # It counts heartbeats too, and is None unless a guest has this child's job.
 
 
@@ -400,6 +401,35 @@ class SamplingEnded(Event):
     node: str
     place: str  # See routes.py.
     engine: Engine
+    partner: Partner | None = None  # It is set if ComfyUI has divided its own steps.
+    has_replaced_partner: bool = False  # ComfyUI has computed some of that partner's rows.
+
+
+@dataclass(frozen=True)
+class SharingBegan(Event):
+    """A sampling with a partner is about to load its model, so the partner's child can do the same."""
+
+    node: str
+    partner: Partner
+
+
+@dataclass(frozen=True)
+class RowsMissing(Event):
+    """Asks whether a divided step waits for its partner's child. The reply is a Decision, with that child's job."""
+
+    node: str
+    partner: Partner
+    saved_seconds: float | None = None  # ComfyUI's own time for all rows that it has sent, or None before the first.
+    waited_seconds: float = 0.0  # For all those rows.
+
+
+@dataclass(frozen=True)
+class SharingEnded(Event):
+    """A sampling needs its partner no longer."""
+
+    partner: Partner
+    obstacle: str = ""  # A clause, if it could not use that partner to its end.
+    has_other_model: bool = False  # The child's sampling had another key.
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,7 @@ class GPU:
     key: str = ""  # Identifies it in the user's settings, also if the GPUs are renumbered.
     device: str = ""  # Its name on its node, such as "cuda:1".
     model: str = ""
+    equals_own: bool = False  # It is the same model as ComfyUI's GPU.
     is_local: bool = False  # It is in ComfyUI's PC.
     is_on: bool = True  # By the user's choice, or by default.
     memory_bytes: int = 0

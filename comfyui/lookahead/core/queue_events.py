@@ -10,11 +10,12 @@ import dataclasses
 from ...prompts.plan import Mode, Plan
 from . import events
 from .actions import KeepModels
+from .queued import INSTANT_SECONDS
 from .retries import backoffs
 from .retries.backoffs import Attempt
 from .state import WINDOW, State
 from .timing import route_times
-from .workers import child_events, jobs
+from .workers import child_events, jobs, preloads
 from .workers.job import Job, Purpose
 
 MAX_WARM_UP_SECONDS = 3600.0  # For a PC to copy and load a workflow's files.
@@ -76,6 +77,7 @@ def free(state: State, event: events.FreeRequested) -> None:
     else:
         state.deferred_free = None
         state.pool.unload()
+        state.edit.tried |= set(state.household.others)  # They must not load the open workflow's models again.
         state.routing.loaded = {}
 
 
@@ -97,9 +99,10 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         state.latest = event.latest
         state.is_latest_outdated = False
     settings = state.settings
-    state.preview = event.guess
+    state.is_instant &= state.running is not None or state.now - state.last_prompt_end <= INSTANT_SECONDS
+    preloads.follow_preview(state, event.guess)
     queued = list(event.prompts[:WINDOW]) if settings.samples_ahead else []
-    guesses = [event.guess] if event.guess and settings.prepares_next and settings.samples_ahead else []
+    guesses = [event.guess] if event.guess and state.prepares_next and settings.samples_ahead else []
     current = [state.running.item] if state.running else []
     state.items = current + queued + guesses
     planned = [item for item in queued if not item.plan.is_empty]
@@ -126,7 +129,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
 
 def _may_repeat_latest(state: State) -> bool:
     """Returns whether an idle ComfyUI may still need the latest prompt's data for a job."""
-    if state.settings.prepares_next or state.jobs:
+    if state.prepares_next or state.jobs:
         return True
     return any(map(state.needs_idle_warm_up, state.household.others))
 

@@ -23,6 +23,7 @@ from .workers.job import Job
 # These are keys of a prompt's extra_data.
 RUN_ON_KEY = "distorch_run_on"  # The other GPU that must compute the prompt.
 CHECK_KEY = "distorch_check"  # For Check with my workflow: the unknown node classes that it may repeat.
+INSTANT_SECONDS = 1.5  # Run (Instant) queues the next prompt within this time after the last one's end.
 EVERY_GPU = TOGETHER  # The run_on of such a check, which is neither sampled ahead nor shared.
 
 Outputs = list[list[Any]]  # The values of each socket of a node.
@@ -106,6 +107,15 @@ class Queued:
         return f"{graph.describe_node(self.prompt, node)} {reason}"
 
 
+@dataclasses.dataclass
+class Edit:
+    """The user's latest choice of models in the open workflow."""
+
+    files: frozenset[str] = frozenset()  # See Plan.files.
+    since: float = 0.0
+    tried: set[str] = dataclasses.field(default_factory=set)  # The GPUs that have begun to load them.
+
+
 @dataclasses.dataclass(eq=False)
 class Running:
     """The prompt whose turn it is."""
@@ -138,6 +148,9 @@ class Running:
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
     is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
     has_declined_job: bool = False
+    has_divided_steps: bool = False  # Its times are not those of ComfyUI alone.
+    partner_job: Job | None = None  # It computes rows of the running sampler's steps.
+    partner_obstacle: str = ""  # A clause on why ComfyUI computes all further rows itself.
     waited_seconds: float = 0.0  # For answers that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from . import cluster_events, events, queue_events, turn_events
 from .actions import Action
-from .placement import chosen, placements, route_events, route_rescue
+from .placement import chosen, partners, placements, route_events, route_rescue
 from .queued import Running
 from .retries import recovery
 from .state import State
@@ -68,6 +68,9 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.SamplingBegan: turn_events.begin_sampling,
     events.InputUnavailable: turn_events.give_up_input,
     events.StepMade: turn_events.note_step,
+    events.SharingBegan: partners.begin,
+    events.RowsMissing: partners.decide_wait,
+    events.SharingEnded: partners.end,
     events.SamplingEnded: route_learning.note_sampling,
     events.MemoryExhausted: route_rescue.rescue,
     events.WorkCounted: route_learning.record_work,

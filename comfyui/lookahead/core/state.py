@@ -23,7 +23,7 @@ from .placement.routes import Cause, Engine, Pin
 from .placement.routing import Routing
 from .placement.switch import Switch
 from .placement.workflows import Demand, Models, Workflows
-from .queued import Held, Queued, Running, list_held
+from .queued import Edit, Held, Queued, Running, list_held
 from .records import Records
 from .retries import backoffs, failures
 from .retries.backoffs import Attempt, Backoffs, Scope
@@ -65,6 +65,8 @@ class State:
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
         self.guess: Queued | None = None  # The prompt that Run would queue now, if it could be sampled ahead.
         self.preview: Queued | None = None  # The same, even if it cannot. The tab shows its route.
+        self.edit = Edit()
+        self.is_instant = False  # The page has queued the latest prompt by itself, in the mode Run (Instant).
         self.has_same_weights = True  # The next prompt keeps the LoRAs and ControlNets of a recorded model.
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
         self.unkeyed_files: set[str] = set()  # The Plan.files of the cached models that an unknown node has received.
@@ -84,7 +86,7 @@ class State:
         self.pool = Pool(self.outbox, self.backoffs, self.failures)
         self.job_ids = itertools.count(1)
         self.jobs: dict[str, Job] = {}  # Those for prompts, by Plan.key.
-        self.tests: list[Job] = []  # The running readiness jobs and checks.
+        self.tests: list[Job] = []  # The running readiness jobs, checks and preloads.
         self.epoch = 0  # A child drops its cache when this changes.
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
@@ -144,6 +146,10 @@ class State:
     def list_waiting(self) -> list[Queued]:
         """Returns the window without the prompt that an idle ComfyUI is about to begin."""
         return self.window if self.running else self.window[1:]
+
+    @property
+    def prepares_next(self) -> bool:
+        return self.settings.prepares_next or self.is_instant
 
     def list_open_guess(self) -> list[Queued]:
         """Returns the prompt that Run would queue, unless it is ready."""
@@ -336,6 +342,8 @@ class State:
             is_due = self.is_comfyui_idle and self.has_succeeded and not self.is_user_away
         if latest is None or not is_due or not self.settings.samples_ahead:
             return False
+        if gpu in self.edit.tried and self.edit.files != latest.plan.files and self.edit.since > self.last_prompt_end:
+            return False  # It would evict the models that the user has chosen since.
         if not self.is_eligible(latest) or not self.may_serve(latest, gpu):
             return False
         return self.switch.needs_warm_up(latest.plan, gpu) and gpu not in self.list_busy()

@@ -9,9 +9,9 @@ from ...prompts.plan import Mode
 from ..reasons import Reason
 from . import events
 from .actions import Choice, ComputeInputs, ExpectQueue
-from .placement import binding, choices, explanations, inputs, route_events, waiting
+from .placement import binding, choices, explanations, inputs, partners, route_events, situations, waiting
 from .placement.routes import Cause
-from .queued import EVERY_GPU, Queued, Running
+from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
 from .records import Record
 from .retries import backoffs, stalls
 from .retries.backoffs import Attempt
@@ -24,7 +24,10 @@ from .workers.job import Job, Phase, Purpose
 
 
 def empty_cache(state: State, event: events.CacheEmptied) -> None:
-    """Forgets the data that ComfyUI has dropped with its cache. The children do the same, unless prompts need them."""
+    """Forgets the data that ComfyUI has dropped with its cache. The children do the same, unless prompts need them.
+
+    The first prompt also finds an empty cache, but the children may have loaded its models already.
+    """
     state.held = {}
     state.own_models = Loaded()
     state.unkeyed_files = set()
@@ -32,7 +35,7 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     state.origins.cached = {}
     state.routing.loaded = {}
     state.backoffs.clear(Attempt.WHOLE_CALLS, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
-    if state.deferred_free is not None and not event.has_replaced_files:
+    if (state.deferred_free is not None or state.latest is None) and not event.has_replaced_files:
         return
     state.epoch += 1
     for job in list(state.jobs.values()):
@@ -49,6 +52,9 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.running.is_new_workflow = state.latest is None or state.latest.plan.kind != item.plan.kind
     if state.latest is not None:
         state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
+    follows_at_once = state.now - state.last_prompt_end <= INSTANT_SECONDS and not state.records.has_waited(item.id)
+    is_alone = not event.queue_length and not state.running.is_new_workflow
+    state.is_instant = follows_at_once and is_alone and situations.is_automatic(state, item)
     if not item.plan.is_empty:
         _set_latest(state, item)
     for job in state.list_computing_jobs():
@@ -160,7 +166,7 @@ def note_step(state: State, running: Running, event: events.StepMade) -> None:
         member = HERE if gpu is None or gpu.is_local and name == gpu.node != gpu.name else gpu.name
         running.members.setdefault(event.sampler, set()).add(member)
     running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
-    if not running.is_rescued:
+    if not running.is_rescued and not running.has_divided_steps:
         state.forecast.record_pace(plan, running.gpu, running.pace)
     if running.pace.done <= (2 if state.window else 1):  # The second step gives a speed. Regular ticks follow.
         state.outbox.tick_soon()
@@ -224,6 +230,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.last_use = state.now
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
+    partners.drop_job(state, running, "its prompt has ended")
     _learn_times(state, running, event)
     route_learning.learn(state, running, event)
     if not event.is_success:
@@ -253,7 +260,7 @@ def _make_record(state: State, running: Running, event: events.PromptEnded) -> R
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:
-    if not event.is_success or event.fallback_reason or running.is_rescued:
+    if not event.is_success or event.fallback_reason or running.is_rescued or running.has_divided_steps:
         return
     plan = running.item.plan
     if not running.is_delegated or running.gpu and running.taken_job is None:

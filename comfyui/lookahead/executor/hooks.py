@@ -199,6 +199,7 @@ class Hooks:
     def _note_helpers(self, running: RunningPrompt) -> None:
         if running.item.plan.mode is Mode.SHARED or running.is_rescued:
             self._helpers.update(self.dispatcher.apply_exclusions().others)
+        self._helpers |= running.partners
         if (replay := running.replay) is not None:
             self._helpers.add(replay.job.gpu if replay.job else replay.gpu)
 

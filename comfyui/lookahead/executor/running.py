@@ -22,6 +22,7 @@ class RunningPrompt:
     replay: Replay | None = None  # It is set if a job or a chosen GPU computes the forwards.
     fallback_reason: str = ""  # Why it has left the cluster.
     is_rescued: bool = False  # It has continued on other GPUs after ComfyUI's ran out of memory.
+    partners: set[str] = dataclasses.field(default_factory=set)  # The GPUs that may have shared its steps.
     route: Route = dataclasses.field(default_factory=Route)
 
     def describe_end(self, is_success: bool, waiting_ids: Collection[str]) -> PromptEnded:
@@ -36,5 +37,5 @@ class RunningPrompt:
             has_wrong_job=replay is not None and replay.has_wrong_job,
             waited_seconds=replay.waited_seconds if replay else 0.0,
             fallback_reason=self.fallback_reason,
-            delegated_times=self.times.compare_delegated() if is_success and self.times.is_substituted else None,
+            delegated_times=self.times.compare_delegated() if is_success else None,
         )

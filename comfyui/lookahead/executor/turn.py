@@ -50,6 +50,7 @@ from .output_adoption import OutputAdoption
 from .replay import INTERRUPT_SECONDS, Replay
 from .rescue import Rescue
 from .running import RunningPrompt
+from .shared_steps import SharedSampling
 from .substituter import Substituter
 from .substitution import Substitution
 
@@ -88,6 +89,7 @@ class Turn(progress.ProgressHandler):
         self._rescue = Rescue(dispatcher, running, cache)
         self._counter: counting.Counter | None = None
         self._probe: call_cache.Handler | None = None
+        self._shared: dict[str, SharedSampling] = {}  # by sampler
         self._stepped_node = ""  # the latest one that has reported a step
         self._is_cancelled = False  # before ComfyUI has begun it
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
@@ -137,6 +139,9 @@ class Turn(progress.ProgressHandler):
                 self._adoption = Adoption(self._dispatcher, self._keys, self._running.replay, data.calls, keeps_loaders)
         else:
             self._dispatcher.post(events.TurnPlaced())
+            for node, partner in placed.partners:
+                self._shared[node] = SharedSampling(self._dispatcher, self._keys, node, partner)
+                self._running.partners.add(partner.gpu)
             if self._dispatcher.query(lambda state: state.needs_key_probe(self._item)):
                 self._probe = adoption.make_probe(self._dispatcher, self._keys)
         return prompt
@@ -261,7 +266,7 @@ class Turn(progress.ProgressHandler):
             with logging_errors():
                 if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
                     self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
-                self._dispatcher.post(events.SamplingEnded(node, *self._find_origin(node)))
+                self._dispatcher.post(self._describe_sampling(node))
                 self._stamp_workflow()
                 self._show_local_sampling(node)
         return result
@@ -274,6 +279,13 @@ class Turn(progress.ProgressHandler):
         reason = self._fallback and self._fallback.reason or self._adoption and self._adoption.reason
         warnings = [f"computed with ComfyUI's own model: {reason}"] if reason else []
         late.show("\n".join([*warnings, wording.describe_origin([wording.THIS_GPU], timed.seconds)]))
+
+    def _describe_sampling(self, sampler: str) -> events.SamplingEnded:
+        place, engine = self._find_origin(sampler)
+        shared = self._shared.get(sampler)
+        if shared is None or not shared.is_divided or place != HERE:
+            return events.SamplingEnded(sampler, place, engine)
+        return events.SamplingEnded(sampler, place, engine, shared.partner, shared.has_replaced_partner)
 
     def _find_origin(self, sampler: str) -> tuple[str, Engine]:
         """Returns the place and the engine that have computed a sampler."""
@@ -300,6 +312,8 @@ class Turn(progress.ProgressHandler):
     def _choose_call_handler(self, node: str) -> call_cache.Handler | None:
         """A job's result may only enter a node whose cache key is that of a sampler, or belongs to the job's GPU."""
         found = self._substitution
+        if node in self._shared and self._rescue.route is None:
+            return self._shared[node].handle
         if not isinstance(self._adoption, Adoption) or found is None:
             is_in_job = self._plan.child_prompt.get(node, {}).get("class_type", INPUT_NODE) != INPUT_NODE
             return self._probe if is_in_job else None

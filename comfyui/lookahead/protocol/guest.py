@@ -32,6 +32,7 @@ REPORTS: dict[str, dict[str, type]] = {
     "step": {"node": str, "number": int},
     "call": {"node": str, "number": int, "key": str, "data_key": str, "has_ended": bool},
     "part": {"name": str, "size": int, "number": int, "is_last": bool, "is_reusable": bool},
+    "rows": {"call": int},
     "replay": {"reason": str},
     "discarded": {"reason": str},
     "repeated": {"other_cause": str},
@@ -98,8 +99,8 @@ def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
     for node in prompt.values():
         _check_node(node, prompt, own_classes)
     _read(job, "epoch", str)
-    _read(job, "caches_calls", bool)
-    _read(job, "has_fp16_accumulation", bool)
+    for field in ("caches_calls", "has_fp16_accumulation", "serves_rows", "warms_up"):
+        _read(job, field, bool)
     for digest in _read_names(job, "inputs", MAX_INPUTS):
         _check_digest(digest)
     named = [node for field in ("targets", "sampled", "final") for node in _read_names(job, field, MAX_NODES)]

@@ -66,6 +66,8 @@ class JobRequest(TypedDict):
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
     caches_calls: bool  # Whether it sends the results of whole calls.
+    serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
+    warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
     adoptable: list[str] | None  # If it is set, it sends the outputs of the costly ones among these nodes instead.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
@@ -108,6 +110,8 @@ class GuestJob(TypedDict):
     final: list[str]
     returned: dict[str, list[int]]
     caches_calls: bool
+    serves_rows: bool
+    warms_up: bool
     adoptable: list[str] | None
     exported: dict[str, list[int]]
     has_fp16_accumulation: bool
@@ -140,7 +144,7 @@ class RequestError(TypedDict):
 
 
 class Reply(TypedDict):
-    """Its payload is the cluster's answer to a Request, or the numbers of a Draw."""
+    """Its payload is the cluster's answer to a Request, the numbers of a Draw, or the next rows after a RowsAnswer."""
 
     type: Literal["reply"]
     call: int
@@ -265,6 +269,14 @@ class Draw(TypedDict):
     dtype: str  # The name of a floating-point type in torch.
 
 
+class RowsAnswer(TypedDict):
+    """Its payload has the outputs for the latest rows of a shared step, or a greeting. It asks for the next rows."""
+
+    type: Literal["rows"]
+    id: int
+    call: int
+
+
 class CallState(TypedDict):
     """A whole call has begun or ended. An adoptable node counts as one call, which ends only if it has a result."""
 
@@ -351,4 +363,4 @@ class End(TypedDict):
 AboutJob = Union[
     Active, Progress, Step, Memory, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, Computed, End
 ]
-FromChild = Union[Importing, Ready, StartFailed, Unloaded, Abort, Draw, Request, AboutJob]
+FromChild = Union[Importing, Ready, StartFailed, Unloaded, Abort, Draw, RowsAnswer, Request, AboutJob]

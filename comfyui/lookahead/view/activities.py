@@ -67,7 +67,8 @@ def describe_time_left(seconds: float) -> str:
 
 def find_activities(state: State, find_label: Callable[[Queued], str]) -> dict[str, Activity]:
     """Returns the activities by GPU name. HERE is ComfyUI's own GPU. A GPU without work or a result has no entry."""
-    activities = {job.gpu: Activity(Kind.TEST) for job in state.tests if job.gpu}
+    idle_kinds = ((job.gpu, Kind.LOADING if job.purpose is Purpose.PRELOAD else Kind.TEST) for job in state.tests)
+    activities = {gpu: Activity(kind) for gpu, kind in idle_kinds if gpu}
     # A later entry replaces an earlier one, so a GPU's present work wins over its finished work.
     for job in sorted(state.jobs.values(), key=lambda job: (not job.is_done, not job.is_delivering)):
         if job.gpu and (kind := _classify(state, job)):
@@ -130,6 +131,10 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     activity = Activity(Kind.CURRENT, label, running.pace.done, running.pace.count_steps(plan), seconds_left)
     if job is not None:  # ComfyUI only takes over the finished steps.
         return {HERE: activity}
+    if (rows := running.partner_job) is not None and not rows.is_done:
+        if not rows.pace.done:
+            return {HERE: activity, rows.gpu: Activity(Kind.INVITED, label)}
+        return dict.fromkeys((HERE, rows.gpu), activity._replace(kind=Kind.TOGETHER))
     if place == TOGETHER:
         members = sorted(running.list_members())
         if not members:

@@ -9,7 +9,7 @@ from typing import Any
 
 from ...prompts.plan import Mode, Plan
 from ..core import options
-from ..core.placement import pins, routes, situations
+from ..core.placement import origins, pins, routes, situations
 from ..core.placement.origins import Origin
 from ..core.placement.routes import Engine, Route
 from ..core.queued import Queued, Running
@@ -65,15 +65,19 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
     if job is not None and state.is_guess(job) and job.has_sampled:
         route = Route(job.gpu, "it has prepared this image already")
     waits = route.is_required and route.gpu and route.gpu not in state.household.others
+    place = origins.make_shared_origin(route.partner).name if route.partner else routes.name_place(route.place)
+    times = {place: routes.Timing(route.shared_seconds)} if route.partner else {}
+    shown = (item for item in route.times.items() if item[0] == HERE or route.partner is None)
+    times |= {routes.name_place(each): timing for each, timing in shown}
     return {
         "is_preview": item is state.preview,
         "route": name_route(route),
         "gpu": route.gpu,
-        "headline": f"{'Waits for' if waits else 'Runs on'} {routes.name_place(route.place)}",
+        "headline": f"{'Waits for' if waits else 'Runs on'} {place}",
         "reason": health.write_sentence(route.reason or NOT_AUTOMATIC, state, plan.remote_files),
         "times": [
-            {"label": f"On {routes.name_place(place)}", "seconds": timing.seconds, "is_measured": timing.is_measured}
-            for place, timing in route.times.items()
+            {"label": f"On {name}", "seconds": timing.seconds, "is_measured": timing.is_measured}
+            for name, timing in times.items()
         ],
         "files": [{"name": name, "pcs": list(pcs)} for name, pcs in plan.remote_files.items()],
         "warning": health.write_sentence(route.warning, state) if route.warning else "",
@@ -94,15 +98,15 @@ def list_notices(state: State) -> list[str]:
 
 
 def name_route(route: Route) -> str:
-    return {HERE: "here", TOGETHER: "together"}.get(route.place, "elsewhere")
+    return {HERE: "here", TOGETHER: "together"}.get(TOGETHER if route.partner else route.place, "elsewhere")
 
 
 def list_origins(state: State, running: Running) -> dict[str, Origin]:
     """Returns the origin of each sampler of the running prompt that has ended, or whose result was cached."""
     item = running.item
     cached = {} if item.run_on else state.origins.cached
-    origins = {node: running.origins.get(node) or cached.get(item.name_sampling(node)) for node in item.plan.loaders}
-    return {node: origin for node, origin in origins.items() if origin is not None}
+    found = {node: running.origins.get(node) or cached.get(item.name_sampling(node)) for node in item.plan.loaders}
+    return {node: origin for node, origin in found.items() if origin is not None}
 
 
 def list_stamps(state: State) -> dict[str, str]:
@@ -110,21 +114,22 @@ def list_stamps(state: State) -> dict[str, str]:
     running = state.running
     if running is None or pins.find_choice(state.settings, running.item.plan) == options.UNCHOSEN:
         return {}
-    origins = list_origins(state, running)
-    return state.origins.list_stamps((running.item.name_sampling(node), origin) for node, origin in origins.items())
+    found = list_origins(state, running).items()
+    return state.origins.list_stamps((running.item.name_sampling(node), origin) for node, origin in found)
 
 
 def describe_history(state: State) -> dict[str, Any]:
     """Returns the field distorch of the running prompt's entry in ComfyUI's history. It is empty without a sampling."""
     running = state.running
-    origins = list_origins(state, running) if running else {}
-    if running is None or not origins:
+    found = list_origins(state, running) if running else {}
+    if running is None or not found:
         return {}
     samplers = {}
-    for node, origin in origins.items():
-        is_shared = origin.key.startswith(TOGETHER)
+    for node, made in found.items():
         cached = state.origins.cached_members.get(running.item.name_sampling(node), set())
         members = running.members.get(node, set()) if node in running.origins else cached
+        origin = origins.remove_partner(made)
+        is_shared = origin.key.startswith(TOGETHER) or origin != made and len(members) > 1
         samplers[node] = {
             "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
             "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],

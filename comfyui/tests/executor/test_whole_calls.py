@@ -65,7 +65,7 @@ class Transport(unittest.TestCase):
         self.folder = self.enterContext(tempfile.TemporaryDirectory())
         self.recent = answers.RecentParts()
         self.compute_key = lambda call: keys.Key("data", "key")
-        self.recorder = call_recorder.CallRecorder(types.SimpleNamespace(compute=lambda call: self.compute_key(call)), self.receive, None, None)
+        self.recorder = call_recorder.CallRecorder(types.SimpleNamespace(compute=lambda call: self.compute_key(call)), self.receive, None, None, None)
         self.begin_job(1)
 
     def begin_job(self, job_id):

@@ -44,6 +44,7 @@ import workflows
 from graph import DISABLED, Graph
 from node_outputs.checks import NodeOutputs
 from node_outputs.chosen_devices import ChosenDevices
+from node_outputs.shared_steps import SharedSteps
 from one_pc.checks import OnePC
 from PIL import Image, ImageChops, ImageStat
 from processes import wait_for
@@ -692,6 +693,7 @@ ORDER = {
     OnePC: 180,
     NodeOutputs: 240,
     ChosenDevices: 40,
+    SharedSteps: 120,
     EveryClass: 1200,
 }
 
@@ -732,7 +734,7 @@ def run(a) -> int:
         if a.keep:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
-        ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
+        SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world

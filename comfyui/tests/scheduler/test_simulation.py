@@ -97,7 +97,7 @@ class MoreHouseholds(Households):
 
 class Faults(unittest.TestCase):
     def play_rare_faults(self):
-        """Returns the kinds of event in a scene with a crashed guest, wrong replays and a shared image."""
+        """Returns the kinds of event in a scene with a crashed guest, wrong replays and shared images."""
         world = scenes.make_world("guest", 1.0)
         run(world, "first", [MODEL] * 6)
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
@@ -106,7 +106,10 @@ class Faults(unittest.TestCase):
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
         run(world, "shared", [MODEL])
         world.rest()
-        return world.sent.keys()
+        guided = scenes.make_world("direct child", 1.0)
+        guided.wait(60)
+        run(guided, "guided", [scenes.SDXL])
+        return world.sent.keys() | guided.sent.keys()
 
     def test_evenings_with_faults_keep_the_invariants_and_send_every_kind_of_event(self):
         """It plays further evenings while a kind is missing, so that it does not depend on the luck of a few seeds."""

@@ -227,7 +227,7 @@ class DirectChild(Stalls):
         self.begin_cold_job()
         self.pass_time(2)
         self.wait(900)
-        self.pass_time(120, awaits_noise=True)
+        self.pass_time(120, awaits_comfyui=True)
         self.assertEqual(self.count_stops(), 0)
 
     def test_a_job_continues_after_a_sleep_that_exceeds_every_limit(self):

@@ -190,6 +190,10 @@ class Children:
     def _has_guest(self, job):
         return self._guests_ready_at.get(job.gpu, math.inf) <= self._world.now
 
+    def is_unresponsive(self, job):
+        child = next((child for child, running in self._running.items() if running is job), None)
+        return child is None or self._is_deaf(job, child) or self._world.is_down(self._world.find_gpu(job.gpu))
+
     def _is_deaf(self, job, child):
         """Returns whether the process that has a job neither continues nor cancels it."""
         if job.is_guest:
@@ -293,6 +297,12 @@ class Children:
             yield load_seconds, active
             steps[min(1, len(steps) - 1)] += world.household.slow_step_seconds
         steps[0] += work.head_seconds
+        if job.purpose is Purpose.PRELOAD:
+            return
+        if job.purpose is Purpose.ROWS:  # The executor plays its further answers.
+            yield work.step_seconds[0] / 2 if load_seconds else MESSAGE_SECONDS, events.JobStepped(job.id, SAMPLER, 1, 2)
+            while True:
+                yield HEARTBEAT_SECONDS / 10, active
         if job.purpose is Purpose.CHECK:
             yield steps[0], events.CheckAnswered(job.id)
             world.checks[job.subject] = None

@@ -20,6 +20,7 @@ from .workflows import SAMPLER, find_prompt
 COMFYUI = "ComfyUI"  # The process that holds its own models.
 POLL_SECONDS = 0.25  # Between two questions of a prompt that waits for its job.
 ROUTE_SECONDS = 0.05  # Between two questions about a route.
+ROW_SECONDS = 0.01  # The transfers of a step that ComfyUI shares with a child.
 SHARING_SECONDS = 0.07  # The transfers of a step on all GPUs together.
 
 
@@ -30,13 +31,14 @@ class Interrupted(Exception):
 class Executor:
     def __init__(self, world):
         self.places = {}
+        self.partners = {}  # By the id of each prompt whose steps ComfyUI has divided.
         self.seconds = {}  # By the id of a finished prompt: the time of its turn.
         self.is_executing = False
         self.is_interrupted = False
         self.must_empty_cache = False  # It is emptied before the next prompt.
         self.lost_gpus = set()  # The core has ended the running prompt's requests to these.
         self._world = world
-        self._cache = {}  # By the digest of the latest sampling: its place.
+        self._cache = {}  # By the digest of the latest sampling: its place and its partner.
         self._item = None
         self._end = events.PromptEnded()
 
@@ -58,7 +60,7 @@ class Executor:
                 self._note(is_success=False)
             self.seconds[prompt.id] = world.now - began
             history = route_view.describe_history(world.scheduler.state)
-            world.invariants.check_image(self._item, self.places[prompt.id], history)
+            world.invariants.check_image(self._item, self.places[prompt.id], history, self.partners.get(prompt.id))
             world.post(dataclasses.replace(self._end, waiting_ids={other.id for other in world.queue}))
             world.send_prompts()
         self.is_executing = False
@@ -124,7 +126,9 @@ class Executor:
         if obstacle:
             world.post(events.Noted("a model file was replaced, and is loaded again"))
             job = None
-        placement = self._ask(events.PlacementAsked(job, obstacle, household)).placement
+        placed = self._ask(events.PlacementAsked(job, obstacle, household))
+        placement = placed.placement
+        partner = dict(placed.partners).get(SAMPLER)
         job = job if placement or not item.plan.moves else None
         gpu = placement.gpu if placement else ""
         has_replay = job is not None and not job.is_direct and bool(job.replay_reason)
@@ -137,16 +141,22 @@ class Executor:
         digest = item.plan.digests.get(SAMPLER)
         if digest in self._cache and not item.run_on:
             self._note(has_run_sampler=False)
-            return self._cache[digest]
+            place, self.partners[item.id] = self._cache[digest]
+            return place
+        has_replaced_partner = False
         if job is not None:
             place, engine = yield from self._use_job(job, has_replay)
         elif placement is not None:
             place, engine = yield from self._use_agents(gpu, placement.engine)
+        elif partner is not None:
+            place, engine = HERE, Engine.COMFYUI
+            has_replaced_partner = yield from self._share_steps(partner)
         else:
             place, engine = yield from self._compute_here()
         if item.plan.moves:
-            world.post(events.SamplingEnded(SAMPLER, place, engine))
-        self._cache = {digest: place} if digest and not item.run_on else {}
+            world.post(events.SamplingEnded(SAMPLER, place, engine, partner, has_replaced_partner))
+        self.partners[item.id] = partner
+        self._cache = {digest: (place, partner)} if digest and not item.run_on else {}
         self._offer(item, item.plan.shareable)
         if item.plan.mode is Mode.SHARED:
             world.post(events.PartsFound(["the encoder"]))
@@ -221,6 +231,54 @@ class Executor:
                 world.post(events.StepMade(SAMPLER, done, len(work.step_seconds), gpus=names))
         yield from self._sleep(work.tail_seconds)
         return gpu or TOGETHER, engine
+
+    def _share_steps(self, partner):
+        """Each GPU computes one of a step's two rows. Returns whether ComfyUI has computed some of the partner's."""
+        world = self._world
+        prompt = find_prompt(self._item)
+        gpus = world.household.gpus[0], world.find_gpu(partner.gpu)
+        own, other = (world.household.time_work(gpu, prompt) for gpu in gpus)
+        world.post(events.SharingBegan(SAMPLER, partner))
+        load_seconds = world.begin_load(gpus[0], COMFYUI, prompt.model)
+        self._note(is_cold=load_seconds > 0)
+        world.end_load(gpus[0], COMFYUI, prompt.model)
+        has_replaced_partner = False
+        saved_seconds = 0.0
+        waited_seconds = 0.0
+        try:
+            yield from self._sleep(load_seconds + own.head_seconds)
+            for done, (own_seconds, other_seconds) in enumerate(zip(own.step_seconds, other.step_seconds), 1):
+                job = yield from self._await_partner(events.RowsMissing(SAMPLER, partner))
+                due = world.now + other_seconds / 2 + ROW_SECONDS
+                yield from self._sleep(own_seconds / 2)
+                saved_seconds += own_seconds / 2 if job else 0.0
+                while job and (world.now < due or job.is_done or world.children.is_unresponsive(job)):
+                    if self._ask(events.RowsMissing(SAMPLER, partner, saved_seconds, waited_seconds)).choice is not Choice.WAIT:
+                        job = None
+                        break
+                    seconds = min(POLL_SECONDS, due - world.now) + 1e-9 if world.now < due else POLL_SECONDS
+                    yield from self._sleep(seconds)
+                    waited_seconds += seconds
+                if job:
+                    world.post(events.JobStepped(job.id, SAMPLER, done + 1, done + 2))
+                else:
+                    has_replaced_partner = True
+                    yield from self._sleep(own_seconds / 2)
+                world.post(events.StepMade(SAMPLER, done, len(own.step_seconds), gpus=[gpus[0].name, *[partner.gpu] * bool(job)]))
+        finally:
+            world.post(events.SharingEnded(partner))
+        yield from self._sleep(own.tail_seconds)
+        return has_replaced_partner
+
+    def _await_partner(self, question):
+        """Returns the partner's job if its child is ready for a step."""
+        while True:
+            decision = self._ask(question)
+            if decision.job is not None and decision.job.pace.done:
+                return decision.job
+            if decision.choice is not Choice.WAIT:
+                return None
+            yield from self._poll(decision.job)
 
     def _fall_back(self, reason):
         self._note(fallback_reason=reason)

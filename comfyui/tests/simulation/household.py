@@ -210,6 +210,8 @@ def draw_faulty(seed, variant="default"):
     household = draw_evening(seed, is_rough=True, variant=variant)
     household.gpus = household.gpus[:4]
     household.fault_rate = FAULT_RATE
+    if seed % 2:  # Equal GPUs share steps most often.
+        household.gpus[1].slowdown = household.gpus[0].slowdown
     draws = random.Random(f"prompts {seed}")
     for queue in household.queues:
         changes = [{}, {"has_generated_text": True}, {"has_unknown_node": True}]

@@ -25,6 +25,7 @@ QUESTIONS = {
     events.SamplingBegan: actions.ComputeInputs,
     events.MemoryExhausted: (actions.RouteChosen, actions.Refusal),
     events.AnswerMissing: actions.Decision,
+    events.RowsMissing: actions.Decision,
     events.ForwardDiffered: actions.Decision,
 }
 OPTIONAL_REPLIES = {events.Tick: actions.FollowCopies, events.FreeRequested: actions.KeepModels}
@@ -88,18 +89,22 @@ class Invariants:
             require(activity["step"] <= activity["steps"], "the tab shows no step beyond the last")
             require((activity["seconds_left"] or 0) >= 0, "the tab shows no negative time")
 
-    def check_image(self, item, place, history):
-        """place has really sampled the running prompt. It is None if that prompt has failed."""
+    def check_image(self, item, place, history, partner=None):
+        """place has really sampled the running prompt. It is None if that prompt has failed.
+
+        partner is set if ComfyUI has divided the steps.
+        """
         if place is None or not history:
             return
         entry = history["samplers"][SAMPLER]
         named = entry["gpus"][0] if entry["route"] == "elsewhere" else {"here": HERE, "together": TOGETHER}[entry["route"]]
+        named = HERE if partner and named == TOGETHER else named
         require(named == place, f"the history of {item.id} names the GPU that has sampled it")
         digest = item.plan.digests[SAMPLER]
         if self._is_chosen:
             self._images.pop(digest, None)
         elif not history["warning"]:
-            is_repeated = self._images.setdefault(digest, place) == place
+            is_repeated = self._images.setdefault(digest, (place, partner)) == (place, partner)
             require(is_repeated, f"the picked image {item.id} returns to its GPU, or has a warning")
 
     def check_agents(self, gpus):

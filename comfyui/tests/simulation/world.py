@@ -37,13 +37,14 @@ REPEATED = (events.SettingsRead, events.ClusterRead, events.QueueRead, events.Ti
 REPEATED += (events.TurnReached, events.GPUChosen, events.AnswerMissing)
 
 
-def _describe_gpu(name, is_local, is_absent, has_agents_model):
+def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own):
     return gpus.GPU(
         name,
         gpus.Identity(name, name, "", ""),
         absence="it is away" if is_absent else "",
         key=f"key of {name}",
         device="cuda:0",
+        equals_own=equals_own,
         is_local=is_local,
         memory_bytes=12 << 30,
         free_bytes=(4 if has_agents_model else 12) << 30,
@@ -273,7 +274,8 @@ class World:
         outage = gpu.find_outage(elapsed)
         is_absent = outage is not None and (outage.is_pause or elapsed > outage.start + DETECTION_SECONDS)
         has_agents_model = self.loaded.get(gpu.name, (None,))[0] == AGENT
-        return gpu.name, gpu.is_local, is_absent, has_agents_model
+        equals_own = self._rated_slowdowns[gpu.name] == self._rated_slowdowns[self.household.gpus[0].name]
+        return gpu.name, gpu.is_local, is_absent, has_agents_model, equals_own
 
     def _estimate(self, action):
         """The coordinator knows each GPU's general speed, but not how well it suits a model."""

@@ -64,6 +64,8 @@ def _is_reserved(state: State, gpu: str) -> bool:
     running = state.running
     if running is None:
         return False
+    if running.route.partner is not None and running.route.partner.gpu == gpu:
+        return True
     if running.route.gpu == gpu:
         return not running.has_had_chosen_job
     return running.chosen_gpu == gpu and gpu in state.pool.direct_gpus

@@ -134,6 +134,12 @@ def check_gpu(state: State, plan: Plan, gpu: str) -> Clause | None:
     return Reason.FAILED_JOBS(place=name_place(gpu)) if has_failed else None
 
 
+def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
+    """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
+    rejection = check_child(state, plan, gpu) or check_gpu(state, plan, gpu) or _check_whole_calls(state, plan)
+    return rejection or (Reason.NEEDS_NODE_OUTPUTS() if state.find_output_plan(plan, gpu) else None)
+
+
 def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters a job that would start now."""
     if state.is_direct(plan, gpu) != (gpu in state.pool.direct_gpus):

@@ -8,6 +8,7 @@ A sampling is named by the beginning of Queued.name_sampling, which covers its i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -16,16 +17,20 @@ from ....prompts.plan import Plan
 from ..gpus import Household
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
+from .division import Partner
 from .routes import Engine, name_place
 
 MAX_ORIGINS = 10_000
 MAX_CACHED = 256
 DIGEST_CHARACTERS = 16
+# ComfyUI has shared its steps. The groups are the partner's percent, = for an equal GPU or / for another, and its key.
+PARTNER_KEY = re.compile(r"\+([1-9][0-9]?)([=/])(.+)", re.DOTALL)
+PARTNER_NAME = f"{name_place(HERE)} with "
 STAMP_KEY = "distorch_samplings"  # In the field extra of a saved workflow.
 
 
 class Origin(NamedTuple):
-    key: str  # HERE, a GPU.key, or TOGETHER followed by a digest of the GPUs' keys.
+    key: str  # HERE, a GPU.key, TOGETHER followed by a digest of the GPUs' keys, or a match of PARTNER_KEY.
     name: str  # For the user.
     engine: Engine
 
@@ -48,6 +53,24 @@ def make_origin(household: Household, place: str, engine: Engine) -> Origin:
         return Origin(TOGETHER + members[:DIGEST_CHARACTERS], name_place(place), engine)
     gpu = household.find(place)
     return Origin(gpu.key if gpu and gpu.key else place, place, engine)
+
+
+def make_shared_origin(partner: Partner) -> Origin:
+    key = f"+{partner.percent}{'=' if partner.is_equal else '/'}{partner.key}"
+    return Origin(key, PARTNER_NAME + partner.gpu, Engine.COMFYUI)
+
+
+def read_partner(household: Household, origin: Origin) -> Partner | None:
+    """Returns None unless ComfyUI has shared that sampling's steps. The partner may be absent now."""
+    if (match := PARTNER_KEY.fullmatch(origin.key)) is None:
+        return None
+    gpu = household.look_up(match[3])
+    name = gpu.name if gpu else origin.name.removeprefix(PARTNER_NAME)
+    return Partner(name, match[3], int(match[1]), match[2] == "=")
+
+
+def remove_partner(origin: Origin) -> Origin:
+    return LOCAL if PARTNER_KEY.fullmatch(origin.key) else origin
 
 
 def find_workflow_extra(extra_data: Mapping[str, Any]) -> dict[str, Any] | None:

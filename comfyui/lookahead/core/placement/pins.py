@@ -43,7 +43,7 @@ def find_choice(settings: Settings, plan: Plan) -> str:
 
 def find_place(household: Household, origin: Origin) -> str | None:
     """Returns the place that an origin means now, or None if it cannot compute."""
-    if origin.key == HERE:
+    if origins.remove_partner(origin).key == HERE:
         return HERE
     if origin.key.startswith(TOGETHER):
         return TOGETHER if household.others else None
@@ -110,6 +110,6 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
         return Finding(Pin(HERE, Cause.ORIGIN), Reason.ORIGIN_WAS_FALLBACK(origin=origin.name))
     if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origin:
         warning = Reason.ORIGIN_HAS_OTHER_GPUS(origin=origin.name)
-    elif len(set(wanted)) > 1:
+    elif len(set(map(origins.remove_partner, wanted))) > 1:
         warning = Reason.SEVERAL_ORIGINS()
     return Finding(Pin(place, Cause.ORIGIN, origin.engine), warning)

@@ -16,7 +16,7 @@ from ..gpus import Household
 from ..queued import Running
 from ..state import State
 from ..workers.job import Job
-from . import route_events
+from . import partners, route_events
 from .routes import Engine
 
 
@@ -31,7 +31,9 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     if placement is not None and plan.agent_obstacle and not placement.is_direct:
         _report_staying(state, running, plan.agent_obstacle)
         placement = None
-    state.outbox.add(Placed(placement, running.route, _choose_kept_files(state, plan, event)))
+    by_sampler = partners.list_partners(state, running) if can_move and placement is None else {}
+    kept_files = _choose_kept_files(state, plan, event)
+    state.outbox.add(Placed(placement, running.route, kept_files, tuple(by_sampler.items())))
 
 
 def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -> frozenset[frozenset[str]]:

@@ -105,10 +105,11 @@ def _has_other_results(state: State, item: Queued, route: Route) -> bool:
     if pin is None or pin.place != route.place:
         return False
     made = origins.make_origin(state.household, route.place, route.engine)
-    cached = {node: state.origins.cached.get(item.name_sampling(node), made) for node in item.plan.loaders}
+    cached = {node: state.origins.cached.get(item.name_sampling(node)) for node in item.plan.loaders}
     if pin.cause is Cause.CHOICE:
-        return any(origin.key != made.key for origin in cached.values())
-    return any(origin == made != cached[node] for node, origin in pins.list_wanted(item, state.origins).items())
+        return any(origin is not None and origin.key != made.key for origin in cached.values())
+    wanted = pins.list_wanted(item, state.origins).items()
+    return any(origins.remove_partner(origin) == made and cached[node] not in (None, origin) for node, origin in wanted)
 
 
 def begin(state: State, running: Running, route: Route) -> None:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from ...reasons import Clause, Reason
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
+from .division import Partner
 
 MIN_SPEEDUP = 1.25  # Of another GPU.
 MIN_SHARED_SPEEDUP = 1.3  # Of all GPUs together.
@@ -70,6 +71,14 @@ class Pin(NamedTuple):
     engine: Engine | None = None  # None if the place's usual one applies.
 
 
+class Sharing(NamedTuple):
+    """The best GPU with which ComfyUI could share the steps of a single prompt."""
+
+    partner: Partner
+    timing: Timing
+    is_ready: bool  # Otherwise its child must first start or load.
+
+
 @dataclasses.dataclass(frozen=True)
 class Situation:
     options: Mapping[str, Option]  # By place. HERE is always among them.
@@ -84,6 +93,7 @@ class Situation:
     awaited: str = ""  # An absent PC or GPU that could compute it.
     repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
     allows_single_images: bool = True
+    sharing: Sharing | None = None
     current: str = HERE  # The place of the workflow's previous single prompt.
     run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
     waiting: int = 0  # The number of prompts behind it.
@@ -101,6 +111,8 @@ class Route:
     is_needed: bool = False  # ComfyUI lacks a file or the memory, whatever has caused this route.
     warning: str = ""  # A clause.
     cold_gpu: str = ""  # This GPU would be faster with loaded models, so it loads them meanwhile.
+    partner: Partner | None = None  # It shares the steps of ComfyUI's own model. The place is then HERE.
+    shared_seconds: float = 0.0  # The expected time with that partner.
     times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
 
     @property
@@ -114,7 +126,7 @@ def name_place(place: str) -> str:
 
 
 def choose_route(situation: Situation) -> Route:
-    route = _choose(situation)
+    route = _choose(situation) if situation.sharing is None else _choose_with_sharing(situation, situation.sharing)
     timings = {place: option.timing for place, option in situation.options.items() if option.timing}
     others = [place for place in timings if place != HERE and not situation.options[place].obstacle]
     alternative = HERE if route.place != HERE else min(others, key=lambda place: timings[place].seconds, default=HERE)
@@ -126,6 +138,22 @@ def choose_route(situation: Situation) -> Route:
         warning=route.warning or situation.warning,
         times={place: timings[place] for place in shown if place in timings},
     )
+
+
+def _choose_with_sharing(situation: Situation, sharing: Sharing) -> Route:
+    """The other places must beat the shared steps, even if the partner is not ready for this one prompt."""
+    options = {**situation.options, HERE: dataclasses.replace(situation.options[HERE], timing=sharing.timing)}
+    route = _choose(dataclasses.replace(situation, options=options))
+    gpu = sharing.partner.gpu
+    if route.place != HERE or route.cause not in (Cause.SPEED, Cause.ORIGIN):
+        return route
+    if not sharing.is_ready:
+        reason = Reason.MUST_LOAD(place=gpu) if route.cause is Cause.SPEED else route.reason
+        return dataclasses.replace(route, reason=reason, cold_gpu=route.cold_gpu or gpu)
+    reason = Reason.SHARES_STEPS(gpu=gpu) if route.cause is Cause.SPEED else route.reason
+    cold_gpu = "" if route.cold_gpu == gpu else route.cold_gpu
+    seconds = sharing.timing.seconds
+    return dataclasses.replace(route, reason=reason, cold_gpu=cold_gpu, partner=sharing.partner, shared_seconds=seconds)
 
 
 def _choose(situation: Situation) -> Route:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 from ....prompts.plan import Plan
 from ...reasons import Reason
@@ -16,9 +17,11 @@ from ..state import State
 from ..timing import route_times
 from ..timing.estimates import TOGETHER, Estimates, Subject
 from ..timing.forecast import HERE
+from ..timing.pace import Change
 from ..workers.job import Purpose
-from . import filters, pins
-from .routes import Cause, Engine, Option, Pin, Situation
+from . import division, filters, pins
+from .division import Partner
+from .routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Sharing, Situation, Timing
 
 
 def is_routed(state: State, item: Queued) -> bool:
@@ -60,24 +63,64 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         cause = state.explain_agent(plan, pin.place) or Reason.EXCEEDS_RAM()
         warning = Reason.ORIGIN_HAS_AGENT(cause=cause)
     exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
+    need = _find_need(state, plan, estimates)
+    allows_single_images = state.settings.shares_images is not False
+    may_share = allows_single_images and not need and not waiting and not has_waited
     return Situation(
         options=by_place,
         pin=pin,
         warning=warning,
-        need=_find_need(state, plan, estimates),
+        need=need,
         advice=estimates.advice,
         has_failed_here=route_times.has_run_out_of_memory(state, plan),
         lacks_files=bool(plan.remote_files),
         is_required=bool(plan.remote_files) or exceeds_ram and not estimates.reads_from_disk,
         awaited=_find_awaited(state, plan),
         repeats=_find_repeated(state, item),
-        allows_single_images=state.settings.shares_images is not False,
+        allows_single_images=allows_single_images,
+        sharing=_find_sharing(state, plan, by_place) if may_share else None,
         current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
         run_length=state.routing.expect_run_length(plan),
         waiting=waiting,
         queue_position=state.routing.queue_position if has_waited else 0,
         has_waited=has_waited,
     )
+
+
+def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sharing | None:
+    """Returns None if no GPU is worth sharing steps with. A much faster one is better used alone."""
+    here = by_place[HERE].timing
+    if here is None or state.is_paused(plan) or state.switch.has_returned(plan):
+        return None
+    forwards = route_times.find_work(state, plan).forwards_per_step
+    found = []
+    for gpu in state.household.usable:
+        slowdown = state.forecast.slowdown(plan, gpu.name)
+        percent = min(99, max(1, round(100 / (1 + slowdown))))
+        speedup = division.divide(forwards, percent).speedup
+        timing = Timing(here.seconds / speedup, setup_seconds=here.setup_seconds)
+        is_faster = speedup >= MIN_SHARED_SPEEDUP and speedup * slowdown >= 1
+        is_worth_it = is_faster and here.seconds - timing.seconds >= MIN_SAVED_SECONDS
+        if is_worth_it and _can_share(state, plan, gpu.name, by_place[gpu.name]):
+            partner = Partner(gpu.name, gpu.key or gpu.name, percent, gpu.equals_own)
+            found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
+    return max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
+
+
+def _can_share(state: State, plan: Plan, gpu: str, option: Option) -> bool:
+    if option.timing is None or option.timing.copy_seconds or option.obstacle or option.engine is not Engine.COMFYUI:
+        return False
+    has_failed = state.backoffs.is_suspended(backoffs.identify_partner(plan, gpu))
+    return not has_failed and filters.check_partner(state, plan, gpu) is None
+
+
+def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:
+    """An equal GPU loads the models while ComfyUI does. The first step would wait for an unequal one."""
+    worker = state.pool.find_worker(partner.gpu)
+    child = state.pool.find_own(partner.gpu)
+    if child is None or not child.is_ready or not worker.is_direct or not worker.has_child:
+        return False
+    return partner.is_equal or route_times.find_change(state, plan, partner.gpu, Engine.COMFYUI) is not Change.FILES
 
 
 def _list_options(

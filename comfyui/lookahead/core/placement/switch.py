@@ -93,6 +93,12 @@ class Switch:
         workflow.complete.add(gpu)
         workflow.was_direct[gpu] = False
 
+    def note_loaded(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU's child has loaded a workflow's files, without a step."""
+        workflow = self._use(plan)
+        workflow.warm.add(gpu)
+        workflow.was_direct[gpu] = True
+
     def note_idle_warm_up(self, plan: Plan, gpu: str) -> None:
         """An idle ComfyUI tries each GPU once, so that a GPU that cannot run a workflow is not kept busy."""
         workflow = self._use(plan)

@@ -125,6 +125,11 @@ def identify_route(plan: Plan, place: str) -> Scope:
     return Scope(Attempt.ROUTE, place, plan.shape)
 
 
+def identify_partner(plan: Plan, gpu: str) -> Scope:
+    """Stands for the route on which a GPU shares ComfyUI's steps."""
+    return Scope(Attempt.ROUTE, gpu, (plan.shape, "shared steps"))
+
+
 def identify_prediction(plan: Plan) -> Scope:
     return Scope(Attempt.PREDICTION, work=plan.kind)
 

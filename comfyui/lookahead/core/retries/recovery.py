@@ -8,7 +8,7 @@ from __future__ import annotations
 from ...reasons import Reason
 from .. import events
 from ..actions import Choice, ComputeInputs, Decision, Placed, Refusal, Reply, RouteChosen, TickAfter, TickSoon
-from ..placement import placements
+from ..placement import partners, placements
 from ..placement.routes import Route
 from ..queued import Running
 from ..state import State
@@ -19,7 +19,14 @@ from ..workers.job import Purpose
 from .backoffs import Attempt, Scope
 
 REASON = Reason.INTERNAL_ERROR()
-DECIDED = (events.TurnReached, events.GPUChosen, events.GPUsAwaited, events.AnswerMissing, events.ForwardDiffered)
+DECIDED = (
+    events.TurnReached,
+    events.GPUChosen,
+    events.GPUsAwaited,
+    events.AnswerMissing,
+    events.RowsMissing,
+    events.ForwardDiffered,
+)
 
 
 def recover(state: State, event: events.Event) -> None:
@@ -30,6 +37,9 @@ def recover(state: State, event: events.Event) -> None:
     for action in state.outbox.take():
         if not isinstance(action, (Reply, TickSoon)):  # An immediate tick could repeat the error without end.
             state.outbox.add(action)
+    if state.running is not None:
+        partners.drop_job(state, state.running, REASON)
+        state.running.partner_obstacle = REASON
     _follow_turn(state, event)
     state.held = {}
     state.epoch += 1  # The event may have outdated the children's caches.

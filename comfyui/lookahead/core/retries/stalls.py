@@ -198,7 +198,7 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
     if child.job is not None and child.job.is_guest:
         is_active = status.guest_messages is None or status.guest_messages != previous.guest_messages
     else:
-        is_excused = status.awaits_cluster or status.awaits_noise or status.cpu_seconds is None
+        is_excused = status.awaits_cluster or status.awaits_comfyui or status.cpu_seconds is None
         is_active = is_excused or abs(silence.inactive_cpu_seconds) >= MIN_CPU_SECONDS
     if is_active:
         silence.inactive_seconds = 0.0

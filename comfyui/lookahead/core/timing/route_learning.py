@@ -32,14 +32,19 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     item = running.item
     digest = item.name_sampling(event.node)
     origin = origins.make_origin(state.household, event.place, event.engine)
+    if event.partner is not None:
+        origin = origins.make_shared_origin(event.partner)
+        if event.has_replaced_partner and not event.partner.is_equal and not running.route.warning:
+            running.route = dataclasses.replace(running.route, warning=Reason.MAY_NOT_REPEAT(gpu=event.partner.gpu))
     running.origins[event.node] = origin
     known = running.wanted.get(event.node) or state.origins.find(digest)
     is_run_on = bool(item.run_on) and event.place != HERE
     is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
     is_automatic = situations.is_automatic(state, item)
-    if known is None or known == origin or is_run_on or is_chosen or not is_automatic and not item.run_on:
+    has_returned = known is None or known == origin or event.partner is not None and known.key == origin.key
+    if has_returned or is_run_on or is_chosen or not is_automatic and not item.run_on:
         state.origins.record(digest, origin)
-    elif is_automatic and not running.route.warning:
+    elif known is not None and is_automatic and not running.route.warning:
         running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
         state.notes.report(running.route.warning)
     if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
@@ -64,6 +69,9 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.routing.loaded.pop(route.place, None)
     if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
         return
+    if running.has_divided_steps:
+        _judge_partner(state, running, event)
+        return
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
     if route.place == TOGETHER and len(running.list_members()) == 1 and route_times.find_work(state, plan).tiles == 1:
@@ -86,6 +94,18 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.routing.loaded[route.place] = Loaded.of(plan)
     if running.taken_job is None and route.gpu:
         state.switch.note_computed(plan, route.gpu)
+
+
+def _judge_partner(state: State, running: Running, event: events.PromptEnded) -> None:
+    """A small model may compute a whole batch as fast as one row, so that a partner only adds waiting."""
+    if (partner := running.route.partner) is None:
+        return
+    scope = backoffs.identify_partner(running.item.plan, partner.gpu)
+    seconds, alone_seconds = event.delegated_times or (0.0, 0.0)
+    if seconds > alone_seconds:
+        state.backoffs.count(scope, Reason.ROWS_TOO_LATE(gpu=partner.gpu))
+    else:
+        state.backoffs.forget(scope)
 
 
 def _note_unshared(state: State, running: Running) -> None:

@@ -14,7 +14,7 @@ from ..actions import DiscardJob
 from ..retries import backoffs, failures
 from ..state import State
 from ..timing.pace import Loaded
-from . import idle_jobs, jobs
+from . import idle_jobs, jobs, preloads
 from .job import Job, Phase, Purpose
 from .pool import Loss
 
@@ -91,7 +91,7 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
         return
     job = child.job
     job.failure = event.failure
-    if event.needs_agent:
+    if event.needs_agent and job.purpose is not Purpose.PRELOAD:
         jobs.fail_direct(state, job, event.error, failures.CHILD_MEMORY)
     elif job.purpose.is_for_prompt:
         jobs.count_failure(state, job)
@@ -126,10 +126,12 @@ def note_step(state: State, event: events.JobStepped) -> None:
     job = _note_progress(state, event.job)
     if job is not None:
         job.pace.last_advance = state.now
-    if job is None or not job.purpose.is_for_prompt or event.node not in job.plan.loaders:
+    is_sampling = job is not None and (job.purpose.is_for_prompt or job.purpose is Purpose.ROWS)
+    if job is None or not is_sampling or event.node not in job.plan.loaders:
         return
     job.pace.record_step(state.now, event.node, event.value, event.total, job.plan.steps_at_once)
-    state.forecast.record_pace(job.plan, job.gpu, job.pace)
+    if job.purpose.is_for_prompt:
+        state.forecast.record_pace(job.plan, job.gpu, job.pace)
     child = state.pool.find_holder(job.id)
     if child is not None and job.pace.done and job.phase is Phase.STARTING:  # Regular ticks follow the later steps.
         job.phase = Phase.SAMPLING
@@ -215,6 +217,12 @@ def _record_end(job: Job, event: events.JobEnded) -> None:
 
 
 def _conclude(state: State, job: Job) -> None:
+    has_crashed = job.failure is not None and job.failure.stage == failures.PROCESS
+    if job.purpose is Purpose.ROWS and not has_crashed:
+        return  # Its sampling notices the end. Whole jobs may still work.
+    if job.purpose is Purpose.PRELOAD and not has_crashed:
+        preloads.conclude(state, job)
+        return
     if job.is_direct and job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
         state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
         if job.purpose.is_for_prompt:

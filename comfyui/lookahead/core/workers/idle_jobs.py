@@ -3,7 +3,8 @@
 
 """Runs the jobs that test a GPU while ComfyUI is idle: the readiness job and the automatic check.
 
-A prompt cancels them at once. They are in State.tests instead of State.jobs, so no prompt waits for them.
+A prompt cancels them at once. They are in State.tests instead of State.jobs, so no prompt waits for them. So are
+the jobs of preloads.py.
 """
 
 from __future__ import annotations
@@ -146,9 +147,13 @@ def _prove(state: State, gpu: str, subject: object) -> None:
 def cancel_unwanted(state: State) -> None:
     """Cancels the tests that are in the way of a prompt, have lost their GPU, or take too long."""
     for job in list(state.tests):
-        find_obstacle = _find_readiness_obstacle if job.purpose is Purpose.READINESS else _find_check_obstacle
-        if reason := find_obstacle(state, job):
+        if reason := OBSTACLE_FINDERS[job.purpose](state, job):
             _remove(state, job, reason)
+
+
+def _find_preload_obstacle(state: State, job: Job) -> str:
+    """A prompt does not cancel it, because that prompt probably needs its models."""
+    return "its child or its GPU has left" if job.is_done or job.gpu not in state.household.others else ""
 
 
 def _find_readiness_obstacle(state: State, job: Job) -> str:
@@ -171,6 +176,13 @@ def _find_check_obstacle(state: State, job: Job) -> str:
     if not _is_all_idle(state):
         return "a prompt needs the child"
     return "" if any(gpu.name == job.gpu for gpu in list_gpus(state)) else "its GPU has left"
+
+
+OBSTACLE_FINDERS = {
+    Purpose.READINESS: _find_readiness_obstacle,
+    Purpose.CHECK: _find_check_obstacle,
+    Purpose.PRELOAD: _find_preload_obstacle,
+}
 
 
 def _remove(state: State, job: Job, reason: str) -> None:

@@ -25,6 +25,8 @@ class Purpose(enum.Enum):
     TRIAL = enum.auto()  # It is forecast to be late, and measures its GPU again.
     CHOSEN = enum.auto()  # The user has chosen its GPU for the running prompt.
     ROUTED = enum.auto()  # The running prompt's route leads to its GPU.
+    ROWS = enum.auto()  # It computes some rows of each step of one of the running prompt's samplers.
+    PRELOAD = enum.auto()  # It loads the models of the open workflow before Run.
     LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
     READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
     CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
@@ -37,7 +39,7 @@ class Purpose(enum.Enum):
     @property
     def is_for_prompt(self) -> bool:
         """Whether a prompt can use its answers. No forecast learns from the other jobs."""
-        return self not in (Purpose.LOADERS, Purpose.READINESS, Purpose.CHECK)
+        return self not in (Purpose.ROWS, Purpose.PRELOAD, Purpose.LOADERS, Purpose.READINESS, Purpose.CHECK)
 
 
 class Phase(enum.Enum):

@@ -18,7 +18,7 @@ from ..placement.routes import Engine
 from ..retries import backoffs, caps, stalls
 from ..state import State
 from ..timing.pace import Loaded
-from . import child_events, idle_jobs, jobs, lifetimes, ownership
+from . import child_events, idle_jobs, jobs, lifetimes, ownership, preloads
 from .job import Purpose
 from .worker import Stage
 
@@ -51,6 +51,7 @@ def plan(state: State, tick: events.Tick) -> None:
     _resize_pool(state, tick)
     binding.update(state)
     early_copies = choices.list_early_copies(state)
+    preloads.start_due(state)
     choices.start_jobs(state)
     idle_jobs.start_due(state, tick.checks)
     _run_loaders(state)
@@ -86,7 +87,8 @@ def _tidy_after_queue(state: State) -> None:
 
 
 def _choose_interval(state: State) -> float | None:
-    if state.pool.is_busy or state.window and state.candidates.spare_count:
+    awaits_edit = state.now - state.edit.since <= preloads.DELAY_SECONDS and state.preview is not None
+    if state.pool.is_busy or awaits_edit or state.window and state.candidates.spare_count:
         return BUSY_SECONDS
     has_pending_proof = idle_jobs.list_unproven(state) and not state.backoffs.is_suspended(backoffs.CHILD)
     if state.window or state.list_open_guess() or state.running or has_pending_proof:

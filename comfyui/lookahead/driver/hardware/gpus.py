@@ -98,6 +98,8 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
         for gpu in listed:
             obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
             gpus.append(dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle))
+    own_model = usage.own.model if usage.own else ""
+    gpus = [dataclasses.replace(gpu, equals_own=bool(own_model) and gpu.model == own_model) for gpu in gpus]
     return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
 
 

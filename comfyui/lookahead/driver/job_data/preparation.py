@@ -31,6 +31,7 @@ from ..processes import job_errors
 from . import readiness_job, requests
 from .answers import Answers, RecentParts
 from .call_results import CallResults
+from .row_exchange import RowExchange
 
 
 @dataclasses.dataclass
@@ -40,6 +41,7 @@ class JobData:
     job: Job
     answers: Answers = dataclasses.field(default_factory=Answers)
     calls: CallResults | None = None  # It is set if the job sends the results of whole calls.
+    rows: RowExchange = dataclasses.field(default_factory=RowExchange)  # Only a job that shares steps uses it.
     revisions: dict[str, str] = dataclasses.field(default_factory=dict)  # Of the cluster's files, before its start.
     request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
     payloads: requests.Payloads = dataclasses.field(default_factory=dict)
@@ -72,7 +74,7 @@ class Preparer:
                 return events.JobNotPrepared(job.id, obstacle, needs_agent=True)
             if job.purpose is Purpose.READINESS:
                 return self._prepare_readiness(job, data)
-            if job.purpose is Purpose.LOADERS:
+            if job.purpose in (Purpose.LOADERS, Purpose.PRELOAD):
                 data.request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
                 data.request["epoch"] = str(action.epoch)
                 return events.JobPrepared(job.id)

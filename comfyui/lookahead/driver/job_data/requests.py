@@ -11,7 +11,8 @@ from ....prompts import graph, moves, plan
 from ....prompts.graph import Prompt
 from ....prompts.plan import Mode
 from ...core.queued import Outputs
-from ...core.workers.job import Job
+from ...core.timing.pace import Change
+from ...core.workers.job import Job, Purpose
 from ...outputs import replaced_code
 from ...protocol import payload
 from ...protocol.messages import JobRequest
@@ -48,6 +49,8 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "saving": [],
         "unexpandable": [],
         "caches_calls": False,
+        "serves_rows": job.purpose is Purpose.ROWS,
+        "warms_up": job.pace.change is not Change.NONE,
         "adoptable": None,
         "exported": {},
         "gpu_model": "",
@@ -84,7 +87,7 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["final"] = {node: f"{planned.kind} {node}" for node in unused if planned.classes[node].is_pure}
     request["saving"] = [node for node in prompt if planned.classes[node].is_output and node not in model_users]
     request["unexpandable"] = model_users if planned.moves else []
-    request["caches_calls"] = planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt
+    request["caches_calls"] = planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt or request["serves_rows"]
     request["expects_replay"] = bool(job.replay_reason)
     if job.returns_outputs:
         request["adoptable"] = sorted(planned.adoptable)

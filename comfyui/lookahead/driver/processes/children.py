@@ -28,6 +28,7 @@ from ...protocol import messages
 from .. import settings
 from ..checks import Checks
 from ..hardware.memory import Budget
+from ..job_data import row_exchange
 from ..job_data.preparation import JobData
 from ..planning import catalog
 from .child_reports import ChildReports
@@ -69,7 +70,7 @@ class Children:
         running = dict(self._running).items()
         return {
             child_id: events.ChildStatus(
-                child.awaits_cluster, tuple(child.output), child.read_cpu_seconds(), child.awaits_noise
+                child.awaits_cluster, tuple(child.output), child.read_cpu_seconds(), child.awaits_comfyui
             )
             for child_id, child in running
         }
@@ -113,6 +114,8 @@ class Children:
             self.reports.wake()
         if message["type"] == "draw":
             self.noise.answer(message, body, child.send)
+        elif message["type"] == "rows":
+            self.note_rows(message, body, child.send)
         elif message["type"] == "abort":
             child.relay.cancel(message["call"])
         elif message["type"] == "request":
@@ -130,6 +133,12 @@ class Children:
             end.set_result(message)
         else:
             self.note_job_message(message, body)
+
+    def note_rows(self, message: messages.RowsAnswer, body: bytes, send: row_exchange.Send) -> None:
+        """Each answer counts as a step. The child does not know how many will follow."""
+        if data := self._jobs.get(message["id"]):
+            data.rows.receive(message, body, send)
+            self._post(events.JobStepped(message["id"], data.job.cut.targets[0], data.rows.count, data.rows.count + 1))
 
     def note_job_message(self, message: messages.AboutJob, body: bytes) -> None:
         """Handles a report of a child, or of a guest child on another PC."""

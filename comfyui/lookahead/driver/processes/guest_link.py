@@ -139,7 +139,7 @@ class Link:
         if job is None or job.is_computed and kind not in DELIVERY_REPORTS:
             raise guest.Refused("a message is not about a running job")
         guest.check_report(message, job.request["prompt"])
-        job.report_count += kind not in ("active", "progress", "step")
+        job.report_count += kind not in ("active", "progress", "step", "rows")
         if job.report_count > guest.MAX_REPORTS:
             raise guest.Refused("a job has too many results")
         if kind == "computed":

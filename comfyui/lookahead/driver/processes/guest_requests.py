@@ -92,6 +92,8 @@ def make_job(request: JobRequest, prompt: Prompt, listed: Mapping[str, LocalFile
         "final": [node for node in request["final"] if node in prompt],
         "returned": request["returned"],
         "caches_calls": request["caches_calls"],
+        "serves_rows": request["serves_rows"],
+        "warms_up": request["warms_up"],
         "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
         "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},
         "has_fp16_accumulation": request["has_fp16_accumulation"],

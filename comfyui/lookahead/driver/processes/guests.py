@@ -300,6 +300,9 @@ class Guests:
         if message["type"] == "draw":
             self._children.noise.answer(message, body, link.send)
             return
+        if message["type"] == "rows":
+            self._children.note_rows(message, body, link.send)
+            return
         self._children.note_job_message(message, body)
         if message["type"] == "end":
             with self._lock:

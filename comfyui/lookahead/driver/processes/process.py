@@ -74,7 +74,7 @@ class Child:
         self._close_job = job_object.add_process(self._process)
         self.start_time = time.monotonic()
         self.has_job = False  # The receiver of its messages clears it.
-        self.awaits_noise = False
+        self.awaits_comfyui = False
         self._compiler_seconds = 0.0
         self._next_listing = 0.0
         self._on_message = on_message
@@ -116,7 +116,7 @@ class Child:
 
     def send(self, message: messages.ToChild, payload: bytes = b"") -> None:
         if message["type"] == "reply":
-            self.awaits_noise = False
+            self.awaits_comfyui = False
         self._outbox.put((message, payload))
 
     def send_job(self, request: messages.JobRequest, inputs: Mapping[str, bytes]) -> None:
@@ -147,9 +147,10 @@ class Child:
     def _pass_on(self, message: messages.FromChild, payload: bytes) -> None:
         if message["type"] == "request":
             self._open_requests.add(message["call"])
-        elif message["type"] == "draw":
-            self.awaits_noise = True
+        elif message["type"] in ("draw", "rows"):
+            self.awaits_comfyui = True
         elif message["type"] == "end":
+            self.awaits_comfyui = False
             self._output.clear()  # a later crash must not get the traceback of this job
         self._on_message(self, message, payload)
 

@@ -204,6 +204,22 @@ def install(routes):
         replace(core, "_choose_fastest", lambda _: route)
         return web.json_response({})
 
+    @routes.post("/probe/share-steps")
+    async def share_steps(request):
+        """Has the other GPU share all steps, or none if is_equal is null, so that no forecast decides a test."""
+        situations = load("lookahead.core.placement.situations")
+        is_equal = (await request.json())["is_equal"]
+
+        def share_always(state, *_):
+            (gpu,) = state.household.usable
+            partner = situations.Partner(gpu.name, gpu.key, 50, is_equal)
+            return situations.Sharing(partner, situations.Timing(1.0), is_ready=True)
+
+        replace(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
+        waiting = load("lookahead.core.placement.partners")
+        replace(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
+        return web.json_response({})
+
     @routes.post("/probe/fp16-accumulation")
     async def set_fp16_accumulation(request):
         """Changes this process's setting, as some packs' loaders do."""

@@ -80,6 +80,7 @@ export const app: {
   extensionManager?: {
     registerSidebarTab?(tab: SidebarTab): void;
     setting: { get(id: string): unknown; set(id: string, value: unknown): Promise<void> };
+    queueSettings?: { mode: string };
     dialog: { prompt(question: { title: string; message: string; defaultValue: string }): Promise<string | null> };
     toast: { add(message: { severity: string; summary: string; detail: string; life: number }): void };
   };

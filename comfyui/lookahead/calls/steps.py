@@ -1,0 +1,88 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The parts of a shared step that ComfyUI and a child have in common. docs/design/shared-steps.md has the rules."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypedDict
+
+import torch
+
+from ...forwards.call_cache import Call
+from ...host import speed
+from . import keys, model_state, surroundings
+
+OPTIONS = ("model_options", "transformer_options")
+# These options run outside the model call. So do all that begin with "sampler_", except for the next one.
+OUTER_OPTIONS = ("denoise_mask_function", "disable_cfg1_optimization")
+MODEL_CALL_OPTION = "sampler_calc_cond_batch_function"
+CODE_ATTRIBUTES = ("wrappers", "callbacks", "injections", "object_patches", "weight_wrapper_patches")  # Of a patcher.
+INDEPENDENT_PATHS = (
+    (*OPTIONS, speed.OVERRIDE),
+    (*OPTIONS, speed.IGNORED),
+    ("object_patches", "model_sampling"),
+    ("object_patches", "manual_cast_dtype"),
+)
+FREEU_FILE = "nodes_freelunch.py"
+CODE_IN_CONDITIONS = ("hooks", "gligen")
+
+# It takes the arguments of KSAMPLER.sample: the guider, the sigmas, extra_args, and further ones.
+Sample = Callable[..., torch.Tensor]
+
+
+class Greeting(TypedDict):
+    """A child's first message about a sampling. ComfyUI compares it with its own sampling."""
+
+    key: str
+    surroundings: surroundings.Description
+    rounded: dict[str, list[torch.Tensor]]
+
+
+class Rows(TypedDict):
+    """The arguments of one call of calc_cond_batch. The child answers with the outputs of the named conditions."""
+
+    conditions: list[str | None]  # Their names in the guider.
+    x: torch.Tensor
+    timestep: torch.Tensor
+
+
+class _Sampler(NamedTuple):
+    sample: Sample
+
+
+def replace_sampler(call: Call, sample: Sample) -> Call:
+    """Returns a sampling whose guider prepares its model and conditions as usual, and then calls sample."""
+    arguments = keys.bind(call)
+    arguments.arguments["sampler"] = _Sampler(sample)
+    return call._replace(args=arguments.args, kwargs=arguments.kwargs)
+
+
+def find_obstacle(guider: Any) -> str:
+    """Names a patch, wrapper or hook inside the model call, which may couple rows or keep state. Returns "" if none."""
+    patcher = guider.model_patcher
+    state = {name: vars(patcher).get(name) or {} for name in CODE_ATTRIBUTES}
+    state["model_options"] = getattr(guider, "model_options", patcher.model_options)
+    for path, value in model_state.flatten(state).items():
+        if not _is_independent(path, value):
+            return f"the model's {' '.join(str(name) for name in path if name not in OPTIONS)}"
+    conditions = (each for listed in guider.original_conds.values() for each in listed if isinstance(each, dict))
+    return next((f"a conditioning's {name}" for each in conditions for name in CODE_IN_CONDITIONS if name in each), "")
+
+
+def _is_independent(path: model_state.Path, value: Any) -> bool:
+    if path[0] == OPTIONS[0] and path[1] != OPTIONS[1]:
+        return path[1] in OUTER_OPTIONS or str(path[1]).startswith("sampler_") and path[1] != MODEL_CALL_OPTION
+    if path == (*OPTIONS, "patches", "output_block_patch"):
+        codes = (getattr(patch, "__code__", None) for patch in value)
+        return all(code is not None and os.path.basename(code.co_filename) == FREEU_FILE for code in codes)
+    return path in INDEPENDENT_PATHS
+
+
+def identify_options(model_options: dict[str, Any]) -> Any:
+    """Returns something that stays equal until a sampler changes an option that the model call sees."""
+    state = model_state.flatten({"model_options": model_options})
+    inner = (item for item in state.items() if item[0][1] == OPTIONS[1] or not _is_independent(*item))
+    return {path: model_state.identify(value) for path, value in inner}

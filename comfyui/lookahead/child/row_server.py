@@ -1,0 +1,40 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Computes some rows of each step of a sampling that ComfyUI runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+import comfy.samplers
+import torch
+
+from ...forwards.call_cache import Call
+from ..calls import keys, results, steps
+from ..protocol import payload
+from .direct_calls import check_finite
+
+
+def serve(call: Call, key: keys.Key, exchange: Callable[[bytes], bytes], warms_up: bool) -> NoReturn:
+    """Answers until ComfyUI cancels the job. exchange sends an answer, and returns the next steps.Rows."""
+    greeting = steps.Greeting(key=key.whole, surroundings=key.surroundings, rounded=results.copy_rounded(call))
+
+    def answer_forever(guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any) -> Any:
+        def compute(rows: steps.Rows) -> list[torch.Tensor]:
+            conds = [None if name is None else guider.conds[name] for name in rows["conditions"]]
+            x = rows["x"].to(noise.device)
+            timestep = rows["timestep"].to(noise.device)
+            outputs = comfy.samplers.calc_cond_batch(guider.inner_model, conds, x, timestep, extra_args["model_options"])
+            return [output.cpu() for output, listed in zip(outputs, conds) if listed is not None]
+
+        if warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
+            compute({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
+        answer: Any = greeting
+        while True:
+            answer = compute(payload.decode(exchange(payload.encode(answer, "the rows of a step"))))
+            check_finite(answer)
+
+    steps.replace_sampler(call, answer_forever).run()
+    raise RuntimeError("this sampling has no steps")

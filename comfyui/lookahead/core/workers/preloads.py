@@ -1,0 +1,95 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Has the idle children load the models of the open workflow while the user still edits it."""
+
+from __future__ import annotations
+
+from ....prompts import graph
+from ....prompts.plan import PRELOAD_NODE, Cut, Mode, Plan, make_stand_in
+from ..placement import filters, situations
+from ..queued import Queued
+from ..state import State
+from ..timing import route_times
+from ..timing.pace import Loaded
+from . import jobs
+from .job import Job, Purpose
+
+DELAY_SECONDS = 1.5  # A user who scrolls through the files changes them more often.
+UNUSED = frozenset({"unused"})  # The Loaded.weights of a model that has made no forward yet.
+
+
+def follow_preview(state: State, item: Queued | None) -> None:
+    """Each GPU gets one attempt for each choice of models."""
+    state.preview = item
+    if item is not None and item.plan.files != state.edit.files:
+        state.edit.files = item.plan.files
+        state.edit.since = state.now
+        state.edit.tried = set()
+
+
+def list_due(state: State) -> list[str]:
+    """Returns the GPUs that should load the open workflow's models, once DELAY_SECONDS have passed."""
+    item = state.preview
+    if item is None or not state.is_comfyui_idle or state.is_user_away or not _can_preload(state, item):
+        return []
+    plan = item.plan
+    estimates = route_times.find_estimates(state, route_times.make_subject(state, plan))
+
+    def is_due(gpu: str) -> bool:
+        if gpu in state.edit.tried or state.pool.find_loaded(gpu, state.epoch).files == plan.files:
+            return False
+        estimate = estimates.by_place.get(gpu)
+        can_load = not (estimate.copy_seconds or estimate.obstacle) if estimate else gpu in state.pool.local_direct_gpus
+        return can_load and state.may_serve(item, gpu) and not filters.check_partner(state, plan, gpu)
+
+    return [] if estimates.exceeds_ram else list(filter(is_due, state.household.others))
+
+
+def _can_preload(state: State, item: Queued) -> bool:
+    """The user has not pressed Run, so only ComfyUI's own loaders may run, on files that cannot hold code."""
+    plan = item.plan
+    if plan.mode is not Mode.OTHER_PCS or not situations.is_automatic(state, item) or not state.is_eligible(item):
+        return False
+    loaders = plan.users_loaders
+    texts = (text for value in loaders.values() for text in value["inputs"].values() if isinstance(text, str))
+    has_only_safetensors = all(text.lower().endswith(".safetensors") for text in texts if "." in text)
+    is_plain = all(plan.classes[node].is_builtin and not graph.links(value) for node, value in loaders.items())
+    is_unchanged = not any(plan.moves[node].is_wrapped for node in loaders)
+    return bool(loaders and plan.loaders) and has_only_safetensors and is_plain and is_unchanged
+
+
+def start_due(state: State) -> None:
+    """Cancels a child's work for other models, because the user has left those."""
+    if state.preview is None or state.now - state.edit.since < DELAY_SECONDS:
+        return
+    plan = state.preview.plan
+    for gpu in list_due(state):
+        child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
+        if child is not None and child.is_idle:
+            state.edit.tried.add(gpu)
+            job = jobs.create(state, state.preview, _cut(plan), gpu, Purpose.PRELOAD, "the user has chosen its models")
+            state.tests.append(job)
+            jobs.prepare(state, job, child, {})
+        elif child is not None and (busy := child.job) is not None and not busy.is_done:
+            if busy.purpose in (Purpose.PRELOAD, Purpose.WARM_UP) and busy.plan.files != plan.files:
+                jobs.drop(state, busy, "the user has chosen other models")
+
+
+def _cut(plan: Plan) -> Cut:
+    """Runs all loaders, and moves the first sampler's diffusion model to the GPU."""
+    prompt = dict(plan.users_loaders)
+    for node in sorted(next(iter(plan.loaders.values())) & prompt.keys())[:1]:
+        if "MODEL" in (outputs := plan.classes[node].outputs):
+            model = [node, outputs.index("MODEL")]
+            prompt[PRELOAD_NODE] = make_stand_in(PRELOAD_NODE, model=model, name=plan.moves[node].name)
+    return Cut(prompt, list(prompt), [], [])
+
+
+def conclude(state: State, job: Job) -> None:
+    """A failure has no consequence, because the prompt's own job will meet it again."""
+    if not job.error and (child := state.pool.find_own(job.gpu)):
+        child.loaded = Loaded(job.plan.files, UNUSED)
+        child.loaded_epoch = state.epoch
+        state.switch.note_loaded(job.plan, job.gpu)
+    jobs.drop(state, job, "it has ended")

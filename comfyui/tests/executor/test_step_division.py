@@ -1,0 +1,86 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Which steps ComfyUI may share with a partner, and how it divides them."""
+
+import types
+import unittest
+
+import torch
+
+from comfyui.lookahead.calls import steps
+from comfyui.lookahead.executor.shared_steps import Part, divide_step
+
+ALL = slice(None)
+
+
+class CONDRegular:
+    def __init__(self, value):
+        self.cond = value
+
+
+class CONDConstant(CONDRegular):
+    pass
+
+
+def make_condition(rows=1, **fields):
+    return [{"model_conds": {"c_crossattn": CONDRegular(torch.zeros(rows, 3))}, **fields}]
+
+
+def make_guider(options=(), conditions=(), **attributes):
+    patcher = types.SimpleNamespace(model_options={"transformer_options": {}, **dict(options)}, **attributes)
+    return types.SimpleNamespace(model_patcher=patcher, original_conds={"positive": [dict(conditions)]})
+
+
+def make_function(file):
+    return types.FunctionType(make_function.__code__.replace(co_filename=file), {})
+
+
+class Division(unittest.TestCase):
+    def test_one_guided_image_is_divided_by_its_conditions(self):
+        self.assertEqual(divide_step([make_condition(), make_condition()], 1, 50), (Part([0], ALL), Part([1], ALL)))
+
+    def test_a_step_without_guidance_has_one_row(self):
+        self.assertIsNone(divide_step([make_condition(), None], 1, 50))
+
+    def test_a_slower_gpu_gets_fewer_images(self):
+        conds = [make_condition(), make_condition()]
+        self.assertEqual(divide_step(conds, 4, 28), (Part([0, 1], slice(0, 3)), Part([0, 1], slice(3, None))))
+        self.assertIsNone(divide_step(conds, 1, 28))
+
+    def test_a_batch_stays_whole_if_its_images_have_their_own_inputs_or_are_frames(self):
+        hints = types.SimpleNamespace(cond_hint_original=torch.zeros(4, 3))
+        frames = [{"model_conds": {"num_video_frames": CONDConstant(4)}}]
+        for condition in (make_condition(4), make_condition(mask=torch.zeros(4, 2)), make_condition(control=hints), frames):
+            self.assertIsNone(divide_step([condition, None], 4, 50))
+            self.assertEqual(divide_step([condition, make_condition()], 4, 50), (Part([0], ALL), Part([1], ALL)))
+
+
+class Patches(unittest.TestCase):
+    def test_code_inside_the_model_call_is_named(self):
+        patch = make_function("nodes_sag.py")
+        for guider, name in (
+            (make_guider({"model_function_wrapper": patch}), "model_function_wrapper"),
+            (make_guider({"context_handler": patch}), "context_handler"),
+            (make_guider({"sampler_calc_cond_batch_function": patch}), "sampler_calc_cond_batch_function"),
+            (make_guider({"transformer_options": {"patches_replace": {"attn1": {0: patch}}}}), "patches_replace attn1"),
+            (make_guider({"transformer_options": {"patches": {"output_block_patch": [patch]}}}), "output_block_patch"),
+            (make_guider(wrappers={"diffusion_model": {"easycache": [patch]}}), "easycache"),
+            (make_guider(injections={"motion": [patch]}), "injections motion"),
+            (make_guider(object_patches={"diffusion_model.forward": patch}), "diffusion_model.forward"),
+            (make_guider(conditions={"hooks": patch}), "hooks"),
+        ):
+            self.assertIn(name, steps.find_obstacle(guider))
+
+    def test_freeu_kernels_schedules_and_code_around_the_call_are_accepted(self):
+        patch = make_function("nodes_freelunch.py")
+        inner = {"patches": {"output_block_patch": [patch]}, "optimized_attention_override": patch}
+        options = {"transformer_options": inner, "sampler_post_cfg_function": [patch], "disable_cfg1_optimization": True}
+        own = {"calc_cond_batch": {"distorch_check": [patch]}}
+        self.assertEqual(steps.find_obstacle(make_guider(options, object_patches={"model_sampling": patch}, wrappers=own)), "")
+
+    def test_only_an_option_that_the_model_call_sees_changes_a_call(self):
+        options = {"transformer_options": {"sample_sigmas": torch.ones(2)}}
+        perturbed = {"transformer_options": {**options["transformer_options"], "patches_replace": {"attn1": {0: print}}}}
+        described = [steps.identify_options(each) for each in (options, {**options, "sampler_post_cfg_function": [print]}, perturbed)]
+        self.assertEqual([each == described[0] for each in described], [True, True, False])

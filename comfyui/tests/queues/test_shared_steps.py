@@ -1,0 +1,116 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""ComfyUI's own model and a real child share the steps of a single prompt."""
+
+import os
+import signal
+import unittest
+
+from rig import NEW_SETUP, Rig
+from rig.scene import MAX_ROUNDING, measure_error
+from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
+
+
+def make_guided_prompt(model="lora", **nodes):
+    lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.7)
+    sampler = make_sampler(model=[model, 0], cfg=3.0, negative=["bad", 0], sampler_name="euler_ancestral")
+    return make_prompt(**{"lora": lora, "sampler": sampler, "bad": node("Text", text="a square"), **nodes})
+
+
+class Partner:
+    """The partner counts as an unequal GPU, so the first step waits for it."""
+
+    HAS_TWO_GPUS = False
+
+    @classmethod
+    def setUpClass(cls):
+        cls.rig = Rig(has_two_gpus=cls.HAS_TWO_GPUS)
+        cls.addClassCleanup(cls.rig.close)
+        cls.comfyui = cls.rig.comfyui
+        cls.rig.warm_up(make_guided_prompt())
+        cls.rig.write_settings(NEW_SETUP)
+        cls.comfyui.request("/probe/share-single-images", {"is_on": False})
+
+    def setUp(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False})
+        self.rig.settle()
+
+    def list_gpus(self, result):
+        self.assertIn("execution_success", result.messages, self.comfyui.read_log())
+        return [gpu for sampler in result.history["distorch"]["samplers"].values() for gpu in sampler["gpus"]]
+
+    def assert_like_alone(self, prompt, result):
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+
+    def test_each_gpu_computes_one_condition_and_a_picked_image_is_shared_again(self):
+        prompt = make_guided_prompt()
+        first = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(first), ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.assertEqual((first.local_steps, first.history["distorch"]["warning"]), (STEPS, ""))
+        self.assertIn("this GPU 50 %", self.comfyui.request("/distorch/sidebar")["image"]["detail"])
+        self.assertRegex(first.text, rf"Made on {self.rig.helper} and this GPU in ")
+        self.assert_like_alone(prompt, first)
+        self.comfyui.request("/probe/share-steps", {"is_equal": None})
+        self.assertEqual(self.list_gpus(self.comfyui.run(make_guided_prompt())), ["this GPU"])
+        again = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(again), ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.assertTrue(again.values.equal(first.values))
+
+    def test_an_idle_child_loads_the_model_that_the_user_has_chosen(self):
+        prompt = make_guided_prompt("model", loader=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn"))
+        before = self.count_loads()
+        self.comfyui.request("/distorch/next", {"prompt": prompt})
+        self.addCleanup(self.comfyui.request, "/distorch/next", {})
+        self.comfyui.wait_until("the child has loaded", lambda: self.rig.plan(0.5) and self.count_loads() > before)
+        self.rig.settle()
+        self.assertEqual(self.list_gpus(self.comfyui.run(prompt)), ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.assertEqual(self.count_loads(), before + 1)
+
+    def count_loads(self):
+        return sum(event["kind"] == "load" for event in self.comfyui.read_child_events())
+
+
+class Guest(Partner, unittest.TestCase):
+    pass
+
+
+class DirectChild(Partner, unittest.TestCase):
+    HAS_TWO_GPUS = True
+
+    def test_both_samplers_of_a_prompt_are_shared(self):
+        second = make_sampler(model=["lora", 0], cfg=2.0, negative=["bad", 0], latent_image=["sampler", 0], denoise=0.5)
+        prompt = make_guided_prompt(second=second, save=node("SaveLatent", samples=["second", 0], filename_prefix="image"))
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), 2 * ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.assert_like_alone(prompt, result)
+
+    def test_a_sampling_without_a_key_stays_in_comfyui(self):
+        prompt = make_guided_prompt("patch", patch=node("SeededPatch", model=["lora", 0]))
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), ["this GPU"])
+        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
+        self.assertIn("an object of the class Generator", self.rig.read_status()["note"])
+
+    def test_cancel_during_a_step_frees_the_child(self):
+        prompt = make_guided_prompt()
+        gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+        prompt_id = self.comfyui.submit(prompt)
+        self.comfyui.wait_at_gate(gate)
+        self.comfyui.request("/interrupt", {})
+        self.assertIn("execution_interrupted", self.comfyui.wait_for_result(prompt_id).messages)
+        self.comfyui.open_gate(gate)
+        self.assertEqual(self.rig.settle()["jobs"], 0)
+        self.assertEqual(self.list_gpus(self.comfyui.run(make_guided_prompt())), ["this GPU", self.rig.helper])
+
+    def test_comfyui_computes_the_rows_of_a_lost_child_and_warns(self):
+        prompt = make_guided_prompt()
+        gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+        prompt_id = self.comfyui.submit(prompt)
+        self.comfyui.wait_at_gate(gate)
+        (pid,) = {event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"}
+        os.kill(pid, signal.SIGTERM)
+        self.comfyui.open_gate(gate)
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assertIn("may not repeat", result.history["distorch"]["warning"])
+        self.assert_like_alone(prompt, result)

@@ -1,0 +1,31 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Has the second GPU share every step. Those of the small models are too short for a forecast to ask for that."""
+
+import sys
+
+from aiohttp import web
+from server import PromptServer
+
+NODE_CLASS_MAPPINGS = {}
+
+
+def find_module(name):
+    return next(module for path, module in list(sys.modules.items()) if path.endswith(f".core.placement.{name}"))
+
+
+@PromptServer.instance.routes.post("/always-share")
+async def always_share(request):
+    """With is_equal false, the first step waits for the child."""
+    fields = await request.json()
+    situations = find_module("situations")
+
+    def find_sharing(state, *_):
+        (gpu,) = state.household.usable
+        partner = situations.Partner(gpu.name, gpu.key, fields["percent"], fields["is_equal"] and gpu.equals_own)
+        return situations.Sharing(partner, situations.Timing(1e-3), is_ready=True)
+
+    situations._find_sharing = find_sharing
+    find_module("partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
+    return web.json_response({})

@@ -1,0 +1,187 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Single prompts whose steps ComfyUI shares with a child, and work before Run, in simulated households."""
+
+import dataclasses
+import unittest
+
+from simulation import scenes
+from simulation.household import Model, Prompt
+
+from comfyui.lookahead.core import actions, events, options
+from comfyui.lookahead.core.placement.division import divide
+from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.lookahead.core.workers.job import Purpose
+
+GUIDED = Model("guided", steps=20, step_seconds=0.6, load_seconds=4.0, forwards_per_step=2)
+OTHER = GUIDED._replace(name="other")
+DISTILLED = Model("distilled", steps=4, step_seconds=2.0)
+ATTIC = scenes.OTHER_GPU
+
+
+class Division(unittest.TestCase):
+    def test_each_gpu_gets_rows_by_its_speed(self):
+        for parts, percent, count in ((2, 50, 1), (4, 50, 2), (4, 28, 1), (8, 28, 2), (4, 72, 3), (2, 99, 1), (1, 50, 0)):
+            self.assertEqual(divide(parts, percent).other_parts, count, (parts, percent))
+        self.assertEqual((divide(4, 50).speedup, divide(2, 20).speedup), (2.0, 0.5))
+
+
+class Household(unittest.TestCase):
+    PROCESS = "direct child"
+
+    def start(self, slowdown=1.0):
+        self.world = scenes.make_world(self.PROCESS, slowdown)
+        self.world.wait(60)
+        self.count = 0
+
+    def run_image(self, model=GUIDED, **fields):
+        """Returns the seconds of a single prompt. The user then looks at it for a minute."""
+        self.count += 1
+        self.prompt = Prompt(str(self.count), model, **fields)
+        seconds = self.world.run_queue([self.prompt])
+        self.world.wait(60)
+        return seconds
+
+    @property
+    def partner(self):
+        return self.world.executor.partners[self.prompt.id]
+
+    def time_alone(self):
+        household = self.world.household
+        return household.time_work(household.gpus[0], self.prompt).seconds
+
+    def list_jobs(self, purpose):
+        sent = (action.job for action in self.world.actions if isinstance(action, actions.SendJob))
+        return [job for job in sent if job.purpose is purpose]
+
+    def configure(self, **changes):
+        self.world.settings = dataclasses.replace(self.world.settings, **changes)
+
+
+class Sharing(Household):
+    def test_equal_gpus_share_from_the_first_image_and_keep_their_owner(self):
+        self.start()
+        self.assertLess(self.run_image(), GUIDED.load_seconds + 0.7 * self.time_alone())
+        self.world.run_queue([Prompt(f"queued {number}", GUIDED) for number in range(4)])
+        self.world.wait(60)
+        self.assertLess(self.run_image(), 0.6 * self.time_alone())
+        self.assertEqual(set(self.world.loads.values()), {1})
+
+    def test_its_times_are_not_stored_as_those_of_comfyui_alone(self):
+        self.start()
+        self.run_image()
+        state = self.world.scheduler.state
+        self.assertIsNone(state.forecast.measure_total(state.latest.plan, HERE))
+
+    def test_an_unequal_gpu_shares_only_once_it_has_the_models(self):
+        self.start(1.2)
+        self.run_image()
+        self.assertIsNone(self.partner)
+        self.run_image()
+        self.assertEqual((self.partner.percent, self.partner.is_equal), (45, False))
+
+    def test_a_much_slower_or_faster_gpu_and_a_step_with_one_row_are_not_shared(self):
+        for slowdown, model in ((2.0, GUIDED), (0.3, GUIDED), (1.0, DISTILLED)):
+            self.start(slowdown)
+            for _ in range(3):
+                self.run_image(model)
+            self.assertEqual(self.list_jobs(Purpose.ROWS), [], slowdown)
+
+    def test_the_users_choices_keep_the_steps_here(self):
+        for changes in ({"route": options.THIS_GPU}, {"route": options.UNCHOSEN, "shares_images": None}, {"shares_images": False}):
+            self.start()
+            self.configure(**changes)
+            self.run_image()
+            self.assertIsNone(self.partner, changes)
+
+    def test_a_picked_image_keeps_its_division_and_an_unshared_one_stays_so(self):
+        self.start(1.2)
+        partners = []
+        for _ in range(3):
+            self.run_image()
+            partners.append(self.partner)
+        self.world.household.gpus[1].slowdown = 4.0
+        for seed in (1, 2):
+            self.run_image(seed=str(seed))
+            self.assertEqual(self.partner, partners[seed - 1])
+        self.assertNotIn("without", self.world.read_tab()["note"], "the picked image waits for its slow GPU")
+
+    def test_a_gpu_that_has_become_slow_drops_out(self):
+        self.start()
+        self.run_image()
+        self.world.household.gpus[1].slowdown = 10.0
+        self.assertLess(self.world.run_queue([Prompt("slow", GUIDED)]), 1.15 * self.time_alone())
+        self.assertIn(f"ComfyUI is faster than waiting for {ATTIC}", self.world.read_tab()["note"])
+        self.world.wait(10)
+        self.run_image()
+        self.assertIsNone(self.partner)
+
+    def test_a_frozen_or_crashed_child_delays_no_image(self):
+        for fault in ("freeze", "crash"):
+            self.start()
+            self.run_image()
+            self.world.run_queue([Prompt(fault, GUIDED)], stop_seconds=2.0)
+            getattr(self.world.children, fault)(self.world.find_gpu(ATTIC))
+            self.world.wait(1.15 * self.time_alone() - 2.0)
+            self.assertEqual(self.world.places.get(fault), HERE)
+            self.world.wait(900)
+            self.run_image()
+            self.assertLess(self.run_image(), 0.6 * self.time_alone(), fault)
+
+
+class SharingWithGuest(Sharing):
+    PROCESS = "guest"
+
+
+class BeforeRun(Household):
+    def edit(self, model, seconds):
+        self.world.guess = Prompt("", model, seed="next")
+        self.world.tick_soon()
+        self.world.wait(seconds)
+
+    def test_a_faster_gpu_has_the_chosen_model_at_run(self):
+        self.start(0.2)
+        self.run_image()
+        warm_seconds = self.run_image()
+        self.edit(OTHER, 10)
+        self.assertLess(self.run_image(OTHER), 1.1 * warm_seconds)
+
+    def test_the_first_prompt_finds_the_models_too(self):
+        self.start()
+        self.edit(GUIDED, 10)
+        epoch = self.world.scheduler.state.epoch
+        self.world.post(events.CacheEmptied())
+        self.assertEqual(self.world.scheduler.state.pool.find_loaded(ATTIC, epoch).files, self.list_jobs(Purpose.PRELOAD)[0].plan.files)
+        self.assertEqual(self.world.scheduler.state.epoch, epoch)
+
+    def test_scrolling_through_the_models_loads_only_the_last_one(self):
+        self.start()
+        for number in range(40):
+            self.edit(GUIDED._replace(name=f"model {number}"), 0.6)
+        self.world.wait(60)
+        self.assertEqual([job.plan for job in self.list_jobs(Purpose.PRELOAD)], [self.world.scheduler.state.preview.plan])
+
+    def test_unload_models_lasts(self):
+        self.start()
+        self.run_image()
+        self.world.post(events.FreeRequested({"unload_models": True, "free_memory": True}))
+        self.world.wait(120)
+        self.assertEqual(self.list_jobs(Purpose.PRELOAD), [])
+
+    def test_nothing_loads_for_this_gpu_only(self):
+        self.start()
+        self.configure(route=options.THIS_GPU)
+        self.edit(OTHER, 60)
+        self.assertEqual(self.list_jobs(Purpose.PRELOAD), [])
+
+    def test_run_instant_uses_the_other_gpu_without_the_setting(self):
+        self.start()
+        self.run_image(DISTILLED)
+        self.assertEqual(self.list_jobs(Purpose.GUESS), [])
+        seed = "first"
+        for number in range(8):
+            self.world.run_queue([Prompt(f"instant {number}", DISTILLED, seed=seed)])
+            self.world.wait(0.3)
+            seed = self.world.guess.seed
+        self.assertGreaterEqual([self.world.places[f"instant {number}"] for number in range(8)].count(ATTIC), 3)
