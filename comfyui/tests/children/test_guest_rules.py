@@ -46,6 +46,8 @@ JOB = {
     "final": [],
     "returned": {"sampler": [0]},
     "caches_calls": True,
+    "serves_rows": False,
+    "warms_up": False,
     "adoptable": ["sampler"],
     "exported": {"sampler": [0]},
     "has_fp16_accumulation": False,

@@ -70,6 +70,7 @@ class Transport(unittest.TestCase):
 
     def begin_job(self, job_id):
         self.job = {"id": job_id, "caches_calls": True, "expects_replay": False, "sampled": [SAMPLED_NODE], "original": {}}
+        self.job["serves_rows"] = False
         self.answers = answers.Answers(self.folder, self.recent)
         self.addCleanup(self.answers.close)
         self.calls = CallResults(self.answers)

@@ -256,6 +256,7 @@ class Speed(Routes):
             self.configure(route=choice)
             self.run_images(3)
         self.configure(route="automatic")
+        self.wait(10)  # Images without a pause count as Run (Instant).
         shown = self.preview()
         self.assertEqual(shown["route"], "together")
         self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
