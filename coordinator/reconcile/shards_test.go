@@ -118,6 +118,25 @@ func TestMoreGPUsHoldALongerVideo(t *testing.T) {
 	}
 }
 
+// LTX-2 modulates each token by vectors of its own. A shard that stores them holds no longer video than one GPU.
+func TestMoreGPUsHoldALongerLTXVideo(t *testing.T) {
+	t.Parallel()
+	fits := func(gpus int, latentFrames int64) bool {
+		h := newPromptRig(t, "64"+strings.Repeat(" rtx5060ti-16gb", gpus)).household
+		spec := h.addPublished("ltx", "ltx-2", tensor.F8E4M3, 19e9, map[string]int64{"width": 3840, "height": 2176, "frames": 8*latentFrames - 7})
+		spec.Cache = nil
+		return Propose(h.snapshot, spec).Err == nil
+	}
+	if fits(1, 16) {
+		t.Error("one GPU holds more than 15 latent frames")
+	}
+	for gpus, latentFrames := range map[int]int64{1: 15, 2: 24, 4: 42} { // 1, 1.6 and 2.8 times as many
+		if !fits(gpus, latentFrames) {
+			t.Errorf("%d GPUs do not hold %d latent frames", gpus, latentFrames)
+		}
+	}
+}
+
 func TestShardsWaitForALostGPU(t *testing.T) {
 	t.Parallel()
 	h, spec := videoPC(t, 2, 241)

@@ -568,16 +568,11 @@ func (s *Sized) BatchHead(at Step) (*Piece, error) {
 // steps returns the steps that have live nodes, in execution order.
 func (b *schedule) steps() (steps []Step) {
 	for i, at := range b.stepOf {
-		if b.live[i] && !slices.Contains(steps, at) {
+		if b.live[i] && !b.isRecomputed(i) && !slices.Contains(steps, at) {
 			steps = append(steps, at)
 		}
 	}
-	slices.SortFunc(steps, func(a, b Step) int {
-		if a.Exchange != b.Exchange {
-			return a.Exchange - b.Exchange
-		}
-		return int(a.Kind) - int(b.Kind)
-	})
+	slices.SortFunc(steps, Step.compare)
 	return steps
 }
 

@@ -10,7 +10,7 @@ import (
 
 // Memory lists the buffers that a member needs besides a stage's weights and transfer regions. They are
 // sized for all rows, because a member may take over the rows of a lost member. A sharded member has only
-// its own rows, two states, one Early and the window of one block.
+// its own rows, two states, no Early and the window of one block.
 type Memory struct {
 	State  tensor.Bytes // one of three: an entry's input, a block's input and a block's output
 	Early  tensor.Bytes // one of two, which blocks use alternately
@@ -45,7 +45,7 @@ func (m Memory) Sum() tensor.Bytes {
 // Buffers returns the numbers of State and Early buffers.
 func (m Memory) Buffers() (states, early int) {
 	if m.isSharded {
-		return 2, 1
+		return 2, 0
 	}
 	return 3, 2
 }

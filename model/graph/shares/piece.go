@@ -443,8 +443,8 @@ func (s *sizedBlock) piece(name string, at Step, group int, own Span) (*Piece, e
 		sizedBlock: s, at: at, rows: own, group: group, names: map[string]int{},
 		locals: map[graph.ValueID]graph.ValueID{}, gathered: map[graph.ValueID]graph.ValueID{}, sliced: map[string]graph.ValueID{},
 	}
-	for i := range s.Nodes {
-		if s.schedule.live[i] && s.schedule.stepOf[i] == at && !s.isSkipped(i) {
+	for i, isComputed := range s.nodesOf(s.schedule, at) {
+		if isComputed && !s.isSkipped(i) {
 			m.copyNode(&s.Nodes[i])
 		}
 	}

@@ -4,6 +4,7 @@
 package shares
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/distorch/distorch/model/graph"
@@ -35,12 +36,20 @@ type Step struct {
 	Kind     Kind
 }
 
+// compare orders steps as a member runs them.
+func (at Step) compare(o Step) int {
+	return cmp.Or(cmp.Compare(at.Exchange, o.Exchange), cmp.Compare(at.Kind, o.Kind))
+}
+
 // schedule assigns each node of a block to a step. It is the same for all requests within the workload, so
 // that weights never have to move.
 type schedule struct {
 	stepOf []Step
 	live   []bool // by node: some output depends on it
 	sent   []bool // by value: every member needs all of its rows
+	// recomputed marks, by node, the nodes whose step does not apply. See findRecomputed. It is nil unless the cut is
+	// sharded.
+	recomputed []bool
 }
 
 // needsExchange reports whether a node is an attention over other members' rows.

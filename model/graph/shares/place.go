@@ -85,6 +85,7 @@ type sizedBlock struct {
 	finalPlaces map[graph.ValueID]place // for outputs that are first stored in Kept
 	sizes       [Areas]tensor.Bytes
 	items       []Item
+	lateSlots   []lateSlot // see putReusing
 }
 
 // Item is one head group of a value that members exchange: keys, values, or with NewByHeads also queries
@@ -173,7 +174,7 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			continue
 		}
 		for k, id := range b.dependencies(n) {
-			if by := b.producer[id]; by >= 0 && d.stepOf[by] != d.stepOf[i] {
+			if by := b.producer[id]; by >= 0 && !d.isRecomputed(by) && (d.stepOf[by] != d.stepOf[i] || d.isRecomputed(i)) {
 				crosses[id] = true
 			}
 			if b.needsExchange(n) && slices.Contains(b.exchangedInputs(n), k) {
@@ -199,6 +200,10 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			s.put(id, Kept, 1)
 		}
 	}
+	var lastReaders []Step
+	if stored.shard != nil {
+		lastReaders = b.lastReaders(d)
+	}
 	for i := range b.Nodes {
 		for _, id := range b.Nodes[i].Out {
 			v := &b.values[id]
@@ -222,6 +227,8 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 				s.put(id, Kept, 1)
 			case d.stepOf[i].Kind == Heads && v.rows != nil:
 				s.put(id, Late, groups)
+			case stored.shard != nil: // Its blocks do not overlap, so it needs no Early.
+				s.putReusing(id, lastReaders[id])
 			case d.stepOf[i].Exchange == 0 && d.stepOf[i].Kind <= Keys:
 				s.put(id, Early, 1)
 			default:

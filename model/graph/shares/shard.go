@@ -104,7 +104,20 @@ func NewSharded(p *graph.Program, groups int) (*Cut, error) {
 		return nil, err
 	}
 	c.isSharded = true
-	c.head, err = newHead(p, withoutDeadNodes(&p.Model.Head))
+	if c.head, err = newHead(p, withoutDeadNodes(&p.Model.Head)); err != nil {
+		return nil, err
+	}
+	err = eachGraph(p, func(run int, _ string, _ *graph.Graph, entry bool, streams map[string]rows) (*block, error) {
+		if entry {
+			return traceRows(c.runs[run].entry.graph, p.Dims, true, streams)
+		}
+		divided := c.runs[run].block
+		b, err := traceRows(divided.graph, p.Dims, true, streams)
+		if err == nil {
+			divided.schedule.recomputed = b.findRecomputed(divided.schedule)
+		}
+		return b, err
+	})
 	return c, err
 }
 
