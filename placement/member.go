@@ -212,7 +212,7 @@ func (s *Stage) HeadGroups() int {
 	}
 	groups, least := all/common, leastGroups
 	if s.Exchange == ExchangeShards {
-		least = leastShardGroups
+		least = ShardHeadGroups
 	}
 	for n := groups; n <= all; n += groups {
 		if all%n == 0 && n >= least {

@@ -14,30 +14,31 @@ import (
 // ShardCost is the working memory of a sharded member, on a device with its own memory. The zero value means that the
 // model cannot be sharded.
 type ShardCost struct {
-	Fixed  Bytes // whatever its share
-	Tokens Bytes // the buffers that hold its own tokens, if it has all
+	Fixed  Bytes // the memory that does not depend on the share
+	Tokens Bytes // the buffers between pieces, for all tokens
 	Window Bytes // the exchanged values of one block, for all tokens and heads
 }
 
-// window returns the buffer for the exchange of a member with a share of both tokens and heads. It has all tokens of
-// its own heads, and its own tokens of the others. A GPU needs it again in RAM.
+// window returns the size of the exchange buffer of a member that has the same share of the tokens and of the heads. The
+// buffer holds all tokens of the member's heads, and the member's tokens of all other heads. A GPU has a copy in RAM.
 func (c ShardCost) window(share float64) Bytes {
 	return Bytes(math.Ceil(float64(c.Window) * share * (2 - share)))
 }
 
-// device returns all of that member's working memory.
-func (c ShardCost) device(share float64) Bytes {
+// At returns the working memory on the device of a member with that share.
+func (c ShardCost) At(share float64) Bytes {
 	return c.Fixed + Bytes(math.Ceil(float64(c.Tokens)*share)) + c.window(share)
 }
 
 // maxShardCandidates is the number of devices, those with the most memory, from which sharded groups are formed.
 const maxShardCandidates = 8
 
-// leastShardGroups is leastGroups for sharded members. An engine's temporaries grow with the heads of a group.
-const leastShardGroups = 16
+// ShardHeadGroups is the number of head groups that sharded members exchange, if the model's heads divide by it.
+// Otherwise a plan has more groups. An engine's temporaries grow with the heads in one group.
+const ShardHeadGroups = 16
 
-// withShards returns the fastest sharded group if best shares no tokens and is slower. Otherwise it returns best, which
-// may be nil.
+// withShards returns the fastest sharded group, if that is faster than best and best shares no tokens. Otherwise it
+// returns best, which may be nil.
 func (s *solver) withShards(best *candidate) *candidate {
 	c, f := s.problem.Constraints, s.space
 	if s.perDevice != nil {
@@ -71,8 +72,8 @@ func (s *solver) withShards(best *candidate) *candidate {
 	return best
 }
 
-// shardCompositions returns the sets of nodes that may form a sharded group. Each has a node on which the buffers for
-// all tokens do not fit.
+// shardCompositions returns the sets of nodes that may form a sharded group. In each set, at least one node cannot hold
+// the buffers for all tokens.
 func (f *searchSpace) shardCompositions() (out [][]int) {
 	available := func(i int) Bytes {
 		if d, _ := f.memberDevice(i, leastTeam); d != nil {
@@ -120,7 +121,7 @@ func (t *seqGroup) partitionShards(f *searchSpace, loads []load) bool {
 		to, soonest := -1, math.Inf(1)
 		for i, l := range loads {
 			share := float64(t.heads[i]+1) / float64(m.Heads)
-			fits := m.Shards.device(share)+weights+staging <= t.devices[i].available(c)
+			fits := m.Shards.At(share)+weights+staging <= t.devices[i].available(c)
 			if seconds := share * l.compute; fits && seconds < soonest*strict {
 				to, soonest = i, seconds
 			}
@@ -134,9 +135,9 @@ func (t *seqGroup) partitionShards(f *searchSpace, loads []load) bool {
 	return !slices.Contains(t.heads, 0)
 }
 
-// reserveShard sizes the engine of member k by its share.
+// reserveShard sets the working memory of member k by its share, and subtracts its window from its RAM tier.
 func (t *seqGroup) reserveShard(e *engine, k int, cost ShardCost) {
-	scratch := cost.device(t.shares[k])
+	scratch := cost.At(t.shares[k])
 	e.inFlight, e.head.scratch, e.tail.scratch = 1, scratch, scratch // A group runs one forward at a time.
 	for r := range e.runs {
 		e.runs[r].scratch = scratch

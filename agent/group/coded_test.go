@@ -309,16 +309,10 @@ func checkCodedOn(t *testing.T, e engine.Engine, c codedCase, kernels string) bo
 	cfg := c.config(t)
 	w := newCodedWorld(t, cfg, 2, func(_ int, c *group.Config) { open(&c.Stage) })
 	open(&cfg)
-	var err error
-	w.one, err = stage.Load(t.Context(), cfg)
-	must(t, err)
-	t.Cleanup(w.one.Close)
-	w.conditioning, err = cfg.Session.HostBuffer(w.conditioning.Bytes())
-	must(t, err)
-	t.Cleanup(w.conditioning.Free)
+	w.loadReference(cfg)
 	want, runs := w.requestOf(c.request(), 1)
 	parts := runs[0].Split(6, 1)
-	err = errors.Join(runs[0].Alike(t.Context(), parts), runs[0].CheckOverlap(t.Context(), parts, w.chunks))
+	err := errors.Join(runs[0].Alike(t.Context(), parts), runs[0].CheckOverlap(t.Context(), parts, w.chunks))
 	if _, differs := errors.AsType[*rowtest.UnlikeError](err); differs {
 		t.Logf("%s: %v", c.folder, err)
 		return false

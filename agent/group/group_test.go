@@ -461,3 +461,15 @@ func (w *world) split(leader *group.Run, weights []float64) []shares.Span {
 	}
 	return group.Split(leader.Tokens(), weights...)
 }
+
+// loadReference replaces the single device, whose output the members must match, by a stage on another session.
+func (w *world) loadReference(cfg stage.Config) {
+	w.t.Helper()
+	var err error
+	w.one, err = stage.Load(w.t.Context(), cfg)
+	must(w.t, err)
+	w.t.Cleanup(w.one.Close)
+	w.conditioning, err = cfg.Session.HostBuffer(w.conditioning.Bytes())
+	must(w.t, err)
+	w.t.Cleanup(w.conditioning.Free)
+}

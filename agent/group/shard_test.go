@@ -19,6 +19,8 @@ import (
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stage/stagetest"
+	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -106,31 +108,56 @@ func TestShardsHaveMemoryOnlyForTheirShare(t *testing.T) {
 	}
 }
 
-// The planner's estimate covers the temporaries that the worker reports for each piece of a sharded member.
+// The planner estimates the scratch memory that the worker's program.py computes. For published models, the estimate
+// must be at least the worker's figure, and at most 15 % above it.
 func TestShardScratchOnPyTorch(t *testing.T) {
 	session, err := torchtest.NewPC(t, "linux rtx3090").Engine(torch.Config{Threads: 1}).Open(t.Context(), "cuda:0")
 	must(t, err)
 	defer func() { _ = session.Close() }()
-	for folder, more := range map[string]sizes{"wan/flf2v": {}, "ltx2/v23_i2v": {"width": 2048, "height": 2048, "frames": 25, "sound_steps": 32}} {
-		words := sizes{"width": 1024, "height": 1024, "frames": 13, "text_tokens": 16, "batch": 1}
-		maps.Copy(words, more)
-		p := stagetest.Of(t, goldenPath(folder), words).Program
-		cut, err := shares.NewSharded(p, 4)
+	for name, words := range map[string]sizes{
+		"wan2.1-14b":  {"width": 1920, "height": 1088, "frames": 121},
+		"wan2.1-1.3b": {"width": 832, "height": 480, "frames": 81},
+		"ltx-2":       {"width": 3840, "height": 2176, "frames": 193},
+	} {
+		p := publishedProgram(t, name, words)
+		estimated, err := footprint.NewShards(p, 16, footprint.Torch)
+		must(t, err)
+		cut, err := shares.NewSharded(p, 16)
 		must(t, err)
 		all, err := cut.At(p)
-		must(t, err)
-		estimate, err := all.ShardScratch(footprint.TorchTemporaries)
 		must(t, err)
 		exact, err := all.ShardScratch(func(s *graph.Segment) tensor.Bytes {
 			compiled, err := session.Compile(t.Context(), s)
 			must(t, err)
+			if estimate := s.Arena + footprint.Torch.Temporaries(s); estimate < compiled.Scratch() {
+				t.Errorf("%s, %s: the estimate is %d bytes, and the worker needs %d", name, s.Name, estimate, compiled.Scratch())
+			}
 			return compiled.Scratch() - s.Arena
 		})
 		must(t, err)
-		if estimate < exact {
-			t.Errorf("%s: the estimate is %v, and the worker needs %v", folder, estimate, exact)
+		estimate := estimated.Scratch(0)
+		if t.Logf("%s: the estimate is %v, and the worker needs %v", name, estimate, exact); estimate < exact || estimate > exact*115/100 {
+			t.Errorf("%s: the estimate is %.3f times the worker's figure", name, float64(estimate)/float64(exact))
 		}
 	}
+}
+
+// publishedProgram returns a published model's program in bf16.
+func publishedProgram(t *testing.T, name string, words sizes) *graph.Program {
+	t.Helper()
+	for _, p := range families.Published() {
+		if p.Name != name {
+			continue
+		}
+		model := p.Params.Build(arch.Options{})
+		dims, err := model.Request(families.Workload(p.Params, words))
+		must(t, err)
+		program, err := graph.Specialise(model, dims, tensor.BF16)
+		must(t, err)
+		return program
+	}
+	t.Fatalf("no published model is named %s", name)
+	return nil
 }
 
 func TestShardsOnPyTorch(t *testing.T) {
@@ -149,13 +176,7 @@ func TestShardsOnPyTorch(t *testing.T) {
 		w := newShardedWorld(t, folder, words, weights, func(c *group.Config) { open(&c.Stage); c.Alike = weights })
 		cfg := stagetest.Of(t, goldenPath(folder), words)
 		open(&cfg)
-		var err error
-		w.one, err = stage.Load(t.Context(), cfg)
-		must(t, err)
-		t.Cleanup(w.one.Close)
-		w.conditioning, err = cfg.Session.HostBuffer(w.conditioning.Bytes())
-		must(t, err)
-		t.Cleanup(w.conditioning.Free)
+		w.loadReference(cfg)
 		w.leaderSplits = true
 		want, runs := w.requestOf(words, 1)
 		got, err := w.forward(runs, nil, group.NewLocal(w.members...), weights...)

@@ -41,7 +41,7 @@ type StageShape struct {
 	// Needed has the weights that the stage holds, for the head and for each run's blocks. Nil means all.
 	Needed []map[string]bool
 
-	shard *shardShape // nil unless it is a sharded member
+	shard *footprint.Shards // nil unless the stage is a sharded member
 }
 
 // tierOf returns the tier in which a block is kept.
@@ -118,8 +118,8 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 			Scratch: l.Segment.Arena + w.temporaries,
 		}
 		if s.shard != nil {
-			launches[i].Scratch = s.shard.scratch + tensor.Bytes(float64(w.temporaries)*s.shard.part)
-			launches[i].Expansion = s.shard.expansionBytes(l, stored)
+			launches[i].Scratch = s.shard.Scratch(w.temporaries)
+			launches[i].Expansion = expansionBytes(s.shard.Engine(), l, stored)
 		}
 		if rest.Kind == placement.TierDevice {
 			file += w.file

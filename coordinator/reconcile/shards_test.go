@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 )
@@ -174,5 +175,20 @@ func TestFullBuffersStayWhileTheyFit(t *testing.T) {
 	h, spec := videoCluster(t, 2, 832, 480, 81)
 	if s := Propose(h.snapshot, spec).Plan.Stages[0]; len(s.Members) != 2 || s.needsAllMembers() {
 		t.Errorf("%d members exchange %s", len(s.Members), s.Exchange)
+	}
+}
+
+func TestEngineOfClass(t *testing.T) {
+	t.Parallel()
+	for class, want := range map[string]footprint.Engine{
+		"native/1/bf16": footprint.Native,
+		"torch/2.9.1+cu130/NVIDIA-GeForce-RTX-4090/bf16/flash":   footprint.Torch,
+		"torch/2.10.0+rocm7.0/AMD-Radeon-RX-7900-XTX/bf16/flash": footprint.Torch,
+		"torch/2.8.0+cu128/NVIDIA-GeForce-RTX-4090/bf16/flash":   footprint.TorchUnfused,
+		"torch/2.9.1+xpu/Intel-Arc-B580/bf16/flash":              footprint.TorchUnfused,
+	} {
+		if got := engineOf(class); got != want {
+			t.Errorf("%s: engine %d, want %d", class, got, want)
+		}
 	}
 }

@@ -5,7 +5,7 @@
 // this one formula.
 //
 // coordinator/reconcile imports it with weight sizes from the checkpoint's header, and agent/stage with the
-// sizes that its engine packs. It is pure and imports only model/graph and model/tensor.
+// sizes that its engine packs. It is pure and imports only model/graph, its package shares, and model/tensor.
 package footprint
 
 import (
@@ -23,7 +23,7 @@ type Stage struct {
 	Slots, Ring   int  // staging slots for packing (at least 1) and for offloaded weights (0 means 2)
 	InFlight      int  // concurrent forwards, at least 1
 	Own           bool // the device has dedicated memory, separate from RAM
-	Sharded       bool // it is a member that keeps its share of the state in buffers of its own; see shares.Memory
+	Sharded       bool // the state is in the buffers of a sharded member, which Shards sizes
 }
 
 // Launch is one execution of a segment, with the size of its weights in each of their formats.

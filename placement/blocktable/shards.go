@@ -9,40 +9,43 @@ import (
 
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
-	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/placement"
 )
 
-// shardGroups is the number of head groups by which a sharded member's scratch memory is estimated.
-const shardGroups = 16
-
-// ShardCostOf returns the working memory of a sharded member on PyTorch. It returns the zero value unless the program makes one
-// video, and members can divide all of its parts by tokens.
+// ShardCostOf returns the working memory of a sharded member on PyTorch. It returns the zero value unless the program
+// makes one video, and members can divide all of its parts by tokens.
 func ShardCostOf(p *graph.Program) placement.ShardCost {
 	isVideo := slices.ContainsFunc(p.Model.Dims, func(d graph.Dim) bool { return d.Request == "frames" && p.Dims[d.Name] > 1 })
-	if !isVideo || p.Model.IsRecorded() || p.Model.StateBits() > 0 {
+	isBatch := slices.ContainsFunc(p.Model.Dims, func(d graph.Dim) bool { return d.Request == "batch" && p.Dims[d.Name] > 1 })
+	if !isVideo || isBatch || p.Model.IsRecorded() || p.Model.StateBits() > 0 {
 		return placement.ShardCost{}
 	}
-	cut, err := shares.NewSharded(p, shardGroups)
+	cost, err := interpolateShards(p)
 	if err != nil {
 		return placement.ShardCost{}
 	}
-	all, err := cut.At(p)
-	if err != nil || all.Program != p {
-		return placement.ShardCost{}
+	return cost
+}
+
+// interpolateShards derives a ShardCost from the exact sizes of a member with no share and of a member with all tokens.
+// The search cannot afford to lay out the buffers for every share that it tries.
+func interpolateShards(p *graph.Program) (placement.ShardCost, error) {
+	shards, err := footprint.NewShards(p, placement.ShardHeadGroups, footprint.Torch)
+	if err != nil {
+		return placement.ShardCost{}, err
 	}
-	scratch, scratchErr := all.ShardScratch(footprint.TorchTemporaries)
-	first, firstErr := cut.Reserve(all, []float64{0, 1}, []float64{0, 1}, 0)
-	only, onlyErr := cut.Reserve(all, []float64{1}, []float64{1}, 0)
-	if cmp.Or(scratchErr, firstErr, onlyErr) != nil {
-		return placement.ShardCost{}
+	stage := footprint.Stage{Program: p, Head: true, Tail: true, Blocks: p.Model.Blocks(), Own: true, Sharded: true}
+	launches := []footprint.Launch{{Segment: p.Head, Scratch: shards.Scratch(0)}, {Segment: p.Tail}}
+	for i := range p.Runs {
+		launches = append(launches, footprint.Launch{Segment: p.Runs[i].Block})
 	}
-	least, most := first.Memory(), only.Memory() // with no share, and with all tokens
-	step, _ := graph.StepLayout(p)
-	fixed := scratch + least.Sum() + step.Bytes + graph.OutputLayout(p).Bytes + graph.ConditioningLayout(p).Bytes
-	for i := range p.Constants {
-		fixed += p.Constants[i].Bytes
-	}
-	window := most.Window - least.Window
-	return placement.ShardCost{Fixed: placement.Bytes(fixed), Tokens: placement.Bytes(most.Sum() - least.Sum() - window), Window: placement.Bytes(window)}
+	withoutWeights, stageErr := stage.Of(launches)
+	none, noneErr := shards.Buffers([]float64{0, 1}, []float64{0, 1}, 0)
+	all, allErr := shards.Buffers([]float64{1}, []float64{1}, 0)
+	window := all.Window - none.Window
+	return placement.ShardCost{
+		Fixed:  placement.Bytes(withoutWeights.Peak() + none.Sum()),
+		Tokens: placement.Bytes(all.Sum() - none.Sum() - window),
+		Window: placement.Bytes(window),
+	}, cmp.Or(stageErr, noneErr, allErr)
 }

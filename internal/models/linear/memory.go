@@ -4,8 +4,6 @@
 package linear
 
 import (
-	"slices"
-
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -55,7 +53,7 @@ func LayoutOf(role kernels.Role, shape tensor.Shape) Layout {
 // use. The engine has the exact figure, which is higher on a CPU and on Turing.
 func Temporaries(s *graph.Segment) tensor.Bytes {
 	set, _ := kernels.Parse(s.Kernels) // Choice wrote it
-	last := lastUses(s)
+	last := s.LastUses()
 	freed := make([]tensor.Bytes, len(s.Steps))
 	var live, peak tensor.Bytes
 	for i := range s.Steps {
@@ -81,7 +79,7 @@ func operandBytes(s *graph.Segment, st *graph.Step, set kernels.Set) (n tensor.B
 	case st.View || st.Left:
 		return 0, false
 	case st.Kernel != "":
-		if x := &s.Values[st.In[0]]; !isContiguous(x) {
+		if x := &s.Values[st.In[0]]; !x.IsContiguous() {
 			n = x.Bytes
 		}
 		return n + codes(st.In[0]), true
@@ -89,37 +87,4 @@ func operandBytes(s *graph.Segment, st *graph.Step, set kernels.Set) (n tensor.B
 		return codes(st.In[0]) + codes(st.In[1]) + codes(st.In[2]), set[kernels.Attention] != ""
 	}
 	return 0, set[kernels.Norm] != "" && (st.Op == graph.OpModulate || st.Op == graph.OpRoPE)
-}
-
-// lastUses returns, for each value, the last step that reads it or one of its views.
-func lastUses(s *graph.Segment) []int {
-	last := make([]int, len(s.Values))
-	for i := range slices.Backward(s.Steps) {
-		st := &s.Steps[i]
-		if st.Left {
-			continue
-		}
-		until := i
-		if st.View && st.Op != graph.OpConcat {
-			for _, out := range st.Out {
-				until = max(until, last[out])
-			}
-		}
-		for _, in := range st.In {
-			last[in] = max(last[in], until)
-		}
-	}
-	return last
-}
-
-// isContiguous reports whether a value's elements lie in row-major order without gaps.
-func isContiguous(t *graph.Tensor) bool {
-	next := int64(1)
-	for d, n := range slices.Backward(t.Shape) {
-		if n > 1 && t.Place.Strides[d] != next {
-			return false
-		}
-		next *= n
-	}
-	return true
 }

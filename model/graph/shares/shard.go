@@ -219,8 +219,8 @@ func (s *Sized) LargestChunk(piece func(Span) (*Piece, error)) (largest *Piece, 
 	return largest, nil
 }
 
-// ShardScratch returns the most scratch memory of a sharded member's pieces. That is a piece's arena, plus the engine's
-// temporaries unless that function is nil. s must come from Cut.At.
+// ShardScratch returns the scratch memory of a sharded member's largest piece: its arena and the engine's temporaries.
+// s must come from Cut.At.
 func (s *Sized) ShardScratch(temporaries func(*graph.Segment) tensor.Bytes) (most tensor.Bytes, err error) {
 	tail, err := s.Tail()
 	if err != nil {
@@ -237,11 +237,7 @@ func (s *Sized) ShardScratch(temporaries func(*graph.Segment) tensor.Bytes) (mos
 		if err = errors.Join(err, failure); p == nil {
 			return
 		}
-		need := p.Segment.Arena
-		if temporaries != nil {
-			need += temporaries(p.Segment)
-		}
-		most = max(most, need)
+		most = max(most, p.Segment.Arena+temporaries(p.Segment))
 	}
 	add(false, func(Span) (*Piece, error) { return tail.Rest, nil })
 	add(true, tail.Piece)
