@@ -10,7 +10,25 @@ import (
 
 // Shared reports whether a numerics class differs from that of one device because several devices divide the
 // work.
-func Shared(class string) bool { return SharedRows(class) || SharedColumns(class) || NarrowKV(class) }
+func Shared(class string) bool {
+	return SharedRows(class) || SharedColumns(class) || NarrowKV(class) || IsShardClass(class)
+}
+
+// shardSuffix marks the class of a sharded group whose engine does not guarantee batch invariance.
+const shardSuffix = "/shards"
+
+// ShardClass returns the numerics class of a sharded group, given its [SharedClass]. A shard may lack the memory to test
+// a product for all tokens, for which a GPU may choose another kernel. Only the native engine therefore keeps the class
+// of one device.
+func ShardClass(shared string, members int) string {
+	if shared == "" || SharedRows(shared) || strings.HasPrefix(shared, exact) {
+		return shared
+	}
+	return fmt.Sprintf("%s%s%d", shared, shardSuffix, members)
+}
+
+// IsShardClass reports whether [ShardClass] has changed a class. The output may then depend on the members' shares.
+func IsShardClass(class string) bool { return strings.Contains(class, shardSuffix) }
 
 // Numerics says what of the plan's arithmetic depends on where blocks run: "equals one device (native/1/bf16)" when all
 // have one class, "stable for this plan (2 classes: A blocks 0-20, B 21-56)" otherwise. It is empty where a class is

@@ -351,5 +351,6 @@
 //
 // A sequence-parallel group has its members' class if that is the native engine's, or if all members are
 // batch-invariant. Otherwise its class is CLASS/tokensN, or CLASS+CLASS/tokensN for different devices. Such a
-// group is allowed only with numerics: any or tokens.
+// group is allowed only with numerics: any or tokens. A sharded group of batch-invariant devices has the class
+// CLASS/shardsN unless its engine is the native one. It is not allowed with numerics: one.
 package placement

@@ -345,10 +345,10 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 		t.devices, t.rates, t.ports = append(t.devices, d), append(t.rates, rate), append(t.ports, p)
 		loads = append(loads, f.mean(d, rate))
 	}
-	if t.class = sharedClass(t.devices, m.ComputeDType); f.onlyClass != "" && f.onlyClass != t.class {
-		return nil
+	if t.class = sharedClass(t.devices, m.ComputeDType); t.isSharded {
+		t.class = ShardClass(t.class, n)
 	}
-	if c := f.problem.Constraints; (c.SameRows || c.Numerics == NumericsStable) && SharedRows(t.class) {
+	if f.onlyClass != "" && f.onlyClass != t.class || !f.problem.Constraints.allowsGroupClass(t.class) {
 		return nil
 	}
 	t.chooseKVFormat(f)
@@ -398,6 +398,14 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 		}
 	}
 	return best
+}
+
+// allowsGroupClass reports whether a sequence-parallel group may have a numerics class.
+func (c Constraints) allowsGroupClass(class string) bool {
+	if IsShardClass(class) { // Its plan repeats its output, because the shares never change.
+		return !c.SameRows && c.Numerics != NumericsOne
+	}
+	return !SharedRows(class) || !c.SameRows && c.Numerics != NumericsStable
 }
 
 // leastShare is what a member must take off the others to be worth all of the weights.

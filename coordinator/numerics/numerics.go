@@ -163,7 +163,7 @@ func Last(s *pb.Stage, members []*pb.MemberStats) string {
 // classWithShares is like Shared, and appends the members' shares if the output depends on them too.
 func classWithShares(s *pb.Stage, without []uint32) string {
 	class := Shared(s, without)
-	if !placement.SharedRows(class) {
+	if !placement.SharedRows(class) && !placement.IsShardClass(class) {
 		return class
 	}
 	present := slices.Clone(s.GetMembers())

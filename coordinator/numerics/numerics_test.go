@@ -89,3 +89,11 @@ func TestLast(t *testing.T) {
 		}
 	}
 }
+
+func TestShardsReportOtherShares(t *testing.T) {
+	var h numerics.History
+	h.Answered(numerics.Answer{Plan: shared(1, "torch/x/shards2", 0.5, 0.5)})
+	if got := h.Answered(numerics.Answer{Step: 1, Plan: shared(2, "torch/x/shards2", 0.75, 0.25)}); h.Changed() == "" {
+		t.Errorf("after a plan with other shares, the statement is %q", got)
+	}
+}

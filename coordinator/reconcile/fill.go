@@ -78,7 +78,7 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 		}
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			if s.isDeviceOfOtherMember(d.Name) { // Its own assignment withholds the shortfall, and only once.
+			if s.isDeviceOfOtherMember(d.Name) { // That member's assignment checks this device.
 				continue
 			}
 			need := w.usedByPlans(n.ID, p).devices[d.Name]
@@ -315,7 +315,11 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 	}
 	if len(stage.Members) > 0 {
 		own := in.class(w.node[stage.Node].device(stage.Device))
-		stage.Class = strings.Replace(stage.Class, own, w.sharedClass(in, stage.Members), 1)
+		shared := w.sharedClass(in, stage.Members)
+		if stage.isSharded() {
+			shared = placement.ShardClass(shared, len(stage.Members))
+		}
+		stage.Class = strings.Replace(stage.Class, own, shared, 1)
 		if s.KV != "" {
 			stage.Class += placement.ClassKV8
 		}

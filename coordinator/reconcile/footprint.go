@@ -34,7 +34,7 @@ type StageShape struct {
 	Storage       string // StorageFP8: blocks are stored in fp8
 	Compute       string // ComputeInt8: int8 layers are packed as int8
 	Own           bool   // the device has its own memory, separate from RAM
-	Panels        bool   // the engine pads matrices to whole panels; set for ranks, which may have any number of rows, and for shards
+	Panels        bool   // count the native engine's padding of matrices to whole panels; set for ranks and shards
 	// Kernels are the stage's fused kernels, and Products the file's requirements for them, as in Model.
 	Kernels  kernels.Set
 	Products map[string]quantised.Product

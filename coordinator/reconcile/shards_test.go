@@ -192,3 +192,17 @@ func TestEngineOfClass(t *testing.T) {
 		}
 	}
 }
+
+// A shard may test its kernels only on a part of the tokens, so its plan must not promise one device's output.
+func TestShardsOnGPUsHaveTheirOwnClass(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 2, 241)
+	p := Propose(h.snapshot, spec).Plan
+	if !p.sharesTokens() || !strings.Contains(p.Stages[0].Class, "/shards2") || !strings.HasPrefix(p.Numerics, "stable for this plan") {
+		t.Errorf("the plan promises %q: %s", p.Numerics, p.Infeasible)
+	}
+	spec.Numerics = string(placement.NumericsOne)
+	if p := Propose(h.snapshot, spec); p.Err == nil {
+		t.Errorf("with numerics one, the plan promises %q", p.Plan.Numerics)
+	}
+}
