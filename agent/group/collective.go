@@ -114,7 +114,8 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 	}
 }
 
-// await waits for the rows of other members. of returns the ranges of a sender's rows in a member's window.
+// await waits for the rows of other members. The function of returns the ranges that a sender's rows have in
+// the window of member in.
 func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(sender, in int) []shares.Stretch) error {
 	others, err := x.receive(ctx, item, func(sender int) []shares.Stretch { return of(sender, x.f.Rank) })
 	if err != nil || len(others) == 0 || x.copier == nil {

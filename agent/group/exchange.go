@@ -19,14 +19,14 @@ type Message struct {
 	// first.
 	Item           uint64
 	shares.Stretch // in the sender's window
-	// Shift is added to At for the place in the receiver's window. It is 0 unless the members are sharded.
+	// At plus Shift is the offset in the receiver's window. It is 0 unless the members are sharded.
 	Shift tensor.Bytes
 }
 
 // Exchange carries rows between the members of a group during one forward. Rows of
 // another forward, or of an earlier attempt at this one, must not arrive in it.
 type Exchange interface {
-	// Send has bytes of this member's window written to their place in another's. It
+	// Send writes a range of this member's window into another member's window. It
 	// does not wait. The bytes stay as they are until the other one has them, or the
 	// forward has ended.
 	Send(to int, m Message)

@@ -182,8 +182,8 @@ func (x *forward) step(ctx context.Context, i int, at shares.Step, group int, ow
 	return x.issueCached(ctx, launch, p, i, at, b.first, b.next)
 }
 
-// issue queues a piece that reads and makes these buffers of state, with all of its chunks. Offloaded weights are
-// transferred once.
+// issue queues all chunks of a piece. from and to are the indices of its input and output state buffers. Offloaded
+// weights are transferred once for all chunks.
 func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to int) error {
 	for ; p != nil && p.next != nil; p = p.next {
 		x.holdsWeights = true

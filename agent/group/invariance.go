@@ -71,7 +71,7 @@ func (m *Member) mergeHeadGroups(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		err = m.checkInvariance(ctx, m.full, m.split(m.full, others, m.cfg.Alike), m.cfg.PlannedBytes) // all shares: members need equal groups
+		err = m.checkInvariance(ctx, m.full, m.split(m.full, others, m.cfg.Alike), m.cfg.PlannedBytes) // It tests all shares, so that all members choose the same groups.
 		less := m.fewerGroups()
 		if e, ok := errors.AsType[*rowtest.UnlikeError](err); !ok || e.All == 0 || less == 0 {
 			return err
@@ -102,8 +102,8 @@ func (m *Member) fewerGroups() int {
 // Groups returns the number of head groups. It must be equal on all members.
 func (m *Member) Groups() int { return m.cfg.Groups }
 
-// checkInvariance runs the batch-invariance check. A sharded member uses at most the larger of maxBytes and the size of
-// its workspace for it.
+// checkInvariance runs the batch-invariance check. On a sharded member, it may use maxBytes of device memory, or
+// the size of the workspace if that is larger.
 func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []shares.Span, maxBytes tensor.Bytes) error {
 	if m.invariance == nil {
 		return nil

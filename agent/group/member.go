@@ -52,9 +52,9 @@ type Config struct {
 	// Checked holds the session's earlier results of the batch-invariance check. It may be nil. With
 	// them, the second model of a pair loads without taking the device from the first.
 	Checked *rowtest.Results
-	// Shards holds the members' relative shares of the tokens if each allocates only for its own share, and for its
-	// heads in Attends. No member can then replace another. It requires Heads and the whole model, and its forwards
-	// need SharedTail. Rank is this member's index in it.
+	// Shards holds the members' relative shares of the tokens, or nil unless the members are sharded. A sharded member
+	// allocates only for its own tokens and for its heads in Attends, so it cannot replace another. It requires Heads
+	// and the whole model, and its forwards need SharedTail. Rank is this member's index in Shards.
 	Shards []float64
 	Rank   int
 	// PlannedBytes is the device memory that the plan reserves for a sharded member. It limits the batch-invariance
@@ -72,7 +72,7 @@ type Member struct {
 	cut        *shares.Cut
 	whole      *shares.Sized // at the workload's dimensions
 	full       *shares.Sized // like whole, but with all token streams
-	reserved   *shares.Sized // the layout that its buffers are allocated for; whole unless it is sharded
+	reserved   *shares.Sized // the layout of its buffers; it equals whole unless the member is sharded
 	launch     map[launchKey]int
 	steady     graph.Steady // the step-invariant pass-through values, by name
 	memory     memory
@@ -108,7 +108,7 @@ type memory struct {
 	window engine.Buffer // where attention reads it
 	host   engine.Buffer // where it is sent from and arrives; the same on a device that computes in RAM
 	int8At tensor.Bytes  // offset in host of two blocks' int8 keys and values
-	block  tensor.Bytes  // of the window, for one block; there are two, and behind them the last state; 0 if sharded
+	block  tensor.Bytes  // the window's size for each of its two blocks, which the last state follows; 0 if sharded
 
 	workspace buffers.Set // owns the buffers that Yield frees
 	hostSet   buffers.Set // owns host, which other members may write to at any time
@@ -205,11 +205,11 @@ func (m *Member) partition() (err error) {
 	return err
 }
 
-// checkAreas returns an error if a layout exceeds the member's buffers.
+// checkAreas returns an error if a request's layout exceeds the member's buffers.
 func (m *Member) checkAreas(layout *shares.Sized) error {
 	for a, n := range layout.Sizes {
-		if n > m.reserved.Sizes[a] {
-			return fmt.Errorf("area %d takes %v at these dimensions, the member has %v", a, n, m.reserved.Sizes[a])
+		if has := m.reserved.Sizes[a]; n > has {
+			return fmt.Errorf("the request needs %v for the %v, and the member was loaded with %v; deploy the model for this size", n, shares.Area(a), has)
 		}
 	}
 	return nil

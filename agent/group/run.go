@@ -22,7 +22,7 @@ type Run struct {
 	program        *graph.Program // with all items of the batch
 	items          int
 	sized          *shares.Sized       // for one of them
-	unsharded      *shares.Sized       // like sized, but with all tokens on a sharded member too
+	unsharded      *shares.Sized       // the layout for all tokens; it equals sized unless the member is sharded
 	tail           *shares.Tail        // nil if the leader must compute the tail alone
 	others         shares.Span         // the tokens that followers may have
 	constants      stepcache.Constants // for one item
@@ -32,7 +32,8 @@ type Run struct {
 	output         tensor.Bytes
 	invariant      map[string]error // results of Alike, by partition
 
-	// On a sharded member, layouts has each member's sized for the partition of the last forward.
+	// On a sharded member, partition is that of the last forward, and layouts holds every member's buffer layout for
+	// it. Otherwise both are empty.
 	partition shares.Partition
 	layouts   []*shares.Sized
 

@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/model/graph/shares"
 )
 
-// This file holds what differs for sharded members, whose memory follows their share. See Config.Shards.
+// This file has the code for sharded members, which allocate only for their own share. See Config.Shards.
 
 var errShardConfig = errors.New("members that hold only their own tokens need the whole model, the exchange of heads and all weights, without int8 keys and values")
 
@@ -32,7 +32,8 @@ func (c *Config) checkShards() error {
 	return nil
 }
 
-// largestPiece returns the piece by which a launch is sized. On a sharded member, that of a row-wise step has one chunk.
+// largestPiece returns the piece that determines a launch's scratch memory. A sharded member computes a row-wise step in
+// chunks, so its largest piece is a chunk.
 func (m *Member) largestPiece(isRowWise bool, all shares.Span, piece func(shares.Span) (*shares.Piece, error)) (*shares.Piece, error) {
 	if m.isSharded() && isRowWise {
 		return m.whole.LargestChunk(piece)
@@ -61,7 +62,7 @@ func (r *Run) layOutShards(f *Forward) error {
 	}
 	own := layouts[f.Rank]
 	if err := m.checkAreas(own); err != nil {
-		return fmt.Errorf("tokens %d to %d exceed the share that member %d was loaded for: %w; deploy the model for this size", f.Shares[f.Rank].First, f.Shares[f.Rank].End, f.Rank, err)
+		return fmt.Errorf("tokens %d to %d exceed the share of member %d: %w", f.Shares[f.Rank].First, f.Shares[f.Rank].End, f.Rank, err)
 	}
 	tail, err := own.Tail()
 	if err != nil {
@@ -73,7 +74,7 @@ func (r *Run) layOutShards(f *Forward) error {
 	return r.planCache()
 }
 
-// itemAt returns item n of a run's blocks as a member's window has it.
+// itemAt returns item n of a run's blocks, with its location in one member's window.
 func (r *Run) itemAt(member, run, n int) *shares.Item {
 	if r.layouts == nil {
 		return &r.sized.Items(run)[n]
@@ -81,7 +82,8 @@ func (r *Run) itemAt(member, run, n int) *shares.Item {
 	return &r.layouts[member].Items(run)[n]
 }
 
-// rowPiece is piece for the tokens of k.own. A sharded member compiles a row-wise step as a chain of chunks.
+// rowPiece compiles a piece for the tokens of k.own. A sharded member compiles a row-wise step as a linked list of
+// chunks.
 func (r *Run) rowPiece(ctx context.Context, k programKey, launch int, isRowWise bool, build func(shares.Span) (*shares.Piece, error)) (first *program, err error) {
 	if !r.member.isSharded() || !isRowWise {
 		return r.piece(ctx, k, launch, func() (*shares.Piece, error) { return build(k.own) })
@@ -98,7 +100,7 @@ func (r *Run) rowPiece(ctx context.Context, k programKey, launch int, isRowWise 
 	return first, nil
 }
 
-// sendShard sends the rows of some tokens of item n of block i to one member, where its window has them.
+// sendShard sends some tokens of item n of block i to one member. Their offsets differ between the two windows.
 func (x *forward) sendShard(made stage.Issued, i, n int, tokens shares.Span, to int) {
 	run := x.blocks[i].run
 	theirs := x.itemAt(to, run, n).Of(tokens)
@@ -112,7 +114,7 @@ func (x *forward) sendShard(made stage.Issued, i, n int, tokens shares.Span, to 
 	}
 }
 
-// barrierItem follows the numbers of all items of a block.
+// barrierItem is the item number of the barrier. It exceeds the numbers of all other items of a block.
 const barrierItem = 1<<16 - 1
 
 // awaitBlockEnd is the barrier of sharded members. It returns when all of them have computed block i, so that the next
@@ -136,8 +138,8 @@ func (x *forward) awaitBlockEnd(ctx context.Context, i int) error {
 	return err
 }
 
-// checkInFreedMemory runs the batch-invariance check of a loaded member. A sharded member has no other memory for it
-// than its workspace. It frees that before the first trial, and its next forward allocates it again.
+// checkInFreedMemory runs the batch-invariance check of a loaded member. A sharded member has no spare memory, so it
+// frees its workspace before the first trial, and its next forward allocates it again.
 func (m *Member) checkInFreedMemory(ctx context.Context, at *shares.Sized, parts []shares.Span) error {
 	if m.isSharded() && m.invariance != nil {
 		m.turnMu.Lock()

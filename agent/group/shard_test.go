@@ -103,7 +103,7 @@ func TestShardsHaveMemoryOnlyForTheirShare(t *testing.T) {
 	must(t, err)
 	defer r.Close()
 	_, err = r.Do(t.Context(), group.Forward{Conditioning: w.conditioning, Shares: r.Split(1, 0), Heads: []float64{1, 1}, SharedTail: true})
-	if err == nil || !strings.Contains(err.Error(), "exceed the share") {
+	if err == nil || !strings.Contains(err.Error(), "for the input state") || !strings.HasSuffix(err.Error(), "; deploy the model for this size") {
 		t.Errorf("a member took over all tokens: %v", err)
 	}
 }

@@ -42,10 +42,10 @@ func (r *rankRun) Close() {
 	r.Run.Close()
 }
 
-// absentError says that a needed member is not there: only its return or another plan helps.
+// absentError reports that a required member is missing. Forwards fail until it returns or there is a new plan.
 type absentError struct {
 	node, name string
-	part       string // of the work, which only that member can do
+	part       string // names the work that only this member can do
 	why        error
 }
 

@@ -129,7 +129,7 @@ func (r *groupRun) tryRebalance(ctx context.Context, stands partition, here []bo
 	return d
 }
 
-// tryShards is one attempt of sharded members, which always have the plan's shares. The leader cannot compute alone, so
+// tryShards attempts one forward on sharded members, always with the plan's shares. The leader cannot compute alone, so
 // a size that fails the batch-invariance check is refused.
 func (r *groupRun) tryShards(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	g := r.group

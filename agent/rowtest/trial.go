@@ -50,8 +50,9 @@ type bench struct {
 // remainders, and from the middle.
 const maxSampledRows = 384
 
-// tryWithin computes a pair in at most maxBytes of device memory. It halves the whole product until that fits. The
-// smallest one is tried without the limit, as is the pair itself if maxBytes is 0.
+// tryWithin computes a pair in at most maxBytes of device memory. It halves the whole product until that fits, and
+// ignores the limit once the product cannot be halved. A pass then does not prove that the full size is bit-identical:
+// see placement.ShardClass. A maxBytes of 0 means no limit.
 func (t *Test) tryWithin(ctx context.Context, p pair, maxBytes tensor.Bytes) error {
 	for {
 		half, canHalve := p.halve()

@@ -61,7 +61,7 @@ type Config struct {
 	// Launches replace the program's own segments, for callers that use Issue. They are at the
 	// workload's dimensions. Nil selects the program's segments.
 	Launches    []graph.Launch
-	Sharded     bool // the caller of Issue has its own buffers for the state, so the stage allocates none
+	Sharded     bool // the stage allocates no state buffers, because the caller of Issue has its own
 	Stored      bool // keep weights in the file's format and dequantise them for each use, if that saves memory
 	Slots       int  // staging slots for dequantising; at least 1 is used
 	InFlight    int  // input and output regions

@@ -426,7 +426,7 @@ type Sized struct {
 
 	isSharded bool         // its cut comes from NewSharded
 	shard     *shard       // nil unless it comes from Cut.AtShard
-	signals   tensor.Bytes // their offset in a shard's window
+	signals   tensor.Bytes // the offset of the barrier's signals in a shard's window
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
@@ -434,7 +434,7 @@ type sizedRun struct{ entry, block *sizedBlock }
 // At sizes the cut for a request.
 func (c *Cut) At(all *graph.Program) (*Sized, error) { return c.at(all, nil) }
 
-// at is At for the rows of a shard, or for all rows if that is nil. It leaves a shard's window to the caller.
+// at sizes the cut for the rows of one shard, or for all rows if of is nil. The caller lays out a shard's window.
 func (c *Cut) at(all *graph.Program, of *shard) (*Sized, error) {
 	p, err := Single(all)
 	if err != nil {

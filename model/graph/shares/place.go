@@ -26,6 +26,11 @@ const (
 	Areas
 )
 
+var areaNames = [Areas]string{"constants", "input state", "output state", "early results", "intermediate results", "step-invariant results", "exchange window"}
+
+// String returns the area's name for messages, such as "input state".
+func (a Area) String() string { return areaNames[a] }
+
 // place is the location of a value. Head groups are stored one after another.
 type place struct {
 	area   Area
@@ -38,7 +43,8 @@ type place struct {
 	// indices in own. If own is nil, all groups have all rows.
 	own      rows
 	complete Span
-	// sliced has the tokens of a replicated value of which only the rows in own are stored. It is otherwise nil.
+	// sliced is set if every member computes all rows of the value, but stores only the rows in own. It holds the
+	// value's tokens.
 	sliced rows
 }
 
@@ -47,7 +53,7 @@ func (p place) hasAllRows(g int) bool {
 	return p.own == nil || p.complete.First <= int64(g) && int64(g) < p.complete.End
 }
 
-// hasRows reports whether some rows of head group g are stored, by their indices.
+// hasRows reports whether the rows with the given indices are stored for head group g.
 func (p place) hasRows(g int, indices Span) bool {
 	return p.hasAllRows(g) || slices.ContainsFunc(p.own, func(s Span) bool { return s.intersect(indices) == indices })
 }
@@ -263,7 +269,7 @@ func (s *sizedBlock) put(id graph.ValueID, area Area, groups int) {
 	s.putRows(id, s.values[id].rows, area, groups)
 }
 
-// putRows is put for a value whose rows are those of r.
+// putRows places a value at the end of an area. r holds the tokens of its rows.
 func (s *sizedBlock) putRows(id graph.ValueID, r rows, area Area, groups int) {
 	v := &s.values[id]
 	p := place{area: area, at: s.sizes[area], rows: 1, groups: groups}

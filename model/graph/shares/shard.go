@@ -17,13 +17,13 @@ import (
 // the exchanged values. It computes row-wise steps in chunks, so that its scratch memory is small too.
 
 const (
-	// maxShardChunk is the most tokens of a chunk, at which matrix products are still efficient.
+	// maxShardChunk limits the tokens of a chunk. Matrix products of this size are still efficient.
 	maxShardChunk = 4096
 	// chunkUnit is a multiple of the rows that kernels compute together.
 	chunkUnit = 128
-	// chunksPerSequence gives the size of a chunk for short sequences.
+	// chunksPerSequence is the number of chunks into which a short sequence is divided.
 	chunksPerSequence = 32
-	// boundarySlack is the most tokens by which a leader moves the boundary between two members, to align it.
+	// boundarySlack limits the tokens by which a leader moves the boundary between two members, to align it.
 	boundarySlack = 256
 	// minShardWindow lets every window receive a bundle of small messages.
 	minShardWindow = 64 << 10
@@ -80,7 +80,7 @@ type shard struct {
 type storage struct {
 	shard         *shard
 	streams       map[string]rows // the block's input state
-	hasAllOutputs bool            // the outputs have room for all members' rows
+	hasAllOutputs bool            // the outputs are stored for all members' rows
 }
 
 // stateBytes returns the stored size of a state value.
@@ -94,7 +94,7 @@ func (s storage) stateBytes(v graph.Tensor) tensor.Bytes {
 
 var errNoShards = errors.New("members cannot hold only their own tokens of this request")
 
-// NewSharded is like NewByHeads, for members whose memory follows their share. See Cut.AtShard.
+// NewSharded is like NewByHeads, for members that allocate only for their own share. See Cut.AtShard.
 func NewSharded(p *graph.Program, groups int) (*Cut, error) {
 	c, err := NewByHeads(p, groups)
 	if err != nil {
@@ -169,8 +169,9 @@ func (s *Sized) Signal(member int) Stretch {
 	return Stretch{At: s.signals + tensor.Bytes(member)*graph.Align, Bytes: graph.Align}
 }
 
-// Reserve returns the layout by which a sharded member allocates, for the members' relative shares of the tokens and
-// of the attention. It leaves room to align the member's boundaries. s must come from c.At.
+// Reserve returns the layout for which a sharded member allocates its buffers. tokens and heads hold all members'
+// relative shares. The layout has spare tokens at both ends, because the leader aligns the boundaries between members.
+// s must come from c.At.
 func (c *Cut) Reserve(s *Sized, tokens, heads []float64, member int) (*Sized, error) {
 	of := Partition{Split(s.Tokens, tokens...), heads}
 	own := &of.Tokens[member]
@@ -178,7 +179,7 @@ func (c *Cut) Reserve(s *Sized, tokens, heads []float64, member int) (*Sized, er
 	return c.AtShard(s.Program, of, member)
 }
 
-// ChunkTokens returns the tokens of a sharded member's chunk, if s has the workload's dimensions.
+// ChunkTokens returns the number of tokens in a sharded member's chunk. s must have the workload's dimensions.
 func (s *Sized) ChunkTokens() int64 {
 	return min(max(s.Tokens/chunksPerSequence/chunkUnit, 1)*chunkUnit, maxShardChunk)
 }
@@ -201,7 +202,8 @@ func (at Step) IsRowWise(isHead bool) bool {
 }
 
 // LargestChunk returns a piece that needs at least as much scratch memory as the piece of any chunk, or nil if the
-// step has no work. It tries twice a chunk at both ends of the sequence, where the streams differ.
+// step has no work. It builds pieces of two chunks at both ends of the sequence, because the ends may belong to
+// different streams.
 func (s *Sized) LargestChunk(piece func(Span) (*Piece, error)) (largest *Piece, err error) {
 	n := min(2*s.ChunkTokens(), s.Tokens)
 	for _, span := range []Span{{0, n}, {s.Tokens - n, s.Tokens}} {
