@@ -25,6 +25,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"syscall"
 
 	"github.com/distorch/distorch/agent/device"
@@ -92,6 +93,10 @@ func run(ctx context.Context, args []string) error {
 	}
 	if o.Rounds < 1 || o.Threads < 1 {
 		return fmt.Errorf("-rounds %d -threads %d: both must be 1 or more", o.Rounds, o.Threads)
+	}
+	usesBaseline := func(s harness.Section) bool { return s.UsesBaseline && o.Only.MatchString(s.Name) }
+	if o.Baseline != "" && !slices.ContainsFunc(selected.sections, usesBaseline) {
+		return errors.New("-baseline: no selected section compares with another program; leave it out, and run the benchmark once for each program with -distorch")
 	}
 	dir, err := os.MkdirTemp(o.Dir, "distorch-bench-")
 	if err != nil {

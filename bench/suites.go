@@ -59,7 +59,7 @@ func listSuites() []suite {
 			{Name: "agents", Title: "three agents against one, forecasts against measurements", Run: serving.MeasureAgents},
 			{Name: "endpoint", Title: "the HTTPS endpoint: overhead, both branches of CFG, load", Run: serving.MeasureEndpoint},
 			{Name: "household-step", Title: "the fixed cost of a step, with one member and with two", Run: serving.MeasureFixedCost},
-			{Name: "spans", Title: "what spans and an open page add to a step of 50 ms", Run: serving.MeasureSpans},
+			{Name: "spans", Title: "what spans and an open page add to a step of 50 ms", Run: serving.MeasureSpans, UsesBaseline: true},
 			{Name: "pipelines", Title: "both forwards of a step with guidance on an agent each", Run: serving.MeasurePipelines},
 			{Name: "failover", Title: "failover onto a full GPU, and the return to the former plan", Run: recovery.MeasureFailover},
 			{Name: "transport", Title: "what carries bytes between nodes, beside raw TCP", Run: network.MeasureTransport},
@@ -95,7 +95,7 @@ func listSuites() []suite {
 			{Name: "inputs", Title: "transfers of shared inputs to two workers", Run: farm.MeasureInputs},
 			{Name: "large-result", Title: "the coordinator's memory while a result of 2 GB passes", Run: farm.MeasureLargeResult},
 			{Name: "bucket", Title: "a restart with 100,000 results in an S3 server against 10,000", Run: farm.MeasureBucket},
-			{Name: "queue-baseline", Title: "the queue against that of an earlier release", Run: farm.MeasureBaseline},
+			{Name: "queue-baseline", Title: "the queue against that of an earlier release", Run: farm.MeasureBaseline, UsesBaseline: true},
 		}},
 		{"quality", []harness.Section{
 			{Name: "demo-quality", Title: "the coded state and the step-parallel sampler against cheaper methods, on the demo model", Run: quality.MeasureDemo},

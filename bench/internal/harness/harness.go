@@ -57,6 +57,8 @@ type Section struct {
 	Name  string
 	Title string
 	Run   func(context.Context, *Options, *Report) error
+	// UsesBaseline says that Run compares with Options.Baseline.
+	UsesBaseline bool
 }
 
 // StartCluster starts a coordinator and its members on loopback or, where
