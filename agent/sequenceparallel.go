@@ -129,6 +129,9 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	if err != nil {
 		return nil, err
 	}
+	if s.Exchange == members.ExchangeShards {
+		cfg.RAMPool, cfg.Group = &a.ramPool, fmt.Sprint(p.DeploymentId, "/", p.Epoch, "/", s.Index)
+	}
 	of := group.Config{
 		Narrow: s.Kv == kvInt8, Checked: u.invarianceResults(cfg.Session),
 		Stage: cfg, Groups: int(s.HeadGroups), Heads: exchangesHeads(s), Without: s.Members[s.Member].Without, Rank: s.Member,

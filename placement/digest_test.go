@@ -70,6 +70,7 @@ func TestDigestSeesEveryFigure(t *testing.T) {
 		"client":         func(p *Problem) { p.Nodes[1].HasClient = true },
 		"in codes":       func(p *Problem) { p.Nodes[1].Devices[0].InCodes = true },
 		"no loans":       func(p *Problem) { p.Nodes[1].NoLoans = true },
+		"shard RAM":      func(p *Problem) { p.Nodes[1].ShardRAM++ },
 		"no shards":      func(p *Problem) { p.Nodes[1].NoShards = true },
 		"shard cost":     func(p *Problem) { p.Model.Shards.Window++ },
 		"fit":            func(p *Problem) { p.Constraints.Fit = FitStrict },

@@ -277,7 +277,8 @@
 //
 //	Fixed + s*Tokens + s*(2-s)*Window
 //
-// The last term is also subtracted from its RAM tier. These shares are a heuristic, which the certificate ignores.
+// The members in one machine share their offloaded weights. Each one's RAM tier is therefore the machine's RAM, less the
+// last term of all of them. These shares are a heuristic, which the certificate ignores.
 //
 // # Text weights
 //

@@ -40,6 +40,7 @@ type Node struct {
 	Cards       bool    // each of several devices may be a member, or a pipeline, by itself
 	Wide        bool    // as members they cannot give K and V in 8 bits
 	NoLoans     bool    // it neither borrows as a member nor lends to one
+	ShardRAM    Bytes   // in addition to RAM, for shards only: they need no buffers between stages
 	NoShards    bool    // it cannot be a member of a sharded group
 	Ranks       Ranks   // which of its devices may share the weights of blocks
 

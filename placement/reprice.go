@@ -187,6 +187,10 @@ func (d digester) node(n Node) {
 	if n.Wide {
 		d.add("wide")
 	}
+	if n.ShardRAM > 0 {
+		d.add("shard RAM")
+		d.ints(int64(n.ShardRAM))
+	}
 	if n.NoShards {
 		d.add("no shards")
 	}

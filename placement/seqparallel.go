@@ -501,7 +501,7 @@ func (f *searchSpace) groupEngine(t *seqGroup) *engine {
 			}
 		}
 		if t.isSharded {
-			t.reserveShard(e, k, m.Shards)
+			t.reserveShard(f, e, k)
 		}
 		if k > 0 { // which wait for the leader's
 			e.head.seconds, e.tail.seconds = t.members[0].head.seconds, t.members[0].tail.seconds

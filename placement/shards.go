@@ -19,15 +19,15 @@ type ShardCost struct {
 	Window Bytes // the exchanged values of one block, for all tokens and heads
 }
 
-// window returns the size of the exchange buffer of a member that has the same share of the tokens and of the heads. The
+// WindowAt returns the size of the exchange buffer of a member that has the same share of the tokens and of the heads. The
 // buffer holds all tokens of the member's heads, and the member's tokens of all other heads. A GPU has a copy in RAM.
-func (c ShardCost) window(share float64) Bytes {
+func (c ShardCost) WindowAt(share float64) Bytes {
 	return Bytes(math.Ceil(float64(c.Window) * share * (2 - share)))
 }
 
 // At returns the working memory on the device of a member with that share.
 func (c ShardCost) At(share float64) Bytes {
-	return c.Fixed + Bytes(math.Ceil(float64(c.Tokens)*share)) + c.window(share)
+	return c.Fixed + Bytes(math.Ceil(float64(c.Tokens)*share)) + c.WindowAt(share)
 }
 
 // maxShardCandidates is the number of devices, those with the most memory, from which sharded groups are formed.
@@ -135,8 +135,9 @@ func (t *seqGroup) partitionShards(f *searchSpace, loads []load) bool {
 	return !slices.Contains(t.heads, 0)
 }
 
-// reserveShard sets the working memory of member k by its share, and subtracts its window from its RAM tier.
-func (t *seqGroup) reserveShard(e *engine, k int, cost ShardCost) {
+// reserveShard sets the working memory of member k by its share, and the size of its RAM tier.
+func (t *seqGroup) reserveShard(f *searchSpace, e *engine, k int) {
+	cost := f.model.Shards
 	scratch := cost.At(t.shares[k])
 	e.inFlight, e.head.scratch, e.tail.scratch = 1, scratch, scratch // A group runs one forward at a time.
 	for r := range e.runs {
@@ -145,11 +146,18 @@ func (t *seqGroup) reserveShard(e *engine, k int, cost ShardCost) {
 	for r := range e.kinds {
 		e.kinds[r].scratch = scratch
 	}
+	// The members in one machine hold their offloaded weights once, so each may use the RAM of all its devices.
+	devices, windows := Bytes(f.countOnMachine(t.nodes[k], f.allNodes())), Bytes(0)
+	for j, node := range t.nodes {
+		if f.nodes[node].machine() == f.nodes[t.nodes[k]].machine() {
+			windows += cost.WindowAt(t.shares[j])
+		}
+	}
 	e.sources = slices.Clone(e.sources)
 	for i := range e.sources {
 		if s := &e.sources[i]; s.kind == TierRAM {
-			s.capacity = max(s.capacity-cost.window(t.shares[k]), 0)
-			s.pageable = min(s.pageable, s.capacity)
+			s.capacity = max(devices*s.capacity+f.nodes[t.nodes[k]].ShardRAM-windows, 0)
+			s.pageable = min(devices*s.pageable, s.capacity)
 		}
 	}
 }

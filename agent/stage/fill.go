@@ -92,6 +92,7 @@ func (f *filler) loadLaunches(ctx context.Context) error {
 				return fmt.Errorf("load %s: %w", l.name(), err)
 			}
 		}
+		st.shareInRAM(i)
 		if done += l.file.bytes; st.cfg.Progress != nil {
 			st.cfg.Progress(done, total)
 		}

@@ -96,6 +96,10 @@ type Config struct {
 	// Keeper coordinates the step caches of the node's stages. Nil means that there are no other
 	// stages.
 	Keeper *Keeper
+	// RAMPool lets the stages with the same Group share the weights that they offload to RAM. These stages must have the
+	// same launches. It may be nil.
+	RAMPool *RAMPool
+	Group   string
 	// Lent returns the device memory that is currently lent to other programs. It may be nil.
 	Lent func() tensor.Bytes
 

@@ -38,6 +38,7 @@ func (st *Stage) strip() {
 		}
 	}
 	st.release()
+	st.freeBorrowedRAM()
 }
 
 // release frees everything except the weight buffers and their copies in RAM. The caller holds mu.
@@ -161,7 +162,7 @@ func (f *filler) takeOver(ctx context.Context, l *launch) (taken bool, err error
 	defer f.overlaps.drop(l)
 	defer l.clearKept()
 	f.makeRoomFor(offload.Need{}) // for Pack
-	if old, _ := f.sameLayout(l); old != nil && old.rest == l.rest {
+	if old, _ := f.sameLayout(l); old != nil && old.rest == l.rest && !isPooled(old.resident) {
 		sources := f.overlaps.markKept(l)
 		l.resident, old.resident = old.resident, nil
 		return true, f.merge(ctx, l, sources)

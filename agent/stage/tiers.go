@@ -153,7 +153,7 @@ func (st *Stage) heldMemory() offload.Need {
 		}
 	}
 	held.Device -= st.cfg.Beside.Device
-	held.Host -= st.cfg.Beside.Host
+	held.Host += st.pooledBytes() - st.cfg.Beside.Host
 	return held
 }
 

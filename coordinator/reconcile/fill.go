@@ -130,6 +130,8 @@ func (w *reconciler) checkHostMemory(p *Plan, in *inputs, best *placement.Plan, 
 	switch {
 	case use.lent > 0:
 		in.withheld[form].lend[id] += saturatingSub(saturatingSub(min(n.Donate, has), taken.lent, in.withheld[form].lend[id]), saturatingSub(use.lent, over))
+	case use.ram > 0 && p.Stages[0].isSharded():
+		in.withheld[form].ram[id] += saturatingSub(saturatingSub(has, in.withheld[form].ram[id]), saturatingSub(use.ram+in.shardWindowBytes(&p.Stages[0], id), over))
 	case use.ram > 0:
 		in.withheld[form].ram[id] += saturatingSub(saturatingSub(has, uint64(in.table.host), in.withheld[form].ram[id]), saturatingSub(use.ram, over))
 	default:
@@ -325,6 +327,7 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 		}
 	}
 	stage.shareDiskRate()
+	stage.countPooledWeightsOnce()
 	w.keepIdleWeightsInRAM(out, in, &stage)
 	out.Stages = append(out.Stages, stage)
 	return savedSeconds, nil

@@ -273,6 +273,9 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 	use := w.usedByOthers(n.ID, in)
 	free := saturatingSub(n.hostMemory(), use.host)
 	out.RAM = bytesIn(saturatingSub(free, uint64(in.table.host), in.withheld[form].ram[n.ID]))
+	if in.table.packed.Shards != (placement.ShardCost{}) {
+		out.ShardRAM = bytesIn(saturatingSub(free, in.withheld[form].ram[n.ID])) - out.RAM
+	}
 	out.Lend = bytesIn(saturatingSub(min(n.Donate, free), use.lent, in.withheld[form].lend[n.ID]))
 	if out.HostBus = n.HostBus; !copied {
 		out.Disk = n.Disk

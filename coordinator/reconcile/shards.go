@@ -62,3 +62,42 @@ func expansionBytes(e footprint.Engine, l graph.Launch, stored map[string]tensor
 	}
 	return most
 }
+
+// countPooledWeightsOnce removes from each shard's RAM the blocks that an earlier member in the same node also offloads.
+// The agent keeps one copy of them. One of these blocks still counts, because a member loads a block before it finds
+// the other copy.
+func (s *Stage) countPooledWeightsOnce() {
+	if !s.isSharded() {
+		return
+	}
+	for k := range s.Members {
+		m := &s.Members[k]
+		var pooled, largest uint64
+		for _, t := range m.Tiers {
+			for block := t.First; t.Kind == placement.TierRAM && block < t.First+t.Blocks; block++ {
+				if slices.ContainsFunc(s.Members[:k], func(earlier Member) bool { return earlier.poolsBlockWith(m, block) }) {
+					size := t.Bytes / uint64(t.Blocks)
+					pooled, largest = pooled+size, max(largest, size)
+				}
+			}
+		}
+		m.Forecast.HostPeakBytes = saturatingSub(m.Forecast.HostPeakBytes, pooled-largest)
+	}
+}
+
+// poolsBlockWith reports whether m offloads a block to the RAM of another member's node, in that member's format.
+func (m *Member) poolsBlockWith(other *Member, block int) bool {
+	return m.Node == other.Node && (m.Stored || m.Class == other.Class) && slices.ContainsFunc(m.Tiers, func(t Tier) bool {
+		return t.Kind == placement.TierRAM && t.First <= block && block < t.First+t.Blocks
+	})
+}
+
+// shardWindowBytes returns the RAM that package placement reserves for the windows of a stage's shards on a node.
+func (in *inputs) shardWindowBytes(s *Stage, node string) (n uint64) {
+	for _, m := range s.Members {
+		if m.Node == node {
+			n += uint64(in.table.stored.Shards.WindowAt(m.Share))
+		}
+	}
+	return n
+}

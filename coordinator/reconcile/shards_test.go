@@ -206,3 +206,29 @@ func TestShardsOnGPUsHaveTheirOwnClass(t *testing.T) {
 		t.Errorf("with numerics one, the plan promises %q", p.Plan.Numerics)
 	}
 }
+
+// The windows of four members take more than 30 GB of RAM. The rest holds offloaded blocks that all members read.
+func TestShardsOfOnePCHoldOffloadedWeightsOnce(t *testing.T) {
+	t.Parallel()
+	for _, ram := range []uint64{60e9, 46e9} {
+		h, spec := videoPC(t, 4, 521)
+		h.find("den").HostMemory = ram
+		h.deploy(spec)
+		h.step(t)
+		h.room(t)
+		p := h.plan(spec.Name)
+		if !p.sharesTokens() {
+			t.Fatal(p.Infeasible)
+		}
+		offloaded := map[placement.TierKind]uint64{}
+		for _, m := range p.Stages[0].Members {
+			for _, tier := range m.Tiers {
+				offloaded[tier.Kind] += tier.Bytes
+			}
+		}
+		taken := h.find("den").TakenOfRAM(p)
+		if taken > ram || offloaded[placement.TierRAM] <= ram-30e9 {
+			t.Errorf("the plan takes %d of %d bytes of RAM, and the members offload %v", taken, ram, offloaded)
+		}
+	}
+}

@@ -96,6 +96,7 @@ func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 			}
 		}
 	}
+	pooled := uint64(0)
 	for _, s := range p.assignments() {
 		if s.Node == n.ID {
 			u.devices[s.Device] += s.Forecast.PeakBytes
@@ -111,19 +112,26 @@ func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 				u.idleRAM += s.Forecast.HostIdle
 			}
 		}
+		ram := uint64(0)
 		for _, t := range s.Tiers {
 			switch {
 			case t.Kind == placement.TierDonor && s.Node == n.ID:
 				u.devices[t.Device] += t.Bytes
 				u.idle[t.Device] += t.Bytes
 			case t.Kind == placement.TierRAM && s.Node == n.ID:
-				u.ram += t.Bytes
+				ram += t.Bytes
 			case t.Kind == placement.TierRemote && t.Node == n.ID:
 				u.host += t.Bytes
 				u.lent += t.Bytes
 			}
 		}
+		if s.isSharded() { // Its members share their blocks in RAM.
+			pooled = max(pooled, ram)
+		} else {
+			u.ram += ram
+		}
 	}
+	u.ram += pooled
 	return u
 }
 
