@@ -4,13 +4,17 @@
 package group_test
 
 import (
+	"errors"
 	"path/filepath"
 	"testing"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/group"
+	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/rowtest"
+	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stage/stagetest"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // unproven is a device whose engine does not guarantee batch invariance.
@@ -70,4 +74,22 @@ func TestSecondModelLoadsWithoutTheDevice(t *testing.T) {
 		got, err := w.forward(runs, nil, group.NewLocal(m), 1)
 		w.same("after the load", want, got, err)
 	}
+}
+
+// The second model's shards load their weights into RAM, once for both, while the first model keeps the GPUs.
+func TestShardsOfASecondModelLoadWithoutTheDevices(t *testing.T) {
+	gpus, pool := twoGPUs(t, tensor.GiB), &stage.RAMPool{}
+	w := newShardedWorld(t, "wan/flf2v", smallVideo(), []float64{1, 1}, func(c *group.Config) {
+		offloadAll(gpus, pool, true)(c)
+		c.Stage.Tiers[0].Blocks, c.Stage.Fit, c.Stage.Turns, c.Stage.Aside = 1, offload.Fallback, true, true
+		c.Stage.TakeDevice = func() error { return errors.New("the load has taken the device") }
+	})
+	for i, m := range w.members {
+		if used, _, _ := gpus[i].Account(); used != 0 {
+			t.Errorf("member %d uses %v of its GPU before its turn", i, used)
+		}
+		_, err := m.Resume(t.Context(), 0)
+		must(t, err)
+	}
+	w.expectOneDevicesOutput("after the swap")
 }
