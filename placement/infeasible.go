@@ -196,6 +196,7 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 	} else if working, largest := f.workingMemory(), f.largestDevice(nodes); e.Why == "" && e.isCausedBySize(working, largest) {
 		e.Working, e.Largest = working, largest
 		e.Advice = append(e.Advice, "make a smaller picture or fewer frames")
+		e.Advice = append(e.Advice, f.shardAdvice()...)
 	} else if e.Why == "" && e.Total >= e.Needs {
 		e.Why = fmt.Sprintf("no cut into whole blocks of up to %s fits", f.largestBlock())
 	}

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"math"
 	"slices"
+	"strings"
 )
 
 // This file places sharded groups: see "Sharded groups" in doc.go.
@@ -160,4 +161,20 @@ func (t *seqGroup) reserveShard(f *searchSpace, e *engine, k int) {
 			s.pageable = min(devices*s.pageable, s.capacity)
 		}
 	}
+}
+
+// shardAdvice names the nodes whose agents are too old for shards, if the model would fit with them.
+func (f *searchSpace) shardAdvice() []string {
+	var old []string
+	p := f.problem
+	p.Nodes = slices.Clone(p.Nodes)
+	for i := range p.Nodes {
+		if n := &p.Nodes[i]; n.NoShards {
+			old, n.NoShards = append(old, n.Label()), false
+		}
+	}
+	if len(old) == 0 || newSolver(p).withShards(nil) == nil {
+		return nil
+	}
+	return []string{"update distorch on " + strings.Join(old, ", ") + ", so that the GPUs can divide the video's memory"}
 }

@@ -5,6 +5,8 @@ package reconcile
 
 import (
 	"errors"
+	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"sort"
@@ -65,14 +67,20 @@ func TestShardsNeedAllMembers(t *testing.T) {
 	if p := h.plan(spec.Name); p.hasStages() || !strings.Contains(p.Infeasible, follower+" cannot be used") || !strings.Contains(p.Infeasible, "the largest size that fits") {
 		t.Errorf("without %s: %s %+v", follower, p.Infeasible, p.Stages)
 	}
+	expectLargestSize(t, h, spec, h.plan(spec.Name).Infeasible)
 }
 
 func TestShardsLeaveOutOlderAgents(t *testing.T) {
 	t.Parallel()
 	h, spec := videoCluster(t, 2, 1280, 720, 241)
 	h.find("attic").Sharing = sharingForOthers
-	if _, isRefused := errors.AsType[*placement.InfeasibleError](Propose(h.snapshot, spec).Err); !isRefused {
-		t.Error("an older agent holds a shard")
+	refusal, isRefused := errors.AsType[*placement.InfeasibleError](Propose(h.snapshot, spec).Err)
+	if !isRefused {
+		t.Fatal("an older agent holds a shard")
+	}
+	expectLargestSize(t, h, spec, refusal.Error())
+	if want := "update distorch on attic"; !strings.Contains(refusal.Error(), want) {
+		t.Errorf("the refusal %q lacks %q", refusal, want)
 	}
 }
 
@@ -229,6 +237,56 @@ func TestShardsOfOnePCHoldOffloadedWeightsOnce(t *testing.T) {
 		taken := h.find("den").TakenOfRAM(p)
 		if taken > ram || offloaded[placement.TierRAM] <= ram-30e9 {
 			t.Errorf("the plan takes %d of %d bytes of RAM, and the members offload %v", taken, ram, offloaded)
+		}
+	}
+}
+
+// A game takes half of one GPU. That GPU gets a smaller share if the others can hold the rest.
+func TestShardBesideAGame(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 3, 321)
+	busy := &h.find("den").Devices[1]
+	busy.Allocatable /= 2
+	p := Propose(h.snapshot, spec).Plan
+	if !p.sharesTokens() || len(p.Stages[0].Members) != 3 {
+		t.Fatalf("%s %+v", p.Infeasible, p.Stages)
+	}
+	for _, m := range p.Stages[0].Members {
+		if m.Device == busy.Name && (m.Share > 0.25 || m.Forecast.PeakBytes > busy.Allocatable) {
+			t.Errorf("the game's GPU has %g of the tokens, and %d of its %d free bytes", m.Share, m.Forecast.PeakBytes, busy.Allocatable)
+		}
+	}
+}
+
+func TestVideoWaitsForAGameToEnd(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 2, 321)
+	n := h.find("den")
+	n.Devices[1].Allocatable /= 2
+	h.deploy(spec)
+	h.step(t)
+	expectLargestSize(t, h, spec, h.plan(spec.Name).Infeasible)
+
+	n.Devices[1].Allocatable *= 2
+	h.touch(n)
+	if h.step(t); !h.plan(spec.Name).sharesTokens() {
+		t.Errorf("after the game: %s", h.plan(spec.Name).Infeasible)
+	}
+}
+
+// expectLargestSize checks that a refusal of WAN names a number of frames that fits, and that one latent frame more does not.
+func expectLargestSize(t *testing.T, h *household, spec Spec, refusal string) {
+	t.Helper()
+	_, size, _ := strings.Cut(refusal, "the largest size that fits is ")
+	var frames int64
+	if _, err := fmt.Sscanf(size, "%d frames of 1280x720", &frames); err != nil || strings.Contains(refusal, "nodes offer") {
+		t.Fatalf("the refusal is %q", refusal)
+	}
+	for tried, wantFit := range map[int64]bool{frames: true, frames + 4: false} {
+		spec.Workload.Dims = maps.Clone(spec.Workload.Dims)
+		spec.Workload.Dims["frames"] = tried
+		if err := Propose(h.snapshot, spec).Err; (err == nil) != wantFit {
+			t.Errorf("the refusal names %d frames, and %d frames give the error %v", frames, tried, err)
 		}
 	}
 }
