@@ -42,6 +42,7 @@ func (a *Agent) lending() serve.Lending {
 			a.updateRAMLimit(ctx, true)
 		},
 		Bus:       a.rates.HostToDevice,
+		Followers: a.groups.Tenants,
 		GiveUp:    a.stepCaches.GiveUp,
 		EvictIdle: a.stepCaches.EvictIdle,
 		Changed: func(device string, lent tensor.Bytes) {

@@ -36,7 +36,7 @@ func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span
 		if items[n].Made != exchange || items[n].Result {
 			continue
 		}
-		if x.member.isSharded() {
+		if x.member.IsSharded() {
 			if owner := x.owner(b, items[n].Group); owner != x.f.Rank {
 				x.sendShard(made, i, n, part, owner)
 			}
@@ -300,7 +300,7 @@ func (x *forward) returnResults(ctx context.Context, i, exchange, group int, mad
 		for k, s := range x.f.Shares {
 			switch {
 			case k == x.f.Rank:
-			case x.member.isSharded():
+			case x.member.IsSharded():
 				x.sendShard(made, i, n, s, k)
 			default:
 				x.send(made, x.itemNumber(i, n), x.windowOffset(i), it.Of(s), func(do func(int)) { do(k) })

@@ -78,7 +78,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	if f.SharedTail && r.tail == nil {
 		return res, errNoSharedTail
 	}
-	if r.member.isSharded() {
+	if r.member.IsSharded() {
 		if err := r.layOutShards(&f); err != nil {
 			return res, err
 		}
@@ -294,7 +294,7 @@ func (x *forward) runEntry(ctx context.Context, i int, chunk shares.Span) error 
 // members need.
 func (x *forward) enter(ctx context.Context, i int, chunk shares.Span) error {
 	b := &x.blocks[i]
-	if i > 0 && x.member.isSharded() {
+	if i > 0 && x.member.IsSharded() {
 		if err := x.awaitBlockEnd(ctx, i-1); err != nil {
 			return err
 		}

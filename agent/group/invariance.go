@@ -115,13 +115,13 @@ func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []
 		split = tiles.Chunks
 	}
 	for _, own := range parts {
-		if m.isSharded() {
+		if m.IsSharded() {
 			of.Parts = append(of.Parts, own.Chunks(m.whole.ChunkTokens())...)
 		} else {
 			of.Parts = append(append(of.Parts, own), split(own, m.cfg.Chunks)...)
 		}
 	}
-	if m.isSharded() {
+	if m.IsSharded() {
 		var err error
 		if of.Tail, err = at.Tail(); err != nil {
 			return err

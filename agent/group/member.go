@@ -80,6 +80,10 @@ type Member struct {
 
 	turnMu       longlock.RWMutex // serialises changes of the workspace
 	hasWorkspace atomic.Bool      // memory.workspace is allocated
+	openRuns     atomic.Int64
+	// turnMu guards isWorkspaceLent and isReleased.
+	isWorkspaceLent bool // Lend has freed the workspace of an active stage
+	isReleased      bool
 }
 
 // launchKey names a launch: a step of a block, its entry, the head or the tail.
@@ -179,7 +183,7 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 // partition splits the stage's blocks into pieces between the exchanges.
 func (m *Member) partition() (err error) {
 	cut, p := shares.New, m.cfg.Stage.Program
-	if m.isSharded() {
+	if m.IsSharded() {
 		cut = shares.NewSharded
 	} else if m.cfg.Heads {
 		cut = shares.NewByHeads
@@ -190,7 +194,7 @@ func (m *Member) partition() (err error) {
 	if m.whole, err = m.cut.At(p); err != nil {
 		return err
 	}
-	if m.full, m.reserved = m.whole, m.whole; m.isSharded() {
+	if m.full, m.reserved = m.whole, m.whole; m.IsSharded() {
 		m.reserved, err = m.cut.Reserve(m.whole, m.cfg.Shards, m.cfg.Attends, m.cfg.Rank)
 		return err
 	}
@@ -304,11 +308,11 @@ func (m *Member) launches() ([]graph.Launch, error) {
 func (m *Member) tailSegments() (first, rest *graph.Segment, err error) {
 	t, err := m.whole.Tail()
 	switch {
-	case err != nil && m.isSharded():
+	case err != nil && m.IsSharded():
 		return nil, nil, err
 	case err != nil:
 		return m.whole.Program.Tail, nil, nil //nolint:nilerr // The leader computes a tail that cannot be divided.
-	case !m.isSharded():
+	case !m.IsSharded():
 		return m.whole.Program.Tail, t.Rest.Segment, nil
 	}
 	chunk, err := m.whole.LargestChunk(t.Piece)
@@ -323,7 +327,7 @@ func (m *Member) allocate() error {
 	takes := m.reserved.Memory()
 	states, early := takes.Buffers()
 	m.memory.state, m.memory.early = make([]engine.Buffer, states), make([]engine.Buffer, early)
-	if !m.isSharded() {
+	if !m.IsSharded() {
 		m.memory.block = m.whole.Sizes[shares.Window]
 	}
 	m.memory.int8At = graph.Aligned(takes.Window)
@@ -434,6 +438,9 @@ func (m *Member) Close() { m.Release().Close() }
 // Release is Close without freeing the stage, which the caller then owns. That stage runs no forwards
 // by itself, but another load can take over its weights.
 func (m *Member) Release() *stage.Stage {
+	m.turnMu.Lock()
+	defer m.turnMu.Unlock()
+	m.isReleased = true
 	m.stage.Drain()
 	m.freeWorkspace()
 	m.memory.hostSet.Free()

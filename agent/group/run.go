@@ -8,6 +8,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
@@ -31,6 +32,7 @@ type Run struct {
 	blocks         []block
 	output         tensor.Bytes
 	invariant      map[string]error // results of Alike, by partition
+	isClosed       atomic.Bool
 
 	// On a sharded member, partition is that of the last forward, and layouts holds every member's buffer layout for
 	// it. Otherwise both are empty.
@@ -100,7 +102,7 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if _, shared := m.launch[launchKey{part: tailRest}]; shared {
 		r.tail, _ = r.sized.Tail() // The leader computes a tail that cannot be divided.
 	}
-	if !m.isSharded() { // A shard's layout depends on the forward's partition.
+	if !m.IsSharded() { // A shard's layout depends on the forward's partition.
 		if err := m.checkAreas(r.sized); err != nil {
 			return nil, err
 		}
@@ -120,6 +122,9 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 		r.blocks = append(r.blocks, k)
 	}
 	if err := r.planCache(); err != nil {
+		return nil, err
+	}
+	if err := m.openRun(); err != nil {
 		return nil, err
 	}
 	return r, nil
@@ -170,6 +175,9 @@ func (r *Run) Close() {
 	r.member.stage.Drain()
 	r.constants.Free()
 	r.batchConstants.Free()
+	if !r.isClosed.Swap(true) {
+		r.member.openRuns.Add(-1)
+	}
 }
 
 // Forward is one execution of the stage by a group.

@@ -17,7 +17,8 @@ import (
 
 var errShardConfig = errors.New("members that hold only their own tokens need the whole model, the exchange of heads and all weights, without int8 keys and values")
 
-func (m *Member) isSharded() bool { return m.cfg.Shards != nil }
+// IsSharded reports whether the member allocates only for its own share. See Config.Shards.
+func (m *Member) IsSharded() bool { return m.cfg.Shards != nil }
 
 // checkShards rejects a configuration with which a member cannot be sharded.
 func (c *Config) checkShards() error {
@@ -35,7 +36,7 @@ func (c *Config) checkShards() error {
 // largestPiece returns the piece that determines a launch's scratch memory. A sharded member computes a row-wise step in
 // chunks, so its largest piece is a chunk.
 func (m *Member) largestPiece(isRowWise bool, all shares.Span, piece func(shares.Span) (*shares.Piece, error)) (*shares.Piece, error) {
-	if m.isSharded() && isRowWise {
+	if m.IsSharded() && isRowWise {
 		return m.whole.LargestChunk(piece)
 	}
 	return piece(all)
@@ -85,7 +86,7 @@ func (r *Run) itemAt(member, run, n int) *shares.Item {
 // rowPiece compiles a piece for the tokens of k.own. A sharded member compiles a row-wise step as a linked list of
 // chunks.
 func (r *Run) rowPiece(ctx context.Context, k programKey, launch int, isRowWise bool, build func(shares.Span) (*shares.Piece, error)) (first *program, err error) {
-	if !r.member.isSharded() || !isRowWise {
+	if !r.member.IsSharded() || !isRowWise {
 		return r.piece(ctx, k, launch, func() (*shares.Piece, error) { return build(k.own) })
 	}
 	for _, k.own = range slices.Backward(k.own.Chunks(r.member.whole.ChunkTokens())) {
@@ -141,7 +142,7 @@ func (x *forward) awaitBlockEnd(ctx context.Context, i int) error {
 // checkInFreedMemory runs the batch-invariance check of a loaded member. A sharded member has no spare memory, so it
 // frees its workspace before the first trial, and its next forward allocates it again.
 func (m *Member) checkInFreedMemory(ctx context.Context, at *shares.Sized, parts []shares.Span) error {
-	if m.isSharded() && m.invariance != nil {
+	if m.IsSharded() && m.invariance != nil {
 		m.turnMu.Lock()
 		defer m.turnMu.Unlock()
 		m.invariance.BeforeTrial = func() error {
@@ -161,6 +162,11 @@ func (m *Member) restoreWorkspace() error {
 	if m.hasWorkspace.Load() {
 		return nil
 	}
+	return m.reallocateWorkspace()
+}
+
+// reallocateWorkspace allocates the freed workspace of an active stage. The caller holds turnMu.
+func (m *Member) reallocateWorkspace() error {
 	if keeper := m.cfg.Stage.Keeper; keeper != nil { // Step caches may have taken its memory.
 		defer keeper.GiveUp()()
 	}

@@ -23,7 +23,7 @@ func (r *Run) CheckSharedTail(ctx context.Context, parts []shares.Span) error {
 	if r.tail == nil {
 		return errNoSharedTail
 	}
-	if r.member.isSharded() { // Alike covers its tail.
+	if r.member.IsSharded() { // Alike covers its tail.
 		return nil
 	}
 	key := fmt.Sprint("tail", parts)

@@ -21,6 +21,7 @@ func (m *Member) Yield(ctx context.Context) error {
 		return err
 	}
 	m.freeWorkspace()
+	m.isWorkspaceLent = false
 	return nil
 }
 
@@ -38,7 +39,11 @@ func (m *Member) Resume(ctx context.Context, free tensor.Bytes) (time.Duration, 
 	if err != nil {
 		return 0, err
 	}
-	if err := m.allocateWorkspace(); err != nil {
+	m.isWorkspaceLent = false
+	if err = m.allocateWorkspace(); err == nil {
+		err = m.checkLoan() // A loan may have begun during the swap.
+	}
+	if err != nil {
 		m.freeWorkspace()
 		return 0, errors.Join(err, m.stage.Yield(ctx))
 	}

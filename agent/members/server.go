@@ -228,6 +228,18 @@ func (s *Server) Need(session engine.Session) (device, host tensor.Bytes) {
 	return device, host
 }
 
+// Tenants returns the followers on a device that lend memory to other programs.
+func (s *Server) Tenants(device string) (out []serve.FollowerTenant) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, t := range s.seats {
+		if tenant := t.Tenant(); tenant != nil && string(t.Session().Device().ID) == device {
+			out = append(out, serve.FollowerTenant{Tenant: tenant, Plan: t.plan, Stage: t.key.stage})
+		}
+	}
+	return out
+}
+
 // inputs are where the leader's go from this process.
 func (t *Seat) inputs() *localBuffer {
 	t.mu.Lock()

@@ -32,6 +32,8 @@ type shard interface {
 	Release() *stage.Stage
 	// Switchable returns nil if the shard cannot release its device to the other model of a pair.
 	Switchable() serve.Switchable
+	// Tenant returns nil if the shard lends no memory to other programs.
+	Tenant() serve.Tenant
 
 	// leadRun starts a run on the leader. It completes shared, which the caller then announces
 	// to the followers.
@@ -59,6 +61,13 @@ type shardRun interface {
 type tokenShard struct{ *group.Member }
 
 func (t tokenShard) Switchable() serve.Switchable { return t.Member }
+
+func (t tokenShard) Tenant() serve.Tenant {
+	if !t.IsSharded() {
+		return nil
+	}
+	return t.Member
+}
 
 func (t tokenShard) newRun(ctx context.Context, s *pb.Stage, dims graph.Dims) (*tokenRun, error) {
 	r, err := t.NewRun(ctx, dims)
@@ -120,6 +129,8 @@ func (w weightShard) Release() *stage.Stage {
 }
 
 func (w weightShard) Switchable() serve.Switchable { return nil }
+
+func (w weightShard) Tenant() serve.Tenant { return nil }
 
 func (w weightShard) followRun(ctx context.Context, _ *pb.Stage, dims graph.Dims) (shardRun, error) {
 	r, err := w.NewRun(ctx, dims)

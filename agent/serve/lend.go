@@ -41,6 +41,8 @@ type Lending struct {
 	// EvictIdle evicts the weights that evicted models retain on a device, until free bytes are unused.
 	// It may be nil.
 	EvictIdle func(ctx context.Context, session engine.Session, free tensor.Bytes) error
+	// Followers returns the tenants on a device that the server does not host. It may be nil.
+	Followers func(device string) []FollowerTenant
 	// Changed is called when the amount lent of a device changes. It may be nil.
 	Changed func(device string, lent tensor.Bytes)
 }
@@ -51,8 +53,8 @@ const (
 	maxLendFor           = 30 * 24 * time.Hour
 )
 
-// tenant is a stage whose blocks can be offloaded.
-type tenant interface {
+// Tenant is a stage or a member that can free device memory for other programs.
+type Tenant interface {
 	Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, err error)
 	Restore(ctx context.Context) error
 	// Lendable returns the maximum that Lend can free now.
@@ -61,14 +63,27 @@ type tenant interface {
 	Streamed() tensor.Bytes
 }
 
+// FollowerTenant is a Tenant in a group that another member leads. Its methods may be called after it has been freed.
+type FollowerTenant struct {
+	Tenant
+	Plan  *pb.Plan
+	Stage uint32 // its index in Plan
+}
+
 // lent is a tenant with the data that is needed to forecast its forward time.
 type lent struct {
-	tenant
+	Tenant
 	deployment string
 	epoch      uint64
 	stage      uint32
 	compute    float64 // compute time of one forward, in seconds
 	release    func()
+}
+
+// newLent returns a tenant with the forecast compute time of its stage.
+func newLent(t Tenant, plan *pb.Plan, stage uint32, release func()) lent {
+	f := plan.Stages[stage].GetForecast()
+	return lent{Tenant: t, deployment: plan.Deployment, epoch: plan.Epoch, stage: stage, release: release, compute: f.GetComputeSeconds() + f.GetExpandSeconds()}
 }
 
 // lender tracks the memory lent of each device. It handles one call at a time.
@@ -354,20 +369,24 @@ func (s *Server) UnusedLoan(device string) tensor.Bytes {
 	return s.lender.cfg.Unused(device, lent)
 }
 
-// tenants returns the single-device stages on a device. Each stays open until the caller calls its release.
-func (s *Server) tenants(device string) []lent {
+// tenants returns the single-device stages and the sharded members on a device. Each stays open until the caller calls
+// its release.
+func (s *Server) tenants(device string) (out []lent) {
+	if followers := s.cfg.Lending.Followers; followers != nil {
+		for _, f := range followers(device) {
+			out = append(out, newLent(f.Tenant, f.Plan, f.Stage, func() {}))
+		}
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var out []lent
 	for k, h := range s.hosted {
 		if string(h.session.Device().ID) != device {
 			continue
 		}
 		h.mu.Lock()
-		if !h.closed && h.shared == nil {
+		if tenant := h.tenant(); !h.closed && tenant != nil {
 			h.wg.Add(1)
-			f := h.plan.Stages[k.stage].GetForecast()
-			x := lent{tenant: h.stage, deployment: h.plan.Deployment, epoch: k.epoch, stage: k.stage, release: h.wg.Done, compute: f.GetComputeSeconds() + f.GetExpandSeconds()}
+			x := newLent(tenant, h.plan, k.stage, h.wg.Done)
 			if n := h.forwards.Load(); n > 0 {
 				x.compute = time.Duration(h.compute.Load()).Seconds() / float64(n)
 			}

@@ -102,7 +102,7 @@ func lendFixture(t *testing.T) (*lender, *fakeGPU, []*blocks) {
 	stages := func(string) []lent {
 		var out []lent
 		for i, b := range all {
-			out = append(out, lent{tenant: b, deployment: "flux", epoch: 3, stage: uint32(i), compute: 0.75, release: func() {}})
+			out = append(out, lent{Tenant: b, deployment: "flux", epoch: 3, stage: uint32(i), compute: 0.75, release: func() {}})
 		}
 		return out
 	}

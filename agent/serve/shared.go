@@ -111,3 +111,14 @@ func (h *Hosted) switchable() Switchable {
 	}
 	return nil
 }
+
+// tenant returns the part of the stage that lends device memory, or nil if it has none.
+func (h *Hosted) tenant() Tenant {
+	if h.shared == nil {
+		return h.stage
+	}
+	if g, ok := h.shared.(interface{ Tenant() Tenant }); ok {
+		return g.Tenant()
+	}
+	return nil
+}

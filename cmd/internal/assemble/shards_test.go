@@ -5,6 +5,7 @@ package assemble
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"path/filepath"
 	"slices"
@@ -20,6 +21,7 @@ import (
 	film "github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/testing/wantest"
 	"github.com/distorch/distorch/model/arch/wan"
+	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
@@ -36,9 +38,15 @@ type shardRig struct {
 	size     videoSize // of the workload
 	dir      string
 	isPair   bool // the deployment has a second model for low noise levels
+	loras    []*pb.LoRA
 	conn     *grpc.ClientConn
 	agents   map[string]*process
 	sessions *sync.Map // from each engine.Session on a GPU to its node's name
+}
+
+// wideMLP returns a narrow WAN whose working memory exceeds its weights at a few thousand tokens.
+func wideMLP() wan.Model {
+	return wan.Model{Channels: 16, Hidden: 128, Heads: 4, MLP: 4096, Context: 32, Blocks: 2}
 }
 
 // newShardRig writes the model's file, whose matrices have a dtype. The rig has no cluster yet.
@@ -79,11 +87,32 @@ func (e watchedEngine) Close() error {
 }
 
 // simulatedGPU configures a PC with a simulated GPU of the native engine.
-func simulatedGPU(memory uint64) func(*config.Config) {
+func simulatedGPU(memory uint64) func(*config.Config) { return simulatedGPUs(1, memory) }
+
+// simulatedGPUs is simulatedGPU for several equal GPUs.
+func simulatedGPUs(count int, memory uint64) func(*config.Config) {
 	return func(cfg *config.Config) {
-		cfg.Agent.Engine = "native"
-		cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: config.Bytes(memory), H2D: 4e8}, {Name: "cpu", Off: true}}
+		cfg.Agent.Engine, cfg.Agent.Devices = "native", []config.Device{{Name: "cpu", Off: true}}
+		for i := range count {
+			cfg.Agent.Devices = append(cfg.Agent.Devices, config.Device{Name: fmt.Sprint("sim:", i), Memory: config.Bytes(memory), H2D: 4e8})
+		}
 	}
+}
+
+// withLoRAs writes a LoRA for each model of a pair. The first is added at run time, and the second is merged.
+func (r shardRig) withLoRAs() shardRig {
+	for seed, name := range []string{"speed_high", "speed_low"} {
+		var all []safetensors.Data
+		for i, layer := range []string{"blocks.0.self_attn.k", "blocks.1.self_attn.o", "blocks.1.cross_attn.q"} {
+			name, seed := "diffusion_model."+layer, uint64(10*seed+i)
+			all = append(all, randomTensor(name+".lora_up.weight", seed, r.model.Hidden, 4), randomTensor(name+".lora_down.weight", seed+5, 4, r.model.Hidden))
+		}
+		if err := safetensors.WriteFile(filepath.Join(r.dir, name+".safetensors"), all, nil); err != nil {
+			r.Fatal(err)
+		}
+	}
+	r.loras = []*pb.LoRA{{Name: "speed_high@high", Strength: 1}, {Name: "speed_low@low", Mode: "merge", Strength: 1}}
+	return r
 }
 
 // start returns a rig with a new cluster of equal PCs, on which the model is ready.
@@ -108,7 +137,7 @@ func (r shardRig) start(configure func(*config.Config), nodes ...string) shardRi
 		Dims: map[string]int64{"width": int64(r.size.width), "height": int64(r.size.height), "frames": int64(r.size.frames), "text_tokens": 6, "batch": 1}, InFlight: 2,
 	}}
 	if r.isPair {
-		spec.With = "second"
+		spec.With, spec.Loras = "second", r.loras
 	}
 	eventually(r.T, "the deployment", func() bool {
 		_, err := pb.NewControlClient(r.conn).Deploy(r.Context(), &pb.DeployRequest{Spec: spec})
@@ -125,6 +154,14 @@ func (r shardRig) start(configure func(*config.Config), nodes ...string) shardRi
 // generate samples a video in two steps. The second one reads the step cache, or uses the second model of a pair.
 func (r shardRig) generate(size videoSize) *film.Result {
 	r.Helper()
+	res, err := r.tryGenerate(size)
+	if err != nil {
+		r.Fatal(err)
+	}
+	return res
+}
+
+func (r shardRig) tryGenerate(size videoSize) (*film.Result, error) {
 	model := film.ModelOf(r.model)
 	text := film.Text{Inputs: []film.Input{{Name: "context", Shape: tensor.Shape{1, 6, r.model.Context}, Values: sampling.Randn(7, 6*int(r.model.Context))}}}
 	request := film.Request{
@@ -134,11 +171,7 @@ func (r shardRig) generate(size videoSize) *film.Result {
 	if r.isPair {
 		request.Second = &film.Second{Deployment: "demo.low", Boundary: 0.99}
 	}
-	res, err := film.Sample(r.Context(), pb.NewEndpointClient(r.conn), request)
-	if err != nil {
-		r.Fatal(err)
-	}
-	return res
+	return film.Sample(r.Context(), pb.NewEndpointClient(r.conn), request)
 }
 
 // expectShards samples a video on a number of sharded members, and compares it with one GPU's.
@@ -184,7 +217,7 @@ func workingBytes(alone *film.Result) uint64 {
 func TestShardsMakeAVideoThatFitsNoGPU(t *testing.T) { simulate(t, testShardsMakeAVideoThatFitsNoGPU) }
 
 func testShardsMakeAVideoThatFitsNoGPU(t *testing.T) {
-	r := newShardRig(t, wan.Model{Channels: 16, Hidden: 128, Heads: 4, MLP: 4096, Context: 32, Blocks: 2}, videoSize{256, 256, 61}, tensor.F32)
+	r := newShardRig(t, wideMLP(), videoSize{256, 256, 61}, tensor.F32)
 	want := r.start(simulatedGPU(1e9), "large").generate(r.size)
 	r = r.start(simulatedGPU(workingBytes(want)*3/4), "a", "b")
 	r.checkForecasts(r.expectShards(2, r.size, want))
@@ -212,7 +245,7 @@ func testShardsLoseMembers(t *testing.T) {
 	})
 }
 
-// A pair of quantised models makes a video that fits on neither GPU. The models take turns on the same shards.
+// A pair of quantised models with LoRAs makes a video that fits on neither GPU. The models take turns on the same shards.
 func TestShardsOfAnFP8Pair(t *testing.T) {
 	simulate(t, func(t *testing.T) { testShardsOfAPair(t, tensor.F8E4M3, ".safetensors") })
 }
@@ -222,7 +255,7 @@ func TestShardsOfAGGUFPair(t *testing.T) {
 }
 
 func testShardsOfAPair(t *testing.T, dtype tensor.DType, extension string) {
-	r := newPairRig(t, wan.Model{Channels: 16, Hidden: 128, Heads: 4, MLP: 4096, Context: 32, Blocks: 2}, videoSize{256, 256, 61}, dtype, extension)
+	r := newPairRig(t, wideMLP(), videoSize{256, 256, 61}, dtype, extension).withLoRAs()
 	want := r.start(simulatedGPU(1e9), "large").generate(r.size)
 	r = r.start(simulatedGPU(workingBytes(want)*3/4), "a", "b")
 	r.expectShards(2, r.size, want)
@@ -231,8 +264,79 @@ func testShardsOfAPair(t *testing.T, dtype tensor.DType, extension string) {
 		t.Fatalf("the second video has the digest %s instead of %s, and the second model reports %v", got.Digest, want.Digest, got.After)
 	}
 	low := got.After.Plan
+	expectLoRAs(t, got)
 	if !low.ByTurns || low.Stages[0].Exchange != string(placement.ExchangeShards) || got.After.Stages[0].GetSwitchTime().AsDuration() <= 0 {
 		t.Errorf("the second model did not take turns on shards: %v", low)
+	}
+}
+
+// expectLoRAs checks that each model of a pair has applied its own LoRA.
+func expectLoRAs(t *testing.T, video *film.Result) {
+	t.Helper()
+	for name, p := range map[string]*pb.Plan{"speed_high": video.Plan, "speed_low": video.After.Plan} {
+		if len(p.Loras) != 1 || !strings.HasPrefix(p.Loras[0].Name, name) || p.Loras[0].Layers != 3 {
+			t.Errorf("deployment %s has the LoRAs %v, want three layers of %s", p.Deployment, p.Loras, name)
+		}
+	}
+}
+
+// Two GPUs with buffers for all tokens share the tokens of a quantised pair with LoRAs, with the output of one GPU.
+func TestFP8PairWithLoRAsSharesTokens(t *testing.T) {
+	simulate(t, func(t *testing.T) { testPairWithLoRAsSharesTokens(t, tensor.F8E4M3, ".safetensors") })
+}
+
+func TestGGUFPairWithLoRAsSharesTokens(t *testing.T) {
+	simulate(t, func(t *testing.T) { testPairWithLoRAsSharesTokens(t, tensor.Q8_0, ".gguf") })
+}
+
+func testPairWithLoRAsSharesTokens(t *testing.T, dtype tensor.DType, extension string) {
+	plain := newPairRig(t, video, videoSize{128, 128, 9}, dtype, extension)
+	r := plain.withLoRAs()
+	want := r.start(simulatedGPU(1e9), "one").generate(r.size)
+	if want.Digest == plain.start(simulatedGPU(1e9), "one").generate(r.size).Digest {
+		t.Fatal("the LoRAs change nothing")
+	}
+	got := r.start(simulatedGPUs(2, 1e9), "two").generate(r.size)
+	expectLoRAs(t, got)
+	for _, p := range []*pb.Plan{got.Plan, got.After.Plan} {
+		if s := p.Stages[0]; len(s.Members) != 2 || s.Exchange == string(placement.ExchangeShards) || got.Digest != want.Digest {
+			t.Errorf("%s: digest %s on %d members with the exchange %q, and %s on one GPU", p.Deployment, got.Digest, len(s.Members), s.Exchange, want.Digest)
+		}
+	}
+}
+
+// After a video, the leader and the follower lend their working memory, as ComfyUI asks before it decodes.
+func TestShardsLendMemoryForDecoding(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		testShardsLendMemory(newShardRig(t, wideMLP(), videoSize{256, 256, 29}, tensor.F32))
+	})
+}
+
+func TestShardsOfAPairLendMemoryForDecoding(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		testShardsLendMemory(newPairRig(t, wideMLP(), videoSize{256, 256, 29}, tensor.F8E4M3, ".safetensors"))
+	})
+}
+
+func testShardsLendMemory(r shardRig) {
+	want := r.start(simulatedGPU(1e9), "large").generate(r.size)
+	memory := workingBytes(want) * 7 / 8
+	r = r.start(simulatedGPUs(2, memory), "den")
+	s := r.expectShards(2, r.size, want)
+	lend := func(req *pb.LendRequest) {
+		req.Node = "den"
+		eventually(r.T, fmt.Sprint("the loan ", req), func() bool { // The members close the video's run after its client.
+			_, err := pb.NewControlClient(r.conn).Lend(r.Context(), req)
+			return err == nil
+		})
+	}
+	for _, m := range s.Members {
+		lend(&pb.LendRequest{Device: m.Device, Bytes: memory - m.Forecast.PeakBytes + 3e6})
+		if _, err := r.tryGenerate(r.size); err == nil || !strings.Contains(err.Error(), "distorch lend --restore") {
+			r.Errorf("a video while %s lends its working memory: %v", m.Device, err)
+		}
+		lend(&pb.LendRequest{Device: m.Device, Restore: true})
+		r.expectShards(2, r.size, want)
 	}
 }
 
