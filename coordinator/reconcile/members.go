@@ -129,10 +129,12 @@ func (n *Node) canBeMember(dtype string) bool {
 
 // isBatchInvariant reports whether a device without the native engine computes the same rows for a
 // part of the tokens as for all of them, with the deployment's kernels. That is assumed until it was
-// tested.
+// tested. A result that changes only with the heads counts if the deployment may divide them anyway: see
+// isHeadSplitInexact.
 func (in *inputs) isBatchInvariant(d *Device) bool {
-	return slices.Contains(d.Members, d.class(in.dtype)) &&
-		!slices.ContainsFunc(d.Unlike, func(u Unlike) bool { return u.Exchange == "" && u.Model == in.spec.Model && u.Class == in.class(d) })
+	return slices.Contains(d.Members, d.class(in.dtype)) && !slices.ContainsFunc(d.Unlike, func(u Unlike) bool {
+		return (u.Exchange == "" || in.spec.allowsInexactMembers()) && u.Model == in.spec.Model && u.Class == in.class(d)
+	})
 }
 
 // numerics returns the numerics policy that the search must obey.
