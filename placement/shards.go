@@ -163,18 +163,24 @@ func (t *seqGroup) reserveShard(f *searchSpace, e *engine, k int) {
 	}
 }
 
-// shardAdvice names the nodes whose agents are too old for shards, if the model would fit with them.
-func (f *searchSpace) shardAdvice() []string {
+// shardAdvice returns the changes with which a refused model would fit on a sharded group.
+func (f *searchSpace) shardAdvice() (advice []string) {
+	fits := func(p Problem) bool { return newSolver(p).withShards(nil) != nil }
 	var old []string
-	p := f.problem
-	p.Nodes = slices.Clone(p.Nodes)
-	for i := range p.Nodes {
-		if n := &p.Nodes[i]; n.NoShards {
+	updated, inexact := f.problem, f.problem
+	updated.Nodes = slices.Clone(updated.Nodes)
+	for i := range updated.Nodes {
+		if n := &updated.Nodes[i]; n.NoShards {
 			old, n.NoShards = append(old, n.Label()), false
 		}
 	}
-	if len(old) == 0 || newSolver(p).withShards(nil) == nil {
-		return nil
+	if len(old) > 0 && fits(updated) {
+		advice = append(advice, "update distorch on "+strings.Join(old, ", ")+", so that the GPUs can divide the video's memory")
 	}
-	return []string{"update distorch on " + strings.Join(old, ", ") + ", so that the GPUs can divide the video's memory"}
+	// A coordinator requires the exchange of rows from devices whose results change when they divide the heads.
+	inexact.Constraints.Numerics, inexact.Constraints.SameRows, inexact.Constraints.Exchange = NumericsTokens, false, ""
+	if c := f.problem.Constraints; f.model.Shards != (ShardCost{}) && (c.Numerics == NumericsStable || c.Numerics == NumericsOne) && !fits(f.problem) && fits(inexact) {
+		advice = append(advice, "let the GPUs divide the video although that changes it slightly (numerics tokens)")
+	}
+	return advice
 }

@@ -290,3 +290,28 @@ func expectLargestSize(t *testing.T, h *household, spec Spec, refusal string) {
 		}
 	}
 }
+
+// Different GPUs, and GPUs that have failed the test of batch invariance, hold shards only with numerics tokens.
+func TestInexactShardsNeedNumericsTokens(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(d *Device, model string){
+		"another class": func(d *Device, _ string) {
+			d.Classes = []string{"torch/2.9.1+cu130/another-GPU/bf16/flash"}
+			d.Members = d.Classes
+		},
+		"other rows": func(d *Device, model string) { d.Unlike = []Unlike{{Model: model, Class: d.class("bf16")}} },
+		"other heads": func(d *Device, model string) {
+			d.Unlike = []Unlike{{Model: model, Class: d.class("bf16"), Exchange: string(placement.ExchangeHeads)}}
+		},
+	} {
+		h, spec := videoPC(t, 2, 241)
+		change(h.find("den").device("cuda:1"), spec.Model)
+		if err := Propose(h.snapshot, spec).Err; err == nil || !strings.Contains(err.Error(), "(numerics tokens)") {
+			t.Errorf("%s, by default: %v", name, err)
+		}
+		spec.Numerics = string(placement.NumericsTokens)
+		if p := Propose(h.snapshot, spec).Plan; !p.sharesTokens() || !p.Stages[0].isSharded() || !placement.SharedRows(p.Stages[0].Class) {
+			t.Errorf("%s, with numerics tokens: %s %s", name, p.Numerics, p.Infeasible)
+		}
+	}
+}
