@@ -566,9 +566,9 @@ func (s *Sized) BatchHead(at Step) (*Piece, error) {
 }
 
 // steps returns the steps that have live nodes, in execution order.
-func (b *schedule) steps() (steps []Step) {
-	for i, at := range b.stepOf {
-		if b.live[i] && !b.isRecomputed(i) && !slices.Contains(steps, at) {
+func (d *schedule) steps() (steps []Step) {
+	for i, at := range d.stepOf {
+		if d.live[i] && !d.isRecomputed(i) && !slices.Contains(steps, at) {
 			steps = append(steps, at)
 		}
 	}
