@@ -277,7 +277,8 @@
 //
 //	Fixed + s*Tokens + s*(2-s)*Window
 //
-// The last term is also subtracted from its RAM tier. These shares are a heuristic, which the certificate ignores.
+// The members in one machine share their offloaded weights. Each one's RAM tier is therefore the machine's RAM, less the
+// last term of all of them. These shares are a heuristic, which the certificate ignores.
 //
 // # Text weights
 //
@@ -351,5 +352,6 @@
 //
 // A sequence-parallel group has its members' class if that is the native engine's, or if all members are
 // batch-invariant. Otherwise its class is CLASS/tokensN, or CLASS+CLASS/tokensN for different devices. Such a
-// group is allowed only with numerics: any or tokens.
+// group is allowed only with numerics: any or tokens. A sharded group of batch-invariant devices has the class
+// CLASS/shardsN unless its engine is the native one. It is not allowed with numerics: one.
 package placement

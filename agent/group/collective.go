@@ -36,7 +36,7 @@ func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span
 		if items[n].Made != exchange || items[n].Result {
 			continue
 		}
-		if x.member.isSharded() {
+		if x.member.IsSharded() {
 			if owner := x.owner(b, items[n].Group); owner != x.f.Rank {
 				x.sendShard(made, i, n, part, owner)
 			}
@@ -114,7 +114,8 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 	}
 }
 
-// await waits for the rows of other members. of returns the ranges of a sender's rows in a member's window.
+// await waits for the rows of other members. The function of returns the ranges that a sender's rows have in
+// the window of member in.
 func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(sender, in int) []shares.Stretch) error {
 	others, err := x.receive(ctx, item, func(sender int) []shares.Stretch { return of(sender, x.f.Rank) })
 	if err != nil || len(others) == 0 || x.copier == nil {
@@ -299,7 +300,7 @@ func (x *forward) returnResults(ctx context.Context, i, exchange, group int, mad
 		for k, s := range x.f.Shares {
 			switch {
 			case k == x.f.Rank:
-			case x.member.isSharded():
+			case x.member.IsSharded():
 				x.sendShard(made, i, n, s, k)
 			default:
 				x.send(made, x.itemNumber(i, n), x.windowOffset(i), it.Of(s), func(do func(int)) { do(k) })

@@ -78,7 +78,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	if f.SharedTail && r.tail == nil {
 		return res, errNoSharedTail
 	}
-	if r.member.isSharded() {
+	if r.member.IsSharded() {
 		if err := r.layOutShards(&f); err != nil {
 			return res, err
 		}
@@ -182,8 +182,8 @@ func (x *forward) step(ctx context.Context, i int, at shares.Step, group int, ow
 	return x.issueCached(ctx, launch, p, i, at, b.first, b.next)
 }
 
-// issue queues a piece that reads and makes these buffers of state, with all of its chunks. Offloaded weights are
-// transferred once.
+// issue queues all chunks of a piece. from and to are the indices of its input and output state buffers. Offloaded
+// weights are transferred once for all chunks.
 func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to int) error {
 	for ; p != nil && p.next != nil; p = p.next {
 		x.holdsWeights = true
@@ -294,7 +294,7 @@ func (x *forward) runEntry(ctx context.Context, i int, chunk shares.Span) error 
 // members need.
 func (x *forward) enter(ctx context.Context, i int, chunk shares.Span) error {
 	b := &x.blocks[i]
-	if i > 0 && x.member.isSharded() {
+	if i > 0 && x.member.IsSharded() {
 		if err := x.awaitBlockEnd(ctx, i-1); err != nil {
 			return err
 		}

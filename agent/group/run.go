@@ -8,6 +8,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
@@ -22,7 +23,7 @@ type Run struct {
 	program        *graph.Program // with all items of the batch
 	items          int
 	sized          *shares.Sized       // for one of them
-	unsharded      *shares.Sized       // like sized, but with all tokens on a sharded member too
+	unsharded      *shares.Sized       // the layout for all tokens; it equals sized unless the member is sharded
 	tail           *shares.Tail        // nil if the leader must compute the tail alone
 	others         shares.Span         // the tokens that followers may have
 	constants      stepcache.Constants // for one item
@@ -31,8 +32,10 @@ type Run struct {
 	blocks         []block
 	output         tensor.Bytes
 	invariant      map[string]error // results of Alike, by partition
+	isClosed       atomic.Bool
 
-	// On a sharded member, layouts has each member's sized for the partition of the last forward.
+	// On a sharded member, partition is that of the last forward, and layouts holds every member's buffer layout for
+	// it. Otherwise both are empty.
 	partition shares.Partition
 	layouts   []*shares.Sized
 
@@ -99,7 +102,7 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if _, shared := m.launch[launchKey{part: tailRest}]; shared {
 		r.tail, _ = r.sized.Tail() // The leader computes a tail that cannot be divided.
 	}
-	if !m.isSharded() { // A shard's layout depends on the forward's partition.
+	if !m.IsSharded() { // A shard's layout depends on the forward's partition.
 		if err := m.checkAreas(r.sized); err != nil {
 			return nil, err
 		}
@@ -119,6 +122,9 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 		r.blocks = append(r.blocks, k)
 	}
 	if err := r.planCache(); err != nil {
+		return nil, err
+	}
+	if err := m.openRun(); err != nil {
 		return nil, err
 	}
 	return r, nil
@@ -169,6 +175,9 @@ func (r *Run) Close() {
 	r.member.stage.Drain()
 	r.constants.Free()
 	r.batchConstants.Free()
+	if !r.isClosed.Swap(true) {
+		r.member.openRuns.Add(-1)
+	}
 }
 
 // Forward is one execution of the stage by a group.

@@ -61,7 +61,7 @@ type Config struct {
 	// Launches replace the program's own segments, for callers that use Issue. They are at the
 	// workload's dimensions. Nil selects the program's segments.
 	Launches    []graph.Launch
-	Sharded     bool // the caller of Issue has its own buffers for the state, so the stage allocates none
+	Sharded     bool // the stage allocates no state buffers, because the caller of Issue has its own
 	Stored      bool // keep weights in the file's format and dequantise them for each use, if that saves memory
 	Slots       int  // staging slots for dequantising; at least 1 is used
 	InFlight    int  // input and output regions
@@ -96,6 +96,10 @@ type Config struct {
 	// Keeper coordinates the step caches of the node's stages. Nil means that there are no other
 	// stages.
 	Keeper *Keeper
+	// RAMPool lets the stages with the same Group share the weights that they offload to RAM. These stages must have the
+	// same launches. It may be nil.
+	RAMPool *RAMPool
+	Group   string
 	// Lent returns the device memory that is currently lent to other programs. It may be nil.
 	Lent func() tensor.Bytes
 

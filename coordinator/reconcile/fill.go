@@ -78,7 +78,7 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 		}
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			if s.isDeviceOfOtherMember(d.Name) { // Its own assignment withholds the shortfall, and only once.
+			if s.isDeviceOfOtherMember(d.Name) { // That member's assignment checks this device.
 				continue
 			}
 			need := w.usedByPlans(n.ID, p).devices[d.Name]
@@ -130,6 +130,8 @@ func (w *reconciler) checkHostMemory(p *Plan, in *inputs, best *placement.Plan, 
 	switch {
 	case use.lent > 0:
 		in.withheld[form].lend[id] += saturatingSub(saturatingSub(min(n.Donate, has), taken.lent, in.withheld[form].lend[id]), saturatingSub(use.lent, over))
+	case use.ram > 0 && p.Stages[0].isSharded():
+		in.withheld[form].ram[id] += saturatingSub(saturatingSub(has, in.withheld[form].ram[id]), saturatingSub(use.ram+in.shardWindowBytes(&p.Stages[0], id), over))
 	case use.ram > 0:
 		in.withheld[form].ram[id] += saturatingSub(saturatingSub(has, uint64(in.table.host), in.withheld[form].ram[id]), saturatingSub(use.ram, over))
 	default:
@@ -315,12 +317,17 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 	}
 	if len(stage.Members) > 0 {
 		own := in.class(w.node[stage.Node].device(stage.Device))
-		stage.Class = strings.Replace(stage.Class, own, w.sharedClass(in, stage.Members), 1)
+		shared := w.sharedClass(in, stage.Members)
+		if stage.isSharded() {
+			shared = placement.ShardClass(shared, len(stage.Members))
+		}
+		stage.Class = strings.Replace(stage.Class, own, shared, 1)
 		if s.KV != "" {
 			stage.Class += placement.ClassKV8
 		}
 	}
 	stage.shareDiskRate()
+	stage.countPooledWeightsOnce()
 	w.keepIdleWeightsInRAM(out, in, &stage)
 	out.Stages = append(out.Stages, stage)
 	return savedSeconds, nil

@@ -34,14 +34,14 @@ type StageShape struct {
 	Storage       string // StorageFP8: blocks are stored in fp8
 	Compute       string // ComputeInt8: int8 layers are packed as int8
 	Own           bool   // the device has its own memory, separate from RAM
-	Panels        bool   // the engine pads matrices to whole panels; set for ranks, which may have any number of rows, and for shards
+	Panels        bool   // count the native engine's padding of matrices to whole panels; set for ranks and shards
 	// Kernels are the stage's fused kernels, and Products the file's requirements for them, as in Model.
 	Kernels  kernels.Set
 	Products map[string]quantised.Product
 	// Needed has the weights that the stage holds, for the head and for each run's blocks. Nil means all.
 	Needed []map[string]bool
 
-	shard *shardShape // nil unless it is a sharded member
+	shard *footprint.Shards // nil unless the stage is a sharded member
 }
 
 // tierOf returns the tier in which a block is kept.
@@ -118,8 +118,8 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 			Scratch: l.Segment.Arena + w.temporaries,
 		}
 		if s.shard != nil {
-			launches[i].Scratch = s.shard.scratch + tensor.Bytes(float64(w.temporaries)*s.shard.part)
-			launches[i].Expansion = s.shard.expansionBytes(l, stored)
+			launches[i].Scratch = s.shard.Scratch(w.temporaries)
+			launches[i].Expansion = expansionBytes(s.shard.Engine(), l, stored)
 		}
 		if rest.Kind == placement.TierDevice {
 			file += w.file

@@ -5,12 +5,15 @@ package reconcile
 
 import (
 	"errors"
+	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"sort"
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 )
@@ -64,14 +67,20 @@ func TestShardsNeedAllMembers(t *testing.T) {
 	if p := h.plan(spec.Name); p.hasStages() || !strings.Contains(p.Infeasible, follower+" cannot be used") || !strings.Contains(p.Infeasible, "the largest size that fits") {
 		t.Errorf("without %s: %s %+v", follower, p.Infeasible, p.Stages)
 	}
+	expectLargestSize(t, h, spec, h.plan(spec.Name).Infeasible)
 }
 
 func TestShardsLeaveOutOlderAgents(t *testing.T) {
 	t.Parallel()
 	h, spec := videoCluster(t, 2, 1280, 720, 241)
 	h.find("attic").Sharing = sharingForOthers
-	if _, isRefused := errors.AsType[*placement.InfeasibleError](Propose(h.snapshot, spec).Err); !isRefused {
-		t.Error("an older agent holds a shard")
+	refusal, isRefused := errors.AsType[*placement.InfeasibleError](Propose(h.snapshot, spec).Err)
+	if !isRefused {
+		t.Fatal("an older agent holds a shard")
+	}
+	expectLargestSize(t, h, spec, refusal.Error())
+	if want := "update distorch on attic"; !strings.Contains(refusal.Error(), want) {
+		t.Errorf("the refusal %q lacks %q", refusal, want)
 	}
 }
 
@@ -118,6 +127,25 @@ func TestMoreGPUsHoldALongerVideo(t *testing.T) {
 	}
 }
 
+// LTX-2 modulates each token by vectors of its own. A shard that stores them holds no longer video than one GPU.
+func TestMoreGPUsHoldALongerLTXVideo(t *testing.T) {
+	t.Parallel()
+	fits := func(gpus int, latentFrames int64) bool {
+		h := newPromptRig(t, "64"+strings.Repeat(" rtx5060ti-16gb", gpus)).household
+		spec := h.addPublished("ltx", "ltx-2", tensor.F8E4M3, 19e9, map[string]int64{"width": 3840, "height": 2176, "frames": 8*latentFrames - 7})
+		spec.Cache = nil
+		return Propose(h.snapshot, spec).Err == nil
+	}
+	if fits(1, 16) {
+		t.Error("one GPU holds more than 15 latent frames")
+	}
+	for gpus, latentFrames := range map[int]int64{1: 15, 2: 24, 4: 42} { // 1, 1.6 and 2.8 times as many
+		if !fits(gpus, latentFrames) {
+			t.Errorf("%d GPUs do not hold %d latent frames", gpus, latentFrames)
+		}
+	}
+}
+
 func TestShardsWaitForALostGPU(t *testing.T) {
 	t.Parallel()
 	h, spec := videoPC(t, 2, 241)
@@ -155,5 +183,135 @@ func TestFullBuffersStayWhileTheyFit(t *testing.T) {
 	h, spec := videoCluster(t, 2, 832, 480, 81)
 	if s := Propose(h.snapshot, spec).Plan.Stages[0]; len(s.Members) != 2 || s.needsAllMembers() {
 		t.Errorf("%d members exchange %s", len(s.Members), s.Exchange)
+	}
+}
+
+func TestEngineOfClass(t *testing.T) {
+	t.Parallel()
+	for class, want := range map[string]footprint.Engine{
+		"native/1/bf16": footprint.Native,
+		"torch/2.9.1+cu130/NVIDIA-GeForce-RTX-4090/bf16/flash":   footprint.Torch,
+		"torch/2.10.0+rocm7.0/AMD-Radeon-RX-7900-XTX/bf16/flash": footprint.Torch,
+		"torch/2.8.0+cu128/NVIDIA-GeForce-RTX-4090/bf16/flash":   footprint.TorchUnfused,
+		"torch/2.9.1+xpu/Intel-Arc-B580/bf16/flash":              footprint.TorchUnfused,
+	} {
+		if got := engineOf(class); got != want {
+			t.Errorf("%s: engine %d, want %d", class, got, want)
+		}
+	}
+}
+
+// A shard may test its kernels only on a part of the tokens, so its plan must not promise one device's output.
+func TestShardsOnGPUsHaveTheirOwnClass(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 2, 241)
+	p := Propose(h.snapshot, spec).Plan
+	if !p.sharesTokens() || !strings.Contains(p.Stages[0].Class, "/shards2") || !strings.HasPrefix(p.Numerics, "stable for this plan") {
+		t.Errorf("the plan promises %q: %s", p.Numerics, p.Infeasible)
+	}
+	spec.Numerics = string(placement.NumericsOne)
+	if p := Propose(h.snapshot, spec); p.Err == nil {
+		t.Errorf("with numerics one, the plan promises %q", p.Plan.Numerics)
+	}
+}
+
+// The windows of four members take more than 30 GB of RAM. The rest holds offloaded blocks that all members read.
+func TestShardsOfOnePCHoldOffloadedWeightsOnce(t *testing.T) {
+	t.Parallel()
+	for _, ram := range []uint64{60e9, 46e9} {
+		h, spec := videoPC(t, 4, 521)
+		h.find("den").HostMemory = ram
+		h.deploy(spec)
+		h.step(t)
+		h.room(t)
+		p := h.plan(spec.Name)
+		if !p.sharesTokens() {
+			t.Fatal(p.Infeasible)
+		}
+		offloaded := map[placement.TierKind]uint64{}
+		for _, m := range p.Stages[0].Members {
+			for _, tier := range m.Tiers {
+				offloaded[tier.Kind] += tier.Bytes
+			}
+		}
+		taken := h.find("den").TakenOfRAM(p)
+		if taken > ram || offloaded[placement.TierRAM] <= ram-30e9 {
+			t.Errorf("the plan takes %d of %d bytes of RAM, and the members offload %v", taken, ram, offloaded)
+		}
+	}
+}
+
+// A game takes half of one GPU. That GPU gets a smaller share if the others can hold the rest.
+func TestShardBesideAGame(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 3, 321)
+	busy := &h.find("den").Devices[1]
+	busy.Allocatable /= 2
+	p := Propose(h.snapshot, spec).Plan
+	if !p.sharesTokens() || len(p.Stages[0].Members) != 3 {
+		t.Fatalf("%s %+v", p.Infeasible, p.Stages)
+	}
+	for _, m := range p.Stages[0].Members {
+		if m.Device == busy.Name && (m.Share > 0.25 || m.Forecast.PeakBytes > busy.Allocatable) {
+			t.Errorf("the game's GPU has %g of the tokens, and %d of its %d free bytes", m.Share, m.Forecast.PeakBytes, busy.Allocatable)
+		}
+	}
+}
+
+func TestVideoWaitsForAGameToEnd(t *testing.T) {
+	t.Parallel()
+	h, spec := videoPC(t, 2, 321)
+	n := h.find("den")
+	n.Devices[1].Allocatable /= 2
+	h.deploy(spec)
+	h.step(t)
+	expectLargestSize(t, h, spec, h.plan(spec.Name).Infeasible)
+
+	n.Devices[1].Allocatable *= 2
+	h.touch(n)
+	if h.step(t); !h.plan(spec.Name).sharesTokens() {
+		t.Errorf("after the game: %s", h.plan(spec.Name).Infeasible)
+	}
+}
+
+// expectLargestSize checks that a refusal of WAN names a number of frames that fits, and that one latent frame more does not.
+func expectLargestSize(t *testing.T, h *household, spec Spec, refusal string) {
+	t.Helper()
+	_, size, _ := strings.Cut(refusal, "the largest size that fits is ")
+	var frames int64
+	if _, err := fmt.Sscanf(size, "%d frames of 1280x720", &frames); err != nil || strings.Contains(refusal, "nodes offer") {
+		t.Fatalf("the refusal is %q", refusal)
+	}
+	for tried, wantFit := range map[int64]bool{frames: true, frames + 4: false} {
+		spec.Workload.Dims = maps.Clone(spec.Workload.Dims)
+		spec.Workload.Dims["frames"] = tried
+		if err := Propose(h.snapshot, spec).Err; (err == nil) != wantFit {
+			t.Errorf("the refusal names %d frames, and %d frames give the error %v", frames, tried, err)
+		}
+	}
+}
+
+// Different GPUs, and GPUs that have failed the test of batch invariance, hold shards only with numerics tokens.
+func TestInexactShardsNeedNumericsTokens(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(d *Device, model string){
+		"another class": func(d *Device, _ string) {
+			d.Classes = []string{"torch/2.9.1+cu130/another-GPU/bf16/flash"}
+			d.Members = d.Classes
+		},
+		"other rows": func(d *Device, model string) { d.Unlike = []Unlike{{Model: model, Class: d.class("bf16")}} },
+		"other heads": func(d *Device, model string) {
+			d.Unlike = []Unlike{{Model: model, Class: d.class("bf16"), Exchange: string(placement.ExchangeHeads)}}
+		},
+	} {
+		h, spec := videoPC(t, 2, 241)
+		change(h.find("den").device("cuda:1"), spec.Model)
+		if err := Propose(h.snapshot, spec).Err; err == nil || !strings.Contains(err.Error(), "(numerics tokens)") {
+			t.Errorf("%s, by default: %v", name, err)
+		}
+		spec.Numerics = string(placement.NumericsTokens)
+		if p := Propose(h.snapshot, spec).Plan; !p.sharesTokens() || !p.Stages[0].isSharded() || !placement.SharedRows(p.Stages[0].Class) {
+			t.Errorf("%s, with numerics tokens: %s %s", name, p.Numerics, p.Infeasible)
+		}
 	}
 }

@@ -426,7 +426,7 @@ type Sized struct {
 
 	isSharded bool         // its cut comes from NewSharded
 	shard     *shard       // nil unless it comes from Cut.AtShard
-	signals   tensor.Bytes // their offset in a shard's window
+	signals   tensor.Bytes // the offset of the barrier's signals in a shard's window
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
@@ -434,7 +434,7 @@ type sizedRun struct{ entry, block *sizedBlock }
 // At sizes the cut for a request.
 func (c *Cut) At(all *graph.Program) (*Sized, error) { return c.at(all, nil) }
 
-// at is At for the rows of a shard, or for all rows if that is nil. It leaves a shard's window to the caller.
+// at sizes the cut for the rows of one shard, or for all rows if of is nil. The caller lays out a shard's window.
 func (c *Cut) at(all *graph.Program, of *shard) (*Sized, error) {
 	p, err := Single(all)
 	if err != nil {
@@ -566,18 +566,13 @@ func (s *Sized) BatchHead(at Step) (*Piece, error) {
 }
 
 // steps returns the steps that have live nodes, in execution order.
-func (b *schedule) steps() (steps []Step) {
-	for i, at := range b.stepOf {
-		if b.live[i] && !slices.Contains(steps, at) {
+func (d *schedule) steps() (steps []Step) {
+	for i, at := range d.stepOf {
+		if d.live[i] && !d.isRecomputed(i) && !slices.Contains(steps, at) {
 			steps = append(steps, at)
 		}
 	}
-	slices.SortFunc(steps, func(a, b Step) int {
-		if a.Exchange != b.Exchange {
-			return a.Exchange - b.Exchange
-		}
-		return int(a.Kind) - int(b.Kind)
-	})
+	slices.SortFunc(steps, Step.compare)
 	return steps
 }
 

@@ -26,6 +26,11 @@ const (
 	Areas
 )
 
+var areaNames = [Areas]string{"constants", "input state", "output state", "early results", "intermediate results", "step-invariant results", "exchange window"}
+
+// String returns the area's name for messages, such as "input state".
+func (a Area) String() string { return areaNames[a] }
+
 // place is the location of a value. Head groups are stored one after another.
 type place struct {
 	area   Area
@@ -38,7 +43,8 @@ type place struct {
 	// indices in own. If own is nil, all groups have all rows.
 	own      rows
 	complete Span
-	// sliced has the tokens of a replicated value of which only the rows in own are stored. It is otherwise nil.
+	// sliced is set if every member computes all rows of the value, but stores only the rows in own. It holds the
+	// value's tokens.
 	sliced rows
 }
 
@@ -47,7 +53,7 @@ func (p place) hasAllRows(g int) bool {
 	return p.own == nil || p.complete.First <= int64(g) && int64(g) < p.complete.End
 }
 
-// hasRows reports whether some rows of head group g are stored, by their indices.
+// hasRows reports whether the rows with the given indices are stored for head group g.
 func (p place) hasRows(g int, indices Span) bool {
 	return p.hasAllRows(g) || slices.ContainsFunc(p.own, func(s Span) bool { return s.intersect(indices) == indices })
 }
@@ -85,6 +91,7 @@ type sizedBlock struct {
 	finalPlaces map[graph.ValueID]place // for outputs that are first stored in Kept
 	sizes       [Areas]tensor.Bytes
 	items       []Item
+	lateSlots   []lateSlot // see putReusing
 }
 
 // Item is one head group of a value that members exchange: keys, values, or with NewByHeads also queries
@@ -173,7 +180,7 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			continue
 		}
 		for k, id := range b.dependencies(n) {
-			if by := b.producer[id]; by >= 0 && d.stepOf[by] != d.stepOf[i] {
+			if by := b.producer[id]; by >= 0 && !d.isRecomputed(by) && (d.stepOf[by] != d.stepOf[i] || d.isRecomputed(i)) {
 				crosses[id] = true
 			}
 			if b.needsExchange(n) && slices.Contains(b.exchangedInputs(n), k) {
@@ -199,6 +206,10 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			s.put(id, Kept, 1)
 		}
 	}
+	var lastReaders []Step
+	if stored.shard != nil {
+		lastReaders = b.lastReaders(d)
+	}
 	for i := range b.Nodes {
 		for _, id := range b.Nodes[i].Out {
 			v := &b.values[id]
@@ -222,6 +233,8 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 				s.put(id, Kept, 1)
 			case d.stepOf[i].Kind == Heads && v.rows != nil:
 				s.put(id, Late, groups)
+			case stored.shard != nil: // Its blocks do not overlap, so it needs no Early.
+				s.putReusing(id, lastReaders[id])
 			case d.stepOf[i].Exchange == 0 && d.stepOf[i].Kind <= Keys:
 				s.put(id, Early, 1)
 			default:
@@ -256,7 +269,7 @@ func (s *sizedBlock) put(id graph.ValueID, area Area, groups int) {
 	s.putRows(id, s.values[id].rows, area, groups)
 }
 
-// putRows is put for a value whose rows are those of r.
+// putRows places a value at the end of an area. r holds the tokens of its rows.
 func (s *sizedBlock) putRows(id graph.ValueID, r rows, area Area, groups int) {
 	v := &s.values[id]
 	p := place{area: area, at: s.sizes[area], rows: 1, groups: groups}
