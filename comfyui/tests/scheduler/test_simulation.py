@@ -10,7 +10,7 @@ import sys
 import unittest
 from unittest import mock
 
-from simulation import baselines, figures, household, scenes
+from simulation import baselines, figures, household, public_trace, scenes
 from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Outage, Prompt, make_queue
 from simulation.world import World
 
@@ -93,6 +93,24 @@ class Households(Simulated):
 
 class MoreHouseholds(Households):
     COUNT = 12
+
+
+class PublicTrace(unittest.TestCase):
+    def test_the_evenings_have_the_shares_of_the_trace(self):
+        evenings = [public_trace.draw_evening(seed, public_trace.SDXL).queues for seed in range(200)]
+        pairs = [(before[0], after) for queues in evenings for before, after in zip(queues, queues[1:])]
+        for share, has_property in (
+            (0.43, lambda before, queue: len(queue) == 1),
+            (0.66, lambda before, queue: queue[0].text != before.text),
+            (0.23, lambda before, queue: queue[0].model != before.model),
+            (0.29, lambda before, queue: queue[0].lora_strength > 0),
+        ):
+            self.assertAlmostEqual(sum(itertools.starmap(has_property, pairs)) / len(pairs), share, delta=0.04)
+
+    def test_an_evening_is_faster_than_alone(self):
+        waits = public_trace.compare([1], public_trace.KLEIN)
+        self.assertEqual(list(map(len, waits)), [public_trace.RUNS] * 3)
+        self.assertLess(waits.to_alone, 1.0)
 
 
 class Faults(unittest.TestCase):

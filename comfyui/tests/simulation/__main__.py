@@ -58,6 +58,18 @@ def run_evenings(figures, seeds, variant):
     return report_households(figures, figures.compare_evenings(seeds, variant), NO_LIMITS)
 
 
+def run_trace(figures, seeds, variant):
+    public_trace = import_simulation("public_trace")
+    print(f"{len(seeds)} evenings from the shares of a public trace, on two equal PCs")
+    results = []
+    for model, limit in ((public_trace.SDXL, 0.95), (public_trace.KLEIN, 1.03)):
+        waits = public_trace.compare(seeds, model, variant)
+        results.append(report(f"{model.name}: total wait / the dispatcher's", waits.to_dispatcher, limit))
+        report(f"{model.name}: total wait / ComfyUI's alone", waits.to_alone)
+        report(f"{model.name}: worst Run / ComfyUI's alone", waits.worst_to_alone)
+    return results
+
+
 def run_faults(figures, seeds, variant):
     print(f"{len(seeds)} evenings with faults and random clicks")
     failed_count = 0
@@ -110,18 +122,20 @@ PARTS = {
     "queues": run_queues,
     "rough": run_rough_queues,
     "evenings": run_evenings,
+    "trace": run_trace,
     "faults": run_faults,
     "changes": run_changes,
     "failures": run_failures,
     "cpu": run_cpu,
 }
+HOUSEHOLDS = {"queues": 1000, "trace": 30}  # The other parts have 200.
 
 
 def main():
     figures = import_simulation("figures")
     parser = argparse.ArgumentParser(prog="simulation", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; the default is all")
-    parser.add_argument("--households", type=int, help="of each part; the default is 1000 for queues, and otherwise 200")
+    parser.add_argument("--households", type=int, help=f"of each part; the default is 200, except {HOUSEHOLDS}")
     parser.add_argument("--seed", type=int, default=1, help="of the first household")
     parser.add_argument("--variant", choices=figures.household.VARIANTS, default="default", help="of the households' settings")
     arguments = parser.parse_args()
@@ -131,7 +145,7 @@ def main():
         parser.error(f"there is no part {unknown[0]}: choose from {', '.join(PARTS)}")
     results = []
     for part in arguments.parts or PARTS:
-        count = arguments.households or (1000 if part == "queues" else 200)
+        count = arguments.households or HOUSEHOLDS.get(part, 200)
         results += PARTS[part](figures, range(arguments.seed, arguments.seed + count), arguments.variant)
     return 0 if all(results) else 1
 
