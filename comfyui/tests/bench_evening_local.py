@@ -8,7 +8,9 @@ of a call and the shapes of its results. Each call then sleeps, and returns valu
 Models of the cluster, and a child that sends its forwards there, are left unchanged.
 
 local-gpu.json in the base directory names the simulated PC (pc.py), ComfyUI's GPU in it, and the folder of traces.
-Its ram_bytes, unless that is 0, is the RAM that ComfyUI's process sees.
+Its ram_bytes, unless that is 0, is the RAM that ComfyUI's process sees. With disk_rate (bytes per second) and
+lora_seconds, loading takes time, in ComfyUI and in each child. With splits_guidance, ComfyUI's node MultiGPU CFG Split
+also finds the PC's next GPU.
 A guest child on another PC gets that PC in the variable EVENING_GUEST_PC.
 local-gpu.txt gets a line for each read, load, trace, call, forward and out-of-memory error, except from a direct child,
 which cannot write it.
@@ -77,18 +79,45 @@ def log(event: str, detail: object) -> None:
         print(event, detail, file=file)
 
 
+@dataclasses.dataclass
+class Weights:
+    """The weights that a stand-in would have."""
+
+    size: int  # In bytes, with 16 bits for each value.
+    is_in_ram: bool = False
+
+
 class GPU:
     """ComfyUI's GPU. Work that an agent issues to that GPU during a local call extends the call."""
 
-    def __init__(self) -> None:
+    def __init__(self, index: int | None = None) -> None:
+        """Without an index, it is the GPU of this process."""
         config = json.loads((BASE / "local-gpu.json").read_text(encoding="utf-8"))
         self.pc = tracing.pc.PC(os.environ.get("EVENING_GUEST_PC", config["pc"]))
         self.settings = self.pc.settings()
         uuids = [tracing.pc.gpu_uuid(index) for index in range(len(self.settings.gpus))]
-        self.index = uuids.index(SELECTED_UUID) if IS_CHILD else config["gpu"]
+        if index is None:
+            index = uuids.index(SELECTED_UUID) if IS_CHILD else config["gpu"]
+        self.index = index
         self.memory_bytes = self.settings.memory_mib[self.index] << 20
         self.ram_bytes = config.get("ram_bytes", 0)
+        self.disk_rate = config.get("disk_rate", 0)
+        self.lora_seconds = config.get("lora_seconds", 0)
+        self.splits_guidance = config.get("splits_guidance", False)
         self.traces = tracing.TraceCache(Path(config["traces"]))
+        self._lock = threading.Lock()
+        self._free_at = 0.0  # The work that this process has issued ends then.
+
+    def time_read(self, size: int) -> float:
+        """Returns the seconds for reading so many bytes of a file."""
+        return size / self.disk_rate if self.disk_rate else 0.0
+
+    def time_load(self, weights: Weights, merges_loras: bool) -> float:
+        """Returns the seconds until weights are on the GPU. The first load reads them, as dynamic VRAM does."""
+        if not self.disk_rate:
+            return 0.0
+        seconds = weights.size / (1e6 * self.settings.copy_mbps) if weights.is_in_ram else self.time_read(weights.size)
+        return seconds + self.lora_seconds * merges_loras
 
     def check_memory(self, trace: tracing.Trace) -> None:
         """Fails if a single product exceeds the GPU. A real call needs more, so a real GPU would fail too."""
@@ -102,9 +131,11 @@ class GPU:
         return sum(float((file.read_bytes().split() or [b"0"])[0]) for file in files)
 
     def occupy(self, begin: float, seconds: float) -> None:
-        """Sleeps until work that was issued at begin has ended."""
+        """Sleeps until work that was issued at begin has ended. The work of several threads does not overlap."""
         before = self.read_agent_seconds()
-        while (left := begin + seconds + self.read_agent_seconds() - before - time.perf_counter()) > 0:
+        with self._lock:
+            end = self._free_at = max(begin, self._free_at) + seconds
+        while (left := end + self.read_agent_seconds() - before - time.perf_counter()) > 0:
             time.sleep(left)
 
 
@@ -196,7 +227,8 @@ def adopt(gpu: GPU, output: Any) -> None:
         replace_methods(gpu, model, ("encode", "decode"))
     else:
         replace_methods(gpu, getattr(model, "diffusion_model", model), ("forward", "preprocess_text_embeds"))
-    model.is_stand_in, model.to = True, lambda *_, **__: model
+    model.stand_in_weights = Weights(tracing.pc_cost.ELEMENT_BYTES * sum(t.numel() for t in model.parameters()))
+    model.to = lambda *_, **__: model
 
 
 def wrap(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
@@ -224,8 +256,13 @@ def run_loader(gpu: GPU, original: Any, *args: Any, **kwargs: Any) -> Any:
         loading.is_in_loader = loading.is_local = False
 
 
-def read_file(original: Any, ckpt: str, safe_load: Any = False, device: Any = None, return_metadata: bool = False) -> Any:
-    if not loading.is_in_loader or type(ckpt) is not str:  # a file of the cluster has a subclass
+def read_file(
+    gpu: GPU, original: Any, ckpt: str, safe_load: Any = False, device: Any = None, return_metadata: bool = False
+) -> Any:
+    is_on_this_pc = type(ckpt) is str  # A file of the cluster has a subclass.
+    if is_on_this_pc and not loading.is_in_loader:  # It is a LoRA, for example.
+        time.sleep(gpu.time_read(os.path.getsize(ckpt)))
+    if not loading.is_in_loader or not is_on_this_pc:
         return original(ckpt, safe_load=safe_load, device=device, return_metadata=return_metadata)
     loading.is_local = True
     log("read", os.path.basename(ckpt))
@@ -237,11 +274,14 @@ def copy_weights(original: Any, *args: Any, **kwargs: Any) -> Any:
     return torch.nn.modules.module._IncompatibleKeys([], []) if loading.is_local else original(*args, **kwargs)
 
 
-def load_to_device(original: Any, patcher: Any, *args: Any, **kwargs: Any) -> None:
-    """Logs the moment at which ComfyUI would patch a stand-in's weights and transfer them to the GPU."""
+def load_to_device(gpu: GPU, original: Any, patcher: Any, *args: Any, **kwargs: Any) -> None:
+    """Waits for as long as ComfyUI would need to patch a stand-in's weights and transfer them to the GPU."""
     model = patcher.model
-    if getattr(model, "is_stand_in", False):
-        log("load", type(model).__name__)
+    if weights := getattr(model, "stand_in_weights", None):
+        seconds = gpu.time_load(weights, merges_loras=bool(patcher.patches) and hasattr(model, "diffusion_model"))
+        log("load", f"{type(model).__name__} {seconds:.4f}")
+        time.sleep(seconds)
+        weights.is_in_ram = True
         model.model_lowvram, model.model_loaded_weight_memory = False, patcher.model_size()
         model.device, model.current_weight_patches_uuid = patcher.load_device, patcher.patches_uuid
     elif not loading.is_local:
@@ -258,6 +298,17 @@ def read_scaled_ram(ram_bytes: int, original: Any) -> Any:
     return original()._replace(total=ram_bytes, available=ram_bytes * 4 // 5)
 
 
+def add_second_gpu(gpu: GPU) -> None:
+    """Lets MultiGPU CFG Split load a second model, whose calls take the time of that GPU."""
+    devices = [torch.device("cpu"), torch.device("cpu", 1)]
+
+    def clone_model(original: Any, *args: Any, **kwargs: Any) -> Any:
+        return run_loader(gpu, lambda: [original(*args, **kwargs)])[0]
+
+    wrap(comfy.model_management, "get_all_torch_devices", lambda _, exclude_current=False: devices[exclude_current:])
+    wrap(comfy.model_patcher.ModelPatcher, "deepclone_multigpu", clone_model)
+
+
 def install() -> None:
     gpu = GPU()
     if gpu.ram_bytes:
@@ -268,10 +319,12 @@ def install() -> None:
     for name in LOADERS:
         loader = nodes.NODE_CLASS_MAPPINGS[name]
         wrap(loader, "execute" if hasattr(loader, "execute") else loader.FUNCTION, functools.partial(run_loader, gpu))
-    wrap(comfy.utils, "load_torch_file", read_file)
+    wrap(comfy.utils, "load_torch_file", functools.partial(read_file, gpu))
     wrap(comfy.model_management, "get_total_memory", functools.partial(get_total_memory, gpu))
     wrap(torch.nn.Module, "load_state_dict", copy_weights)
-    wrap(comfy.model_patcher.ModelPatcher, "load", load_to_device)
+    wrap(comfy.model_patcher.ModelPatcher, "load", functools.partial(load_to_device, gpu))
+    if gpu.splits_guidance:
+        add_second_gpu(GPU(gpu.index + 1))
 
 
 if SELECTED_UUID or not IS_CHILD:

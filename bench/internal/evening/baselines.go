@@ -84,7 +84,8 @@ func (c *baselineCache) find(s dispatchScene) (baselines, bool) {
 
 // measure starts one plain ComfyUI per GPU, and adds the scene's missing baselines. files has the model files.
 func (c *baselineCache) measure(ctx context.Context, o *harness.Options, s dispatchScene, files string) error {
-	return withPlainComfyUIs(ctx, o, s.listGPUs(), s.workload, files, func(servers []*comfyui.Server) error {
+	setup := plainSetup{gpus: s.listGPUs(), files: s.workload.listFiles()}
+	return withPlainComfyUIs(ctx, o, setup, files, func(servers []*comfyui.Server) error {
 		return c.measureOn(ctx, servers, s)
 	})
 }
@@ -116,20 +117,31 @@ func (c *baselineCache) measureOn(ctx context.Context, servers []*comfyui.Server
 	return nil
 }
 
-// withPlainComfyUIs calls use with a ComfyUI without the node pack for each GPU. files has the workload's files.
+// plainSetup describes ComfyUIs without the node pack.
+type plainSetup struct {
+	gpus    simulatedPC // Each has a ComfyUI. If the stand-in splits guidance, only the first one has.
+	files   []modelFile
+	standIn standInSettings
+}
+
+// withPlainComfyUIs calls use with the setup's ComfyUIs. files is the folder of the model files. Several calls may run
+// at once.
 func withPlainComfyUIs(
-	ctx context.Context, o *harness.Options, gpus simulatedPC, w workload, files string, use func([]*comfyui.Server) error,
+	ctx context.Context, o *harness.Options, setup plainSetup, files string, use func([]*comfyui.Server) error,
 ) (err error) {
 	network, err := netns.New(netns.Options{Hosts: 1})
 	if err != nil {
 		return err
 	}
-	dir, err := filepath.Abs(filepath.Join(o.Dir, "plain"))
+	dir, err := os.MkdirTemp(o.Dir, "plain-")
 	defer func() { err = errors.Join(err, network.Close(), os.RemoveAll(dir)) }()
 	if err != nil {
 		return err
 	}
-	servers, err := startPlainComfyUIs(ctx, o, network.Hosts()[0], gpus, w, dir, files)
+	if dir, err = filepath.Abs(dir); err != nil {
+		return err
+	}
+	servers, err := startPlainComfyUIs(ctx, o, network.Hosts()[0], setup, dir, files)
 	defer func() {
 		for _, server := range servers {
 			err = errors.Join(err, server.Stop())
@@ -144,21 +156,24 @@ func withPlainComfyUIs(
 // startPlainComfyUIs starts a ComfyUI without the node pack for each GPU. All are on one host, so the dispatcher pays
 // for no network. The caller stops the returned servers, also after an error.
 func startPlainComfyUIs(
-	ctx context.Context, o *harness.Options, host *netns.Host, gpus simulatedPC, w workload, dir, files string,
+	ctx context.Context, o *harness.Options, host *netns.Host, setup plainSetup, dir, files string,
 ) ([]*comfyui.Server, error) {
 	gpuFolder := filepath.Join(dir, "gpus")
-	if _, err := gpus.create(ctx, o, gpuFolder, 0); err != nil {
+	if _, err := setup.gpus.create(ctx, o, gpuFolder, 0); err != nil {
 		return nil, err
 	}
-	servers := make([]*comfyui.Server, len(gpus))
+	servers := make([]*comfyui.Server, len(setup.gpus))
+	if setup.standIn.SplitsGuidance {
+		servers = servers[:1]
+	}
 	var group errgroup.Group
-	for i := range gpus {
+	for i := range servers {
 		group.Go(func() (err error) {
 			base := filepath.Join(dir, fmt.Sprint("ComfyUI-", i))
 			err = errors.Join(
 				createBaseDirectory(base),
-				linkModelFiles(base, files, w.listFiles()),
-				installStandIn(o, base, gpuFolder, i, 0),
+				linkModelFiles(base, files, setup.files),
+				installStandIn(o, base, gpuFolder, i, setup.standIn),
 			)
 			if err == nil {
 				servers[i], err = comfyui.Launch(ctx, o, host, strconv.Itoa(firstPort+i), base, "")

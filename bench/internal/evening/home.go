@@ -52,6 +52,7 @@ type eveningHome struct {
 
 	hasGuests   bool                 // The PCs after the first one have ComfyUI too, and run direct jobs.
 	memory      [maxPCs]scaledMemory // by PC
+	loading     loadingCosts         // of ComfyUI and its children
 	remoteFiles string               // a further folder of models that only the PCs after the first one have, or ""
 }
 
@@ -146,7 +147,7 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 	if h.remoteFiles != "" && host > 0 {
 		args = append(args, "--models", h.remoteFiles)
 	}
-	memory := min(cmp.Or(h.memory[host].ram, eveningMemory), ram.Total)
+	memory := min(cmp.Or(h.memory[host].ram, eveningMemory), eveningMemory, ram.Total)
 	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: memory, Bare: !hasFiles, Args: args, Env: env})
 	if err != nil || missing == nil {
 		return err

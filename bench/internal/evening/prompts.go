@@ -72,9 +72,15 @@ type templateEdits struct {
 	pixels, steps int
 	batch         int     // the number of images
 	strength      float64 // of SDXL's LoRA
+	cfg           float64 // of SDXL
 	isPatched     bool    // SDXL gets FreeU
 	isPlainUNet   bool    // SDXL's LoRA changes only the text encoders
 	dtype         string  // of the diffusion model on the cluster
+
+	hasNoLoRA      bool // SDXL has no LoRA at all
+	isPortrait     bool // the image has 832×1216 pixels
+	isUpscaled     bool // SDXL enlarges its latent by a quarter, and samples it again
+	splitsGuidance bool // SDXL gets ComfyUI's node MultiGPU CFG Split
 }
 
 // templateGraph is the graph of a template, with the links to its intermediate results.
@@ -124,10 +130,13 @@ func (g *templateGraph) addLoaders() (vae []any) {
 	}
 	if m.isCheckpoint() {
 		checkpoint := g.load("CheckpointLoaderSimple", "ckpt_name", m.diffusion[0], settings)
-		lora := g.Add("LoraLoader", comfyui.Inputs{
-			"model": checkpoint, "clip": []any{checkpoint[0], 1},
-			"lora_name": m.loras[0].name(), "strength_model": cmp.Or(g.strength, 1), "strength_clip": 1,
-		})
+		lora := checkpoint
+		if !g.hasNoLoRA {
+			lora = g.Add("LoraLoader", comfyui.Inputs{
+				"model": checkpoint, "clip": []any{checkpoint[0], 1},
+				"lora_name": m.loras[0].name(), "strength_model": cmp.Or(g.strength, 1), "strength_clip": 1,
+			})
+		}
 		g.diffusion, g.clip = [][]any{lora}, []any{lora[0], 1}
 		if g.isPlainUNet {
 			g.diffusion[0] = checkpoint
@@ -165,7 +174,11 @@ func (g *templateGraph) addZeroText() []any {
 }
 
 func (g *templateGraph) addEmptyImage(class string) []any {
-	return g.Add(class, comfyui.Inputs{"width": g.pixels, "height": g.pixels, "batch_size": cmp.Or(g.batch, 1)})
+	width, height := g.pixels, g.pixels
+	if g.isPortrait {
+		width, height = 832, 1216
+	}
+	return g.Add(class, comfyui.Inputs{"width": width, "height": height, "batch_size": cmp.Or(g.batch, 1)})
 }
 
 func (g *templateGraph) sampleKlein() []any {
@@ -191,10 +204,21 @@ func (g *templateGraph) sampleSDXL() []any {
 	if g.isPatched {
 		model = g.Add("FreeU_V2", comfyui.Inputs{"model": model, "b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2})
 	}
-	return g.Add("KSampler", comfyui.Inputs{
-		"model": model, "positive": g.positive, "negative": negative, "latent_image": g.addEmptyImage("EmptyLatentImage"),
-		"seed": g.seed, "steps": g.steps, "cfg": 8, "sampler_name": "euler", "scheduler": "normal", "denoise": 1,
-	})
+	if g.splitsGuidance {
+		model = g.Add("MultiGPU_WorkUnits", comfyui.Inputs{"model": model, "max_gpus": 2})
+	}
+	sample := func(latent []any, steps int, denoise float64) []any {
+		return g.Add("KSampler", comfyui.Inputs{
+			"model": model, "positive": g.positive, "negative": negative, "latent_image": latent, "seed": g.seed,
+			"steps": steps, "cfg": cmp.Or(g.cfg, 8), "sampler_name": "euler", "scheduler": "normal", "denoise": denoise,
+		})
+	}
+	latent := sample(g.addEmptyImage("EmptyLatentImage"), g.steps, 1)
+	if !g.isUpscaled {
+		return latent
+	}
+	larger := g.Add("LatentUpscaleBy", comfyui.Inputs{"samples": latent, "upscale_method": "bilinear", "scale_by": 1.25})
+	return sample(larger, max(1, g.steps*2/5), 0.5)
 }
 
 // distilledWANModel returns WAN 2.1 14B with a merged step distillation, which samples without guidance.

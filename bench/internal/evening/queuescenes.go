@@ -110,6 +110,7 @@ type workload struct {
 	hasNewStrengths bool   // of SDXL's LoRA
 	isPlainUNet     bool   // SDXL's LoRA changes only the text encoders
 	hasNoPatch      bool   // SDXL has no FreeU
+	splitsGuidance  bool   // SDXL has ComfyUI's node MultiGPU CFG Split
 
 	pixels, steps, batch int // 0 keeps the template's value
 }
@@ -137,7 +138,7 @@ func (w workload) listFiles() []modelFile {
 // buildPrompt returns prompt i.
 func (w workload) buildPrompt(i int) comfyui.Graph {
 	edits := templateEdits{
-		seed: i, text: firstText, isPatched: !w.hasNoPatch, isPlainUNet: w.isPlainUNet,
+		seed: i, text: firstText, isPatched: !w.hasNoPatch, isPlainUNet: w.isPlainUNet, splitsGuidance: w.splitsGuidance,
 		pixels: w.pixels, steps: w.steps, batch: w.batch,
 	}
 	if w.hasNewStrengths {

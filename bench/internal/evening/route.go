@@ -62,6 +62,14 @@ func (setup routeHousehold) measure(ctx context.Context, o *harness.Options, r *
 			return err
 		}
 		r.Note("after %.0f s: %s takes %.3f s in ComfyUI alone", time.Since(begin).Seconds(), s.title, alone[s.name])
+		if !s.hasCFGSplit {
+			continue
+		}
+		split, err := s.withCFGSplit().readAloneSeconds(ctx, o, setup.pcs[0][0], files)
+		if err != nil {
+			return err
+		}
+		routeReport{r, s, setup.title + ", " + s.title}.reportCFGSplit(alone[s.name], split)
 	}
 	if o.PCs == 1 {
 		return nil
@@ -160,6 +168,15 @@ func (h *eveningHome) runSingles(ctx context.Context, prompts []comfyui.Graph) (
 
 // awaitIdle waits until the GPUs and the CPU have been idle for idleTime, or for warmUpTimeout.
 func (h *eveningHome) awaitIdle(ctx context.Context) {
+	for deadline := time.Now().Add(warmUpTimeout); ctx.Err() == nil && time.Now().Before(deadline); {
+		if h.staysIdle(ctx, idleTime) {
+			return
+		}
+	}
+}
+
+// staysIdle sleeps for a period, and reports whether the agents' GPUs and the CPU were idle in it.
+func (h *eveningHome) staysIdle(ctx context.Context, period time.Duration) bool {
 	readCPUSeconds := func() (total float64) {
 		for _, process := range append(h.Cluster.Processes(), h.Comfy.Process) {
 			own, descendants := splitCPUSeconds(process)
@@ -167,12 +184,8 @@ func (h *eveningHome) awaitIdle(ctx context.Context) {
 		}
 		return total
 	}
-	for deadline := time.Now().Add(warmUpTimeout); ctx.Err() == nil && time.Now().Before(deadline); {
-		gpuSeconds := h.readAgentSeconds()
-		cpuSeconds := readCPUSeconds()
-		backoff.Sleep(ctx, idleTime)
-		if h.readAgentSeconds() == gpuSeconds && readCPUSeconds()-cpuSeconds < idleCores*idleTime.Seconds() {
-			return
-		}
-	}
+	gpuSeconds := h.readAgentSeconds()
+	cpuSeconds := readCPUSeconds()
+	backoff.Sleep(ctx, period)
+	return h.readAgentSeconds() == gpuSeconds && readCPUSeconds()-cpuSeconds < idleCores*period.Seconds()
 }

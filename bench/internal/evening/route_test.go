@@ -43,6 +43,10 @@ func TestOnlyEqualRouteBaselinesShareAFile(t *testing.T) {
 	renamed.title = "another title"
 	name := s.nameBaseline(rtx3060, "")
 	others := []string{batch.nameBaseline(rtx3060, ""), s.nameBaseline(rtx4090, ""), s.nameBaseline(rtx3060, "packs")}
+	sdxl := routeScene{workload: workload{model: "sdxl"}}
+	if sdxl.nameBaseline(rtx3060, "") == sdxl.withCFGSplit().nameBaseline(rtx3060, "") {
+		t.Error("MultiGPU CFG Split has the baseline of ComfyUI alone")
+	}
 	if renamed.nameBaseline(rtx3060, "") != name || slices.Contains(others, name) {
 		t.Errorf("the name %s depends on the title, or is among %v", name, others)
 	}
@@ -62,7 +66,8 @@ func TestRouteFigures(t *testing.T) {
 	}
 	warm := routeResult{seconds: []float64{9, 5, 4}, route: status.Route.Next}
 	bothPCs := [2]float64{1, 1}
-	reportAs("shared", routeScene{minGain: 1.7}).reportGain([]float64{7, 9}, newResult(unchangedCounters{}), warm)
+	reportAs("shared", routeScene{minGain: 1.7, maxWait: 0.6}).reportGain([]float64{7, 9}, newResult(unchangedCounters{}), warm)
+	reportAs("node", routeScene{}).reportCFGSplit([]float64{10}, []float64{9, 6, 5})
 	reportAs("silent", routeScene{minGain: 0.99}).reportGain([]float64{20}, warm, newResult(unchangedCounters{}))
 	reportAs("remote", routeScene{}).reportRestart(newResult(unchangedCounters{agentSeconds: [2]float64{0, 1}}))
 	reportAs("agent", routeScene{}).reportRestart(newResult(unchangedCounters{agentSeconds: bothPCs}))
@@ -74,6 +79,8 @@ func TestRouteFigures(t *testing.T) {
 	for _, want := range []string{
 		"shared: gain | 1.600 | ≥ 1.7 (missed) | alone 8.00 s, distorch 5.00 s; the first Run 20.0 s",
 		`shared: route | together | a reason | route together: "It is faster."; Together 5.0 s (measured)`,
+		"shared: wait ÷ ComfyUI's | 0.625 | ≤ 0.6 (missed) |",
+		"node: wait with MultiGPU CFG Split ÷ without | 0.600 |",
 		"silent: gain | 1.000 | ≥ 0.99 |",
 		"silent: route |  | a reason (missed) |",
 		"remote: local steps after a restart | 0 | 0 |",

@@ -34,7 +34,12 @@ func (s routeScene) readAloneSeconds(
 	if text, err := os.ReadFile(file); err == nil && json.Unmarshal(text, &seconds) == nil && len(seconds) > 0 {
 		return seconds, nil
 	}
-	err = withPlainComfyUIs(ctx, o, simulatedPC{gpu}, s.workload, files, func(servers []*comfyui.Server) (err error) {
+	setup := plainSetup{gpus: simulatedPC{gpu}, files: s.workload.listFiles()}
+	if s.workload.splitsGuidance {
+		setup.gpus = append(setup.gpus, gpu)
+		setup.standIn.SplitsGuidance = true
+	}
+	err = withPlainComfyUIs(ctx, o, setup, files, func(servers []*comfyui.Server) (err error) {
 		seconds, err = s.measureAlone(ctx, servers[0])
 		return err
 	})
@@ -43,6 +48,13 @@ func (s routeScene) readAloneSeconds(
 	}
 	text, err := json.Marshal(seconds)
 	return seconds, errors.Join(err, os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, text, 0o600))
+}
+
+// withCFGSplit returns the scene with ComfyUI's node MultiGPU CFG Split, which uses a second GPU of the same kind.
+func (s routeScene) withCFGSplit() routeScene {
+	s.title += " and MultiGPU CFG Split"
+	s.workload.splitsGuidance = true
+	return s
 }
 
 // nameBaseline returns a file name that is equal for scenes with an equal baseline.

@@ -42,8 +42,18 @@ func (r routeReport) reportGain(alone []float64, first, warm routeResult) {
 	r.Figure(r.label+": gain", reference/seconds, harness.Target{Want: r.scene.minGain},
 		"alone %.2f s, distorch %.2f s; the first Run %.1f s, then %.2f s; ComfyUI's GPU time %.1f s, agents' %.1f + %.1f s",
 		reference, seconds, first.seconds[0], warm.seconds, warm.localSeconds, warm.agentSeconds[0], warm.agentSeconds[1])
+	if r.scene.maxWait > 0 {
+		r.Figure(r.label+": wait ÷ ComfyUI's", seconds/reference, harness.Target{Want: r.scene.maxWait, IsMax: true}, "")
+	}
 	goal := harness.Verdict("a reason", warm.route.Reason != "")
 	r.Row(r.label+": route", warm.route.Route, goal, "%s", warm.describeRoute())
+}
+
+// reportCFGSplit reports the wait with ComfyUI's node MultiGPU CFG Split, and without the node pack.
+func (r routeReport) reportCFGSplit(alone, split []float64) {
+	reference, seconds := harness.Median(alone), harness.Median(split)
+	r.Row(r.label+": wait with MultiGPU CFG Split ÷ without", fmt.Sprintf("%.3f", seconds/reference), "",
+		"%.2f s and %.2f s, both without distorch", seconds, reference)
 }
 
 // reportRestart reports the steps of ComfyUI's GPU. That PC's agent must not compute them instead.

@@ -20,7 +20,9 @@ type routeScene struct {
 	workload    workload
 	prompts     int     // that are timed, after the first one
 	minGain     float64 // distorch's speed ÷ that of ComfyUI alone
+	maxWait     float64 // distorch's wait ÷ that of ComfyUI alone; 0 is no target
 
+	hasCFGSplit    bool // ComfyUI's node MultiGPU CFG Split is a further baseline.
 	restarts       bool // After a restart, ComfyUI's GPU must compute no step.
 	isRemote       bool // Only the second PC has the diffusion model's file.
 	forbidsLoading bool // ComfyUI must not load a model, and both PCs must compute.
@@ -34,15 +36,19 @@ func routeHouseholds() []routeHousehold {
 	zImage := workload{model: "z-image", pixels: 512}
 	wan := workload{model: "distilled-wan"}
 	small := scaledMemory{gpuMiB: 6 << 10, ram: 5e9}
+	guidance := routeScene{name: "guidance", title: "SDXL with guidance", workload: sdxl, prompts: 3, minGain: 1.7, maxWait: 0.6}
+	ofFour := routeScene{name: "batch", title: "a batch of four with klein", workload: batch, prompts: 3, minGain: 1.7, maxWait: 0.6}
+	besideCFGSplit := guidance
+	besideCFGSplit.hasCFGSplit = true
 	return []routeHousehold{{
 		name: "laptop", title: "a laptop's RTX 4060 with an RTX 4090", pcs: []simulatedPC{{rtx4060Laptop}, {rtx4090}},
 		scenes: []routeScene{{name: "sdxl", title: "SDXL", workload: sdxl, prompts: 3, minGain: 5, restarts: true}},
 	}, {
 		name: "two-pcs", title: "two equal PCs", pcs: twoPCs,
-		scenes: []routeScene{
-			{name: "guidance", title: "SDXL with guidance", workload: sdxl, prompts: 3, minGain: 1.7},
-			{name: "batch", title: "a batch of four with klein", workload: batch, prompts: 3, minGain: 1.7},
-		},
+		scenes: []routeScene{guidance, ofFour},
+	}, {
+		name: "two-gpus", title: "two equal GPUs in one PC", pcs: []simulatedPC{{rtx3060, rtx3060}},
+		scenes: []routeScene{besideCFGSplit, ofFour},
 	}, {
 		name: "one-pc", title: "two RTX 3090 in one PC", pcs: []simulatedPC{{rtx3090, rtx3090}},
 		scenes: []routeScene{{name: "video", title: "a video at cfg 1", workload: wan, prompts: 3, minGain: 1.6}},

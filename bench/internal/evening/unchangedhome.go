@@ -27,19 +27,36 @@ const (
 
 // addCustomNodes gives ComfyUI the first GPU of the first PC.
 func (h *eveningHome) addCustomNodes() error {
-	return installStandIn(h.options, h.inComfyUI(""), h.gpuFolder(pcName(0)), 0, h.memory[0].ram)
+	settings := standInSettings{RAM: h.memory[0].ram, loadingCosts: h.loading}
+	return installStandIn(h.options, h.inComfyUI(""), h.gpuFolder(pcName(0)), 0, settings)
+}
+
+// loadingCosts are the prices of loading for ComfyUI and its children. With the zero value, loading is free.
+type loadingCosts struct {
+	DiskRate    float64 `json:"disk_rate"`    // bytes per second
+	LoRASeconds float64 `json:"lora_seconds"` // for merging LoRAs into a diffusion model
+}
+
+// standInSettings are the optional settings of localStandInNodes.
+type standInSettings struct {
+	loadingCosts
+	RAM            tensor.Bytes `json:"ram_bytes"`       // With 0, ComfyUI sees this machine's RAM.
+	SplitsGuidance bool         `json:"splits_guidance"` // MultiGPU CFG Split finds the PC's next GPU.
 }
 
 // installStandIn makes the ComfyUI in base compute on one GPU of the simulated PC in gpuFolder. It also installs the
-// node packs in the folder -packs. With a ram of 0, ComfyUI sees this machine's RAM.
-func installStandIn(o *harness.Options, base, gpuFolder string, gpu int, ram tensor.Bytes) error {
+// node packs in the folder -packs.
+func installStandIn(o *harness.Options, base, gpuFolder string, gpu int, optional standInSettings) error {
 	cache, err := locateCache(o)
 	if err != nil {
 		return err
 	}
-	settings, err := json.Marshal(map[string]any{
-		"pc": gpuFolder, "gpu": gpu, "ram_bytes": int64(ram), "traces": filepath.Join(cache, "traces"),
-	})
+	settings, err := json.Marshal(struct {
+		standInSettings
+		PC     string `json:"pc"`
+		GPU    int    `json:"gpu"`
+		Traces string `json:"traces"`
+	}{optional, gpuFolder, gpu, filepath.Join(cache, "traces")})
 	err = errors.Join(err, os.WriteFile(filepath.Join(base, "local-gpu.json"), settings, 0o600))
 	targets := []string{localStandInNodes, grainNodes}
 	if o.Packs != "" {
