@@ -236,7 +236,10 @@ func (c *Server) InterruptAfter(ctx context.Context, prompt Graph, delay time.Du
 	}
 	entry := entries[id]
 	end, err := entry.ended("execution_interrupted")
-	return end.Sub(asked), err
+	if err != nil {
+		return 0, err
+	}
+	return end.Sub(asked), c.skipEvents(ctx, "execution_interrupted")
 }
 
 // Run queues all prompts at once. It returns the time until the last one had ended, and a digest
@@ -303,6 +306,19 @@ type LookaheadStatus struct {
 	WarmPCs []string `json:"warm_pcs"`
 	Note    string
 	Route   struct{ Next Route }
+	// Readiness has the state "ready" once each other GPU has passed its test.
+	Readiness  struct{ State, Text string }
+	Activities map[string]struct{ Kind string } // by GPU
+}
+
+// HasWorkingGPU reports whether another GPU loads or computes. One that only holds a result does not.
+func (s LookaheadStatus) HasWorkingGPU() bool {
+	for _, activity := range s.Activities {
+		if activity.Kind != "finished" && activity.Kind != "prepared" {
+			return true
+		}
+	}
+	return false
 }
 
 // Route is the tab's description of where a repetition of the latest prompt would run. It is empty if the tab has none.

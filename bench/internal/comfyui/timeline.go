@@ -163,6 +163,24 @@ func (c *Server) followPrompt(ctx context.Context, t *Timeline, prompt Graph, lo
 	return nil
 }
 
+// skipEvents discards the page's events up to the first one of a type, so that Follow does not take them for those of
+// its own prompts.
+func (c *Server) skipEvents(ctx context.Context, lastType string) error {
+	ctx, cancel := context.WithTimeout(ctx, comfyUIWithin)
+	defer cancel()
+	for c.page != nil {
+		_, message, err := c.page.Read(ctx)
+		if err != nil {
+			return fmt.Errorf("wait for the event %s: %w", lastType, err)
+		}
+		var event struct{ Type string }
+		if json.Unmarshal(message, &event) == nil && event.Type == lastType { // A binary event is no JSON.
+			break
+		}
+	}
+	return nil
+}
+
 // parseNodeText returns the text in a binary event, or "" for another kind, such as a preview.
 func parseNodeText(message []byte) string {
 	const textEvent, headerBytes = 3, 8 // the header has the kind, and the length of the node's id
