@@ -102,5 +102,5 @@ func (r mixedReport) reportWaits(results []playedRun) {
 }
 
 func (r mixedReport) reportRAM(peaks *peakRAM) {
-	r.Row(r.scene.title+": peak RAM without weights", fmt.Sprintf("%.1f GB", peaks.total/1e9), "", "%s", peaks.describe())
+	r.Row(r.scene.title+": peak RAM", fmt.Sprintf("%.1f GB", peaks.total/1e9), "", "%s", peaks.describe())
 }
