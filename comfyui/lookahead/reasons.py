@@ -86,6 +86,7 @@ class Reason(enum.Enum):
     SLOW_REPLAY = "ComfyUI needs as long to run this workflow with finished steps as to compute them"
     SHARES_STEPS = "this GPU and {gpu} can each compute a part of every step"
     PARTNER_LEFT = "ComfyUI computes the steps without {gpu}, because {cause}"
+    NO_DIVISION = "its steps have no parts that two GPUs could share"
     COUPLED_ROWS = "{patch} may need all parts of a step on one GPU"
     OTHER_SAMPLING = "its child has {difference}"
     ROWS_TOO_LATE = "ComfyUI is faster than waiting for {gpu}"

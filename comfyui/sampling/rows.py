@@ -30,6 +30,20 @@ def are_uniform(conds: list[Any]) -> bool:
     return are_independent(conds) and all(len(member) == 1 for member in members if torch.is_tensor(member))
 
 
+def count_hint_rows(conds: list[Any]) -> int:
+    """Returns the most images that a ControlNet of the conditions has, or 0."""
+    counts = [0]
+    for control in (condition.get("control") for listed in conds for condition in listed or []):
+        while control is not None:
+            counts += [len(hint) for hint in _list_hints(control) if isinstance(hint, torch.Tensor)]
+            control = getattr(control, "previous_controlnet", None)
+    return max(counts)
+
+
+def _list_hints(control: Any) -> list[Any]:
+    return [getattr(control, "cond_hint_original", None), *getattr(control, "extra_concat_orig", ())]
+
+
 def select(conds: list[Any], row: int) -> list[Any]:
     """Returns the conditions for a batch that consists of one row. are_independent must hold."""
     return [listed and [_select_condition(condition, row) for condition in listed] for listed in conds]
@@ -56,8 +70,7 @@ def _is_known(value: Any) -> bool:
 def _has_one_hint(control: Any) -> bool:
     """Returns whether a chain of ControlNets gives all rows the same images. They cache them for one batch."""
     while control is not None:
-        hints = [getattr(control, "cond_hint_original", None), *getattr(control, "extra_concat_orig", ())]
-        if not all(isinstance(hint, torch.Tensor) and hint.shape[0] == 1 for hint in hints):
+        if not all(isinstance(hint, torch.Tensor) and hint.shape[0] == 1 for hint in _list_hints(control)):
             return False
         control = getattr(control, "previous_controlnet", None)
     return True

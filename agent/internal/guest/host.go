@@ -195,15 +195,15 @@ func (h *Host) beginStandby(s *session) {
 // endStandby gives a child on standby its GPU as soon as no stage uses that. It returns an *Error after handoverTimeout.
 // It does nothing if the child owns its GPU.
 func (h *Host) endStandby(ctx context.Context, s *session) error {
-	if h.find(s.device) == s {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, handoverTimeout)
 	defer cancel()
 	for {
 		h.mu.Lock()
-		err := h.cfg.CheckUnused(s.device)
-		s.isOnStandby = err != nil
+		var err error
+		if s.isOnStandby { // The relay and a child's report may both be waiting here.
+			err = h.cfg.CheckUnused(s.device)
+			s.isOnStandby = err != nil
+		}
 		h.mu.Unlock()
 		if err == nil {
 			return nil

@@ -27,6 +27,8 @@ INDEPENDENT_PATHS = (
     ("object_patches", "manual_cast_dtype"),
 )
 FREEU_FILE = "nodes_freelunch.py"
+# Hunyuan3D 2.1 swaps the halves of its batch. Stable Cascade also attends to the padding that a batch gives a text.
+BATCH_DEPENDENT_MODELS = ("Hunyuan3Dv2_1", "StableCascade_C")
 CODE_IN_CONDITIONS = ("hooks", "gligen")
 
 # It takes the arguments of KSAMPLER.sample: the guider, the sigmas, extra_args, and further ones.
@@ -63,6 +65,9 @@ def replace_sampler(call: Call, sample: Sample) -> Call:
 def find_obstacle(guider: Any) -> str:
     """Names a patch, wrapper or hook inside the model call, which may couple rows or keep state. Returns "" if none."""
     patcher = guider.model_patcher
+    for cls in type(patcher.model).__mro__:
+        if cls.__name__ in BATCH_DEPENDENT_MODELS:
+            return f"the model {cls.__name__}"
     state = {name: vars(patcher).get(name) or {} for name in CODE_ATTRIBUTES}
     state["model_options"] = getattr(guider, "model_options", patcher.model_options)
     for path, value in model_state.flatten(state).items():

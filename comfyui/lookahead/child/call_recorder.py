@@ -119,8 +119,8 @@ class CallRecorder:
             self._require_replay(job, running.obstacle)
             raise RuntimeError(f"a call has no key, because of {running.obstacle}")
         if job["serves_rows"] and self._direct is not None and call.method == keys.SAMPLING:
-            with self._direct.running(call.method, key.traced_options):
-                row_server.serve(call, key, functools.partial(self._exchange_rows, job["id"]), job["warms_up"])
+            with self._direct.running(call.method, key.traced_options) as check:
+                row_server.serve(call, key, functools.partial(self._exchange_rows, job["id"]), check, job["warms_up"])
         self._report(state, b"")
         self._call = running
         try:

@@ -90,22 +90,28 @@ class DirectCalls:
             self._forbids_tiles = False
 
     @contextlib.contextmanager
-    def running(self, method: str = "", traced_options: str = "", has_same_noise: bool = False) -> Iterator[None]:
+    def running(
+        self, method: str = "", traced_options: str = "", has_same_noise: bool = False
+    ) -> Iterator[Callable[[], None]]:
         """Surrounds a call or a node. Raises an error if its result must not be used, even if it has succeeded.
 
-        has_same_noise tells that this GPU draws the random numbers of ComfyUI's by itself.
+        has_same_noise tells that this GPU draws the random numbers of ComfyUI's by itself. It yields the same check,
+        for a call that sends results before its end.
         """
         errors = _KernelErrors()
         logging.getLogger().addHandler(errors)
         noise = contextlib.nullcontext() if has_same_noise else self._noise.supplying()
         try:
             with self.calling(method, traced_options), noise:
-                yield
+                yield functools.partial(self._check_errors, errors)
         except Exception:
             self._check_denial()
             raise
         finally:
             logging.getLogger().removeHandler(errors)
+        self._check_errors(errors)
+
+    def _check_errors(self, errors: _KernelErrors) -> None:
         self._check_denial()
         if errors.first:
             raise RuntimeError(f"ComfyUI's attention kernel does not work on that GPU ({errors.first})")

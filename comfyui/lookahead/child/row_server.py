@@ -17,8 +17,13 @@ from ..protocol import payload
 from .direct_calls import check_finite
 
 
-def serve(call: Call, key: keys.Key, exchange: Callable[[bytes], bytes], warms_up: bool) -> NoReturn:
-    """Answers until ComfyUI cancels the job. exchange sends an answer, and returns the next steps.Rows."""
+def serve(
+    call: Call, key: keys.Key, exchange: Callable[[bytes], bytes], check: Callable[[], None], warms_up: bool
+) -> NoReturn:
+    """Answers until ComfyUI cancels the job.
+
+    exchange sends an answer, and returns the next steps.Rows. check raises an error if an answer must not be used.
+    """
     greeting = steps.Greeting(key=key.whole, surroundings=key.surroundings, rounded=results.copy_rounded(call))
 
     def answer_forever(guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any) -> Any:
@@ -34,6 +39,7 @@ def serve(call: Call, key: keys.Key, exchange: Callable[[bytes], bytes], warms_u
         answer: Any = greeting
         while True:
             answer = compute(payload.decode(exchange(payload.encode(answer, "the rows of a step"))))
+            check()
             check_finite(answer)
 
     steps.replace_sampler(call, answer_forever).run()

@@ -83,7 +83,7 @@ class CheckFinite:
         return ()
 
 
-def make_kernel_test(surround: Callable[[], contextlib.AbstractContextManager[None]]) -> type:
+def make_kernel_test(surround: Callable[[], contextlib.AbstractContextManager[Any]]) -> type:
     """Returns a node class. surround returns the context in which a whole call runs."""
 
     class KernelTest:

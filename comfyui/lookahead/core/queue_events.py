@@ -76,8 +76,8 @@ def free(state: State, event: events.FreeRequested) -> None:
         state.outbox.add(KeepModels("queued prompts need the models of the other GPUs"))
     else:
         state.deferred_free = None
+        preloads.cancel_all(state)
         state.pool.unload()
-        state.edit.tried |= set(state.household.others)  # They must not load the open workflow's models again.
         state.routing.loaded = {}
 
 

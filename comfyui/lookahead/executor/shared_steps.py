@@ -58,6 +58,8 @@ def divide_step(conds: list[Any], images: int, percent: int) -> tuple[Part, Part
     given = [index for index, listed in enumerate(conds) if listed]
     by_images = divide(images, percent) if rows.are_uniform(conds) else Division(0, 1.0)
     by_conditions = divide(len(given), percent)
+    if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
+        return None
     if not given or max(by_images.speedup, by_conditions.speedup) < MIN_SHARED_SPEEDUP:
         return None
     if by_images.speedup >= by_conditions.speedup:
@@ -247,7 +249,7 @@ class SharedSampling:
             decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
             self._job = self._dispatcher.effects.jobs.get(decision.job.id) if decision.job else None
             if decision.choice is not Choice.WAIT and waiting_since is None:
-                return None
+                return self._job.rows.await_answer(0.0) if self._job else None
             if decision.choice is not Choice.WAIT:
                 raise Unusable(decision.reason)
             seconds = INTERRUPT_SECONDS

@@ -27,8 +27,8 @@ def make_condition(rows=1, **fields):
     return [{"model_conds": {"c_crossattn": CONDRegular(torch.zeros(rows, 3))}, **fields}]
 
 
-def make_guider(options=(), conditions=(), **attributes):
-    patcher = types.SimpleNamespace(model_options={"transformer_options": {}, **dict(options)}, **attributes)
+def make_guider(options=(), conditions=(), model=None, **attributes):
+    patcher = types.SimpleNamespace(model_options={"transformer_options": {}, **dict(options)}, model=model, **attributes)
     return types.SimpleNamespace(model_patcher=patcher, original_conds={"positive": [dict(conditions)]})
 
 
@@ -55,6 +55,10 @@ class Division(unittest.TestCase):
             self.assertIsNone(divide_step([condition, None], 4, 50))
             self.assertEqual(divide_step([condition, make_condition()], 4, 50), (Part([0], ALL), Part([1], ALL)))
 
+    def test_a_hint_for_each_condition_keeps_the_step_whole(self):
+        condition = make_condition(control=types.SimpleNamespace(cond_hint_original=torch.zeros(2, 3)))
+        self.assertIsNone(divide_step([condition, condition], 1, 50))
+
 
 class Patches(unittest.TestCase):
     def test_code_inside_the_model_call_is_named(self):
@@ -68,6 +72,7 @@ class Patches(unittest.TestCase):
             (make_guider(wrappers={"diffusion_model": {"easycache": [patch]}}), "easycache"),
             (make_guider(injections={"motion": [patch]}), "injections motion"),
             (make_guider(object_patches={"diffusion_model.forward": patch}), "diffusion_model.forward"),
+            (make_guider(model=type("Hunyuan3Dv2_1", (), {})()), "Hunyuan3Dv2_1"),
             (make_guider(conditions={"hooks": patch}), "hooks"),
         ):
             self.assertIn(name, steps.find_obstacle(guider))

@@ -162,6 +162,23 @@ class BeforeRun(Household):
         self.world.wait(60)
         self.assertEqual([job.plan for job in self.list_jobs(Purpose.PRELOAD)], [self.world.scheduler.state.preview.plan])
 
+    def test_a_glance_at_a_large_model_does_not_delay_run(self):
+        for slowdown in (0.3, 1.2):
+            self.start(slowdown)
+            self.run_image()
+            self.run_image()
+            self.edit(OTHER._replace(load_seconds=40.0), 3)
+            self.edit(GUIDED, 0.1)
+            self.assertLess(self.run_image(), 1.15 * (GUIDED.load_seconds + self.time_alone()), slowdown)
+
+    def test_unload_models_ends_a_preload(self):
+        self.start()
+        self.edit(OTHER, 3)
+        self.world.post(events.FreeRequested({"unload_models": True, "free_memory": True}))
+        self.world.wait(60)
+        state = self.world.scheduler.state
+        self.assertEqual((len(self.list_jobs(Purpose.PRELOAD)), state.pool.find_loaded(ATTIC, state.epoch).files), (1, set()))
+
     def test_unload_models_lasts(self):
         self.start()
         self.run_image()

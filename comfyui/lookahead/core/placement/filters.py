@@ -19,7 +19,7 @@ from ..queued import Queued
 from ..retries import backoffs
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE
-from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Pin, name_place
+from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, name_place
 
 if TYPE_CHECKING:
     from ..state import State
@@ -138,6 +138,21 @@ def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
     rejection = check_child(state, plan, gpu) or check_gpu(state, plan, gpu) or _check_whole_calls(state, plan)
     return rejection or (Reason.NEEDS_NODE_OUTPUTS() if state.find_output_plan(plan, gpu) else None)
+
+
+def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Clause | None:
+    """Filters the partners of a sampling that has no origin yet."""
+    if rejection := check_partner(state, plan, gpu) or option.obstacle:
+        return rejection
+    if option.engine is not Engine.COMFYUI:
+        return Reason.EXCEEDS_RAM()
+    if option.timing is None or option.timing.copy_seconds:
+        return Reason.MUST_COPY(place=gpu) if option.timing else Reason.NO_ESTIMATES()
+    if failure := state.backoffs.explain(backoffs.identify_partner(plan, gpu)):
+        return Reason.FAILED_ROUTE(place=gpu, failure=failure)
+    if state.is_paused(plan):
+        return Reason.MISPREDICTED()
+    return Reason.WAS_SLOWER() if state.switch.has_returned(plan) else None
 
 
 def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:

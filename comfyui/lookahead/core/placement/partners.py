@@ -61,8 +61,8 @@ def decide_wait(state: State, running: Running, event: events.RowsMissing) -> No
 
 
 def end(state: State, running: Running, event: events.SharingEnded) -> None:
-    if event.has_other_model:
-        state.epoch += 1  # The child may have cached a file that was replaced.
+    if event.has_other_model and event.partner.gpu in state.pool.local_direct_gpus:
+        state.epoch += 1  # The child may have cached a file that was replaced. A guest finds files by their content.
     if event.obstacle and not running.partner_obstacle:
         _drop_out(state, running, event.partner.gpu, event.obstacle)
     running.chosen_gpu = ""
@@ -98,7 +98,8 @@ def _find_obstacle(state: State, running: Running, event: events.RowsMissing) ->
         return rejection
     if job is None and running.chosen_gpu and state.shortage:
         return state.shortage
-    if stalls.should_stop_waiting(state, running, gpu, job):
+    awaits_comfyui = job is not None and job.pace.done > 0 and event.saved_seconds is None
+    if not awaits_comfyui and stalls.should_stop_waiting(state, running, gpu, job):
         return stalls.describe(gpu)
     return "" if _is_worth_waiting(running, event) else Reason.ROWS_TOO_LATE(gpu=gpu)
 
@@ -130,7 +131,8 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
         running.partner_job = jobs.create(state, running.item, cut, gpu, Purpose.ROWS, "it shares ComfyUI's steps")
         jobs.prepare(state, running.partner_job, child, state.held)
     elif (job := child.job) is not None and not job.is_done:
-        if not partner.is_equal or job.purpose is not Purpose.QUEUED:
+        loads_same_models = job.purpose is Purpose.PRELOAD and job.plan.files == running.item.plan.files
+        if not loads_same_models and (not partner.is_equal or job.purpose is not Purpose.QUEUED):
             jobs.drop(state, job, "the running prompt needs its GPU")
 
 

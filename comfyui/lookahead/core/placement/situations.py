@@ -19,9 +19,9 @@ from ..timing.estimates import TOGETHER, Estimates, Subject
 from ..timing.forecast import HERE
 from ..timing.pace import Change
 from ..workers.job import Purpose
-from . import division, filters, pins
+from . import filters, pins
 from .division import Partner
-from .routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Sharing, Situation, Timing
+from .routes import Cause, Engine, Option, Pin, Sharing, Situation
 
 
 def is_routed(state: State, item: Queued) -> bool:
@@ -88,30 +88,16 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
 
 
 def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sharing | None:
-    """Returns None if no GPU is worth sharing steps with. A much faster one is better used alone."""
+    """Returns None if no GPU is worth sharing steps with."""
     here = by_place[HERE].timing
-    if here is None or state.is_paused(plan) or state.switch.has_returned(plan):
-        return None
-    forwards = route_times.find_work(state, plan).forwards_per_step
     found = []
     for gpu in state.household.usable:
-        slowdown = state.forecast.slowdown(plan, gpu.name)
-        percent = min(99, max(1, round(100 / (1 + slowdown))))
-        speedup = division.divide(forwards, percent).speedup
-        timing = Timing(here.seconds / speedup, setup_seconds=here.setup_seconds)
-        is_faster = speedup >= MIN_SHARED_SPEEDUP and speedup * slowdown >= 1
-        is_worth_it = is_faster and here.seconds - timing.seconds >= MIN_SAVED_SECONDS
-        if is_worth_it and _can_share(state, plan, gpu.name, by_place[gpu.name]):
+        timing = route_times.time_shared_steps(state, plan, gpu.name, here) if here else None
+        if timing is not None and filters.check_new_partner(state, plan, gpu.name, by_place[gpu.name]) is None:
+            percent = min(99, max(1, round(100 / (1 + state.forecast.slowdown(plan, gpu.name)))))
             partner = Partner(gpu.name, gpu.key or gpu.name, percent, gpu.equals_own)
             found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
     return max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
-
-
-def _can_share(state: State, plan: Plan, gpu: str, option: Option) -> bool:
-    if option.timing is None or option.timing.copy_seconds or option.obstacle or option.engine is not Engine.COMFYUI:
-        return False
-    has_failed = state.backoffs.is_suspended(backoffs.identify_partner(plan, gpu))
-    return not has_failed and filters.check_partner(state, plan, gpu) is None
 
 
 def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:

@@ -23,7 +23,7 @@ from ..queued import EVERY_GPU, Running
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Change, Pace
-from ..workers.job import Job
+from ..workers.job import Job, Purpose
 from ..workers.pool import Awaited, Child, GuestStart, Silence
 from ..workers.worker import Worker
 
@@ -131,7 +131,8 @@ def find_stalled_agent(state: State) -> str:
 def list_stalled_gpus(state: State) -> list[str]:
     """Returns the GPUs for which no prompt would wait any longer. The coordinator watches an agent's work itself."""
     held = (child.job for child in state.pool.children.values() if child.job and not child.status.awaits_cluster)
-    with_job = [job.gpu for job in held if job.purpose.is_for_prompt and has_stalled(state, job, Grace.FIXED)]
+    awaited = (job for job in held if job.purpose.is_for_prompt or job.purpose is Purpose.ROWS and job.is_done)
+    with_job = [job.gpu for job in awaited if has_stalled(state, job, Grace.FIXED)]
     return with_job + _list_stalled_starts(state) + _list_stalled_guest_starts(state)
 
 

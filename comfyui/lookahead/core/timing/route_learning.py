@@ -72,6 +72,8 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     if running.has_divided_steps:
         _judge_partner(state, running, event)
         return
+    if route.partner is not None and running.taken_job is None:
+        state.backoffs.count(backoffs.identify_partner(plan, route.partner.gpu), Reason.NO_DIVISION())
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
     if route.place == TOGETHER and len(running.list_members()) == 1 and route_times.find_work(state, plan).tiles == 1:

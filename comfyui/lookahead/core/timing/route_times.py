@@ -15,7 +15,7 @@ import statistics
 from ....prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
 from ..placement import schedule
-from ..placement.routes import MIN_SAVED_SECONDS, MIN_SPEEDUP, Engine, Timing
+from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing
 from ..placement.routing import Reading
 from ..queued import Queued
 from ..state import State
@@ -249,6 +249,17 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
     has_files = all(state.switch.is_warm(plan, gpu) for gpu in gpus)
     copy_seconds = 0.0 if has_files else estimate.copy_seconds
     return timing._replace(setup_seconds=setup_seconds + estimate.load_seconds, copy_seconds=copy_seconds)
+
+
+def time_shared_steps(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:
+    """Returns None unless ComfyUI and a partner are clearly faster than ComfyUI, and faster than that GPU alone."""
+    speedup = state.forecast.shared_speedup(plan, find_work(state, plan).forwards_per_step, [gpu])
+    step_seconds = state.forecast.step_seconds(plan)
+    saved_seconds = (min(here.seconds, step_seconds * plan.steps) if step_seconds else here.seconds) * (1 - 1 / speedup)
+    is_better_alone = speedup * state.forecast.slowdown(plan, gpu) <= 1 + 1e-9  # ComfyUI would get no row.
+    if speedup < MIN_SHARED_SPEEDUP or is_better_alone or saved_seconds < MIN_SAVED_SECONDS:
+        return None
+    return Timing(here.seconds - saved_seconds, setup_seconds=here.setup_seconds)
 
 
 def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) -> int:

@@ -152,7 +152,8 @@ def cancel_unwanted(state: State) -> None:
 
 
 def _find_preload_obstacle(state: State, job: Job) -> str:
-    """A prompt does not cancel it, because that prompt probably needs its models."""
+    if state.running is not None and state.running.item.plan.files not in (job.plan.files, frozenset()):
+        return "a prompt needs other models"
     return "its child or its GPU has left" if job.is_done or job.gpu not in state.household.others else ""
 
 

@@ -70,10 +70,18 @@ def start_due(state: State) -> None:
             state.edit.tried.add(gpu)
             job = jobs.create(state, state.preview, _cut(plan), gpu, Purpose.PRELOAD, "the user has chosen its models")
             state.tests.append(job)
+            child.loaded = Loaded()  # Its cache keeps only the nodes of this job.
             jobs.prepare(state, job, child, {})
         elif child is not None and (busy := child.job) is not None and not busy.is_done:
             if busy.purpose in (Purpose.PRELOAD, Purpose.WARM_UP) and busy.plan.files != plan.files:
                 jobs.drop(state, busy, "the user has chosen other models")
+
+
+def cancel_all(state: State) -> None:
+    """Makes Unload Models last until the user chooses other models."""
+    state.edit.tried |= set(state.household.others)
+    for job in [job for job in state.tests if job.purpose is Purpose.PRELOAD]:
+        jobs.drop(state, job, "the user has unloaded the models")
 
 
 def _cut(plan: Plan) -> Cut:

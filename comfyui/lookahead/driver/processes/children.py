@@ -23,7 +23,7 @@ from ...core import events
 from ...core.actions import StartChild, StopChild
 from ...core.retries import failures
 from ...core.workers import pool
-from ...core.workers.job import ClusterFault
+from ...core.workers.job import ClusterFault, Purpose
 from ...protocol import messages
 from .. import settings
 from ..checks import Checks
@@ -136,7 +136,7 @@ class Children:
 
     def note_rows(self, message: messages.RowsAnswer, body: bytes, send: row_exchange.Send) -> None:
         """Each answer counts as a step. The child does not know how many will follow."""
-        if data := self._jobs.get(message["id"]):
+        if (data := self._jobs.get(message["id"])) and data.job.purpose is Purpose.ROWS:
             data.rows.receive(message, body, send)
             self._post(events.JobStepped(message["id"], data.job.cut.targets[0], data.rows.count, data.rows.count + 1))
 

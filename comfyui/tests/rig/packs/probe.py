@@ -213,7 +213,7 @@ def install(routes):
         def share_always(state, *_):
             (gpu,) = state.household.usable
             partner = situations.Partner(gpu.name, gpu.key, 50, is_equal)
-            return situations.Sharing(partner, situations.Timing(1.0), is_ready=True)
+            return situations.Sharing(partner, situations.route_times.Timing(1.0), is_ready=True)
 
         replace(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
         waiting = load("lookahead.core.placement.partners")

@@ -24,7 +24,7 @@ async def always_share(request):
     def find_sharing(state, *_):
         (gpu,) = state.household.usable
         partner = situations.Partner(gpu.name, gpu.key, fields["percent"], fields["is_equal"] and gpu.equals_own)
-        return situations.Sharing(partner, situations.Timing(1e-3), is_ready=True)
+        return situations.Sharing(partner, situations.route_times.Timing(1e-3), is_ready=True)
 
     situations._find_sharing = find_sharing
     find_module("partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
