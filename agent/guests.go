@@ -27,6 +27,12 @@ type DirectJobs struct {
 	ReadRAM func() (device.Memory, error)
 }
 
+func (a *Agent) describeDirectJobs() *pb.DirectJobs {
+	cfg := a.cfg.DirectJobs
+	hasCommand := len(cfg.Command) > 0
+	return &pb.DirectJobs{HasCommand: hasCommand, Clients: cfg.Clients, ConfinesReads: hasCommand && guest.CanConfineReads()}
+}
+
 // newGuestHost returns the owner of the guest children.
 func (a *Agent) newGuestHost() *guest.Host {
 	cfg := a.cfg.DirectJobs

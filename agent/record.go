@@ -52,7 +52,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Kv8:                   true,
 		Islands:               true,
 		AdmitsByCost:          true,
-		DirectJobs:            &pb.DirectJobs{HasCommand: len(a.cfg.DirectJobs.Command) > 0, Clients: a.cfg.DirectJobs.Clients},
+		DirectJobs:            a.describeDirectJobs(),
 	}
 	a.describeAddress(r)
 	if fixed := a.cfg.FixedRates; fixed != nil {

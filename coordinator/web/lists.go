@@ -46,6 +46,7 @@ type nodeView struct {
 	Version         string    `json:"version,omitempty"`     // of its agent
 	Link            *linkView `json:"link,omitempty"`        // nil until it has been measured
 	DirectJobs      string    `json:"direct_jobs,omitempty"` // for the calling client
+	ConfinesGuests  bool      `json:"confines_guests,omitempty"`
 }
 
 type linkView struct {
@@ -89,6 +90,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		v := nodeView{Name: n.Record.Name, ID: n.Record.Id, NodeName: n.Record.Name, NodeID: n.Record.Id, Address: n.Record.Address, State: "ready", Devices: []deviceView{}, Models: append([]string{}, n.Models...)}
 		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
 		v.DirectJobs = coordinator.DirectJobsOf(n.Record, c.Name)
+		v.ConfinesGuests = n.Record.GetDirectJobs().GetConfinesReads()
 		if rate := n.GetLink().GetNicBytesPerSecond(); rate > 0 {
 			v.Link = &linkView{BytesPerSecond: rate, LatencySeconds: n.GetLink().GetLatency().AsDuration().Seconds()}
 		}

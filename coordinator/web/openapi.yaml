@@ -2691,6 +2691,7 @@ components:
         condition: {type: string, description: "why the node cannot help: unreachable, paused or gpu_unused"}
         version: {type: string, description: the version of its agent}
         direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of the calling client; absent for an older agent"}
+        confines_guests: {type: boolean, description: "its system can limit the native reads of a guest child"}
         link:
           description: Its network, once that has been measured.
           type: object

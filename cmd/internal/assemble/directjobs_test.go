@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -214,6 +215,10 @@ func TestDirectJobs(t *testing.T) {
 			n := node.(map[string]any)
 			if want := map[any]string{"attic": atAttic, "den": "no_comfyui"}[n["name"]]; n["direct_jobs"] != want {
 				t.Errorf("%s has direct_jobs %v, want %s", n["name"], n["direct_jobs"], want)
+			}
+			// The node pack's tests show that it is set on Linux with Landlock.
+			if n["confines_guests"] != nil && (n["name"] == "den" || runtime.GOOS != "linux") {
+				t.Errorf("%s claims to confine guests", n["name"])
 			}
 		}
 	}

@@ -840,6 +840,8 @@ export type Node = {
   address: string;
   /** why the node cannot help: unreachable, paused or gpu_unused */
   condition?: string;
+  /** its system can limit the native reads of a guest child */
+  confines_guests?: boolean;
   /** the host name, if the node runs in the process of the answering coordinator */
   coordinator_host?: string;
   devices: Array<{

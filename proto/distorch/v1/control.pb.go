@@ -1512,7 +1512,8 @@ func (x *NodeRecord) GetDirectJobs() *DirectJobs {
 type DirectJobs struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	HasCommand    bool                   `protobuf:"varint,1,opt,name=has_command,json=hasCommand,proto3" json:"has_command,omitempty"`
-	Clients       []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"` // names
+	Clients       []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`                                   // names
+	ConfinesReads bool                   `protobuf:"varint,3,opt,name=confines_reads,json=confinesReads,proto3" json:"confines_reads,omitempty"` // its system can limit a guest child's native reads
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1559,6 +1560,13 @@ func (x *DirectJobs) GetClients() []string {
 		return x.Clients
 	}
 	return nil
+}
+
+func (x *DirectJobs) GetConfinesReads() bool {
+	if x != nil {
+		return x.ConfinesReads
+	}
+	return false
 }
 
 // NodePause says why a node leaves its devices to the PC's owner.
@@ -10993,12 +11001,13 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
-	"\x14_pinned_memory_bytes\"G\n" +
+	"\x14_pinned_memory_bytes\"n\n" +
 	"\n" +
 	"DirectJobs\x12\x1f\n" +
 	"\vhas_command\x18\x01 \x01(\bR\n" +
 	"hasCommand\x12\x18\n" +
-	"\aclients\x18\x02 \x03(\tR\aclients\"v\n" +
+	"\aclients\x18\x02 \x03(\tR\aclients\x12%\n" +
+	"\x0econfines_reads\x18\x03 \x01(\bR\rconfinesReads\"v\n" +
 	"\tNodePause\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1d\n" +
