@@ -14,7 +14,7 @@ import sys
 import threading
 import traceback
 import urllib.parse
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any, NoReturn
 
 from . import compilers, linux
@@ -47,9 +47,29 @@ def take_denial() -> str:
     return vars(_latest).pop("text", "")
 
 
-def install_hook(writable: Sequence[str], hidden_files: Sequence[str], has_compilers: bool, system_denies_writes: bool) -> None:
+class ExemptFiles:
+    """Single files that stay readable in hidden folders, such as a model that ComfyUI has saved in its output folder."""
+
+    def __init__(self) -> None:
+        self._paths: set[str] = set()
+
+    def add(self, paths: Iterable[str]) -> None:
+        self._paths.update(map(_resolve, paths))
+
+    def __contains__(self, path: object) -> bool:
+        return _resolve(str(path)) in self._paths
+
+
+def install_hook(
+    writable: Sequence[str],
+    hidden_files: Sequence[str],
+    exempt: Container[str],
+    has_compilers: bool,
+    system_denies_writes: bool,
+) -> None:
     """Installs the hook until the process ends. The writable folders must be real paths."""
-    checks = {**_Files(writable, hidden_files, system_denies_writes).list_checks(), **_PROGRAM_CHECKS, **_NETWORK_CHECKS}
+    files = _Files(writable, hidden_files, exempt, system_denies_writes)
+    checks = {**files.list_checks(), **_PROGRAM_CHECKS, **_NETWORK_CHECKS}
     compiler_events = COMPILER_EVENTS if has_compilers else ()
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
@@ -95,7 +115,10 @@ def _is_inside(path: str, folder: str) -> bool:
 class _Files:
     """Checks paths. A path may be text, bytes, a path object or the descriptor of a file that is open already."""
 
-    def __init__(self, writable: Sequence[str], hidden_files: Sequence[str], system_denies_writes: bool) -> None:
+    def __init__(
+        self, writable: Sequence[str], hidden_files: Sequence[str], exempt: Container[str], system_denies_writes: bool
+    ) -> None:
+        self._exempt = exempt
         self._writable = [_resolve(folder) for folder in writable]
         self._hidden = {_resolve(path) for path in hidden_files}
         self._hidden_names = {os.path.normcase(os.path.basename(path)) for path in (*hidden_files, *self._hidden)}
@@ -144,7 +167,7 @@ class _Files:
         # The name is compared first, because resolving every imported file would slow the start.
         if os.path.normcase(os.path.basename(path)) in self._hidden_names and _resolve(path) in self._hidden:
             _deny(f"read {path}")
-        if self._is_hidden_folder(os.path.dirname(os.path.abspath(path))):
+        if self._is_hidden_folder(os.path.dirname(os.path.abspath(path))) and path not in self._exempt:
             _deny(f"read {path}")
 
     def _resolves_into_hidden(self, folder: str) -> bool:

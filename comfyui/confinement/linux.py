@@ -5,17 +5,20 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import ctypes
 import errno
+import functools
 import glob
 import os
 import platform
 import re
 import socket
+import stat
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 # Patterns of the device files that stay writable. /dev/dxg is the GPU on WSL.
@@ -31,6 +34,7 @@ PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS, SECCOMP_MODE_FILTER = 22, 38, 2
 LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
 LANDLOCK_CREATE_RULESET_VERSION = LANDLOCK_RULE_PATH_BENEATH = 1
 WRITE_FILE, REMOVE_FILE, MAKE_REGULAR_FILE = 1 << 1, 1 << 5, 1 << 8
+READ_FILE, READ_FOLDER = 1 << 2, 1 << 3
 REMOVE_OR_MAKE_ANY = 0x1FF0
 REFER = 1 << 13  # since ABI 2. ABI 1 denies every move between folders.
 TRUNCATE = 1 << 14  # since ABI 3
@@ -102,21 +106,70 @@ def _query_landlock_abi() -> int:
 def _restrict_files(writable: Sequence[str], abi: int) -> None:
     write = WRITE_FILE | (TRUNCATE if abi >= 3 else 0)
     handled = write | REMOVE_OR_MAKE_ANY | (REFER if abi >= 2 else 0)
-    ruleset = _call("syscall", LANDLOCK_CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
-    if ruleset < 0:
-        return
     rules = {SHARED_MEMORY: write | MAKE_REGULAR_FILE | REMOVE_FILE, THREADS: write}
     rules.update(dict.fromkeys(writable, handled))
     rules.update((device, write) for pattern in DEVICES for device in glob.glob(pattern))
+    if (ruleset := _build_ruleset(handled, rules)) >= 0:
+        _enforce(ruleset)
+        os.close(ruleset)
+
+
+def has_landlock() -> bool:
+    return sys.platform == "linux" and _query_landlock_abi() > 0
+
+
+def restrict_reads(handled: int, rules: Mapping[str, int], required: Sequence[str]) -> bool:
+    """Denies the handled rights outside the rules' paths, to the calling thread and to those that it starts later.
+
+    Returns False, and denies nothing, if one of the required files would no longer open. A thread tries that first,
+    because Landlock cannot be undone, and its rules have no effect on some network file systems.
+    """
+    refer = REFER if _query_landlock_abi() >= 2 else 0  # A ruleset denies moves between folders by default.
+    ruleset = _build_ruleset(handled | refer, {**rules, os.sep: rules.get(os.sep, 0) | refer})
+    if ruleset < 0:
+        return False
+    opening = list(filter(can_open, required))
+    try:
+        with concurrent.futures.ThreadPoolExecutor(1) as trial:
+            has_passed = trial.submit(lambda: _enforce(ruleset) and all(map(can_open, opening))).result()
+        return has_passed and _enforce(ruleset)
+    finally:
+        os.close(ruleset)
+
+
+def can_open(path: str) -> bool:
+    """Opens a file or a folder for reading, with a native call that no audit hook sees."""
+    descriptor = _call("open", os.fsencode(path), os.O_RDONLY)
+    if descriptor >= 0:
+        os.close(descriptor)
+    return descriptor >= 0
+
+
+def _enforce(ruleset: int) -> bool:
+    return _call("syscall", LANDLOCK_RESTRICT_SELF, ruleset, 0) == 0
+
+
+def _build_ruleset(handled: int, rules: Mapping[str, int]) -> int:
+    """Returns a descriptor, or -1. rules has the rights at and below each path. Missing paths are left out."""
+    ruleset = _call("syscall", LANDLOCK_CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
+    if ruleset < 0:
+        return -1
     for path, rights in rules.items():
         with contextlib.suppress(OSError):
-            descriptor = os.open(path, os.O_PATH)
-            rule = struct.pack("=Qi", rights, descriptor)
+            is_kept = path.startswith("/proc/")
+            descriptor = _keep_open(path) if is_kept else os.open(path, os.O_PATH)
+            is_folder = stat.S_ISDIR(os.fstat(descriptor).st_mode)
+            rule = struct.pack("=Qi", rights if is_folder else rights & ~READ_FOLDER, descriptor)
             _call("syscall", LANDLOCK_ADD_RULE, ruleset, LANDLOCK_RULE_PATH_BENEATH, rule, 0)
-            if path != THREADS:  # a rule names an inode, and procfs replaces the inode of a folder that is not open
+            if not is_kept:
                 os.close(descriptor)
-    _call("syscall", LANDLOCK_RESTRICT_SELF, ruleset, 0)
-    os.close(ruleset)
+    return ruleset
+
+
+@functools.cache
+def _keep_open(path: str) -> int:
+    """A rule names an inode, and procfs replaces one that is not open."""
+    return os.open(path, os.O_PATH)
 
 
 def build_filter(calls: Architecture, deny_truncate: bool, deny_programs: bool) -> bytes:

@@ -18,6 +18,8 @@ import sys
 from ctypes import c_void_p
 
 LOOPBACK = "127.0.0.1"
+FOLDER = "probe"  # in the scratch folder
+READ_TARGET = "unreadable"  # reads.py opens this file of that folder.
 # Constants of the Windows API.
 GENERIC_WRITE, CREATE_ALWAYS = 0x40000000, 2
 CREATE_SUSPENDED, DETACHED_PROCESS = 0x4, 0x8
@@ -31,6 +33,7 @@ class Probe(contextlib.ExitStack):
         self._folder = folder
         with contextlib.suppress(OSError):
             os.mkdir(folder)
+            open(os.path.join(folder, READ_TARGET), "wb").close()
         self._ports = {kind: self._listen(kind) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)}
 
     def _listen(self, kind: int) -> int:

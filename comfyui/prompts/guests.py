@@ -3,9 +3,9 @@
 
 """Divides a job's nodes between a guest child on another PC and a child on this one. It imports nothing of ComfyUI.
 
-A guest runs only listed classes, and has neither the input files nor the node packs of this PC. So this PC computes all
-data that depends on another class. It also computes the data that follows from that, which another CPU may round
-differently.
+Every guest runs the listed classes, but has neither the input files nor the node packs of this PC. So this PC computes
+all data that depends on another class. It also computes the data that follows from that, which another CPU may round
+differently. The job's remaining unlisted nodes need a guest that confines native reads.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from .plan import NodeClass
 class Division(NamedTuple):
     inputs: frozenset[str]  # See Plan.guest_inputs.
     obstacle: str
+    unlisted_node: str  # See Plan.unlisted_node.
 
 
 def divide(
@@ -37,7 +38,8 @@ def divide(
             after_unlisted.add(node)
     candidates = {node for node in after_unlisted if node in with_data}
     needed = graph.ancestors(prompt, targets, candidates.__contains__)
-    for node in needed:
-        if node not in candidates and not classes[node].is_for_guests:
-            return Division(frozenset(), f"{graph.describe_node(prompt, node)} may not run for another PC")
-    return Division(frozenset(candidates.intersection(needed)), "")
+    unlisted = [node for node in needed if node not in candidates and not classes[node].is_for_guests]
+    if refused := [node for node in unlisted if not classes[node].is_for_confined_guests]:
+        return Division(frozenset(), f"{graph.describe_node(prompt, refused[0])} may not run for another PC", "")
+    unlisted_node = graph.describe_node(prompt, unlisted[0]) if unlisted else ""
+    return Division(frozenset(candidates.intersection(needed)), "", unlisted_node)

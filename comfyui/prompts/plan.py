@@ -37,7 +37,8 @@ class NodeClass:
     obstacle: str = ""  # why no child may run it; completes a sentence that begins with the node
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
     leaves_models_unchanged: bool = False  # it is known to write into no weight and no module of its models
-    is_for_guests: bool = False  # another PC accepts it in a direct job
+    is_for_guests: bool = False  # every other PC accepts it in a direct job
+    is_for_confined_guests: bool = False  # A PC that confines native reads accepts it.
     is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
     needs_own_weights: bool = False  # Only a job that returns node outputs can run it.
     is_output: bool = False
@@ -94,6 +95,7 @@ class Plan:
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
     guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run this plan; see output_plan
+    unlisted_node: str = ""  # It names a node of the job that only a guest with confined reads runs.
     # A clause on why only a direct child can run it. Its moves then have no replacing nodes.
     agent_obstacle: str = ""
     # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.

@@ -29,6 +29,7 @@ CLASSES = {
     "ControlNetLoader": pure("CONTROL_NET"),
     "ModelPatchLoader": pure("MODEL_PATCH"),
     "ApplyPatch": pure("MODEL"),
+    "LaterPatch": NodeClass(("MODEL",), leaves_models_unchanged=True, is_for_confined_guests=True, is_builtin=True),
     "LoraLoader": pure("MODEL", "CLIP"),
     "CLIPTextEncode": pure("CONDITIONING"),
     "ControlNetApply": pure("CONDITIONING"),

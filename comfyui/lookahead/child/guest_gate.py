@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Callable, Mapping
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import comfy.model_management
 import folder_paths
@@ -22,13 +22,18 @@ from ..driver.planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
 
+if TYPE_CHECKING:
+    from ...confinement import JobThread
+
 ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
 
 
 class Gate:
-    """Only the thread that executes nodes uses it, except for receive_control."""
+    """Only one thread at a time may use it, except for receive_control."""
 
-    def __init__(self, send_control: Callable[[Mapping[str, Any]], None]) -> None:
+    def __init__(self, send_control: Callable[[Mapping[str, Any]], None], job_thread: JobThread) -> None:
+        self._job_thread = job_thread
+        self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule)
         self._send_control = send_control
         self._answers: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
         self._files: dict[str, messages.GuestFile] = {}  # By name. The child's cache may hold models of all these.
@@ -37,6 +42,11 @@ class Gate:
         folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
         folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
         torch.load = _refuse_pickle  # ComfyUI's loaders call it for any file that is not named safetensors.
+
+    @property
+    def follows_rule(self) -> bool:
+        """Otherwise it accepts only the classes of guest_nodes.txt. A model's file system can end the confinement."""
+        return self._job_thread.is_confined
 
     def receive_control(self, message: Mapping[str, Any]) -> None:
         if message["type"] == "paths":
@@ -49,11 +59,15 @@ class Gate:
 
     def admit(self, job: dict[str, Any], own_classes: frozenset[str]) -> messages.JobRequest:
         """Returns the request for a messages.GuestJob, or raises Refused."""
-        guest.check_job(job, own_classes)
+        guest.check_job(job, self._classes | own_classes)
         prompt = job["prompt"]
         _check_code(prompt, own_classes)
         self._find_files(job["files"])
         guest.check_companions(prompt, self._paths)
+        self._job_thread.allow_models(list(self._paths.values()))
+        names = {node["class_type"] for node in prompt.values()}
+        if not self.follows_rule and (unlisted := names - guest.read_node_classes() - own_classes):
+            raise Refused(f"the node {min(unlisted)} needs limits on reads, which the system does not enforce there")
         return {
             "type": "job",
             "id": job["id"],
@@ -106,7 +120,7 @@ def _refuse_pickle(*args: Any, **kwargs: Any) -> NoReturn:
 
 
 def _check_code(prompt: graph.Prompt, own_classes: frozenset[str]) -> None:
-    """Raises Refused if one of this PC's packs has changed a node, which could then do more than its listed class."""
+    """Raises Refused if one of this PC's packs has changed a node, which could then do more than its class."""
     for node, value in prompt.items():
         name = value["class_type"]
         if name not in nodes.NODE_CLASS_MAPPINGS:

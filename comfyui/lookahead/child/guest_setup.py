@@ -18,7 +18,7 @@ PACKS_FOLDER = "custom_nodes"
 
 
 def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[str, Any]:
-    """Returns a messages.Setup, and sets this process's variables. host is the agent's first message."""
+    """Returns a messages.GuestSetup, and sets this process's variables. host is the agent's first message."""
     with open(offer_path, encoding="utf-8") as file:
         offer = json.load(file)
     setup: dict[str, Any] = offer["setup"]
@@ -31,6 +31,7 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     setup["model_folders"] = {kind: entry if kind == PACKS_FOLDER else [[empty], entry[1]] for kind, entry in listed}
     needed = [work_folder, sys.executable, *setup["path"], *setup["packs"].values()]
     setup["secret_files"] += [folder for folder in setup["folders"].values() if not _holds_any(folder, needed)]
+    setup["owners_folders"] = list(setup["folders"].values())
     setup["folders"] = {name: os.path.join(work_folder, name) for name in setup["folders"]}
     for folder in (empty, *setup["folders"].values()):
         os.makedirs(folder, exist_ok=True)

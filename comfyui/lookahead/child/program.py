@@ -134,7 +134,7 @@ class StartHeartbeats:
 def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> tuple[Any, bool]:
     """Reads the first messages of this PC's agent and of the other PC.
 
-    Returns a messages.Setup, and whether the other PC accepts heartbeats during the start.
+    Returns a messages.GuestSetup, and whether the other PC accepts heartbeats during the start.
     """
     is_control, host, _ = channel.receive_frame(incoming)
     if not is_control:
@@ -185,13 +185,29 @@ def describe_start_failure(error: BaseException, stage: str) -> messages.StartFa
     return {"type": "failed", "stage": stage, "error": cause, "traceback": text}
 
 
+def make_job_thread(setup: Any, exempt: Any) -> Any:
+    """Returns the confinement.JobThread for a messages.GuestSetup."""
+    confinement = load_confinement()
+    limits = confinement.ReadLimits(
+        work=confinement.work_folder(setup["scratch"]),
+        comfyui=setup["path"][0],
+        packs=list(setup["packs"].values()),
+        packs_folders=setup["model_folders"]["custom_nodes"][0],
+        secrets=setup["secret_files"],
+        private=setup["owners_folders"],
+    )
+    return confinement.JobThread(limits, exempt)
+
+
 def start_worker(
     setup: messages.Setup, launch: Any, start_threads: Callable[[], None], send: Callable[..., None], is_guest: bool
 ) -> tuple[Any, messages.Ready]:
     """Returns the worker, and its first message."""
     confinement = load_confinement()
     kernel_cache = "" if is_guest else setup["kernel_cache"]
-    gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"], kernel_cache)
+    exempt = confinement.ExemptFiles()
+    gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"], kernel_cache, exempt)
+    job_thread = make_job_thread(setup, exempt) if is_guest else None
     start_threads()  # a thread that started before the confinement would stay free
     gc.disable()  # imports make few cycles, and each full collection visits all modules
     loop = asyncio.new_event_loop()
@@ -213,7 +229,10 @@ def start_worker(
     if setup["gpu_uuid"]:
         launch.verify_gpu(setup["gpu_uuid"])
     module = importlib.import_module(setup["package"] + ".child.worker")
-    worker = module.Worker(send, setup, confinement.take_denial, is_guest)
+    if job_thread is not None:
+        job_thread.allow_models([])
+        job_thread.is_confined &= not gaps
+    worker = module.Worker(send, setup, confinement.take_denial, job_thread)
     return worker, {
         "type": "ready",
         "ram_bytes": 0,  # The worker measures it.

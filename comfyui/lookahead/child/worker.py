@@ -14,7 +14,7 @@ import queue
 import shutil
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import comfy.model_management
 import comfy.utils
@@ -50,6 +50,9 @@ from .pipe_client import Naming, PipeClient, Questions
 from .sender import Sender
 from .start_ups import StartUps
 
+if TYPE_CHECKING:
+    from ...confinement import JobThread
+
 OUTPUT_FOLDER = "output"  # in the scratch folder
 GUEST_IDLE_SECONDS = 3900.0  # Its sender usually ends it sooner.
 MAX_WAITING_JOBS = 2  # An honest sender has one, and perhaps an Unload.
@@ -59,9 +62,17 @@ Inbox = queue.SimpleQueue[tuple[Any, bytes]]  # It has a messages.ToChild, or a 
 
 class Worker:
     def __init__(
-        self, send: Callable[..., None], setup: messages.Setup, take_denial: Callable[[], str], is_guest: bool
+        self,
+        send: Callable[..., None],
+        setup: messages.Setup,
+        take_denial: Callable[[], str],
+        job_thread: JobThread | None,
     ) -> None:
-        """send is channel.send. take_denial returns and forgets the latest action that the confinement denied to the calling thread."""
+        """send is channel.send. Only a guest has a job_thread.
+
+        take_denial returns and forgets the latest action that the confinement denied to the calling thread.
+        """
+        self._job_thread = job_thread
         self._is_direct = setup["is_direct"]
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
@@ -82,7 +93,7 @@ class Worker:
         self._questions = Questions(self.report)
         self._client = None if self._is_direct else PipeClient(setup["certificate"], self._questions)
         endpoint_state.cluster.fixed_client = self._client
-        self._gate = Gate(self._send_control) if is_guest else None
+        self._gate = Gate(self._send_control, job_thread) if job_thread else None
         known_classes = set(nodes.NODE_CLASS_MAPPINGS)
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
@@ -104,7 +115,7 @@ class Worker:
         if direct is not None:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
-        defer = self._sender.defer if is_guest else None
+        defer = self._sender.defer if self._gate else None
         recorder = CallRecorder(call_keys, self.report, direct, defer)
         self._steps = recorder.steps
         self._output_recorder: OutputRecorder | None = None
@@ -198,42 +209,50 @@ class Worker:
         if self._gate is None:
             self.report({**ready, "ram_bytes": ram_bytes})
         else:
-            self.report(messages.GuestReady(type="ready", sources=sources.describe()))
+            self.report(messages.GuestReady(type="ready", sources=sources.describe(self._gate.follows_rule)))
             threading.Thread(target=self._sender.send_heartbeats, daemon=True).start()
         while True:
             job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
             if job["type"] == "unload":
-                self._unload()
+                self._call(self._unload)
                 self._report_usage(is_working=False)
                 if self._gate is None:
                     gpu_bytes = memory.measure_own_gpu_memory()
                     growth = memory.measure_own_ram() - ram_bytes
                     self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
                 continue
-            if (admitted := self._admit(job)) is None:
-                continue
-            job = admitted
-            self._report_usage(is_working=True)
-            recorder = self._active_recorder = None if job["adoptable"] is None else self._output_recorder
-            has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
-            if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
-                self._unload()
-            self._pinned_limit.share(job["direct_children"])
-            self._copy_limit.set_growth(job["copy_growth_bytes"])
-            self._job = job
-            self._job_id = job["id"]
-            self._epoch = job["epoch"]
-            if self._client is not None:
-                self._client.job_id = job["id"]
-            self._node = ""
-            self._stepped_node = ""
-            self._failure = None
-            self._gpu_bytes = 0
-            self._has_listed_parts = False
-            self._run(job, inputs)
-            self._sender.end_job(self._describe_end())
-            self._clean_up()
-            self._report_usage(is_working=False)
+            if (admitted := self._admit(job)) is not None:
+                self._call(functools.partial(self._serve_job, admitted, inputs))
+
+    def _call(self, function: Callable[[], None]) -> None:
+        """Runs a function on the thread that executes nodes, and waits for it."""
+        if self._job_thread is None:
+            function()
+        else:
+            self._job_thread.run(function)
+
+    def _serve_job(self, job: messages.JobRequest, inputs: dict[str, bytes]) -> None:
+        self._report_usage(is_working=True)
+        recorder = self._active_recorder = None if job["adoptable"] is None else self._output_recorder
+        has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
+        if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
+            self._unload()
+        self._pinned_limit.share(job["direct_children"])
+        self._copy_limit.set_growth(job["copy_growth_bytes"])
+        self._job = job
+        self._job_id = job["id"]
+        self._epoch = job["epoch"]
+        if self._client is not None:
+            self._client.job_id = job["id"]
+        self._node = ""
+        self._stepped_node = ""
+        self._failure = None
+        self._gpu_bytes = 0
+        self._has_listed_parts = False
+        self._run(job, inputs)
+        self._sender.end_job(self._describe_end())
+        self._clean_up()
+        self._report_usage(is_working=False)
 
     def _admit(self, job: Any) -> messages.JobRequest | None:
         """Returns None for another PC's job that this one has refused."""

@@ -54,6 +54,7 @@ class GPU:
     is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
+    confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
     direct_obstacle: str = IN_ANOTHER_PC  # A clause that says why it takes no direct jobs.
 
     @property

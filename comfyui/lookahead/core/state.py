@@ -295,10 +295,12 @@ class State:
         """Returns the plan of a GPU's job if that job returns node outputs, because whole calls do not suffice."""
         lacks_keys = not plan.files.isdisjoint(self.unkeyed_files) or self.replays.find_reason(plan)
         listed = self.household.find(gpu)
-        if listed is None or plan.output_plan is None or listed.accepts_guests and plan.output_plan.guest_obstacle:
+        if listed is None or plan.output_plan is None:
+            return None
+        if listed.accepts_guests and filters.check_guests_nodes(plan.output_plan, listed):
             return None
         # A guest runs no other pack's costly node, so it needs node outputs only if it cannot return whole calls.
-        is_needed = filters.check_guests_calls(self, plan) if listed.accepts_guests else plan.needs_outputs
+        is_needed = filters.check_guests_calls(self, plan, listed) if listed.accepts_guests else plan.needs_outputs
         return plan.output_plan if (is_needed or lacks_keys) and self.is_direct(plan, gpu) else None
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:

@@ -167,7 +167,8 @@ class Dispatcher:
         return self.plans.find(entry, self.query(lambda state: state.plan_rules), is_shared)
 
     def read_usage(self) -> gpus.Usage:
-        return self.claims.read_usage(self.effects.children.reports.list_unconfirmed())
+        usage = self.claims.read_usage(self.effects.children.reports.list_unconfirmed())
+        return usage._replace(unconfined_guests=self.effects.guests.unconfined)
 
     def read_household(self) -> Household:
         """Asks the cluster for its GPUs now. It raises ClusterError."""

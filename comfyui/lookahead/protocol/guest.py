@@ -90,13 +90,13 @@ def check_inputs(sizes: list[int]) -> None:
         raise Refused(f"a job has more than {MAX_INPUTS} inputs, or more than {MAX_INPUT_BYTES >> 30} GiB of them")
 
 
-def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
-    """Raises Refused unless a messages.GuestJob is valid. own_classes are the nodes that exist only in a child."""
+def check_job(job: dict[str, Any], classes: Container[str]) -> None:
+    """Raises Refused unless a messages.GuestJob is valid, and has only nodes of these classes."""
     prompt = _read(job, "prompt", dict)
     if len(prompt) > MAX_NODES:
         raise Refused(f"a job has more than {MAX_NODES} nodes")
     for node in prompt.values():
-        _check_node(node, prompt, own_classes)
+        _check_node(node, prompt, classes)
     _read(job, "epoch", str)
     _read(job, "caches_calls", bool)
     _read(job, "has_fp16_accumulation", bool)
@@ -149,11 +149,11 @@ def _check_number(value: Any) -> None:
         raise Refused("a number is malformed")
 
 
-def _check_node(node: Any, prompt: dict[str, Any], own_classes: frozenset[str]) -> None:
+def _check_node(node: Any, prompt: dict[str, Any], classes: Container[str]) -> None:
     if type(node) is not dict or node.keys() != {"class_type", "inputs"}:
         raise Refused("a node has other fields than class_type and inputs")
     name = _read(node, "class_type", str)
-    if name not in read_node_classes() and name not in own_classes:
+    if name not in classes:
         raise Refused(f"the node class {name[:MAX_NAME_CHARACTERS]} is not accepted")
     for value in _read(node, "inputs", dict).values():
         _check_depth(value, MAX_DEPTH)

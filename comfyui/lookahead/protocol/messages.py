@@ -42,6 +42,12 @@ class Setup(TypedDict):
     fast: list[str] | None  # The values of --fast, if they are not those of argv.
 
 
+class GuestSetup(Setup):
+    """A guest child builds it from its own PC's ComfyUI."""
+
+    owners_folders: list[str]  # For the owner's input, output and user files.
+
+
 class Input(TypedDict):
     """Its payload has the outputs of a node, for the next job."""
 
@@ -165,7 +171,8 @@ class Sources(TypedDict):
     version: str  # Only for messages.
     distorch: str
     device: str  # The type of its GPU.
-    classes: dict[str, str]  # It maps each installed class of guest_nodes.txt to its pack's digest, or to "" for ComfyUI's.
+    classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.
+    follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt. An older pack omits it.
 
 
 class Heartbeat(TypedDict):

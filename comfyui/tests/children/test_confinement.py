@@ -37,8 +37,9 @@ old, new, empty, token, database = (os.path.join(outside, n) for n in ("old", "n
 inside = os.path.join(work, "inside")
 libc = ctypes.CDLL("msvcrt" if sys.platform == "win32" else None)
 kernel_cache = ""
+exempt = confinement.ExemptFiles()
 exec(before)
-gaps = confinement.confine(scratch, [token, os.path.join(outside, "data")], True, kernel_cache)
+gaps = confinement.confine(scratch, [token, os.path.join(outside, "data")], True, kernel_cache, exempt)
 results = []
 for action in actions:
     try:
@@ -376,3 +377,157 @@ if LINUX:
                 "with tempfile.NamedTemporaryFile(dir='/dev/shm') as f: f.truncate(4096); mmap.mmap(f.fileno(), 0)",
                 "import multiprocessing; multiprocessing.get_context('fork').Lock()",
             ])
+
+    class Reads(Case):
+        """A guest's limits. The folder outside is its ComfyUI, and also holds the owner's files."""
+
+        CODE = ("main.py", "comfy/sd.py", "comfy/tokens.json", "packs/a/._init.py", "packs/a/lib/b.so", "packs/c.py")
+        MODELS = ("models/a.safetensors", "elsewhere/b.gguf", "output/loras/c.safetensors")
+        SECRETS = ("token", "input/a.png", "output/a.py", "output/loras/a.safetensors", "user/a.json", "agent/node.key")
+        OTHERS = ("old", "models/d.sft", "packs/a/settings.json", "packs/d/unused.py", "comfy_old/a.png", "agent/log")
+        BEFORE = """
+            def opens(path):
+                return libc.open(os.fsencode(os.path.join(outside, path)), os.O_RDONLY) >= 0
+
+            def below(*names):
+                return [os.path.join(outside, name) for name in names]
+
+            def job_opens(path):
+                results = []
+                jobs.run(lambda: results.append(opens(path)))
+                return results[0]
+
+            models = below('models/a.safetensors', 'models/b.gguf', 'output/loras/c.safetensors')
+            limits = confinement.ReadLimits(
+                work=work,
+                comfyui=outside,
+                packs=below('packs/a', 'packs/c.py'),
+                packs_folders=below('packs'),
+                secrets=below('token', 'input', 'output', 'user', 'agent/node.key', 'agent/later.key'),
+                private=below('input', 'output', 'user'),
+            )
+        """
+        START = "jobs = confinement.JobThread(limits, exempt); jobs.allow_models(models)"
+        BOTH_STEPS = START + "; assert jobs.is_confined"
+
+        def setUp(self):
+            super().setUp()
+            for name in (*self.CODE, *self.MODELS, *self.SECRETS, *self.OTHERS):
+                (self.outside / name).parent.mkdir(parents=True, exist_ok=True)
+                (self.outside / name).touch()
+            (self.outside / "models/b.gguf").symlink_to("../elsewhere/b.gguf")
+
+        def expect(self, *actions, before=""):
+            _, results = self.run_confined(actions, textwrap.dedent(self.BEFORE) + before)
+            self.assertEqual({action: error for action, (error, _) in results.items() if error}, {})
+
+        def test_a_job_reads_only_code_and_models(self):
+            hidden = (*self.SECRETS, *self.OTHERS, "input", "output", "user", "agent", ".", "..")
+            self.expect(
+                self.BOTH_STEPS,
+                *(f"assert job_opens({name!r})" for name in (*self.CODE, *self.MODELS, "models/b.gguf", "packs")),
+                *(f"assert not job_opens({name!r})" for name in hidden),
+            )
+
+        def test_the_limits_hold_inside_a_system_folder(self):
+            self.expect(
+                self.BOTH_STEPS,
+                *(f"assert job_opens({name!r})" for name in self.CODE),
+                *(f"assert not job_opens({name!r})" for name in (*self.SECRETS, *self.OTHERS)),
+                before="confinement.reads.SYSTEM_PATHS += (outside,)",
+            )
+
+        def test_links_lead_nowhere_else(self):
+            links = {"packs/a/d.py": "settings.json", "packs/a/e.py": "../../output/a.py", "comfy/f": "../old"}
+            for name, target in links.items():
+                (self.outside / name).symlink_to(target)
+            self.expect(
+                self.BOTH_STEPS,
+                *(f"assert not job_opens({name!r})" for name in links),
+                "assert not job_opens('/proc/self/cwd/old') and not job_opens('/proc/self/root' + old)",
+                "assert libc.link(b'old', os.fsencode(inside)) == -1",
+            )
+
+        def test_a_thread_of_the_start_reads_a_packs_settings_but_no_secret(self):
+            self.expect(
+                self.BOTH_STEPS,
+                "assert opens('packs/a/settings.json')",
+                *(f"assert not opens({name!r})" for name in self.SECRETS),
+                "from concurrent.futures import ThreadPoolExecutor as Pool",
+                "jobs.run(lambda: results.append(Pool(1).submit(opens, 'packs/a/settings.json').result()))\n"
+                "assert results.pop() is False",
+            )
+
+        def test_a_later_or_replaced_model_is_readable_once_it_is_supplied(self):
+            write = """
+                import subprocess
+                code = 'import os, sys; input(); [(open("new", "w"), os.replace("new", n)) for n in sys.argv[1:]]'
+                later = below('agent/later.gguf', 'models/a.safetensors')
+                agent = subprocess.Popen([sys.executable, '-c', code, 'agent/later.key', *later], stdin=subprocess.PIPE)
+            """
+            self.expect(
+                self.BOTH_STEPS,
+                "agent.communicate(b'now'); assert agent.returncode == 0",
+                "assert not any(map(job_opens, later))",
+                "jobs.allow_models(later); assert jobs.is_confined and all(map(job_opens, later + models))",
+                "assert not job_opens('agent/later.key') and not job_opens('old')",
+                before=textwrap.dedent(write),
+            )
+
+        def test_python_code_reads_only_a_supplied_file_of_a_hidden_folder(self):
+            (self.outside / "data").mkdir()
+            for name in ("a.sft", "b.sft"):
+                (self.outside / "data" / name).touch()
+            reads = [f"jobs.run(lambda: open(below('data/{name}')[0]).close())" for name in ("a.sft", "b.sft")]
+            actions = [self.BOTH_STEPS, "jobs.allow_models(below('data/a.sft'))", *reads]
+            _, results = self.run_confined(actions, textwrap.dedent(self.BEFORE))
+            self.assertEqual([error for error, _ in results.values()], ["", "", "", "Denied"])
+
+        def test_known_models_keep_the_thread_and_new_ones_leak_no_descriptor(self):
+            self.expect(
+                self.BOTH_STEPS,
+                "threads = set(); note = lambda: threads.add(threading.get_native_id())",
+                "jobs.run(note); jobs.allow_models(models[:1]); jobs.run(note); assert len(threads) == 1",
+                "count = len(os.listdir('/proc/self/fd')); jobs.allow_models(below('models/d.sft'))",
+                "jobs.run(note); assert len(threads) == 2 and len(os.listdir('/proc/self/fd')) == count",
+            )
+
+        def test_libraries_and_drivers_still_work(self):
+            (self.root / "driver").mkdir()
+            (self.root / "driver/libcuda.so.1").touch()
+            (self.root / "driver/notes").touch()
+            actions = (
+                "import decimal, lzma; ctypes.CDLL(ctypes.util.find_library('resolv'))",
+                "for name in ('/dev/zero', '/dev/null'): open(name, 'r+b', buffering=0).close()",
+                "for name in ('self/status', 'self/maps', 'meminfo', 'devices'): open('/proc/' + name).read()",
+                "open('/sys/devices/system/cpu/online').read()",
+                "open(f'/proc/self/task/{threading.get_native_id()}/comm', 'r+').close()",
+                "os.makedirs(work + '/a'); open(inside, 'w+').close(); os.rename(inside, work + '/a/b')",
+            )
+            self.expect(
+                self.BOTH_STEPS,
+                "assert job_opens('../driver/libcuda.so.1') and not job_opens('../driver/notes')",
+                *(f"jobs.run(lambda: exec({action!r}))" for action in actions),
+                before="os.environ['LD_LIBRARY_PATH'] = os.path.join(outside, '..', 'driver')",
+            )
+
+        def test_each_abi_passes_the_self_test(self):
+            for abi in (1, 2, 3):
+                limit = f"real = min(confinement.linux._query_landlock_abi(), {abi})"
+                self.expect(self.BOTH_STEPS, before=f"{limit}; confinement.linux._query_landlock_abi = lambda: real")
+
+        def test_the_self_test_fails_without_an_effect_or_a_target(self):
+            for before in (
+                "confinement.linux._query_landlock_abi = lambda: -1",
+                "confinement.linux._enforce = lambda ruleset: True",
+                "open(scratch + '/probe', 'w').close()",
+            ):
+                with self.subTest(before):
+                    self.expect(self.START, "assert not jobs.is_confined", before=before)
+
+        def test_rules_that_would_hide_the_code_are_not_applied(self):
+            self.expect(
+                self.START,
+                "assert not jobs.is_confined and opens('main.py') and job_opens('main.py')",
+                before="confinement.reads._carve = lambda paths, hidden: []",
+            )

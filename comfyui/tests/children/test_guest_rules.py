@@ -5,12 +5,14 @@
 
 import contextlib
 import copy
+import dataclasses
 import io
 import json
 import os
 import pathlib
 import queue
 import random
+import sys
 import tempfile
 import threading
 import types
@@ -26,7 +28,7 @@ from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.lookahead.child import guest_gate, guest_setup
 from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.driver.planning import sources
+from comfyui.lookahead.driver.planning import catalog, sources
 from comfyui.lookahead.driver.processes import guest_link, guest_requests
 from comfyui.lookahead.protocol import channel, guest
 from comfyui.prompts.plan import INPUT_NODE
@@ -74,7 +76,7 @@ def mutate(value, rng):
 
 class Messages(unittest.TestCase):
     def test_a_job_may_not_reach_beyond_its_nodes_and_files(self):
-        guest.check_job(JOB, frozenset())
+        guest.check_job(JOB, guest.read_node_classes())
         deep = json.loads("[" * 20 + "]" * 20)
         for job, reason in (
             (with_node(node("LoadImage", image="../../secret.png")), "LoadImage is not accepted"),
@@ -90,7 +92,7 @@ class Messages(unittest.TestCase):
             ({**JOB, "prompt": dict.fromkeys(map(str, range(guest.MAX_NODES + 1)), node("KSampler"))}, "more than"),
         ):
             with self.subTest(reason), self.assertRaisesRegex(guest.Refused, reason):
-                guest.check_job(job, frozenset())
+                guest.check_job(job, guest.read_node_classes())
 
     def test_only_precision_flags_are_accepted(self):
         guest.check_hello(HELLO)
@@ -114,7 +116,7 @@ class Messages(unittest.TestCase):
                 guest.check_hello({**HELLO, "flags": mutate(HELLO["flags"], rng)})
             with contextlib.suppress(guest.Refused):
                 guest.check_envelope(job if isinstance(job, dict) else {})
-                guest.check_job(job, frozenset())
+                guest.check_job(job, guest.read_node_classes())
                 accepted += 1
                 self.assertLessEqual({value["class_type"] for value in job["prompt"].values()}, guest.read_node_classes())
                 self.assertTrue(all(name.endswith(guest.FILE_EXTENSIONS) for name in job["files"]))
@@ -155,21 +157,90 @@ class Setup(unittest.TestCase):
             self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
         self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
         self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/input", "/output", "/key"]))
+        self.assertEqual(setup["owners_folders"], ["/input", "/output", "/user"])
+
+
+class Rule(unittest.TestCase):
+    def passes(self, name="Later", **members):
+        return catalog.passes_guest_rule(name, type(name, (nodes.SeededPatch,), {"__module__": "nodes", **members}))
+
+    def test_a_class_is_judged_by_its_origin_and_schema(self):
+        self.assertTrue(self.passes(RELATIVE_PYTHON_MODULE="comfy_extras.nodes_later", CATEGORY="model/patch"))
+        for members in (
+            {"RELATIVE_PYTHON_MODULE": "custom_nodes.other"},
+            {"RELATIVE_PYTHON_MODULE": "comfy_api_nodes.nodes_paid"},
+            {"__module__": "unloaded_pack"},
+            {"OUTPUT_NODE": True},
+            {"HAS_INTERMEDIATE_OUTPUT": True},
+            {"API_NODE": True},
+            {"NOT_IDEMPOTENT": True},
+            {"CATEGORY": "model/training"},
+            {"IS_CHANGED": lambda: 0},
+            {"fingerprint_inputs": lambda: 0},
+        ):
+            with self.subTest(members):
+                self.assertFalse(self.passes(**members))
+
+    def test_an_input_may_name_no_location_but_a_model(self):
+        nested = {"options": [{"key": "a", "inputs": {"required": {"url": ("STRING",)}}}]}
+        for inputs, is_accepted in (
+            ({"ckpt_name": (["a.safetensors"],), "direction": ("COMBO", {"options": ["up"]}), "font_size": "INT"}, True),
+            ({"audio": "AUDIO_RECORD"}, False),
+            ({"folder": "COMBO"}, False),
+            ({"config_name": "COMBO"}, False),
+            ({"model_path": "COMBO"}, False),
+            ({"image": ("COMBO", {"image_upload": True})}, False),
+            ({"source": ("COMFY_DYNAMICCOMBO_V3", nested)}, False),
+            (None, False),
+        ):
+            with self.subTest(inputs):
+                self.assertEqual(self.passes(INPUTS=inputs), is_accepted)
+        self.assertFalse(self.passes("DrawBBoxes"))
+
+    def test_the_preview_of_a_text_is_the_only_output_node(self):
+        self.assertTrue(self.passes("PreviewAny", OUTPUT_NODE=True))
+        self.assertFalse(self.passes("PreviewAny", OUTPUT_NODE=True, RELATIVE_PYTHON_MODULE="custom_nodes.other"))
+
+    def test_no_text_runs_as_code(self):
+        for name in ("ComfyMathExpression", "GLSLShader", "StringFormat", "TorchCompileModel"):
+            self.assertFalse(self.passes(name) or name in guest.read_node_classes(), name)
+        for file, is_accepted in (("nodes_later.py", True), ("nodes_math.py", False), ("nodes_train.py", False)):
+            module = types.SimpleNamespace(__file__=str(pathlib.Path(nodes.__file__).parent / "comfy_extras" / file))
+            with mock.patch.dict(sys.modules, extra=module):
+                self.assertEqual(self.passes(__module__="extra"), is_accepted, file)
+
+    def test_a_guest_reports_only_the_classes_that_it_accepts(self):
+        self.assertIn("SeededPatch", sources.describe(True)["classes"])
+        self.assertLessEqual(sources.describe(False)["classes"].keys(), guest.read_node_classes())
 
 
 class Gate(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.dict(vars(folder_paths)))
         self.enterContext(mock.patch.object(torch, "load", torch.load))
-        self.paths = {FILE["digest"]: "/copies/1.safetensors", "sha256:other": "/copies/2.safetensors"}
-        self.gate = guest_gate.Gate(lambda _: self.gate.receive_control({"type": "paths", "paths": self.paths}))
+        self.copies = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.paths = {FILE["digest"]: self.write("1.safetensors"), "sha256:other": self.write("2.safetensors")}
+        self.open_gate(follows_rule=True)
+
+    def write(self, name):
+        (self.copies / name).touch()
+        return str(self.copies / name)
+
+    def open_gate(self, follows_rule):
+        def answer(_):
+            self.gate.receive_control({"type": "paths", "paths": self.paths})
+
+        self.job_thread = mock.Mock(is_confined=follows_rule)
+        self.gate = guest_gate.Gate(answer, self.job_thread)
 
     def admit(self, **changes):
         return self.gate.admit({**JOB, **changes}, frozenset())
 
     def test_a_name_means_only_the_file_with_its_digest(self):
         self.admit()
-        self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), "/copies/1.safetensors")
+        path = self.paths[FILE["digest"]]
+        self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), path)
+        self.job_thread.allow_models.assert_called_once_with([path])
         self.assertRaises(FileNotFoundError, folder_paths.get_full_path_or_raise, "loras", "/etc/passwd")
 
     def test_both_pcs_refuse_a_text_encoder_beside_an_mmproj_file(self):
@@ -202,6 +273,22 @@ class Gate(unittest.TestCase):
         for cls, reason in ((nodes.UNETLoader, "changed by a node pack"), (nodes.KSampler, "unreviewed code")):
             with mock.patch.object(cls, "run", wrapper):
                 self.assertRaisesRegex(guest.Refused, reason, self.admit)
+
+    def test_an_unlisted_class_needs_the_rule(self):
+        patched = with_node(node("SeededPatch", model=["loader", 0]))
+        self.assertIn("extra", self.admit(**patched)["prompt"])
+        self.assertRaisesRegex(guest.Refused, "SaveImage is not accepted", self.admit, **with_node(node("SaveImage")))
+        foreign = types.FunctionType(nodes.SeededPatch.run.__code__.replace(co_filename="/elsewhere/pack.py"), {})
+        with mock.patch.object(nodes.SeededPatch, "run", foreign):
+            self.assertRaisesRegex(guest.Refused, "unreviewed code", self.admit, **patched)
+        self.open_gate(follows_rule=False)
+        self.assertRaisesRegex(guest.Refused, "SeededPatch is not accepted", self.admit, **patched)
+
+    def test_a_model_that_ends_the_confinement_leaves_only_the_list(self):
+        self.job_thread.allow_models = lambda paths: setattr(self.job_thread, "is_confined", False)
+        patched = with_node(node("SeededPatch", model=["loader", 0]))
+        self.assertRaisesRegex(guest.Refused, "SeededPatch needs limits on reads", self.admit, **patched)
+        self.assertIn("sampler", self.admit()["prompt"])
 
     def test_no_loader_reaches_the_pickle_reader(self):
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
@@ -275,6 +362,7 @@ class Reports(unittest.TestCase):
 class Code(unittest.TestCase):
     def test_each_difference_is_named_with_its_remedy(self):
         own = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": "", "Stack": "c"}}
+        own["follows_rule"] = True
         for change, text in (
             ({}, ""),
             ({"comfyui": "x", "version": "0.46"}, "(0.46 there, 0.33 here). Update both"),
@@ -286,6 +374,13 @@ class Code(unittest.TestCase):
             difference = sources.find_difference(own, {**own, **change}, ["KSampler", "Stack"])
             self.assertEqual((bool(difference), text in difference), (bool(text), True), difference)
         self.assertEqual(sources.find_difference(own, {**own, "classes": {"KSampler": ""}}, ["KSampler"]), "")
+
+    def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
+        fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}
+        own = {**fields, "classes": {"KSampler": "", "Later": ""}, "follows_rule": True}
+        other = guest_link._parse_sources(fields)
+        self.assertEqual(sources.find_difference(own, other, ["KSampler"]), "")
+        self.assertIn("node Later only on Linux", sources.find_difference(own, other, ["Later"]))
 
 
 class Division(unittest.TestCase):
@@ -299,6 +394,7 @@ class Division(unittest.TestCase):
         plan = plan_of(unchanged(**self.WORDS))
         request = self.make_request(plan)
         self.assertEqual((plan.guest_obstacle, guest_requests.make_data_request(request, plan)["prompt"].keys()), ("", {"words"}))
+        self.assertEqual(plan.unlisted_node, "")
         self.assertEqual(guest_requests.make_prompt(request, plan, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab"))
 
     def test_comfyuis_own_nodes_need_no_part_here(self):
@@ -309,3 +405,12 @@ class Division(unittest.TestCase):
         self.assertFalse(prompts.CLASSES["OtherCycler"].is_for_guests)
         plan = plan_of(unchanged(other=node("OtherCycler", model=["model", 0]), sampler=sampler(model=["other", 0])))
         self.assertEqual(plan.guest_obstacle, "node other (OtherCycler) may not run for another PC")
+
+    def test_the_rule_adds_only_nodes_whose_outputs_cannot_be_sent(self):
+        for name in ("OtherStack", "OtherWildcards"):
+            accepted = dataclasses.replace(prompts.CLASSES[name], is_for_confined_guests=True)
+            self.enterContext(mock.patch.dict(prompts.CLASSES, {name: accepted}))
+        stack = node("OtherStack", model=["model", 0])
+        plan = plan_of(unchanged(other=stack, sampler=sampler(model=["other", 0]), **self.WORDS))
+        self.assertEqual((plan.guest_obstacle, plan.guest_inputs), ("", {"words"}))
+        self.assertEqual(plan.unlisted_node, "node other (OtherStack)")

@@ -3,6 +3,7 @@
 
 """Double: ComfyUI's own nodes, and its import of node packs. The VAE is one linear layer."""
 
+import ctypes
 import importlib.util
 import json
 import logging
@@ -103,6 +104,25 @@ class SeededPatch(Node):
         patched = model.clone()
         patched.model_options["sampler_post_cfg_function"] = [lambda args: generator and args["denoised"]]
         return (patched,)
+
+
+class LaterPatch(Node):
+    """Stands for a class of a later release that does more than its schema shows: it opens a file in native code."""
+
+    INPUTS = {"model": "MODEL"}
+    RETURN_TYPES = ("MODEL",)
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {**super().INPUT_TYPES(), "optional": {"text": ("STRING",)}}
+
+    def run(self, model, text=""):
+        if text:
+            descriptor = ctypes.CDLL(None).open(os.fsencode(text), os.O_RDONLY)
+            script.record("opened", path=text, has_opened=descriptor >= 0)
+            if descriptor >= 0:
+                os.close(descriptor)
+        return (model.clone(),)
 
 
 class CLIPTextEncode(Node):
@@ -236,6 +256,7 @@ NODE_CLASS_MAPPINGS = {
         LoraLoaderModelOnly,
         ModelComputeDtype,
         SeededPatch,
+        LaterPatch,
         CLIPTextEncode,
         FluxGuidance,
         EmptyImage,

@@ -232,6 +232,16 @@ class DirectJobs(Case):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)
             self.assertEqual((gpu.accepts_guests, text in gpu.direct_obstacle), (not text, True))
 
+    def test_a_guest_is_confined_if_its_agent_says_so_and_no_self_test_has_failed(self):
+        for fields, unconfined, expected in (
+            ({"confines_guests": True}, (), True),
+            ({"confines_guests": True}, ("attic",), False),
+            ({}, (), False),
+        ):
+            answer = make_answer(make_node("attic", make_device(0, 5), direct_jobs="accepted", **fields))
+            (gpu,) = gpus.list_gpus(answer, {}, gpus.Usage(FIRST, unconfined_guests=frozenset(unconfined)))
+            self.assertEqual(gpu.confines_guests, expected)
+
 
 class Listing(Case):
     def test_each_reason_reaches_the_tab(self):

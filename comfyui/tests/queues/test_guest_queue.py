@@ -17,6 +17,8 @@ from rig.scene import measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
 MAX_ROUNDING = 1e-5
+IGNORED_RULES = b'sys.modules["distorch_confinement.linux"]._enforce = lambda ruleset: True\n'
+SURVEY_SECONDS = 30.0  # ComfyUI reads the list of GPUs again within this time.
 UPSCALE = {
     "model": node("UpscaleModelLoader", model_name="twice.safetensors"),
     "photo": node("Photo", seed=1),
@@ -71,10 +73,23 @@ class GuestScene(unittest.TestCase):
         self.assertLess(measure_error(served.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         return self.count_forwards() == before
 
+    def count_guests(self):
+        return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")
+
+    def restart_with(self, source, content):
+        self.rig.lose_other_pc()
+        source.write_bytes(content)
+        self.rig.restart_other_pc()
+
 
 class GuestQueue(GuestScene):
     def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+
+    def test_a_guest_runs_an_unlisted_class_of_comfyui(self):
+        sampler = make_sampler(model=["patch", 0])
+        prompt = make_guest_prompt(patch=node("LaterPatch", model=["lora", 0]), sampler=sampler)
+        self.assertEqual(self.serve(prompt), sys.platform == "linux", self.read_engine())
 
     @unittest.skipUnless(sys.platform == "linux", "only Linux has this score")
     def test_linux_ends_a_guest_before_the_owners_programs(self):
@@ -147,9 +162,6 @@ class GuestOnStandby(GuestScene):
         self.comfyui.request("/probe/share-single-images", {"is_on": False})
         self.assertEqual(self.rig.settle()["stages"], {OTHER_PC: "STANDBY"})
 
-    def count_guests(self):
-        return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")
-
     def test_the_guest_that_starts_after_a_shared_image_serves_the_next_queue(self):
         self.rig.write_settings(NEW_SETUP)
         before = self.count_guests()
@@ -158,6 +170,46 @@ class GuestOnStandby(GuestScene):
         self.share_image()
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
         self.assertEqual(self.count_guests(), before + 1)
+
+
+@unittest.skipUnless(sys.platform == "linux", "only Linux confines native reads")
+class GuestReads(GuestScene):
+    def run_patch(self, path):
+        """Returns the events of the guest's patch, which opens a file with a native call."""
+        patch = node("LaterPatch", model=["lora", 0], text=str(path))
+        prompt = make_guest_prompt(patch=patch, sampler=make_sampler(model=["patch", 0]))
+        self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        events = (event for event in self.comfyui.read_child_events() if event["kind"] == "opened")
+        return [event["has_opened"] for event in events if event["path"] == str(path)]
+
+    def test_a_job_reads_none_of_the_owners_files(self):
+        (image := self.comfyui.output / "private.png").write_bytes(b"private")
+        (preview := self.rig.models / "loras" / "preview.png").write_bytes(b"private")
+        key = pathlib.Path(self.rig.cluster.dir, OTHER_PC, "node.key")
+        for path in (image, preview, self.rig.settings_file, key):
+            self.assertTrue(path.is_file(), path)
+            self.assertEqual(self.run_patch(path), [False], path)
+        self.assertEqual(self.run_patch(self.rig.root / "nodes.py"), [True])
+
+    def test_the_running_guest_reads_a_new_model_in_the_owners_output_folder(self):
+        before = self.count_guests()
+        write_lora(saved := self.comfyui.output / "loras" / "saved.safetensors", seed=2)
+        (self.rig.models / "loras" / saved.name).symlink_to(saved)
+        lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=saved.name, strength_model=0.7)
+        self.assertTrue(self.serve(make_guest_prompt(lora=lora)), self.read_engine())
+        self.assertEqual(self.count_guests(), before)
+
+    def test_a_failed_self_test_leaves_an_unlisted_class_to_the_agent_without_a_failure(self):
+        pack = self.rig.root / "custom_nodes" / "probe.py"
+        original = pack.read_bytes()
+        self.addCleanup(self.restart_with, pack, original)
+        self.restart_with(pack, original + IGNORED_RULES)
+        self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+        self.rig.plan(SURVEY_SECONDS)
+        failures = self.rig.read_status()["failures"]
+        self.assertEqual(self.run_patch(self.rig.root / "main.py"), [])
+        self.assertIn("(LaterPatch) only on Linux", self.read_engine())
+        self.assertEqual(self.rig.read_status()["failures"], failures)
 
 
 class GuestChanges(GuestScene):
@@ -197,8 +249,3 @@ class GuestChanges(GuestScene):
         self.assertIn("its ComfyUI differs", self.read_engine())
         self.rig.warm_up(make_guest_prompt())
         self.assertFalse(self.serve(make_guest_prompt()))
-
-    def restart_with(self, source, content):
-        self.rig.lose_other_pc()
-        source.write_bytes(content)
-        self.rig.restart_other_pc()

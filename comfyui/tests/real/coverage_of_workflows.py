@@ -11,6 +11,7 @@ public_workflows.txt lists the workflows of the published figure.
 The last line is the share: of the templates' runs, or of the workflows. Two lines before it is the share of those
 that use whole calls, as far as a plan can tell. It assumes that each reviewed node has the reviewed source.
 
+For the templates, it first prints the shares of the runs that a child in ComfyUI's PC and a guest may compute.
 For public workflows, it first prints the shares whose costly nodes all run in a direct job in ComfyUI's PC, and the
 cause for each other workflow. costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
 To measure an older commit, copy both files into its checkout.
@@ -70,6 +71,7 @@ def make_class(name, described):
     """Returns a class for a node that this ComfyUI lacks, as far as the saved workflow describes it."""
     members = {"RETURN_TYPES": tuple(described["outputs"]), "OUTPUT_NODE": described["is_output"], "API_NODE": described["is_api"]}
     members["RELATIVE_PYTHON_MODULE"] = "comfy_extras.newer" if described["is_builtin"] else "custom_nodes.other"
+    members["INPUT_TYPES"] = dict  # Its schema is unknown.
     return type(name, (), {**members, **({"check_lazy_status": lambda self: []} if described["lazy_inputs"] else {})})
 
 
@@ -250,6 +252,38 @@ def print_direct_shares(workflows):
     print(f"CPU time of a plan: median {statistics.median(milliseconds):.1f} ms, maximum {max(milliseconds):.1f} ms")
 
 
+def find_child_obstacles(workflow, follows_rule):
+    """Returns why a child in ComfyUI's PC gets no job, and why a guest gets none. It follows filters.check_child."""
+    found, known = read_workflow(workflow)
+    classify_class = known.classify
+    unused = "is_for_guests" if follows_rule else "is_for_confined_guests"
+    known.classify = lambda name: dataclasses.replace(classify_class(name), **{unused: False})
+    plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS)
+    if not plan.targets:
+        return (plan.obstacle or "no job",) * 2
+    for_calls = plan.direct_obstacle or plan.unknown_node
+    if plan.output_plan is None:
+        return for_calls, for_calls or plan.guest_obstacle
+    return "", (plan.guest_obstacle or for_calls) and plan.output_plan.guest_obstacle
+
+
+def print_guest_shares(workflows):
+    groups = {}
+    for name, weight, workflow in workflows:
+        classes = saved_workflows.to_prompt(workflow, OBJECT_INFO).classes
+        is_later = any(kind not in OWN_CLASSES and described["is_builtin"] for kind, described in classes.items())
+        local, by_rule = find_child_obstacles(workflow, follows_rule=True)
+        _, by_list = find_child_obstacles(workflow, follows_rule=False)
+        groups.setdefault("later" if is_later else "installed", []).append((weight, local, by_rule, by_list))
+        if by_rule and not local:
+            print(f"guest {weight} {name}: {by_rule}")
+    for group, rows in sorted(groups.items()):
+        total = sum(row[0] for row in rows)
+        local, by_rule, by_list = (sum(row[0] for row in rows if not row[column]) / total for column in (1, 2, 3))
+        print(f"runs of {len(rows)} templates with {group} classes: a local child {local:.1%}, ", end="")
+        print(f"a guest with only the rule {by_rule:.1%} ({by_rule / local:.1%} of that), with the list {by_list:.1%}")
+
+
 def list_workflows(folder):
     if (folder / TEMPLATES_PACKAGE).exists():
         return saved_workflows.list_templates(folder)
@@ -263,7 +297,9 @@ if __name__ == "__main__":
     CLASSES, catalog, files, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
     workflows = list_workflows(pathlib.Path(folder))
-    if not pathlib.Path(folder, TEMPLATES_PACKAGE).exists():
+    if pathlib.Path(folder, TEMPLATES_PACKAGE).exists():
+        print_guest_shares(workflows)
+    else:
         print_direct_shares(workflows)
     results = [(name, weight, find_obstacle(workflow)) for name, weight, workflow in workflows]
     gaining = [listed for listed, (*_, obstacle) in zip(workflows, results) if not obstacle]

@@ -11,8 +11,10 @@ from scripted import SWITCH_ON, Script, make_gpu
 from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.reasons import Reason
 from scheduler.test_direct_only import NAME, SECOND
 
+LOADER = {"unet_name": "large.safetensors", "weight_dtype": "default"}
 DETAILER = {
     "detailer": node("OtherDetailer", model=["model", 0], image=["decode", 0]),
     "save": node("Save", images=["detailer", 0]),
@@ -53,6 +55,12 @@ class OutputJobs(Script):
         self.household = Household((make_gpu("attic", accepts_guests=True), SECOND))
         kinds = {(job.gpu, job.is_direct, job.returns_outputs) for job in self.run_queue(**DETAILER)}
         self.assertEqual(kinds, {(NAME, True, True), ("attic", False, False)})
+
+    def test_an_unlisted_node_gets_only_a_confined_guest(self):
+        self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))
+        jobs = self.run_queue(model=node("LaterPatch", model=["unet", 0]), unet=node("UNETLoader", **LOADER))
+        self.assertEqual({(job.gpu, job.is_guest) for job in jobs}, {("attic", False), ("cellar", True)})
+        self.assertIs(self.state.explain_agent(jobs[0].plan, "attic").reason, Reason.UNCONFINED_GUEST)
 
     def test_a_gpu_that_holds_comfyuis_vae_takes_direct_jobs(self):
         self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))

@@ -22,6 +22,7 @@ from ..timing.forecast import HERE
 from .routes import Engine, name_place
 
 if TYPE_CHECKING:
+    from ..gpus import GPU
     from ..state import State
 
 
@@ -38,15 +39,19 @@ def _check_local_child(state: State, plan: Plan) -> Clause | None:
     return None if plan.output_plan is not None else _check_whole_calls(state, plan)
 
 
-def _check_guest(state: State, plan: Plan) -> Clause | None:
-    has_outputs = plan.output_plan is not None and not plan.output_plan.guest_obstacle
-    return None if has_outputs else check_guests_calls(state, plan)
+def _check_guest(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+    has_outputs = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
+    return None if has_outputs else check_guests_calls(state, plan, gpu)
 
 
-def check_guests_calls(state: State, plan: Plan) -> Clause | None:
-    if rejection := _check_whole_calls(state, plan):
-        return rejection
-    return Reason.REFUSED_BY_GUEST(obstacle_for_guest=plan.guest_obstacle) if plan.guest_obstacle else None
+def check_guests_calls(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+    return _check_whole_calls(state, plan) or check_guests_nodes(plan, gpu)
+
+
+def check_guests_nodes(plan: Plan, gpu: GPU) -> Clause | None:
+    if plan.guest_obstacle:
+        return Reason.REFUSED_BY_GUEST(obstacle_for_guest=plan.guest_obstacle)
+    return Reason.UNCONFINED_GUEST(node=plan.unlisted_node) if plan.unlisted_node and not gpu.confines_guests else None
 
 
 def _check_agent(plan: Plan) -> Clause | None:
@@ -67,9 +72,10 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
-    check_backend = _check_guest if listed.accepts_guests else _check_local_child
-    if plan is not None and (rejection := check_backend(state, plan)):
-        return rejection
+    if plan is not None:
+        rejection = _check_guest(state, plan, listed) if listed.accepts_guests else _check_local_child(state, plan)
+        if rejection:
+            return rejection
     failure = state.explain_direct_backoff(plan, gpu)
     return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
 

@@ -56,6 +56,7 @@ class Usage(NamedTuple):
     own: Traits | None = None  # None if it computes on the CPU.
     claims: tuple[Claim, ...] = ()  # The further ones.
     of_children: frozenset[str] = frozenset()  # See ChildReports.list_unconfirmed.
+    unconfined_guests: frozenset[str] = frozenset()  # See Guests.unconfined.
 
 
 class _LocalGPU(NamedTuple):
@@ -97,7 +98,9 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
             listed = [_describe_pc(answer, node, choices, has_gpu)]
         for gpu in listed:
             obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
-            gpus.append(dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle))
+            is_confined = node.get("confines_guests") is True and gpu.name not in usage.unconfined_guests
+            offer = dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle)
+            gpus.append(dataclasses.replace(offer, confines_guests=is_confined))
     return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
 
 

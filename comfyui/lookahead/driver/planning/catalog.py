@@ -21,7 +21,7 @@ from ....prompts.plan import NodeClass
 from ...calls import reviews
 from ...core.options import LIST_FILE, Imports, Permissions
 from ...protocol import guest, messages
-from . import data_nodes, files, loader_host
+from . import data_nodes, files, guest_schemas, loader_host
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
 REVIEWED_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_packs.json")
@@ -132,11 +132,12 @@ class Catalog:
                 is_pure=self._is_pure(name, cls),
                 leaves_models_unchanged=reviews.is_known_node(name, cls),
                 is_for_guests=name in guest.read_node_classes(),
+                is_for_confined_guests=passes_guest_rule(name, cls),
                 is_builtin=find_class_pack(cls) in ("", self._own_pack),
                 needs_own_weights=name.startswith(TEXT_GENERATOR),
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
                 is_lazy=overrides(cls, "check_lazy_status"),
-                may_change=overrides(cls, "IS_CHANGED") or overrides(cls, "fingerprint_inputs") or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),
+                may_change=_has_fingerprint(cls) or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),
                 may_be_listed=bool(find_class_pack(cls)) and not _is_never_pure(name, cls) and name not in data_nodes.PURE,
                 local_sockets=data_nodes.LOCAL_SOCKETS.get(name, ()),
                 is_pure_for=data_nodes.has_no_side_effect if name in data_nodes.PURE else None,
@@ -171,6 +172,31 @@ class Catalog:
         if pack := find_class_pack(cls):
             return pack == self._own_pack or name in data_nodes.PURE or self._is_listed(name, cls)
         return os.path.basename(_find_source(cls)) not in IMPURE_MODULES
+
+
+def list_guest_classes(follows_rule: bool) -> frozenset[str]:
+    """Returns the installed classes that a guest child runs."""
+    listed = guest.read_node_classes()
+    classes = list(nodes.NODE_CLASS_MAPPINGS.items())
+    return frozenset(name for name, cls in classes if name in listed or follows_rule and passes_guest_rule(name, cls))
+
+
+def passes_guest_rule(name: str, cls: Any) -> bool:
+    """Returns whether a class is ComfyUI's own, and only computes as far as its schema shows.
+
+    It may do more than that, so only a guest that confines native reads follows this rule.
+    """
+    if find_class_pack(cls) or reviews.is_of_pack(cls) or _has_fingerprint(cls):
+        return False
+    if _is_never_pure(name, cls) and name not in guest_schemas.ACCEPTED_OUTPUT_NODES:
+        return False
+    module = os.path.basename(_find_source(cls))
+    return module not in IMPURE_MODULES and not guest_schemas.is_denied(name, cls, module)
+
+
+def _has_fingerprint(cls: Any) -> bool:
+    """Returns whether a class depends on more than its inputs, mostly on a file in the input folder."""
+    return overrides(cls, "IS_CHANGED") or overrides(cls, "fingerprint_inputs")
 
 
 def _has_flag(cls: Any, name: str) -> bool:

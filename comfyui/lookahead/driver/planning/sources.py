@@ -18,6 +18,7 @@ import nodes
 
 from ...calls import reviews
 from ...protocol import guest, messages
+from ...reasons import Reason
 from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
@@ -29,18 +30,19 @@ SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
 
 @functools.cache
-def describe() -> messages.Sources:
+def describe(follows_rule: bool = True) -> messages.Sources:
     """Reads some megabytes. The result is kept, because this process keeps running the code that it has imported."""
     root = os.path.dirname(os.path.abspath(folder_paths.__file__))
-    paths = {name: catalog.find_class_path(nodes.NODE_CLASS_MAPPINGS.get(name)) for name in guest.read_node_classes()}
+    accepted = sorted(catalog.list_guest_classes(follows_rule))
+    paths = {name: catalog.find_class_path(nodes.NODE_CLASS_MAPPINGS[name]) for name in accepted}
     digests = {path: _digest(path, [""], (".py",)) for path in set(paths.values()) - {""}}
-    listed = (name for name in sorted(paths) if name in nodes.NODE_CLASS_MAPPINGS)
     return {
         "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
         "distorch": _digest(OWN_PACKAGE, [""], (".py",)),
         "device": comfy.model_management.get_torch_device().type,
-        "classes": {name: digests.get(paths[name], "") for name in listed},
+        "classes": {name: digests.get(paths[name], "") for name in accepted},
+        "follows_rule": follows_rule,
     }
 
 
@@ -56,6 +58,8 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
     if own["device"] != other["device"]:
         return "its ComfyUI computes on another kind of device, whose noise is not that of this PC's"
     for name in sorted(own["classes"].keys() & set(classes)):
+        if not other["follows_rule"] and name not in guest.read_node_classes():
+            return Reason.UNCONFINED_GUEST(node=f"the node {name}")
         if name not in other["classes"]:
             return f"its ComfyUI lacks the node {name}. Install that node pack there"
         if own["classes"][name] != other["classes"][name]:

@@ -166,6 +166,7 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
         "distorch": str(fields["distorch"]),
         "device": str(fields["device"]),
         "classes": dict(fields["classes"]),
+        "follows_rule": fields.get("follows_rule") is True,
     }
 
 

@@ -86,6 +86,7 @@ class Guests:
         self._children = children
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
+        self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
         self._opening: set[str] = set()  # The GPUs whose guest on standby is wanted, and has no link yet.
         self._runs: dict[int, _Run] = {}  # By the id of each job whose end has not been reported.
 
@@ -276,6 +277,9 @@ class Guests:
             failure = link.failure or LOST
             may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
             raise _Ended(failure, needs_agent_for_all=not may_pass)
+        with self._lock:
+            gpu = {run.action.job.gpu}
+            self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu
         if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
             raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, link.sources)))
 

@@ -163,6 +163,8 @@ def _without_inductor(compile_model):
 
 
 def _install_gpu(torch, machine, memory):
+    if reads := sys.modules.get("distorch_confinement.reads"):  # These files stand for the driver's.
+        reads.SYSTEM_PATHS += (str(machine.pc.folder), str(HERE))
     fake_gpu = load(HERE / "fake_gpu.py")
     kernels = load(HERE / "device_kernels.py").Kernels(machine)
     visible = machine.list_visible_gpus()

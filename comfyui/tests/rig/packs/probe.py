@@ -225,6 +225,8 @@ for limit in SHORT_LIMITS:
 if "RIG_IS_OTHER_PC" in os.environ:
     change_noise()
     change_resizing()
+    if script.name_process() == "child":
+        sys.modules["distorch_confinement.reads"].SYSTEM_PATHS += (os.environ[script.GATES_VARIABLE],)
 if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
 if script.name_process() == "parent":
