@@ -30,7 +30,10 @@ type DirectJobs struct {
 func (a *Agent) describeDirectJobs() *pb.DirectJobs {
 	cfg := a.cfg.DirectJobs
 	hasCommand := len(cfg.Command) > 0
-	return &pb.DirectJobs{HasCommand: hasCommand, Clients: cfg.Clients, ConfinesReads: hasCommand && guest.CanConfineReads()}
+	return &pb.DirectJobs{
+		HasCommand: hasCommand, Clients: cfg.Clients, ConfinesReads: hasCommand && guest.CanConfineReads(),
+		TakesOpaqueFiles: true,
+	}
 }
 
 // newGuestHost returns the owner of the guest children.

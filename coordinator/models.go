@@ -108,7 +108,7 @@ func (c *modelCatalog) listModels(ctx context.Context, req *pb.ListModelsRequest
 		if modelfiles.HasNoGraph(st.Models[id].Value) && (!req.GetAllFiles() || len(compared.Holders[id]) == 0) {
 			continue
 		}
-		if id != req.GetGraphOf() && modelfiles.IsOverwritten(st, compared, id) {
+		if st.Models[id].Value.GetIsOpaque() || id != req.GetGraphOf() && modelfiles.IsOverwritten(st, compared, id) {
 			continue
 		}
 		r := cloneModelRecord(st.Models[id].Value, id == req.GetGraphOf())

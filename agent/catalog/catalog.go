@@ -157,10 +157,13 @@ func Recognise(f checkpoint.File) (*arch.Recognised, error) {
 	return families.Recognise(tensors, f.Metadata())
 }
 
-// Largest is the entry with the largest file; nil without entries.
+// Largest returns the entry with the largest file that is not opaque, or nil.
 func Largest(entries []Entry) *Entry {
 	var largest *Entry
 	for i := range entries {
+		if entries[i].Record.GetIsOpaque() {
+			continue
+		}
 		if largest == nil || entries[i].Record.FileBytes > largest.Record.FileBytes {
 			largest = &entries[i]
 		}

@@ -113,13 +113,17 @@ func (f Folders) named() ([]Folder, error) {
 	return append(out, own...), errors.Join(errs...)
 }
 
-// kindOfFolder returns the Kind of one of ComfyUI's folders. vae_approx needs a kind of its own, because
-// files without a kind are offered to every loader.
+// kindOfFolder returns the Kind of one of ComfyUI's folders. A folder that no loader reads needs a kind of its
+// own, because files without a kind are offered to every loader.
 func kindOfFolder(name string) string {
-	if name == comfyfolders.VAEApprox {
+	if isWithoutLoader(name) {
 		return name
 	}
 	return comfyfolders.KindOf(name)
+}
+
+func isWithoutLoader(folder string) bool {
+	return folder == comfyfolders.VAEApprox || slices.Contains(comfyfolders.ForDirectJobs(), folder)
 }
 
 // comfyRoot is the folder with ComfyUI's models: the one that is named, or the

@@ -89,7 +89,7 @@ func TestComfyUIsFolders(t *testing.T) {
 	dir, raw := t.TempDir(), model(t)
 	root := filepath.Join(dir, "portable", "ComfyUI")
 	put(t, filepath.Join(root, "models", "diffusion_models", "krea", "a.gguf"), raw)
-	put(t, filepath.Join(root, "models", "embeddings", "ae.gguf"), raw) // No distorch loader reads this folder.
+	put(t, filepath.Join(root, "models", "datasets", "ae.gguf"), raw) // This folder holds no models.
 	put(t, filepath.Join(dir, "disk", "Lora", "b.gguf"), raw)
 	put(t, filepath.Join(root, "extra_model_paths.yaml"), []byte("disk:\n  base_path: ../../disk\n  loras: |\n    Lora\n    Gone\n"))
 	for _, named := range []string{root, filepath.Dir(root)} {

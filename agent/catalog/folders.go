@@ -64,12 +64,12 @@ func (f Folders) String() string {
 // Listing is what the folders held when they were looked through. It is never
 // changed.
 type Listing struct {
-	Entries  []Entry // by path
-	Skipped  []Skipped
-	Absent   []Folder // that ComfyUI's configuration names and that are not there
-	Beside   []string // files with endings of other programs' models and downloads; see Beside
-	Pending  int      // files that have not been read or identified yet; see LookFor
-	Unlisted int      // files of a large collection that are read only when LookFor names them
+	Entries  []Entry   // by path
+	Skipped  []Skipped // including the opaque entries
+	Absent   []Folder  // that ComfyUI's configuration names and that are not there
+	Beside   []string  // files with endings of other programs' models and downloads; see Beside
+	Pending  int       // files that have not been read or identified yet; see LookFor
+	Unlisted int       // files of a large collection that are read only when LookFor names them
 
 	index   *index
 	known   map[string]known
@@ -107,7 +107,7 @@ type Catalog struct {
 // known is what a file was at its stamp.
 type known struct {
 	stamp   Stamp
-	entry   *Entry // nil: skipped
+	entry   *Entry // nil if it is skipped and not opaque
 	skipped Skipped
 
 	recordBytes int
@@ -227,6 +227,9 @@ func (c *Catalog) scan(budget *sampleBudget, names []string, postpone func(unrea
 			}
 		}
 		next[f.path] = k
+		if k.entry != nil && k.entry.Record.GetIsOpaque() {
+			l.Skipped = append(l.Skipped, k.skipped)
+		}
 		switch {
 		case k.isListed:
 			e := *k.entry
@@ -294,6 +297,11 @@ func (c *Catalog) look(f file, now time.Time, budget *sampleBudget) known {
 	}
 	moved := seen && before.stamp.Bytes != stamp.Bytes
 	k.skipped = Skipped{f.path, err, stamp.Bytes, locked(err) || endsEarly(err) && (moved || recent)}
+	if opaque := describeOpaque(f, stamp, err); opaque != nil && moved && recent {
+		k.skipped.Growing = true // Its header may not show where it ends.
+	} else if opaque != nil {
+		k.entry, k.recordBytes = opaque, proto.Size(opaque.Record)
+	}
 	return k
 }
 

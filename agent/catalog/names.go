@@ -86,9 +86,9 @@ func nameBySubfolder(below string) Name {
 
 // distinctNames sorts names and removes duplicates. Where named folders overlap, the names in
 // ComfyUI's folders replace those in models.dirs, and names with a kind replace those without one.
-// A name in vae_approx replaces none, because that would remove the file from the loaders' menus.
+// A name in a folder without a loader replaces none, because that would remove the file from the loaders' menus.
 func distinctNames(all []Name) []Name {
-	if offered := slices.DeleteFunc(slices.Clone(all), func(n Name) bool { return n.Kind == comfyfolders.VAEApprox }); len(offered) > 0 {
+	if offered := slices.DeleteFunc(slices.Clone(all), func(n Name) bool { return isWithoutLoader(n.Kind) }); len(offered) > 0 {
 		all = offered
 	}
 	names := slices.DeleteFunc(slices.Clone(all), func(n Name) bool {

@@ -36,7 +36,7 @@ func TestFilesOfNoFamily(t *testing.T) {
 	put(t, filepath.Join(dir, "empty.safetensors"), fileWith(t))
 	put(t, filepath.Join(dir, "gptq.safetensors"), fileWith(t, "model.layers.0.q.qweight"))
 	l, err := Scan(Folders{Dirs: []string{dir}})
-	if err != nil || len(l.Entries) != 1 || len(l.Skipped) != 2 {
+	if err != nil || l.CountUsable() != 1 || len(l.Entries) != 2 || len(l.Skipped) != 2 {
 		t.Fatalf("got %+v, %v", l, err)
 	}
 	if r := l.Entries[0].Record; len(r.Id) != 64 || r.Name != "ae.safetensors" || r.Parameters != 4 || r.Architecture != "" || r.Graph != nil || r.Weights != nil {
@@ -59,6 +59,7 @@ func TestKindsOfFiles(t *testing.T) {
 		"comfy/models/checkpoints/vae/a.sft":      "checkpoints",
 		"comfy/models/diffusers/flux/unet/a.sft":  "diffusion_models",
 		"comfy/models/model_patches/linked/a.sft": "model_patches upscale_models",
+		"comfy/models/embeddings/a.sft":           "embeddings",
 		"comfy/models/vae_approx/a.sft":           "vae_approx",
 		"vae/vae_approx/a.sft":                    "", // Both ComfyUI and models.dirs have this folder.
 		"shared/a.sft":                            "clip_vision text_encoders",
@@ -68,7 +69,6 @@ func TestKindsOfFiles(t *testing.T) {
 	for path := range want {
 		put(t, filepath.Join(dir, strings.Replace(path, "comfy/models/model_patches/linked", "elsewhere", 1)), raw)
 	}
-	put(t, filepath.Join(dir, "comfy/models/embeddings/a.sft"), raw)
 	symlink(t, filepath.Join(dir, "elsewhere"), filepath.Join(dir, "comfy/models/model_patches/linked"))
 	symlink(t, filepath.Join(dir, "elsewhere"), filepath.Join(dir, "comfy/models/upscale_models"))
 	put(t, filepath.Join(dir, "comfy", extraPaths), []byte("a:\n  clip: ../shared\n  clip_vision: ../shared\n  vae_approx: ../vae/vae_approx\n"))
@@ -120,5 +120,21 @@ func TestLargestFilesAreHashedOnDemand(t *testing.T) {
 	markHashOnDemand(entries, 10)
 	if !entries[0].HashOnDemand || entries[1].HashOnDemand || entries[2].HashOnDemand {
 		t.Errorf("got %+v", entries)
+	}
+}
+
+func TestAGrowingFileOfAnUnknownTypeIsNotAnnounced(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "a.safetensors")
+	raw := bytes.Replace(fileWith(t, "w"), []byte(`"F32"`), []byte(`"F3X"`), 1)
+	put(t, path, raw[:len(raw)-1])
+	c, err := Open(Folders{Dirs: []string{filepath.Dir(path)}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	put(t, path, raw)
+	for _, want := range []int{0, 1} {
+		if l, _ := c.Look(); len(l.Entries) != want || len(l.Skipped) != 1 || l.Skipped[0].Growing != (want == 0) {
+			t.Errorf("got %+v, want %d entries", l, want)
+		}
 	}
 }

@@ -51,7 +51,7 @@ func Hash(ctx context.Context, path string, o Options) (*Content, checkpoint.Sta
 	if err != nil {
 		return nil, nil, err
 	}
-	f, err := checkpoint.Open(path)
+	f, err := checkpoint.OpenBytes(path)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -198,7 +198,7 @@ func folder(dir string, look catalog.Folders) diagnose.Folder {
 			d.Missing = true
 		}
 	}
-	d.Checkpoints = len(l.Entries) + l.Pending + l.Unlisted
+	d.Checkpoints = l.CountUsable() + l.Pending + l.Unlisted
 	// Files with a problem to fix come before valid files of another kind, such as VAEs.
 	slices.SortStableFunc(l.Skipped, func(a, b catalog.Skipped) int {
 		return cmp.Compare(rank(a), rank(b))

@@ -163,7 +163,7 @@ func Open(ctx context.Context, cfg Config, want Want) (*Copy, checkpoint.File, e
 	if names == nil {
 		return nil, nil, fmt.Errorf("%s: %w", want.Name, err)
 	}
-	f, err := checkpoint.OpenFrom(names[0], c.file)
+	f, err := checkpoint.OpenBytesFrom(names[0], c.file)
 	return c, f, err
 }
 

@@ -78,7 +78,7 @@ func (m *Manager) firstScan(ctx context.Context) error {
 	if l.Unlisted > 0 {
 		m.log.Info("the model folders are large; some files are listed only when a request names them", "unlisted_files", l.Unlisted)
 	}
-	if m.cfg.Folders.Named() && len(l.Entries)+l.Pending == 0 {
+	if m.cfg.Folders.Named() && l.CountUsable()+l.Pending == 0 {
 		m.log.Info("no model files in the named folders; weights are copied from other nodes", "folders", m.cfg.Folders.String(), "files_not_used", len(l.Skipped))
 	}
 	return nil

@@ -360,3 +360,64 @@ func TestFilesOfDirectJobs(t *testing.T) {
 		})
 	}
 }
+
+// encodeSafetensors returns a file with a header, and with data that is not all zeros.
+func encodeSafetensors(header string, dataBytes int) []byte {
+	file := binary.LittleEndian.AppendUint64(nil, uint64(len(header)))
+	return slices.Concat(file, []byte(header), bytes.Repeat([]byte{1}, dataBytes))
+}
+
+// encodeGGUF returns a file with one tensor of 256 elements.
+func encodeGGUF(tensorType uint32) []byte {
+	var file bytes.Buffer
+	for _, field := range []any{
+		[]byte("GGUF"), uint32(3), uint64(1), uint64(0), uint64(1), []byte("w"), uint32(1), uint64(256), tensorType,
+		uint64(0), make([]byte, 7), bytes.Repeat([]byte{1}, 110),
+	} {
+		binary.Write(&file, binary.LittleEndian, field)
+	}
+	return file.Bytes()
+}
+
+func TestFilesThatTheAgentCannotInterpretReachAGuest(t *testing.T) {
+	const description = `{"format":"w5a8_int8"}`
+	quantised := encodeSafetensors(`{"a.weight":{"dtype":"I8","shape":[64,64],"data_offsets":[0,4096]},`+
+		`"a.comfy_quant":{"dtype":"U8","shape":[22],"data_offsets":[4096,4118]}}`, 4096)
+	const laterType = `{"w":{"dtype":"F3_E1M1","shape":[8000000],"data_offsets":[0,3000000]}}`
+	const iq3s = 21
+	for name, c := range map[string]struct {
+		content []byte
+		reason  string
+	}{
+		"quantised.safetensors": {append(quantised, description...), ""},
+		"type.safetensors":      {encodeSafetensors(laterType, 3000000), ""},
+		"type.gguf":             {encodeGGUF(iq3s), ""},
+		"gguf.safetensors":      {encodeGGUF(iq3s), "unreadable"},
+		"pickle.safetensors":    {append([]byte("PK\x03\x04"), make([]byte, 200)...), "unreadable"},
+		"pickle.ckpt":           {[]byte("\x80\x02}q\x00."), "not_listed"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				r := newDirectRig(t, func(*config.Config, []byte) {})
+				r.path = filepath.Join(filepath.Dir(r.path), name)
+				os.WriteFile(r.path, c.content, 0o600)
+				_, reason := r.provide(r.client)
+				copied, _ := filepath.Glob(filepath.Join(r.attic.DataDir, "weights", "*", name))
+				if reason != c.reason || (len(copied) == 1) != (reason == "") {
+					t.Fatalf("the reason is %q, and attic has the copies %q", reason, copied)
+				}
+				for _, path := range copied {
+					if content, _ := os.ReadFile(path); !bytes.Equal(content, c.content) {
+						t.Error("the copy differs")
+					}
+				}
+				if _, listed := r.client.do("GET", "/v1/files", nil); bytes.Contains(listed, []byte(name)) {
+					t.Errorf("the loaders' menus have the file: %s", listed)
+				}
+				if code, text := r.client.do("POST", "/v1/models/"+name+"/check", []byte("{}")); code < 400 {
+					t.Errorf("a loader may use the file: %s", text)
+				}
+			})
+		})
+	}
+}

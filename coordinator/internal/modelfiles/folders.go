@@ -19,6 +19,9 @@ func HasNoGraph(r *pb.ModelRecord) bool {
 	return r != nil && r.GetArchitecture() == "" && r.GetGraph() == nil
 }
 
+// isOpaque reports whether the agents cannot interpret a file. No name means such a file, and no menu lists it.
+func isOpaque(st *store.State, id string) bool { return st.Models[id].Value.GetIsOpaque() }
+
 // Folders returns ComfyUI's kinds of the folders that hold a model, sorted. It returns nil if a
 // node offers the file for every kind, or if only cached copies exist.
 func (c *Index) Folders(id string) []string {
@@ -56,7 +59,8 @@ func (c *Index) ListOriginalHolders(id, name string) []string {
 func (c *Index) IsInFolder(id string, kinds ...string) bool {
 	own := c.Folders(id)
 	isOwn := func(kind string) bool { return slices.Contains(own, kind) }
-	return c.st.Models[id].Value != nil && len(c.Holders[id]) > 0 && (len(own) == 0 || slices.ContainsFunc(kinds, isOwn))
+	isUsable := c.st.Models[id].Value != nil && !isOpaque(c.st, id)
+	return isUsable && len(c.Holders[id]) > 0 && (len(own) == 0 || slices.ContainsFunc(kinds, isOwn))
 }
 
 // InFolder returns the files that nodes offer for a kind of folder, sorted by id.

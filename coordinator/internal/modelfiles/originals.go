@@ -36,6 +36,9 @@ func indexOriginals(st *store.State) Originals {
 			continue
 		}
 		o.ByModel[of.Of] = append(o.ByModel[of.Of], e.Value)
+		if isOpaque(st, of.Of) {
+			continue
+		}
 		for _, path := range Paths(st, e.Value) {
 			o.byName[naming.Base(path)] = append(o.byName[naming.Base(path)], naming.Model{ID: of.Of, Paths: []string{path}})
 		}
@@ -208,7 +211,9 @@ func List(st *store.State) []naming.Model {
 	}
 	out := make([]naming.Model, 0, len(st.Models))
 	for id, e := range st.Models {
-		out = append(out, naming.Model{ID: id, Name: e.Value.GetName(), Paths: held[id]})
+		if !e.Value.GetIsOpaque() {
+			out = append(out, naming.Model{ID: id, Name: e.Value.GetName(), Paths: held[id]})
+		}
 	}
 	return out
 }

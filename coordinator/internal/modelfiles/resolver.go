@@ -33,6 +33,9 @@ type Resolver struct {
 func NewResolver(st *store.State) Resolver {
 	r := Resolver{st, make(map[string][]namedFile, len(st.Holders))}
 	for of, e := range st.Holders {
+		if isOpaque(st, of.Of) {
+			continue
+		}
 		for _, n := range e.Value.GetNames() {
 			r.byName[n.GetName()] = append(r.byName[n.GetName()], namedFile{cmp.Or(n.GetFolder(), anyKind), of.Of, of.Node, n.GetRank()})
 		}

@@ -36,14 +36,23 @@ func Kinds() []string {
 	return []string{"diffusion_models", "checkpoints", "text_encoders", "vae", "clip_vision", "controlnet", "model_patches", "upscale_models", "latent_upscale_models", LoRAs}
 }
 
-// Names returns all folder names that agents scan in a ComfyUI installation: the kinds, their legacy
-// names, the names that ComfyUI-GGUF adds, diffusers and VAEApprox.
-func Names() []string {
+// ForDirectJobs returns the folders of ComfyUI's other models. No loader of distorch offers their files, but direct
+// jobs have them copied.
+func ForDirectJobs() []string {
 	return []string{
+		"embeddings", "style_models", "gligen", "hypernetworks", "photomaker", "audio_encoders", "background_removal",
+		"frame_interpolation", "geometry_estimation", "optical_flow", "detection",
+	}
+}
+
+// Names returns all folder names that agents scan in a ComfyUI installation: the kinds, their legacy
+// names, the names that ComfyUI-GGUF adds, diffusers, VAEApprox and ForDirectJobs.
+func Names() []string {
+	return append([]string{
 		"diffusion_models", "unet", "unet_gguf", "checkpoints", "diffusers", LoRAs,
 		"text_encoders", "clip", "clip_gguf", "vae", "clip_vision", "controlnet", "t2i_adapter", "model_patches", "upscale_models",
 		"latent_upscale_models", VAEApprox,
-	}
+	}, ForDirectJobs()...)
 }
 
 // KindOf returns the kind of a folder name, or "" if the name implies none. A diffusers folder holds

@@ -1510,12 +1510,13 @@ func (x *NodeRecord) GetDirectJobs() *DirectJobs {
 
 // DirectJobs says for which clients an agent runs guest children.
 type DirectJobs struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	HasCommand    bool                   `protobuf:"varint,1,opt,name=has_command,json=hasCommand,proto3" json:"has_command,omitempty"`
-	Clients       []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`                                   // names
-	ConfinesReads bool                   `protobuf:"varint,3,opt,name=confines_reads,json=confinesReads,proto3" json:"confines_reads,omitempty"` // its system can limit a guest child's native reads
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	HasCommand       bool                   `protobuf:"varint,1,opt,name=has_command,json=hasCommand,proto3" json:"has_command,omitempty"`
+	Clients          []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`                                              // names
+	ConfinesReads    bool                   `protobuf:"varint,3,opt,name=confines_reads,json=confinesReads,proto3" json:"confines_reads,omitempty"`            // its system can limit a guest child's native reads
+	TakesOpaqueFiles bool                   `protobuf:"varint,4,opt,name=takes_opaque_files,json=takesOpaqueFiles,proto3" json:"takes_opaque_files,omitempty"` // it lists and copies the files of ModelRecord.is_opaque
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DirectJobs) Reset() {
@@ -1565,6 +1566,13 @@ func (x *DirectJobs) GetClients() []string {
 func (x *DirectJobs) GetConfinesReads() bool {
 	if x != nil {
 		return x.ConfinesReads
+	}
+	return false
+}
+
+func (x *DirectJobs) GetTakesOpaqueFiles() bool {
+	if x != nil {
+		return x.TakesOpaqueFiles
 	}
 	return false
 }
@@ -2439,6 +2447,7 @@ type ModelRecord struct {
 	// list, deflated.
 	PackedPatches        []byte `protobuf:"bytes,13,opt,name=packed_patches,json=packedPatches,proto3" json:"packed_patches,omitempty"`
 	PrefersInt8Attention bool   `protobuf:"varint,520,opt,name=prefers_int8_attention,json=prefersInt8Attention,proto3" json:"prefers_int8_attention,omitempty"` // the file asks for 8-bit attention in most blocks
+	IsOpaque             bool   `protobuf:"varint,971,opt,name=is_opaque,json=isOpaque,proto3" json:"is_opaque,omitempty"`                                       // the agent cannot interpret the file, so only a direct job can use it, by its digest
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -2567,6 +2576,13 @@ func (x *ModelRecord) GetPackedPatches() []byte {
 func (x *ModelRecord) GetPrefersInt8Attention() bool {
 	if x != nil {
 		return x.PrefersInt8Attention
+	}
+	return false
+}
+
+func (x *ModelRecord) GetIsOpaque() bool {
+	if x != nil {
+		return x.IsOpaque
 	}
 	return false
 }
@@ -11001,13 +11017,14 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
-	"\x14_pinned_memory_bytes\"n\n" +
+	"\x14_pinned_memory_bytes\"\x9c\x01\n" +
 	"\n" +
 	"DirectJobs\x12\x1f\n" +
 	"\vhas_command\x18\x01 \x01(\bR\n" +
 	"hasCommand\x12\x18\n" +
 	"\aclients\x18\x02 \x03(\tR\aclients\x12%\n" +
-	"\x0econfines_reads\x18\x03 \x01(\bR\rconfinesReads\"v\n" +
+	"\x0econfines_reads\x18\x03 \x01(\bR\rconfinesReads\x12,\n" +
+	"\x12takes_opaque_files\x18\x04 \x01(\bR\x10takesOpaqueFiles\"v\n" +
 	"\tNodePause\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1d\n" +
@@ -11090,7 +11107,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05dtype\x18\x02 \x01(\tR\x05dtype\x12\x14\n" +
 	"\x05shape\x18\x03 \x03(\x03R\x05shape\x12\x19\n" +
-	"\aproduct\x18\x88\x04 \x01(\tR\aproduct\"\xec\x04\n" +
+	"\aproduct\x18\x88\x04 \x01(\tR\aproduct\"\x8a\x05\n" +
 	"\vModelRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\"\n" +
@@ -11109,7 +11126,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x10hyper_parameters\x18\v \x03(\v2-.distorch.v1.ModelRecord.HyperParametersEntryR\x0fhyperParameters\x12%\n" +
 	"\x0epacked_weights\x18\f \x01(\fR\rpackedWeights\x12%\n" +
 	"\x0epacked_patches\x18\r \x01(\fR\rpackedPatches\x125\n" +
-	"\x16prefers_int8_attention\x18\x88\x04 \x01(\bR\x14prefersInt8Attention\x1aB\n" +
+	"\x16prefers_int8_attention\x18\x88\x04 \x01(\bR\x14prefersInt8Attention\x12\x1c\n" +
+	"\tis_opaque\x18\xcb\a \x01(\bR\bisOpaque\x1aB\n" +
 	"\x14HyperParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x04\n" +
