@@ -5,7 +5,11 @@
 
 from __future__ import annotations
 
+import functools
+import os
 import queue
+import shutil
+import tempfile
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -36,8 +40,12 @@ class Gate:
         self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule)
         self._send_control = send_control
         self._answers: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
-        self._files: dict[str, messages.GuestFile] = {}  # By name. The child's cache may hold models of all these.
-        self._paths: dict[str, str] = {}  # By name, for the running job.
+        # The child's cache may hold outputs of all these. None stands for an embedding that the sender lacks.
+        self._files: dict[files.Reference, messages.GuestFile | None] = {}
+        self._identities: dict[files.Reference, str] = {}  # These and the paths are of the running job.
+        self._paths: dict[str, str] = {}  # By name, without the embeddings.
+        self._embeddings_folder = tempfile.mkdtemp()
+        folder_paths.folder_names_and_paths[files.EMBEDDING_FOLDER] = [self._embeddings_folder], set()
         self._changes = 0  # How often a name has meant another file than before.
         folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
         folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
@@ -54,17 +62,14 @@ class Gate:
 
     def identify_files(self, node: graph.Node) -> list[str]:
         """Returns what files.identify returns on the sender's PC, whose files have the same content."""
-        names = (reference.name for reference in files.list_references(node["inputs"].values()))
-        return sorted(self._files[name]["identity"] for name in names if name in self._paths)
+        return sorted(filter(None, map(self._identities.get, files.list_references(node["inputs"].values()))))
 
     def admit(self, job: dict[str, Any], own_classes: frozenset[str]) -> messages.JobRequest:
         """Returns the request for a messages.GuestJob, or raises Refused."""
         guest.check_job(job, self._classes | own_classes)
         prompt = job["prompt"]
         _check_code(prompt, own_classes)
-        self._find_files(job["files"])
-        guest.check_companions(prompt, self._paths)
-        self._job_thread.allow_models(list(self._paths.values()))
+        self._supply_files(job)
         names = {node["class_type"] for node in prompt.values()}
         if not self.follows_rule and (unlisted := names - guest.read_node_classes() - own_classes):
             raise Refused(f"the node {min(unlisted)} needs limits on reads, which the system does not enforce there")
@@ -95,18 +100,46 @@ class Gate:
             "copy_growth_bytes": None,
         }
 
-    def _find_files(self, wanted: dict[str, messages.GuestFile]) -> None:
+    def _supply_files(self, job: dict[str, Any]) -> None:
         self._paths = {}
-        if len(self._files) > guest.MAX_FILES or any(self._files.get(name, file) != file for name, file in wanted.items()):
+        self._identities = {}
+        fields = (("", job["files"]), (files.EMBEDDING_FOLDER, job["embeddings"]))
+        wanted = {files.Reference(folder, name): file for folder, listed in fields for name, file in listed.items()}
+        named = files.list_references(value for node in job["prompt"].values() for value in node["inputs"].values())
+        self._note_files({**{each: None for each in named if each.folder}, **wanted})
+        paths = self._find_files(wanted)
+        models = {reference.name: path for reference, path in paths.items() if not reference.folder}
+        guest.check_companions(job["prompt"], models)
+        self._job_thread.allow_models(list(paths.values()))
+        embeddings = {reference.name: path for reference, path in paths.items() if reference.folder}
+        self._job_thread.run(functools.partial(self._copy_embeddings, embeddings))
+        self._paths = models
+        self._identities = {reference: file["identity"] for reference, file in wanted.items()}
+
+    def _note_files(self, named: Mapping[files.Reference, messages.GuestFile | None]) -> None:
+        has_changed = any(self._files.get(reference, file) != file for reference, file in named.items())
+        if has_changed or len(self._files) > guest.MAX_FILES:
             self._changes += 1
             self._files = {}
-        self._files.update(wanted)
+        self._files.update(named)
+
+    def _find_files(self, wanted: Mapping[files.Reference, messages.GuestFile]) -> dict[files.Reference, str]:
         self._send_control({"type": "find", "digests": sorted({file["digest"] for file in wanted.values()})})
         found = self._answers.get(timeout=ANSWER_SECONDS)
-        for name, file in wanted.items():
+        for reference, file in wanted.items():
             if not found.get(file["digest"], "").lower().endswith(guest.FILE_EXTENSIONS):
-                raise Refused(f"it has no verified copy of {name}")
-        self._paths = {name: found[file["digest"]] for name, file in wanted.items()}
+                raise Refused(f"it has no verified copy of {reference.name}")
+        return {reference: found[file["digest"]] for reference, file in wanted.items()}
+
+    def _copy_embeddings(self, paths: Mapping[str, str]) -> None:
+        """ComfyUI searches a folder for the names in a text. Windows allows links only to administrators."""
+        shutil.rmtree(self._embeddings_folder, ignore_errors=True)
+        for name, path in paths.items():
+            guest.check_embedding_file(name, path)
+            ending = "" if name.lower().endswith(guest.EMBEDDING_EXTENSION) else guest.EMBEDDING_EXTENSION
+            target = os.path.join(self._embeddings_folder, name + ending)
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            shutil.copyfile(path, target)
 
     def report_usage(self, is_working: bool) -> None:
         """Tells the agent which load and memory of the GPU are not those of the owner's programs."""

@@ -17,6 +17,8 @@ from typing import Any
 
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
+EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.
+MAX_EMBEDDING_BYTES = 16 << 20  # A guest copies each one for each job.
 MAX_NODES = 1000  # This limit and the next three apply to each job.
 MAX_FILES = 256
 MAX_INPUTS = 256
@@ -112,7 +114,21 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         named += by_node
     if not prompt.keys() >= set(named):
         raise Refused("a job names a node that it lacks")
-    _check_files(_read(job, "files", dict))
+    _check_files(_read(job, "files", dict), _read(job, "embeddings", dict))
+
+
+def check_embedding_name(name: str) -> None:
+    """Raises Refused unless a name stays inside a folder, on every system."""
+    parts = re.split(r"[/\\]", name)
+    if len(name) > MAX_NAME_CHARACTERS or re.search("[:\0]", name) or not all(part.strip(". ") for part in parts):
+        raise Refused(f"the embedding {name[:MAX_NAME_CHARACTERS]} is outside the folders of embeddings")
+
+
+def check_embedding_file(name: str, path: str) -> None:
+    if not path.lower().endswith(EMBEDDING_EXTENSION):
+        raise Refused(f"the embedding {name} is no safetensors file. Convert it")
+    if os.path.getsize(path) > MAX_EMBEDDING_BYTES:
+        raise Refused(f"the embedding {name} has more than {MAX_EMBEDDING_BYTES >> 20} MiB")
 
 
 def check_companions(prompt: Mapping[str, Any], paths: Mapping[str, str]) -> None:
@@ -170,12 +186,15 @@ def _check_depth(value: Any, depth: int) -> None:
             _check_depth(inner, depth - 1)
 
 
-def _check_files(files: dict[str, Any]) -> None:
-    if len(files) > MAX_FILES:
+def _check_files(files: dict[str, Any], embeddings: dict[str, Any]) -> None:
+    if len(files) + len(embeddings) > MAX_FILES:
         raise Refused(f"a job has more than {MAX_FILES} files")
-    for name, file in files.items():
+    for name in files:
         if len(name) > MAX_NAME_CHARACTERS or not name.lower().endswith(FILE_EXTENSIONS):
             raise Refused(f"{name[:MAX_NAME_CHARACTERS]} is no safetensors or GGUF file")
+    for name in embeddings:
+        check_embedding_name(name)
+    for file in (*files.values(), *embeddings.values()):
         for field in ("digest", "identity"):
             _check_digest(file.get(field) if type(file) is dict else None)
 

@@ -118,6 +118,7 @@ class GuestJob(TypedDict):
     exported: dict[str, list[int]]
     has_fp16_accumulation: bool
     files: dict[str, GuestFile]  # By the names in its nodes.
+    embeddings: dict[str, GuestFile]  # By the names in its texts.
 
 
 class Unload(TypedDict):

@@ -52,8 +52,10 @@ JOB = {
     "exported": {"sampler": [0]},
     "has_fp16_accumulation": False,
     "files": {"flux.safetensors": FILE},
+    "embeddings": {},
 }
 HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
+ESCAPING_NAMES = ("../a", "a/../../b", "/a", "a\\..\\..\\b", "C:a", "\\\\host\\a", "a/.. /b", "")
 ODD_VALUES = (None, True, -1, 1.5, "", "../x.ckpt", "SaveImage", [], {}, [[]], ["loader", 0.0], ["absent", 0], {"a": []}, "x" * 2000)
 
 
@@ -88,6 +90,7 @@ class Messages(unittest.TestCase):
             (with_node(node("KSampler", seed=deep)), "nested too deeply"),
             ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),
             ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
+            *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
             ({**JOB, "targets": ["absent"]}, "names a node"),
             ({**JOB, "prompt": dict.fromkeys(map(str, range(guest.MAX_NODES + 1)), node("KSampler"))}, "more than"),
         ):
@@ -218,7 +221,9 @@ class Gate(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.dict(vars(folder_paths)))
         self.enterContext(mock.patch.object(torch, "load", torch.load))
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths))
         self.copies = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.object(tempfile, "tempdir", str(self.copies)))
         self.paths = {FILE["digest"]: self.write("1.safetensors"), "sha256:other": self.write("2.safetensors")}
         self.open_gate(follows_rule=True)
 
@@ -230,7 +235,7 @@ class Gate(unittest.TestCase):
         def answer(_):
             self.gate.receive_control({"type": "paths", "paths": self.paths})
 
-        self.job_thread = mock.Mock(is_confined=follows_rule)
+        self.job_thread = mock.Mock(is_confined=follows_rule, run=lambda function: function())
         self.gate = guest_gate.Gate(answer, self.job_thread)
 
     def admit(self, **changes):
@@ -251,10 +256,10 @@ class Gate(unittest.TestCase):
         self.enterContext(mock.patch.object(guest_gate, "_check_code"))  # The double lacks that pack.
         self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip=([str(folder)], {".gguf"})))
         self.admit(**job)
-        self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {"qwen.gguf"})
+        self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {("", "qwen.gguf")})
         (folder / "Qwen-MMPROJ-BF16.gguf").touch()
-        self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", self.admit, **job)
         self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", guest_requests.list_files, job["prompt"])
+        self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", self.admit, **job)
 
     def test_a_missing_copy_or_a_pickle_is_refused(self):
         for self.paths in ({}, {FILE["digest"]: "/copies/1.ckpt"}):  # noqa: B020
@@ -289,6 +294,32 @@ class Gate(unittest.TestCase):
         patched = with_node(node("SeededPatch", model=["loader", 0]))
         self.assertRaisesRegex(guest.Refused, "SeededPatch needs limits on reads", self.admit, **patched)
         self.assertIn("sampler", self.admit()["prompt"])
+
+    def test_a_job_has_only_its_own_embeddings(self):
+        (folder,) = map(pathlib.Path, folder_paths.get_folder_paths("embeddings"))
+        text = node("CLIPTextEncode", text="embedding:styles/ink")
+        epoch = self.admit(**with_node(text))["epoch"]
+        job = {**with_node(text), "embeddings": {"styles/ink": FILE}}
+        self.assertNotEqual(self.admit(**job)["epoch"], epoch, "the cache has that text without its embedding")
+        self.assertTrue((folder / "styles" / "ink.safetensors").is_file())
+        self.assertEqual(self.gate.identify_files(text), [FILE["identity"]])
+        self.admit()
+        self.assertEqual((list(folder.rglob("*")), self.gate.identify_files(text)), ([], []))
+        os.truncate(self.paths[FILE["digest"]], guest.MAX_EMBEDDING_BYTES + 1)
+        self.assertRaisesRegex(guest.Refused, "styles/ink has more than 16 MiB", self.admit, **job)
+
+    def test_the_sender_lists_an_embedding_or_refuses_it_by_name(self):
+        folder_paths.folder_names_and_paths["embeddings"] = [str(self.copies)], set()
+        (self.copies / "sub").mkdir()
+        names = "sub/ink.safetensors inkwell.pt old.pt twice.safetensors sub/twice.safetensors a.safetensors a,b.pt"
+        paths = list(map(self.write, names.split()))
+
+        def list_paths(text):
+            return [file.path for file in guest_requests.list_files({"1": node("Encode", text=text)}).values()]
+
+        self.assertEqual(list_paths("(embedding:ink:1.2), embedding:absent"), paths[:1])
+        for name, reason in (("old", "old.pt is no safetensors"), ("twice", "several files"), ("a,b", "names the file")):
+            self.assertRaisesRegex(guest.Refused, reason, list_paths, f"embedding:{name}")
 
     def test_no_loader_reaches_the_pickle_reader(self):
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")

@@ -125,6 +125,19 @@ class LaterPatch(Node):
         return (model.clone(),)
 
 
+class ShiftByEmbedding(Node):
+    """Stands for a text encoder, which silently skips an embedding that is not in ComfyUI's folders."""
+
+    INPUTS = {"model": "MODEL", "latent": "LATENT", "text": "STRING"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, model, latent, text):
+        name = text.removeprefix("embedding:") + ".safetensors"
+        paths = (os.path.join(folder, name) for folder in folder_paths.get_folder_paths("embeddings"))
+        shift = sum(comfy.utils.load_torch_file(path)["emb_params"].sum() for path in filter(os.path.isfile, paths))
+        return ({**latent, "samples": latent["samples"] + shift},)
+
+
 class CLIPTextEncode(Node):
     INPUTS = {"clip": "CLIP", "text": "STRING"}
     RETURN_TYPES = ("CONDITIONING",)
@@ -257,6 +270,7 @@ NODE_CLASS_MAPPINGS = {
         ModelComputeDtype,
         SeededPatch,
         LaterPatch,
+        ShiftByEmbedding,
         CLIPTextEncode,
         FluxGuidance,
         EmptyImage,

@@ -199,6 +199,12 @@ class GuestReads(GuestScene):
         self.assertTrue(self.serve(make_guest_prompt(lora=lora)), self.read_engine())
         self.assertEqual(self.count_guests(), before)
 
+    def test_an_embedding_reaches_the_guest(self):
+        write_file(self.rig.models / "embeddings" / "ink.safetensors", {"emb_params": torch.ones(2)})
+        shifted = node("ShiftByEmbedding", model=["lora", 0], latent=["latent", 0], text="embedding:ink")
+        sampler = make_sampler(model=["lora", 0], latent_image=["shifted", 0], denoise=0.5)
+        self.assertTrue(self.serve(make_guest_prompt(shifted=shifted, sampler=sampler)), self.read_engine())
+
     def test_a_failed_self_test_leaves_an_unlisted_class_to_the_agent_without_a_failure(self):
         pack = self.rig.root / "custom_nodes" / "probe.py"
         original = pack.read_bytes()

@@ -91,10 +91,16 @@ def is_local(reference: Reference) -> bool:
     """Returns whether ComfyUI has a file that a reference means."""
     if reference.folder != EMBEDDING_FOLDER:
         return bool(stamp_reference(reference))
+    return bool(find_embeddings(reference.name))
+
+
+def find_embeddings(name: str) -> set[str]:
+    """Returns the file that ComfyUI would choose for a name in each folder. It searches the folders in any order."""
     folders = folder_paths.get_folder_paths(EMBEDDING_FOLDER)
     subfolders = (path for folder in folders for path, _, _ in os.walk(folder, followlinks=True))
-    names = [_make_relative(reference.name + ending) for ending in EMBEDDING_ENDINGS]
-    return any(os.path.isfile(os.path.join(path, name)) for path in subfolders for name in names)
+    names = [_make_relative(name + ending) for ending in EMBEDDING_ENDINGS]
+    candidates = ((os.path.abspath(os.path.join(path, each)) for each in names) for path in subfolders)
+    return {next(filter(os.path.isfile, paths), "") for paths in candidates} - {""}
 
 
 def stamp(node: graph.Node) -> Stamps:

@@ -58,28 +58,51 @@ def make_prompt(request: JobRequest, plan: Plan, data: Mapping[str, str]) -> Pro
     return nodes
 
 
-def list_files(prompt: Prompt) -> dict[str, LocalFile]:
-    """Returns the files that a guest needs, by the names in its nodes. It raises guest.Refused."""
+def list_files(prompt: Prompt) -> dict[files.Reference, LocalFile]:
+    """Returns the files that a guest needs. It raises guest.Refused."""
     listed = {}
     for reference in files.list_references(value for node in prompt.values() for value in node["inputs"].values()):
-        if reference.folder:
-            if files.stamp_reference(reference):
-                raise guest.Refused(f"a text names the file {reference.name}")
-            continue
-        kinds = list(folder_paths.folder_names_and_paths)
-        paths = {os.path.abspath(path) for kind in kinds if (path := folder_paths.get_full_path(kind, reference.name))}
+        paths = _find_in_text(reference) if reference.folder else _find_model(reference.name)
         if len(set(map(os.path.realpath, paths))) > 1:
             raise guest.Refused(f"this PC has several files named {reference.name}")
-        if paths and not reference.name.lower().endswith(guest.FILE_EXTENSIONS):
-            raise guest.Refused(f"{reference.name} is no safetensors or GGUF file")
         if paths:
-            listed[reference.name] = LocalFile(min(paths), files.identify_reference(reference))
-    guest.check_companions(prompt, {name: file.path for name, file in listed.items()})
+            listed[reference] = LocalFile(min(paths), files.identify_reference(reference))
+    guest.check_companions(prompt, {reference.name: file.path for reference, file in listed.items()})
     return listed
 
 
-def make_job(request: JobRequest, prompt: Prompt, listed: Mapping[str, LocalFile], digests: Mapping[str, str]) -> messages.GuestJob:
+def _find_model(name: str) -> set[str]:
+    kinds = list(folder_paths.folder_names_and_paths)
+    paths = {os.path.abspath(path) for kind in kinds if (path := folder_paths.get_full_path(kind, name))}
+    if paths and not name.lower().endswith(guest.FILE_EXTENSIONS):
+        raise guest.Refused(f"{name} is no safetensors or GGUF file")
+    return paths
+
+
+def _find_in_text(reference: files.Reference) -> set[str]:
+    """Refuses a LoRA tag, and an embedding whose name only resembles that of a file."""
+    if not (similar := files.stamp_reference(reference)):
+        return set()
+    paths = files.find_embeddings(reference.name) if reference.folder == files.EMBEDDING_FOLDER else set()
+    # A reference ends before these characters, but the name that ComfyUI looks for may not.
+    stem = os.path.basename(reference.name)
+    if not paths or any(os.path.basename(path)[len(stem) :].startswith(tuple(",:()")) for path in similar):
+        raise guest.Refused(f"a text names the file {reference.name}")
+    guest.check_embedding_name(reference.name)
+    for path in paths:
+        guest.check_embedding_file(os.path.basename(path), path)
+    return paths
+
+
+def make_job(
+    request: JobRequest, prompt: Prompt, listed: Mapping[files.Reference, LocalFile], digests: Mapping[str, str]
+) -> messages.GuestJob:
     """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths."""
+
+    def describe(folder: str) -> dict[str, messages.GuestFile]:
+        found = ((reference.name, file) for reference, file in listed.items() if reference.folder == folder)
+        return {name: {"digest": digests[file.path], "identity": file.identity} for name, file in found}
+
     adoptable = request["adoptable"]
     return {
         "type": "job",
@@ -95,5 +118,6 @@ def make_job(request: JobRequest, prompt: Prompt, listed: Mapping[str, LocalFile
         "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
         "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},
         "has_fp16_accumulation": request["has_fp16_accumulation"],
-        "files": {name: {"digest": digests[file.path], "identity": file.identity} for name, file in listed.items()},
+        "files": describe(""),
+        "embeddings": describe(files.EMBEDDING_FOLDER),
     }

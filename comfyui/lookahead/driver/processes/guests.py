@@ -186,7 +186,7 @@ class Guests:
         outline = guest_requests.make_prompt(run.request, job.own_plan, {})
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
-        digests = self._provide_files(run, listed)
+        digests = self._provide_files(run, sorted({file.path for file in listed.values()}))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
@@ -225,9 +225,8 @@ class Guests:
         link.close()
         raise _Ended
 
-    def _provide_files(self, run: _Run, listed: Mapping[str, guest_requests.LocalFile]) -> Mapping[str, str]:
+    def _provide_files(self, run: _Run, paths: list[str]) -> Mapping[str, str]:
         """Waits until the other PC has all files. Returns their digests, by their paths."""
-        paths = sorted({file.path for file in listed.values()})
         seconds = POLL_SECONDS
         while paths:
             provision = guest_routes.provide_files(endpoint_state.cluster.client(), find_node(run.action.job.gpu), paths)
