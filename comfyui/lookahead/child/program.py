@@ -24,7 +24,6 @@ import signal
 import struct
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, Any
@@ -36,8 +35,6 @@ GUEST_FLAG = "--guest"
 PR_SET_PDEATHSIG = 1
 MAX_OOM_SCORE = 1000
 IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
-HEARTBEAT_SECONDS = 2.0
-MIN_CPU_SECONDS = 0.1  # A starting guest uses this much CPU time between two heartbeats, as in stalls.py.
 # Constants of the Windows API.
 CURRENT_PROCESS = -1
 CURRENT_THREAD = -2
@@ -104,31 +101,6 @@ def read_as_guest(channel: Any, rules: Any, incoming: IO[bytes], inbox: Inbox) -
         os._exit(1)
     finally:
         os._exit(0)
-
-
-class StartHeartbeats:
-    """Tells the other PC that a guest's start uses CPU time. No other thread may send between start and stop."""
-
-    def __init__(self, send: Callable[[messages.Heartbeat], None]) -> None:
-        self._send = send
-        self._is_stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-
-    def start(self) -> None:
-        self._thread.start()
-
-    def stop(self) -> None:
-        self._is_stopped.set()
-        if self._thread.is_alive():
-            self._thread.join()
-
-    def _run(self) -> None:
-        reported_seconds = 0.0
-        with contextlib.suppress(OSError, ValueError):  # The reader ends the process when the pipes close.
-            while not self._is_stopped.wait(HEARTBEAT_SECONDS):
-                if (cpu_seconds := time.process_time()) - reported_seconds >= MIN_CPU_SECONDS:
-                    reported_seconds = cpu_seconds
-                    self._send({"type": "heartbeat"})
 
 
 def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> tuple[Any, bool]:
@@ -200,7 +172,7 @@ def make_job_thread(setup: Any, exempt: Any) -> Any:
 
 
 def start_worker(
-    setup: messages.Setup, launch: Any, start_threads: Callable[[], None], send: Callable[..., None], is_guest: bool
+    setup: messages.Setup, launch: Any, start_threads: Callable[[], None], sender: Any, is_guest: bool
 ) -> tuple[Any, messages.Ready]:
     """Returns the worker, and its first message."""
     confinement = load_confinement()
@@ -219,7 +191,7 @@ def start_worker(
 
     def announce(pack: str) -> None:
         if not is_guest:  # Another PC does not learn the owner's packs.
-            send({"type": "importing", "pack": pack})
+            sender.send({"type": "importing", "pack": pack})
 
     failed = launch.import_packs(packs, confinement, loop, announce)
     gc.enable()
@@ -232,7 +204,7 @@ def start_worker(
     if job_thread is not None:
         job_thread.allow_models([])
         job_thread.is_confined &= not gaps
-    worker = module.Worker(send, setup, confinement.take_denial, job_thread)
+    worker = module.Worker(sender, setup, confinement.take_denial, job_thread)
     return worker, {
         "type": "ready",
         "ram_bytes": 0,  # The worker measures it.
@@ -252,32 +224,29 @@ def main() -> None:
     launch = load_module("distorch_launch", "lookahead", "child", "launch.py")
     incoming, outgoing = take_pipes()
     inbox: Inbox = queue.SimpleQueue()
-    send = functools.partial(channel.send, outgoing)
+    sender = load_module("distorch_sender", "lookahead", "child", "sender.py").Sender(
+        functools.partial(channel.send, outgoing)
+    )
     is_guest = sys.argv[1:2] == [GUEST_FLAG]
     try:
         if is_guest:
             rules = load_module("distorch_guest_rules", "lookahead", "protocol", "guest.py")
-            setup, sends_heartbeats = read_guest_setup(channel, rules, incoming, sys.argv[2])
+            setup, accepts_early_heartbeats = read_guest_setup(channel, rules, incoming, sys.argv[2])
             read = functools.partial(read_as_guest, channel, rules, incoming, inbox)
         else:
             setup, _ = channel.receive(incoming)
-            sends_heartbeats = False
             read = functools.partial(read_until_closed, channel, incoming, inbox)
-        heartbeats = StartHeartbeats(send)
 
         def start_threads() -> None:
             threading.Thread(target=read, daemon=True).start()
-            if sends_heartbeats:
-                heartbeats.start()
+            if is_guest:
+                threading.Thread(target=sender.send_heartbeats, args=(accepts_early_heartbeats,), daemon=True).start()
 
-        try:
-            worker, ready = start_worker(setup, launch, start_threads, send, is_guest)
-        finally:
-            heartbeats.stop()
+        worker, ready = start_worker(setup, launch, start_threads, sender, is_guest)
     except launch.GPUError as error:
-        send(describe_start_failure(error.__cause__, "gpu"))
+        sender.send(describe_start_failure(error.__cause__, "gpu"))
     except BaseException as error:  # ComfyUI's start-up may also call sys.exit
-        send(describe_start_failure(error, "start"))
+        sender.send(describe_start_failure(error, "start"))
     else:
         try:
             worker.serve(inbox, ready)

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Writes a child's messages. A guest's decoded results cross a network, so they can be sent during its next job."""
+"""Writes a child's messages. A guest's decoded results cross a network, so they can be sent during its next job.
+
+The child loads this file before it imports PyTorch, so it imports only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,14 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..protocol import messages
+if TYPE_CHECKING:
+    from ..protocol import messages
 
 MAX_BACKLOG_BYTES = 512 << 20
 HEARTBEAT_SECONDS = 2.0
+MIN_CPU_SECONDS = 0.1  # A starting guest uses this much CPU time between two heartbeats, as in stalls.py.
 
 
 class _Frame(NamedTuple):
@@ -34,6 +39,7 @@ class Sender:
 
     def __init__(self, write: Callable[[Mapping[str, Any], bytes, bool], None]) -> None:
         """write is channel.send for the child's pipe."""
+        self.is_ready = False  # It is set after the message "ready" has been sent.
         self._write = write
         self._changed = threading.Condition()  # It guards the following fields.
         self._backlog_job: int | None = None  # While it is set, only the thread of _write_backlog writes.
@@ -48,12 +54,17 @@ class Sender:
             else:
                 self._urgent.append(_Frame(message, bytes(payload), is_control))
 
-    def send_heartbeats(self) -> None:
-        """Returns only when the pipe is closed."""
+    def send_heartbeats(self, includes_start: bool) -> None:
+        """Returns only when the pipe is closed. During the start, a heartbeat shows that the guest uses CPU time."""
+        heartbeat: messages.Heartbeat = {"type": "heartbeat"}
+        reported_seconds = 0.0
         with contextlib.suppress(OSError, ValueError):
             while True:
                 time.sleep(HEARTBEAT_SECONDS)
-                self.send(messages.Heartbeat(type="heartbeat"))
+                cpu_seconds = time.process_time()
+                if self.is_ready or includes_start and cpu_seconds - reported_seconds >= MIN_CPU_SECONDS:
+                    reported_seconds = cpu_seconds
+                    self.send(heartbeat)
 
     def defer(self, message: messages.AboutJob, payload: bytes = b"") -> None:
         """Sends a message in the background. It first waits while the backlog is full, or is an earlier job's."""
@@ -73,7 +84,8 @@ class Sender:
                 self.send(end)
                 return
             if end["failure"] is None:
-                self.send(messages.Computed(type="computed", id=end["id"]))
+                computed: messages.Computed = {"type": "computed", "id": end["id"]}
+                self.send(computed)
             self._backlog.append(_Frame(end))
 
     def _write_backlog(self) -> None:

@@ -47,11 +47,11 @@ from .node_watch import NodeWatch
 from .noise import NoiseSupply
 from .output_recorder import MustStay, OutputRecorder
 from .pipe_client import Naming, PipeClient, Questions
-from .sender import Sender
 from .start_ups import StartUps
 
 if TYPE_CHECKING:
     from ...confinement import JobThread
+    from .sender import Sender
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
 GUEST_IDLE_SECONDS = 3900.0  # Its sender usually ends it sooner.
@@ -63,12 +63,12 @@ Inbox = queue.SimpleQueue[tuple[Any, bytes]]  # It has a messages.ToChild, or a 
 class Worker:
     def __init__(
         self,
-        send: Callable[..., None],
+        sender: Sender,
         setup: messages.Setup,
         take_denial: Callable[[], str],
         job_thread: JobThread | None,
     ) -> None:
-        """send is channel.send. Only a guest has a job_thread.
+        """Only a guest has a job_thread.
 
         take_denial returns and forgets the latest action that the confinement denied to the calling thread.
         """
@@ -77,7 +77,7 @@ class Worker:
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
         self._accumulation = Fp16Accumulation()
-        self._sender = Sender(send)
+        self._sender = sender
         self._take_denial = take_denial
         self._job: messages.JobRequest  # the running one, or the last one
         self._job_id = 0
@@ -210,7 +210,7 @@ class Worker:
             self.report({**ready, "ram_bytes": ram_bytes})
         else:
             self.report(messages.GuestReady(type="ready", sources=sources.describe(self._gate.follows_rule)))
-            threading.Thread(target=self._sender.send_heartbeats, daemon=True).start()
+            self._sender.is_ready = True
         while True:
             job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
             if job["type"] == "unload":

@@ -7,7 +7,6 @@ import unittest
 from unittest import mock
 
 from comfyui.errors import ClusterError
-from comfyui.lookahead.child import program
 from comfyui.lookahead.core import events
 from comfyui.lookahead.driver.processes import guest_link, guests
 
@@ -74,15 +73,3 @@ class LowRAM(unittest.TestCase):
         self.end_guest(is_on_standby=True)
         self.end_guest()
         self.assertEqual(self.posted, [events.GuestClosed("attic"), self.REFUSED, events.GuestClosed("attic")])
-
-
-class Heartbeats(unittest.TestCase):
-    def test_a_starting_guest_sends_one_only_after_it_has_used_cpu_time(self):
-        cpu_seconds = [1.0, 1.0, 1.06, 1.12, 1.12]
-        sent = []
-        heartbeats = program.StartHeartbeats(lambda message: sent.append(len(cpu_seconds)))
-        heartbeats._is_stopped = mock.Mock(wait=lambda seconds: not cpu_seconds)
-        with mock.patch.object(program, "time", process_time=lambda: cpu_seconds.pop(0)):
-            heartbeats.start()
-            heartbeats.stop()
-        self.assertEqual(sent, [4, 1])
