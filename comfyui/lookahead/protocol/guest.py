@@ -15,6 +15,9 @@ import re
 from collections.abc import Container, Mapping
 from typing import Any
 
+# Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
+# guest's results would no longer be ComfyUI's. Other changes at most give a call another key, so it is not adopted.
+PROTOCOL_VERSION = 1
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.

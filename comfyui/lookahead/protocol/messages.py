@@ -170,7 +170,7 @@ class Sources(TypedDict):
 
     comfyui: str
     version: str  # Only for messages.
-    distorch: str
+    distorch: str  # It names guest.PROTOCOL_VERSION. An older pack sends the digest of its source.
     device: str  # The type of its GPU.
     classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.
     follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt. An older pack omits it.

@@ -30,7 +30,8 @@ from comfyui.lookahead.child import guest_gate, guest_setup
 from comfyui.lookahead.core.retries import failures
 from comfyui.lookahead.driver.planning import catalog, sources
 from comfyui.lookahead.driver.processes import guest_link, guest_requests
-from comfyui.lookahead.protocol import channel, guest
+from comfyui.lookahead.protocol import channel, guest, messages
+from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE
 
 FILE = {"digest": "sha256:ab", "identity": "cd"}
@@ -397,7 +398,8 @@ class Code(unittest.TestCase):
         for change, text in (
             ({}, ""),
             ({"comfyui": "x", "version": "0.46"}, "(0.46 there, 0.33 here). Update both"),
-            ({"distorch": "x"}, "Install the same version"),
+            ({"distorch": "x"}, "too old or too new"),
+            ({"classes": {"Stack": "c"}}, "does not accept the node KSampler"),
             ({"device": "cpu"}, "another kind of device"),
             ({"classes": {"KSampler": ""}}, "lacks the node Stack"),
             ({"classes": {"KSampler": "", "Stack": "x"}}, "its node Stack differs"),
@@ -405,6 +407,14 @@ class Code(unittest.TestCase):
             difference = sources.find_difference(own, {**own, **change}, ["KSampler", "Stack"])
             self.assertEqual((bool(difference), text in difference), (bool(text), True), difference)
         self.assertEqual(sources.find_difference(own, {**own, "classes": {"KSampler": ""}}, ["KSampler"]), "")
+
+    def test_a_change_of_the_messages_needs_a_decision_on_the_protocol_version(self):
+        kinds = (messages.Hello, messages.GuestJob, messages.GuestFile, messages.GuestReady, messages.Sources)
+        fields = {kind.__name__: sorted(kind.__annotations__) for kind in kinds}
+        reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
+        form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
+        advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (1, "a5c3fcca9e0e"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

@@ -73,3 +73,18 @@ class LowRAM(unittest.TestCase):
         self.end_guest(is_on_standby=True)
         self.end_guest()
         self.assertEqual(self.posted, [events.GuestClosed("attic"), self.REFUSED, events.GuestClosed("attic")])
+
+
+class Copies(unittest.TestCase):
+    def test_a_guest_with_other_code_ends_the_wait_for_its_files(self):
+        own = {"comfyui": "a", "distorch": "protocol 1", "classes": {}, "follows_rule": True}
+        link = mock.Mock(failure=None, sources={**own, "distorch": "the digest of an older pack"})
+        run = mock.Mock(**{"action.job.gpu": "attic", "is_cancelled.wait.return_value": True})
+        with (
+            mock.patch.object(guests.endpoint_state, "cluster"),
+            mock.patch.object(guests.sources, "describe", return_value=own),
+            mock.patch.object(guests.guest_routes, "provide_files", return_value=mock.Mock(is_ready=False)),
+            self.assertRaises(guests._Ended) as raised,
+        ):
+            guests.Guests(mock.Mock(), mock.Mock(), list)._provide_files(run, link, {}, ["a.safetensors"])
+        self.assertIn("too old", raised.exception.failure.text)

@@ -246,6 +246,17 @@ class GuestChanges(GuestScene):
         self.rig.restart_other_pc()
         self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
 
+    def test_another_pack_serves_unless_it_has_another_protocol(self):
+        source = self.rig.root / "custom_nodes" / "distorch" / "lookahead" / "protocol" / "guest.py"
+        original = source.read_bytes()
+        source.with_name("leftover.py").write_bytes(original)
+        self.addCleanup(self.restart_with, source, original)
+        self.restart_with(source, b"# A later commit.\n" + original)
+        self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+        self.restart_with(source, original + b"PROTOCOL_VERSION += 1\n")
+        self.rig.run_queue([make_guest_prompt(), make_guest_prompt()])
+        self.assertIn("too old or too new", self.read_engine())
+
     def test_another_comfyui_leaves_the_jobs_to_the_agent(self):
         source = self.rig.root / "comfy" / "samplers.py"
         original = source.read_bytes()

@@ -23,8 +23,6 @@ from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
 COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
-# In a clone, the pack's folder also holds the rest of the repository.
-OWN_PACKAGE = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../.."))
 UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
@@ -39,7 +37,7 @@ def describe(follows_rule: bool = True) -> messages.Sources:
     return {
         "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
-        "distorch": _digest(OWN_PACKAGE, [""], (".py",)),
+        "distorch": f"protocol {guest.PROTOCOL_VERSION}",
         "device": comfy.model_management.get_torch_device().type,
         "classes": {name: digests.get(paths[name], "") for name in accepted},
         "follows_rule": follows_rule,
@@ -48,10 +46,10 @@ def describe(follows_rule: bool = True) -> messages.Sources:
 
 def find_difference(own: messages.Sources, other: messages.Sources, classes: Collection[str] = ()) -> str:
     """Returns a clause on why another PC would run other code for some node classes, with the remedy, or ""."""
-    if UPDATED in (own["distorch"], own["comfyui"], *(own["classes"].get(name) for name in classes)):
+    if UPDATED in (own["comfyui"], *(own["classes"].get(name) for name in classes)):
         return "this PC's ComfyUI or a node pack has changed since its start. Restart ComfyUI"
     if own["distorch"] != other["distorch"]:
-        return "its node pack distorch differs from this PC's. Install the same version on both"
+        return "its node pack distorch is too old or too new for this PC's. Update it on both"
     if own["comfyui"] != other["comfyui"]:
         versions = "" if own["version"] == other["version"] else f" ({other['version']} there, {own['version']} here)"
         return f"its ComfyUI differs from this PC's{versions}. Update both"
@@ -60,6 +58,8 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
     for name in sorted(own["classes"].keys() & set(classes)):
         if not other["follows_rule"] and name not in guest.read_node_classes():
             return Reason.UNCONFINED_GUEST(node=f"the node {name}")
+        if name not in other["classes"] and not own["classes"][name]:
+            return f"its node pack distorch does not accept the node {name}. Update it there"
         if name not in other["classes"]:
             return f"its ComfyUI lacks the node {name}. Install that node pack there"
         if own["classes"][name] != other["classes"][name]:

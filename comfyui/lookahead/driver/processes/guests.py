@@ -186,7 +186,7 @@ class Guests:
         outline = guest_requests.make_prompt(run.request, job.own_plan, {})
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
-        digests = self._provide_files(run, sorted({file.path for file in listed.values()}))
+        digests = self._provide_files(run, link, outline, sorted({file.path for file in listed.values()}))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
@@ -225,13 +225,18 @@ class Guests:
         link.close()
         raise _Ended
 
-    def _provide_files(self, run: _Run, paths: list[str]) -> Mapping[str, str]:
-        """Waits until the other PC has all files. Returns their digests, by their paths."""
+    def _provide_files(self, run: _Run, link: Link, prompt: Prompt, paths: list[str]) -> Mapping[str, str]:
+        """Waits until the other PC has all files. Returns their digests, by their paths.
+
+        A guest that turns out to refuse the prompt ends the wait, because a copy can take minutes.
+        """
         seconds = POLL_SECONDS
         while paths:
             provision = guest_routes.provide_files(endpoint_state.cluster.client(), find_node(run.action.job.gpu), paths)
             if provision.is_ready:
                 return provision.digests
+            if link.sources is not None:
+                self._await_guest(run, link, prompt)
             self._wait(run, seconds)
             seconds = min(2 * seconds, COPY_POLL_SECONDS)
         return {}
