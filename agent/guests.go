@@ -23,6 +23,11 @@ type DirectJobs struct {
 	Dir         string   // for the children's scratch folders; the agent deletes it at its start
 	SecretFiles []string // that a child must not read
 
+	// AllowsAllNodes lets the clients' jobs use the nodes of all installed packs, and compilers.
+	AllowsAllNodes bool
+	// KernelsDir keeps the compilers' kernels. Without AllowsAllNodes, the agent deletes it at its start.
+	KernelsDir string
+
 	// ReadRAM returns the state of the machine's RAM. If it is set, no child runs below the RAM reserve.
 	ReadRAM func() (device.Memory, error)
 }
@@ -32,7 +37,7 @@ func (a *Agent) describeDirectJobs() *pb.DirectJobs {
 	hasCommand := len(cfg.Command) > 0
 	return &pb.DirectJobs{
 		HasCommand: hasCommand, Clients: cfg.Clients, ConfinesReads: hasCommand && guest.CanConfineReads(),
-		TakesOpaqueFiles: true,
+		TakesOpaqueFiles: true, AllowsAllNodes: cfg.AllowsAllNodes,
 	}
 }
 
@@ -42,7 +47,7 @@ func (a *Agent) newGuestHost() *guest.Host {
 	return guest.NewHost(guest.Config{
 		NodeName: a.cfg.Credentials.Self().Name, Command: cfg.Command, Clients: cfg.Clients, Dir: cfg.Dir,
 		SecretFiles: cfg.SecretFiles, Log: a.log, CheckDevice: a.checkGuestDevice, CheckUnused: a.checkUnused,
-		ReadRAM: cfg.ReadRAM, RAMReserve: a.cfg.Reserve,
+		ReadRAM: cfg.ReadRAM, RAMReserve: a.cfg.Reserve, AllowsAllNodes: cfg.AllowsAllNodes, KernelsDir: cfg.KernelsDir,
 		NewFiles: func() guest.Files { return a.files.NewPins() },
 		BeginJob: func() func() { return a.serve.Open() },
 		FreeGPU: func(ctx context.Context) {

@@ -52,6 +52,7 @@ class ReadLimits:
     """Both steps limit the calling thread and the threads that it starts later. Each returns whether it has succeeded."""
 
     work: str  # The writable folder. Its parent is the scratch folder.
+    kernel_cache: str  # It is empty without compilers.
     comfyui: str
     packs: Sequence[str]
     packs_folders: Sequence[str]  # A job can list them, as the catalog of node classes does.
@@ -85,7 +86,7 @@ class ReadLimits:
         packs = _resolve(self.packs) - {OWN_PACKAGE}
         packages = filter(_is_comfyui_package, _list_entries(root))
         system = (path for pattern in SYSTEM_PATHS for path in glob.glob(pattern))
-        trees = _resolve([self.work, OWN_PACKAGE, *packages, *_list_python_folders(), *system])
+        trees = _resolve([self.work, self.kernel_cache, OWN_PACKAGE, *packages, *_list_python_folders(), *system])
         # Code lies beside settings or the owner's files in these places, so only its own files are allowed.
         mixed = packs | {path for path in _resolve(_list_imported()) if path != root and not _is_within(path, trees)}
         excluded = private | trees | {root}
@@ -202,7 +203,7 @@ def _list_python_folders() -> list[str]:
     """A prefix is not among them, because it may be a home folder. Conda keeps its libraries in lib."""
     installed = [path for path in sys.path if os.path.basename(path) in LIBRARY_FOLDERS]
     libraries = [os.path.join(prefix, "lib") for prefix in (sys.prefix, sys.base_prefix)]
-    return [*installed, *libraries, sysconfig.get_path("stdlib"), sys.pycache_prefix or ""]
+    return [*installed, *libraries, *map(sysconfig.get_path, ("stdlib", "include")), sys.pycache_prefix or ""]
 
 
 def _list_library_folders() -> set[str]:

@@ -41,6 +41,7 @@ class Reason(enum.Enum):
     NEEDS_REPLAY = "of {cause}"
     REFUSED_BY_CHILD = "{obstacle_for_child}"
     REFUSED_BY_GUEST = "{obstacle_for_guest}"
+    NO_CONSENT = '{node} runs for another PC only after "Allow all installed nodes" on that PC'
     UNCONFINED_GUEST = "that PC runs {node} only on Linux with Landlock, and with the latest distorch"
     REFUSED_BY_AGENT = "{obstacle_for_agent}"
     SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"

@@ -392,6 +392,7 @@ class CallPlanner:
             guest_inputs=division.inputs,
             guest_obstacle=self.explain_loaders(with_local_files) or division.obstacle,
             unlisted_node=division.unlisted_node,
+            consent_node=division.consent_node,
             agent_obstacle=self.explain_loaders(node for node in (*diffusion, *self.moves) if node in self.moves),
             remote_files={file: pcs for node in remote_loaders for file, pcs in self.remote[node].items()},
             remote_loaders=frozenset(remote_loaders),

@@ -5,7 +5,7 @@
 
 Every guest runs the listed classes, but has neither the input files nor the node packs of this PC. So this PC computes
 all data that depends on another class. It also computes the data that follows from that, which another CPU may round
-differently. The job's remaining unlisted nodes need a guest that confines native reads.
+differently. The job's remaining unlisted nodes need a guest that confines native reads, or its owner's consent.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from . import graph
 from .graph import Prompt
 from .plan import NodeClass
 
+LOCAL_ENDINGS = (".bin", ".ckpt", ".onnx", ".pkl", ".pt", ".pt2", ".pth")  # Such model files never travel.
+
 
 class Division(NamedTuple):
     inputs: frozenset[str]  # See Plan.guest_inputs.
     obstacle: str
     unlisted_node: str  # See Plan.unlisted_node.
+    consent_node: str  # See Plan.consent_node.
 
 
 def divide(
@@ -39,7 +42,17 @@ def divide(
     candidates = {node for node in after_unlisted if node in with_data}
     needed = graph.ancestors(prompt, targets, candidates.__contains__)
     unlisted = [node for node in needed if node not in candidates and not classes[node].is_for_guests]
-    if refused := [node for node in unlisted if not classes[node].is_for_confined_guests]:
-        return Division(frozenset(), f"{graph.describe_node(prompt, refused[0])} may not run for another PC", "")
-    unlisted_node = graph.describe_node(prompt, unlisted[0]) if unlisted else ""
-    return Division(frozenset(candidates.intersection(needed)), "", unlisted_node)
+    beyond_rule = [node for node in unlisted if not classes[node].is_for_confined_guests]
+    refused = [node for node in beyond_rule if not classes[node].is_for_consenting_guests]
+
+    def name_first(nodes: list[str]) -> str:
+        return graph.describe_node(prompt, nodes[0]) if nodes else ""
+
+    if refused:
+        return Division(frozenset(), f"{name_first(refused)} may not run for another PC", "", "")
+    for node in (node for node in needed if node not in candidates):
+        for value in prompt[node]["inputs"].values():
+            if isinstance(value, str) and value.lower().endswith(LOCAL_ENDINGS):
+                obstacle = f"{name_first([node])} loads {value}, which is no safetensors or GGUF file"
+                return Division(frozenset(), obstacle, "", "")
+    return Division(frozenset(candidates.intersection(needed)), "", name_first(unlisted), name_first(beyond_rule))

@@ -39,6 +39,7 @@ class NodeClass:
     leaves_models_unchanged: bool = False  # it is known to write into no weight and no module of its models
     is_for_guests: bool = False  # every other PC accepts it in a direct job
     is_for_confined_guests: bool = False  # A PC that confines native reads accepts it.
+    is_for_consenting_guests: bool = False  # A PC accepts it if its owner has allowed all installed nodes.
     is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
     needs_own_weights: bool = False  # Only a job that returns node outputs can run it.
     is_output: bool = False
@@ -96,6 +97,7 @@ class Plan:
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
     guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run this plan; see output_plan
     unlisted_node: str = ""  # It names a node of the job that only a guest with confined reads runs.
+    consent_node: str = ""  # It names a node that a guest runs only if its owner has allowed all installed nodes.
     # A clause on why only a direct child can run it. Its moves then have no replacing nodes.
     agent_obstacle: str = ""
     # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.

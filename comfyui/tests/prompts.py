@@ -49,6 +49,7 @@ CLASSES = {
     "OtherPipe": NodeClass(("PIPE", "MODEL", "LATENT")),
     "OtherContext": NodeClass(("PIPE", "MODEL", "LATENT", "INT")),
     "OtherDetailer": NodeClass(("IMAGE",)),
+    "AllowedDetailer": NodeClass(("IMAGE",), is_for_consenting_guests=True),
     "OtherLoop": NodeClass(("FLOW_CONTROL", "INT")),
     "SharkChainsampler_Beta": NodeClass(("LATENT",)),
     "OtherUpload": NodeClass(("LATENT",), may_be_listed=True),

@@ -47,6 +47,7 @@ type nodeView struct {
 	Link            *linkView `json:"link,omitempty"`        // nil until it has been measured
 	DirectJobs      string    `json:"direct_jobs,omitempty"` // for the calling client
 	ConfinesGuests  bool      `json:"confines_guests,omitempty"`
+	AllowsAllNodes  bool      `json:"allows_all_nodes,omitempty"`
 }
 
 type linkView struct {
@@ -91,6 +92,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
 		v.DirectJobs = coordinator.DirectJobsOf(n.Record, c.Name)
 		v.ConfinesGuests = n.Record.GetDirectJobs().GetConfinesReads()
+		v.AllowsAllNodes = n.Record.GetDirectJobs().GetAllowsAllNodes()
 		if rate := n.GetLink().GetNicBytesPerSecond(); rate > 0 {
 			v.Link = &linkView{BytesPerSecond: rate, LatencySeconds: n.GetLink().GetLatency().AsDuration().Seconds()}
 		}

@@ -2692,6 +2692,7 @@ components:
         version: {type: string, description: the version of its agent}
         direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of the calling client; absent for an older agent"}
         confines_guests: {type: boolean, description: "its system can limit the native reads of a guest child"}
+        allows_all_nodes: {type: boolean, description: "its owner lets direct jobs use the nodes of all installed packs"}
         link:
           description: Its network, once that has been measured.
           type: object

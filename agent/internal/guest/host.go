@@ -75,6 +75,11 @@ type Config struct {
 	SecretFiles []string // that a child must not read
 	Log         *slog.Logger
 
+	// AllowsAllNodes is the owner's consent to the nodes of all installed packs, and to compilers.
+	AllowsAllNodes bool
+	// KernelsDir holds the compilers' kernels and nothing else. Empty means that no compiler may run.
+	KernelsDir string
+
 	// ReadRAM returns the state of the machine's RAM. If it is nil, children have no limit.
 	ReadRAM func() (device.Memory, error)
 	// RAMReserve raises the available RAM below which no child runs.
@@ -102,10 +107,15 @@ type Host struct {
 	paused   map[string]bool     // by device
 }
 
-// NewHost deletes the scratch folders that an earlier process has left.
+// NewHost deletes the scratch folders that an earlier process has left, and the kernels of a withdrawn consent.
 func NewHost(cfg Config) *Host {
 	if err := os.RemoveAll(cfg.Dir); err != nil {
 		cfg.Log.Warn("cannot delete the scratch folders of earlier direct jobs", "error", err)
+	}
+	if !cfg.AllowsAllNodes {
+		if err := os.RemoveAll(cfg.KernelsDir); err != nil {
+			cfg.Log.Warn("cannot delete the kernels that direct jobs have compiled; delete that folder", "error", err)
+		}
 	}
 	return &Host{cfg: cfg, children: map[string]*session{}, paused: map[string]bool{}}
 }

@@ -10,6 +10,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -94,6 +95,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	}
 	err = s.run(running, p, r, stream, map[string]any{
 		"type": "host", "scratch": scratch, "gpu_uuid": uuid, "secret_files": append([]string{}, h.cfg.SecretFiles...),
+		"allows_all_nodes": h.cfg.AllowsAllNodes, "kernel_cache": s.findKernelCache(),
 	})
 	s.deleteScratch(scratch)
 	cause := context.Cause(running)
@@ -112,6 +114,15 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 		_, err = stream.Output.Write(frame)
 	}
 	return err
+}
+
+// findKernelCache returns the absolute path of the folder for this device's kernels, or "" if no compiler may run.
+func (s *session) findKernelCache() string {
+	dir, err := filepath.Abs(s.cfg.KernelsDir)
+	if !s.cfg.AllowsAllNodes || s.cfg.KernelsDir == "" || err != nil {
+		return ""
+	}
+	return filepath.Join(dir, strings.ReplaceAll(s.device, ":", "-"))
 }
 
 var errExited = &Error{Exited, "the guest child has exited"}

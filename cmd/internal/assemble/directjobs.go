@@ -15,10 +15,12 @@ import (
 // configureDirectJobs returns how the agent runs guest children.
 func configureDirectJobs(cfg *config.Config) agent.DirectJobs {
 	return agent.DirectJobs{
-		Command:     cfg.Agent.DirectJobs.Command,
-		Clients:     cfg.Agent.DirectJobs.Clients,
-		Dir:         filepath.Join(cfg.DataDir, "guest-scratch"),
-		SecretFiles: listSecretFiles(cfg),
+		Command:        cfg.Agent.DirectJobs.Command,
+		Clients:        cfg.Agent.DirectJobs.Clients,
+		AllowsAllNodes: cfg.Agent.DirectJobs.AllNodes,
+		KernelsDir:     filepath.Join(cfg.DataDir, "guest-kernels"),
+		Dir:            filepath.Join(cfg.DataDir, "guest-scratch"),
+		SecretFiles:    listSecretFiles(cfg),
 	}
 }
 

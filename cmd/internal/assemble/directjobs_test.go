@@ -272,6 +272,26 @@ func TestDirectJobs(t *testing.T) {
 }
 
 // This test starts processes too.
+// This test starts processes, so it cannot be a simulation.
+func TestKernelsOfGuestsEndWithTheConsentToAllNodes(t *testing.T) {
+	for _, isAllowed := range []bool{true, false} {
+		var cache string
+		r := newDirectRig(t, func(attic *config.Config, _ []byte) {
+			attic.Agent.DirectJobs.AllNodes = isAllowed
+			cache = filepath.Join(attic.DataDir, "guest-kernels", "cpu")
+			os.MkdirAll(cache, 0o700)
+		})
+		_, greeting := r.start()
+		_, err := os.Stat(cache)
+		_, nodes := r.client.do("GET", "/v1/nodes", nil)
+		isListed := bytes.Contains(nodes, []byte("allows_all_nodes"))
+		got := []bool{greeting["allows_all_nodes"] == true, greeting["kernel_cache"] == cache, err == nil, isListed}
+		if slices.Contains(got, !isAllowed) {
+			t.Errorf("with the consent %t, the greeting, its cache, the folder and the listing show %v", isAllowed, got)
+		}
+	}
+}
+
 func TestGuestOnStandbyLeavesTheModelsAlone(t *testing.T) {
 	r := newDirectRig(t, func(*config.Config, []byte) {})
 	spec := demoSpec()

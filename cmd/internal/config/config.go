@@ -255,6 +255,9 @@ type DirectJobs struct {
 	// Names of the clients that may send direct jobs to this node. If empty, no client may. The button
 	// "Allow ComfyUI jobs" sets it.
 	Clients []string `mapstructure:"clients"`
+	// Let those clients' jobs use the nodes of all installed packs, and compilers. Anyone who can use their
+	// ComfyUI may then be able to run any code here, and read your files. "Allow all installed nodes" sets it.
+	AllNodes bool `mapstructure:"all_nodes"`
 }
 
 // Torch configures the PyTorch engine.

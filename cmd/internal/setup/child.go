@@ -31,6 +31,9 @@ const stopTimeout = 10 * time.Second
 // jobClientsKey is the setting that holds the consent to direct jobs.
 const jobClientsKey = "agent.direct_jobs.clients"
 
+// allNodesKey is the setting that holds the consent to all installed nodes.
+const allNodesKey = "agent.direct_jobs.all_nodes"
+
 // isConfigured reports whether the user has set a key.
 func (o Options) isConfigured(key string) bool {
 	source := o.Config.Origin(key).Source
@@ -39,6 +42,7 @@ func (o Options) isConfigured(key string) bool {
 
 func (s *localSystem) specifyChild(ctx context.Context, stored storedState) childSpec {
 	spec := childSpec{role: stored.Role, comfyUI: stored.ComfyUI, allowsJobs: stored.JobConsent == flow.Allowed}
+	spec.allowsAllNodes = stored.allowsAllNodes()
 	if info, err := os.Stat(s.programPath()); err == nil {
 		spec.build = info.ModTime().UnixNano()
 	}
@@ -71,6 +75,10 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cm
 			settings["agent.direct_jobs.command"] = string(command)
 			if spec.allowsJobs {
 				settings[jobClientsKey] = clientName
+			}
+			// That consent names the paired PC, so it must not extend to clients that a setting names.
+			if spec.allowsAllNodes && !s.isConfigured(jobClientsKey) {
+				settings[allNodesKey] = "true"
 			}
 		}
 		dir := c.Dir

@@ -42,7 +42,7 @@ var createdFiles = []fileGroup{
 	{"Cached copies of models", []string{"fetched", "patches", "blobs", "built-in"}},
 	{"Keys, cluster state, measurements and logs", slices.Concat(identity.MemberFiles(), []string{
 		"removed.json", "removals.pb", "join-token", "etcd", "etcd.removed-*", "leading", "copies", "history", "results", ".snapshot-*", ".restore-*",
-		"calibration", "content", "guest-scratch", "recent.log", "agent.json", "health.json", SavedFlagsFile, "paused", "pause-status.json",
+		"calibration", "content", "guest-scratch", "guest-kernels", "recent.log", "agent.json", "health.json", SavedFlagsFile, "paused", "pause-status.json",
 		workfile.Name, pausefile.IgnoreGamesName, backup.OthersFile, advertise.CoordinatorFile, advertise.AgentFile,
 		advertise.PortsFile, "before-restore-*", "etcd.damaged-*", damagedFlagsFile,
 	}, daemonLocks)},

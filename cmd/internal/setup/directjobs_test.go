@@ -57,13 +57,53 @@ func TestConsentToDirectJobs(t *testing.T) {
 	})
 }
 
+func TestConsentToAllNodes(t *testing.T) {
+	const label = "Allow all installed nodes"
+	current := &ComfyUI{Python: os.Args[0], GuestCommand: []string{"python", "program.py"}}
+	simulate(t, fakeState{inviters: onlyDen}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(current)
+		click := func(label, text string, allowsAllNodes bool) {
+			t.Helper()
+			u.click(label, screen.Ready, text)
+			u.see(screen.Ready, "Sharing with den")
+			requireEqual(t, "the agent's consent", pc.get().allowsAllNodes, allowsAllNodes)
+		}
+		u.click("Share this GPU", screen.Confirming, "")
+		click("The digits match", "", false)
+		u.requireRefusal(flow.AllowAllNodes, "")
+		click("Allow ComfyUI jobs", "may be able to run any code here, and read your files", false)
+		click(label, "", true)
+		click(label, "", false)
+		click(label, "", true)
+		click("Allow ComfyUI jobs", "", false)
+		click("Allow ComfyUI jobs", "", false)
+		click(label, "", true)
+
+		pc.set(func(s *fakeState) { s.crash = &childExit{reason: exitRemoved} })
+		u.Close()
+		u = pc.open(current)
+		u.see(screen.Failed, "no longer paired")
+		pc.set(func(s *fakeState) { s.crash = nil })
+		u.click("Pair again", screen.Confirming, "")
+		click("The digits match", "", false)
+		click("Allow ComfyUI jobs", "", false)
+		pc.set(func(s *fakeState) { s.hasAllNodesSetting = true })
+		u.requireRefusal(flow.AllowAllNodes, "")
+	})
+}
+
 func TestAgentGetsTheSettingsOfDirectJobs(t *testing.T) {
 	comfyUI := &ComfyUI{Dir: t.TempDir(), GuestCommand: []string{`C:\Doe, Jane\python.exe`, "--guest"}}
 	for name, c := range map[string]struct {
 		stored           storedState
 		command, clients []string
 	}{
-		"allowed":    {storedState{Role: flow.Second, JobConsent: flow.Allowed}, comfyUI.GuestCommand, []string{clientName}},
+		"allowed": {storedState{Role: flow.Second, JobConsent: flow.Allowed}, comfyUI.GuestCommand, []string{clientName}},
+		"all nodes": {
+			storedState{Role: flow.Second, JobConsent: flow.Allowed, AllowsAllNodes: true},
+			comfyUI.GuestCommand,
+			[]string{clientName},
+		},
 		"unanswered": {storedState{Role: flow.Second}, comfyUI.GuestCommand, nil},
 		"declined":   {storedState{Role: flow.Second, JobConsent: flow.Declined}, comfyUI.GuestCommand, nil},
 	} {
@@ -80,6 +120,7 @@ func TestAgentGetsTheSettingsOfDirectJobs(t *testing.T) {
 			if got := cfg.Agent.DirectJobs; !slices.Equal(got.Command, c.command) || !slices.Equal(got.Clients, c.clients) {
 				t.Errorf("the agent has %+v", got)
 			}
+			requireEqual(t, "all nodes", cfg.Agent.DirectJobs.AllNodes, c.stored.AllowsAllNodes)
 		})
 	}
 }

@@ -38,6 +38,8 @@ type fakeState struct {
 	networkSetting     string
 	isOnLoopback       bool // the latest child was
 	allowsJobs         bool // the latest child did
+	hasAllNodesSetting bool
+	allowsAllNodes     bool // the same
 	hasJobSetting      bool
 
 	isFrozen       bool // the child does not answer at all
@@ -160,7 +162,8 @@ func (p *fakePC) specifyChild(_ context.Context, s storedState) childSpec {
 	if s.listensOnLoopback() {
 		return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: loopbackAddress}
 	}
-	return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: p.get().address, allowsJobs: s.JobConsent == flow.Allowed}
+	return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: p.get().address, allowsJobs: s.JobConsent == flow.Allowed,
+		allowsAllNodes: s.allowsAllNodes()}
 }
 
 func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
@@ -171,7 +174,7 @@ func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
 		p.t.Error("two children run at once")
 	}
 	p.set(func(s *fakeState) { s.isOnLoopback = spec.address == loopbackAddress })
-	p.set(func(s *fakeState) { s.allowsJobs = spec.allowsJobs })
+	p.set(func(s *fakeState) { s.allowsJobs, s.allowsAllNodes = spec.allowsJobs, spec.allowsAllNodes })
 	<-ctx.Done()
 	p.set(func(s *fakeState) { s.children-- })
 	return childExit{}
@@ -286,3 +289,5 @@ func requireEqual[T comparable](t *testing.T, name string, got, want T) {
 		t.Fatalf("%s: got %v, want %v", name, got, want)
 	}
 }
+
+func (p *fakePC) hasAllNodesSetting() bool { return p.get().hasAllNodesSetting }

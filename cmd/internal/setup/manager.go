@@ -145,12 +145,25 @@ func (m *manager) describe(isPage bool) screen.Screen {
 	f.IsPage, f.IsPaused, f.StartsAtLogin = isPage, m.system.isPaused(), m.system.startsAtLogin()
 	f.IsSinglePC = s.listensOnLoopback()
 	f.CanRunJobs = s.ComfyUI.canRunJobs() && !m.system.hasJobSetting()
-	f.JobConsent = s.JobConsent
+	f.JobConsent, f.AllowsAllNodes = s.JobConsent, s.allowsAllNodes()
+	f.HasAllNodesSetting = m.system.hasAllNodesSetting()
 	f.NetworkSetting = m.system.findNetworkSetting()
 	if step := f.Dialog.Step; !f.Child.IsRunning && (step == flow.Idle || step == flow.Opening) {
 		f.External = m.system.findExternal()
 	}
 	return flow.Describe(f)
+}
+
+// storeConsent records an answer about direct jobs. The supervisor restarts the child with it. It requires m.mu.
+func (m *manager) storeConsent(id string) error {
+	switch id {
+	case flow.AllowJobs:
+		m.stored.JobConsent = flow.Allowed
+	case flow.DeclineJobs:
+		m.stored.JobConsent = flow.Declined
+	}
+	m.stored.AllowsAllNodes = id == flow.AllowAllNodes
+	return m.save()
 }
 
 // act performs an action that the screen offers. It requires m.mu.
@@ -193,12 +206,8 @@ func (m *manager) act(request Request) error {
 		}
 	case flow.Pause, flow.Resume:
 		return m.system.setPaused(id == flow.Pause)
-	case flow.AllowJobs:
-		m.stored.JobConsent = flow.Allowed // The supervisor restarts the child with it.
-		return m.save()
-	case flow.DeclineJobs:
-		m.stored.JobConsent = flow.Declined
-		return m.save()
+	case flow.AllowJobs, flow.DeclineJobs, flow.AllowAllNodes, flow.DeclineAllNodes:
+		return m.storeConsent(id)
 	case flow.Autostart:
 		return m.system.setStartAtLogin(!m.system.startsAtLogin())
 	case flow.AllowFirewall, flow.HomeNetwork, flow.OtherNetwork, flow.RestoreBackup, flow.ResetDatabase, flow.SetUpAgain:

@@ -51,9 +51,13 @@ type storedState struct {
 	IsSinglePC bool `json:"single_pc,omitempty"`
 	// JobConsent is the answer to whether the first PC may send direct jobs. It ends with the pairing.
 	JobConsent flow.Consent `json:"job_consent,omitempty"`
+	// AllowsAllNodes is the separate consent to all installed nodes. It ends with JobConsent.
+	AllowsAllNodes bool `json:"allows_all_nodes,omitempty"`
 	// isInviting is true while a single PC waits for another one. It is not saved, so a restart closes the network.
 	isInviting bool
 }
+
+func (s storedState) allowsAllNodes() bool { return s.AllowsAllNodes && s.JobConsent == flow.Allowed }
 
 func readJSON(folder, name string, value any) error {
 	raw, err := wholefile.Read(filepath.Join(folder, name))

@@ -29,6 +29,8 @@ type childSpec struct {
 	build   int64  // modification time of the program's copy, in Unix nanoseconds
 	// allowsJobs is true if the first PC's ComfyUI may send direct jobs.
 	allowsJobs bool
+	// allowsAllNodes is true if those jobs may have the nodes of all installed packs.
+	allowsAllNodes bool
 }
 
 // childExit describes why a child has ended.

@@ -35,6 +35,8 @@ type system interface {
 	findNetworkSetting() string
 	// hasJobSetting reports whether the user has set the clients of direct jobs.
 	hasJobSetting() bool
+	// hasAllNodesSetting reports whether a setting of the user decides on the consent to all installed nodes.
+	hasAllNodesSetting() bool
 	isPaused() bool
 	setPaused(bool) error
 	startsAtLogin() bool
@@ -138,6 +140,8 @@ func (s *localSystem) findExternal() string {
 }
 
 func (s *localSystem) hasJobSetting() bool { return s.isConfigured(jobClientsKey) }
+
+func (s *localSystem) hasAllNodesSetting() bool { return s.isConfigured(allNodesKey) }
 
 func (s *localSystem) isPaused() bool { return pausefile.Dir(s.Config.DataDir).IsRequested() }
 

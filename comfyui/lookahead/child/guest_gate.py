@@ -35,9 +35,12 @@ ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
 class Gate:
     """Only one thread at a time may use it, except for receive_control."""
 
-    def __init__(self, send_control: Callable[[Mapping[str, Any]], None], job_thread: JobThread) -> None:
+    def __init__(
+        self, send_control: Callable[[Mapping[str, Any]], None], job_thread: JobThread, allows_all_nodes: bool
+    ) -> None:
+        self.allows_all_nodes = allows_all_nodes
         self._job_thread = job_thread
-        self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule)
+        self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule, allows_all_nodes)
         self._send_control = send_control
         self._answers: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
         # The child's cache may hold outputs of all these. None stands for an embedding that the sender lacks.
@@ -54,7 +57,7 @@ class Gate:
     @property
     def follows_rule(self) -> bool:
         """Otherwise it accepts only the classes of guest_nodes.txt. A model's file system can end the confinement."""
-        return self._job_thread.is_confined
+        return self._job_thread.is_confined or self.allows_all_nodes
 
     def receive_control(self, message: Mapping[str, Any]) -> None:
         if message["type"] == "paths":
@@ -64,11 +67,15 @@ class Gate:
         """Returns what files.identify returns on the sender's PC, whose files have the same content."""
         return sorted(filter(None, map(self._identities.get, files.list_references(node["inputs"].values()))))
 
+    def is_supplied(self, path: str) -> bool:
+        """Returns whether a file is one of the running job's models."""
+        return os.path.realpath(path) in map(os.path.realpath, self._paths.values())
+
     def admit(self, job: dict[str, Any], own_classes: frozenset[str]) -> messages.JobRequest:
         """Returns the request for a messages.GuestJob, or raises Refused."""
         guest.check_job(job, self._classes | own_classes)
         prompt = job["prompt"]
-        _check_code(prompt, own_classes)
+        _check_code(prompt, own_classes, self.allows_all_nodes)
         self._supply_files(job)
         names = {node["class_type"] for node in prompt.values()}
         if not self.follows_rule and (unlisted := names - guest.read_node_classes() - own_classes):
@@ -152,13 +159,14 @@ def _refuse_pickle(*args: Any, **kwargs: Any) -> NoReturn:
     raise Refused("a job may not load a pickle file")
 
 
-def _check_code(prompt: graph.Prompt, own_classes: frozenset[str]) -> None:
+def _check_code(prompt: graph.Prompt, own_classes: frozenset[str], allows_packs: bool) -> None:
     """Raises Refused if one of this PC's packs has changed a node, which could then do more than its class."""
     for node, value in prompt.items():
         name = value["class_type"]
         if name not in nodes.NODE_CLASS_MAPPINGS:
             raise Refused(f"its ComfyUI lacks {graph.describe_node(prompt, node)}")
-        is_known = reviews.is_known_node(name, nodes.NODE_CLASS_MAPPINGS[name])
+        cls = nodes.NODE_CLASS_MAPPINGS[name]
+        is_known = reviews.is_known_node(name, cls) or allows_packs and bool(catalog.find_class_pack(cls))
         if not is_known and name not in own_classes and not moves.has_replacement(name):
             raise Refused(f"{graph.describe_node(prompt, node)} has unreviewed code on that PC")
     for node, move in moves.find_moves(prompt, catalog.Catalog(Permissions(), Imports()).describe_host()).items():

@@ -41,13 +41,20 @@ class Activity:
     read: file_stamps.Stamps = dataclasses.field(default_factory=dict)
     named: file_stamps.Stamps = dataclasses.field(default_factory=dict)  # Paths in its inputs, and listed folders.
     written: set[str] = dataclasses.field(default_factory=set)  # In the folder that stands for ComfyUI's temp folder.
+    unverified: str = ""  # In a guest: a file or a folder of its own PC that a pack has tried to read.
 
 
 class NodeWatch:
     """Its hooks stay until the process ends. They see only the thread that executes nodes."""
 
-    def __init__(self, packs: Sequence[str], own_folders: Sequence[str]) -> None:
-        """packs has the paths of the node packs. The files in own_folders belong to this process."""
+    def __init__(
+        self, packs: Sequence[str], own_folders: Sequence[str], is_supplied: Callable[[str], bool] | None = None
+    ) -> None:
+        """packs has the paths of the node packs. The files in own_folders belong to this process.
+
+        In a guest, is_supplied recognises the files that equal those of the job's sender.
+        """
+        self._is_supplied = is_supplied
         self._running = threading.local()
         self._packs = tuple({form for path in packs for form in (path, os.path.realpath(path))})
         self._ignored = (*SYSTEM_FOLDERS, *(os.path.realpath(folder) for folder in own_folders if folder))
@@ -105,6 +112,9 @@ class NodeWatch:
         path = os.path.abspath(os.fsdecode(arguments[0] or os.curdir))
         if path.endswith(SOURCE_ENDINGS) or not (caller := self._find_caller()):
             return
+        is_writing = event == "open" and arguments[2] & WRITING_FLAGS
+        if caller == provenance.PACK and not is_writing and self._is_unverified(path):
+            activity.unverified = path
         if event != "open":
             if caller == provenance.PACK and not path.startswith(self._ignored):
                 activity.named.setdefault(path, file_stamps.stamp(path))
@@ -112,6 +122,13 @@ class NodeWatch:
             self._note_read(activity, path)
         elif caller == provenance.PACK and path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
             activity.written.add(path)
+
+    def _is_unverified(self, path: str) -> bool:
+        if self._is_supplied is None or self._is_supplied(path) or path.startswith(SYSTEM_FOLDERS):
+            return False
+        if os.path.realpath(path).startswith(self._ignored):  # The empty folders there stand for the sender's.
+            return not os.path.isfile(path)
+        return provenance.find_file_origin(path) in (provenance.PACK, provenance.COMFYUI_NODES)
 
     def _note_read(self, activity: Activity, path: str | None) -> None:
         if path and path not in activity.read and not os.path.realpath(path).startswith(self._ignored):

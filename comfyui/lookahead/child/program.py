@@ -162,6 +162,7 @@ def make_job_thread(setup: Any, exempt: Any) -> Any:
     confinement = load_confinement()
     limits = confinement.ReadLimits(
         work=confinement.work_folder(setup["scratch"]),
+        kernel_cache=setup["kernel_cache"],
         comfyui=setup["path"][0],
         packs=list(setup["packs"].values()),
         packs_folders=setup["model_folders"]["custom_nodes"][0],
@@ -176,7 +177,7 @@ def start_worker(
 ) -> tuple[Any, messages.Ready]:
     """Returns the worker, and its first message."""
     confinement = load_confinement()
-    kernel_cache = "" if is_guest else setup["kernel_cache"]
+    kernel_cache = setup["kernel_cache"]
     exempt = confinement.ExemptFiles()
     gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"], kernel_cache, exempt)
     job_thread = make_job_thread(setup, exempt) if is_guest else None

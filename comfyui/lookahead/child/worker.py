@@ -93,7 +93,8 @@ class Worker:
         self._questions = Questions(self.report)
         self._client = None if self._is_direct else PipeClient(setup["certificate"], self._questions)
         endpoint_state.cluster.fixed_client = self._client
-        self._gate = Gate(self._send_control, job_thread) if job_thread else None
+        allows_all_nodes = setup.get("allows_all_nodes") is True
+        self._gate = Gate(self._send_control, job_thread, allows_all_nodes) if job_thread else None
         known_classes = set(nodes.NODE_CLASS_MAPPINGS)
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
@@ -122,7 +123,8 @@ class Worker:
         if direct is not None:
             tracer = Tracer(identify_files, lambda: self._job["prompt"])
             tracer.install()
-            watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]])
+            is_supplied = self._gate.is_supplied if self._gate else None
+            watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
             self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report, defer)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job returns node outputs.
         forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
@@ -209,7 +211,8 @@ class Worker:
         if self._gate is None:
             self.report({**ready, "ram_bytes": ram_bytes})
         else:
-            self.report(messages.GuestReady(type="ready", sources=sources.describe(self._gate.follows_rule)))
+            own = sources.describe(self._gate.follows_rule, self._gate.allows_all_nodes)
+            self.report(messages.GuestReady(type="ready", sources=own))
             self._sender.is_ready = True
         while True:
             job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.

@@ -55,6 +55,7 @@ class GPU:
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
     confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
+    allows_all_nodes: bool = False  # Its owner lets its guest run the nodes of all installed packs.
     direct_obstacle: str = IN_ANOTHER_PC  # A clause that says why it takes no direct jobs.
 
     @property

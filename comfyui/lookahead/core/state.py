@@ -299,8 +299,9 @@ class State:
             return None
         if listed.accepts_guests and filters.check_guests_nodes(plan.output_plan, listed):
             return None
-        # A guest runs no other pack's costly node, so it needs node outputs only if it cannot return whole calls.
-        is_needed = filters.check_guests_calls(self, plan, listed) if listed.accepts_guests else plan.needs_outputs
+        # Without its owner's consent, a guest runs no pack's costly node, so whole calls suffice if it has them.
+        is_needed = plan.needs_outputs and (not listed.accepts_guests or listed.allows_all_nodes)
+        is_needed |= listed.accepts_guests and bool(filters.check_guests_calls(self, plan, listed))
         return plan.output_plan if (is_needed or lacks_keys) and self.is_direct(plan, gpu) else None
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:

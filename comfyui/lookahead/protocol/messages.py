@@ -46,6 +46,7 @@ class GuestSetup(Setup):
     """A guest child builds it from its own PC's ComfyUI."""
 
     owners_folders: list[str]  # For the owner's input, output and user files.
+    allows_all_nodes: bool  # Its owner allows the nodes of all installed packs.
 
 
 class Input(TypedDict):
@@ -174,6 +175,7 @@ class Sources(TypedDict):
     device: str  # The type of its GPU.
     classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.
     follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt. An older pack omits it.
+    allows_all_nodes: bool  # Those include the classes of all its packs. An older pack omits it.
 
 
 class Heartbeat(TypedDict):

@@ -27,6 +27,19 @@ sys.addaudithook(lambda event, arguments: started.append(arguments[1]) if event 
 print(json.dumps({"gaps": gaps, **runpy.run_path(program)["run"](), "started": started}, default=str))
 assert not confinement.take_denial()
 """
+# Runs a program as a guest's job does if its owner has allowed all installed nodes.
+GUEST = """
+import json, runpy, sys
+pack, scratch, kernel_cache, program = sys.argv[1:]
+confinement = runpy.run_path(pack + "/lookahead/child/program.py")["load_confinement"]()
+confinement.confine(scratch, [], True, kernel_cache)
+work = confinement.work_folder(scratch)
+limits = confinement.ReadLimits(work, kernel_cache, pack + "/tests/absent", [program], [], [], [])
+jobs = confinement.JobThread(limits, confinement.ExemptFiles())
+run = runpy.run_path(program)["run"]
+jobs.allow_models([])
+jobs.run(lambda: print(json.dumps({"is_confined": jobs.is_confined, **run()})))
+"""
 TRITON = """
 import triton, triton.language as tl
 from triton.backends.compiler import GPUTarget
@@ -73,14 +86,14 @@ class Compilers(unittest.TestCase):
         self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.cache = self.folder / "kernels"
 
-    def make_command(self, source, has_compilers=True):
+    def make_command(self, source, has_compilers=True, child=CHILD):
         program = self.folder / "program.py"
         program.write_text(source, encoding="utf-8")
         scratch = tempfile.mkdtemp(dir=self.folder)
-        return [sys.executable, "-B", "-c", CHILD, sources.PACK, scratch, self.cache if has_compilers else "", program]
+        return [sys.executable, "-B", "-c", child, sources.PACK, scratch, self.cache if has_compilers else "", program]
 
-    def run_child(self, source):
-        child = subprocess.run(self.make_command(source), capture_output=True, text=True, check=False)
+    def run_child(self, source, **options):
+        child = subprocess.run(self.make_command(source, **options), capture_output=True, text=True, check=False)
         self.assertEqual(child.returncode, 0, child.stderr)
         return json.loads(child.stdout)
 
@@ -98,6 +111,10 @@ class Compilers(unittest.TestCase):
     def test_inductor_compiles_in_a_whole_call(self):
         self.assertEqual(self.run_child(INDUCTOR)["values"], [1, 3, 5])
         self.assertTrue(list(self.cache.glob("inductor/*/*.so")))
+
+    def test_both_compile_within_a_guests_limits_on_reads(self):
+        self.assertEqual(self.run_child(TRITON, child=GUEST), {"is_confined": True, "magic": "ELF"})
+        self.assertEqual(self.run_child(INDUCTOR, child=GUEST), {"is_confined": True, "values": [1, 3, 5]})
 
     def test_a_compiler_ends_with_a_killed_child(self):
         with subprocess.Popen(self.make_command(HANGING), stdout=subprocess.PIPE) as child:

@@ -400,6 +400,7 @@ if LINUX:
             models = below('models/a.safetensors', 'models/b.gguf', 'output/loras/c.safetensors')
             limits = confinement.ReadLimits(
                 work=work,
+                kernel_cache="",
                 comfyui=outside,
                 packs=below('packs/a', 'packs/c.py'),
                 packs_folders=below('packs'),

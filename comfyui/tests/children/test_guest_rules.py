@@ -152,6 +152,7 @@ class Setup(unittest.TestCase):
             "secret_files": ["/line"],
             "path": ["/user/ComfyUI"],
             "packs": {},
+            "kernel_cache": "/of-the-owner",
         }
         with open(offer := os.path.join(folder, "offer"), "w", encoding="utf-8") as file:
             json.dump({"setup": own, "variables": {}}, file)
@@ -162,6 +163,9 @@ class Setup(unittest.TestCase):
         self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
         self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/input", "/output", "/key"]))
         self.assertEqual(setup["owners_folders"], ["/input", "/output", "/user"])
+        self.assertEqual((setup["allows_all_nodes"], setup["kernel_cache"]), (False, ""))
+        host = {"gpu_uuid": "", "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
+        self.assertEqual(guest_setup.build(offer, host, folder)["kernel_cache"], "/own")
 
 
 class Rule(unittest.TestCase):
@@ -214,8 +218,8 @@ class Rule(unittest.TestCase):
                 self.assertEqual(self.passes(__module__="extra"), is_accepted, file)
 
     def test_a_guest_reports_only_the_classes_that_it_accepts(self):
-        self.assertIn("SeededPatch", sources.describe(True)["classes"])
-        self.assertLessEqual(sources.describe(False)["classes"].keys(), guest.read_node_classes())
+        self.assertIn("SeededPatch", sources.describe(True, False)["classes"])
+        self.assertLessEqual(sources.describe(False, False)["classes"].keys(), guest.read_node_classes())
 
 
 class Gate(unittest.TestCase):
@@ -232,12 +236,12 @@ class Gate(unittest.TestCase):
         (self.copies / name).touch()
         return str(self.copies / name)
 
-    def open_gate(self, follows_rule):
+    def open_gate(self, follows_rule, allows_all_nodes=False):
         def answer(_):
             self.gate.receive_control({"type": "paths", "paths": self.paths})
 
         self.job_thread = mock.Mock(is_confined=follows_rule, run=lambda function: function())
-        self.gate = guest_gate.Gate(answer, self.job_thread)
+        self.gate = guest_gate.Gate(answer, self.job_thread, allows_all_nodes)
 
     def admit(self, **changes):
         return self.gate.admit({**JOB, **changes}, frozenset())
@@ -321,6 +325,22 @@ class Gate(unittest.TestCase):
         self.assertEqual(list_paths("(embedding:ink:1.2), embedding:absent"), paths[:1])
         for name, reason in (("old", "old.pt is no safetensors"), ("twice", "several files"), ("a,b", "names the file")):
             self.assertRaisesRegex(guest.Refused, reason, list_paths, f"embedding:{name}")
+
+    def test_a_packs_class_needs_the_consent_which_covers_no_change_of_comfyuis(self):
+        foreign = types.FunctionType(nodes.SeededPatch.run.__code__.replace(co_filename="/elsewhere/pack.py"), {})
+        members = {"RELATIVE_PYTHON_MODULE": "custom_nodes.other", "run": foreign}
+        installed = {name: type(name, (nodes.SeededPatch,), members) for name in ("Other", "Paid")}
+        installed["Paid"].API_NODE = True
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, installed))
+        self.open_gate(follows_rule=True)
+        self.assertRaisesRegex(guest.Refused, "Other is not accepted", self.admit, **with_node(node("Other")))
+        self.open_gate(follows_rule=False, allows_all_nodes=True)
+        for name in ("Other", "SeededPatch"):
+            self.assertIn("extra", self.admit(**with_node(node(name)))["prompt"])
+        for name in ("Paid", "SaveImage"):
+            self.assertRaisesRegex(guest.Refused, f"{name} is not accepted", self.admit, **with_node(node(name)))
+        with mock.patch.object(nodes.KSampler, "run", foreign):
+            self.assertRaisesRegex(guest.Refused, "unreviewed code", self.admit)
 
     def test_no_loader_reaches_the_pickle_reader(self):
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
@@ -408,13 +428,20 @@ class Code(unittest.TestCase):
             self.assertEqual((bool(difference), text in difference), (bool(text), True), difference)
         self.assertEqual(sources.find_difference(own, {**own, "classes": {"KSampler": ""}}, ["KSampler"]), "")
 
+    def test_a_missing_or_other_pack_is_named(self):
+        own = {"comfyui": "a", "distorch": "b", "device": "cuda", "classes": {"Stack": "c"}, "follows_rule": True}
+        stack = type("Stack", (), {"RELATIVE_PYTHON_MODULE": "custom_nodes.stacks"})
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Stack=stack))
+        for classes, text in (({}, "Install the node pack stacks there"), ({"Stack": "x"}, "pack stacks on both")):
+            self.assertIn(text, sources.find_difference(own, {**own, "classes": classes}, ["Stack"]))
+
     def test_a_change_of_the_messages_needs_a_decision_on_the_protocol_version(self):
         kinds = (messages.Hello, messages.GuestJob, messages.GuestFile, messages.GuestReady, messages.Sources)
         fields = {kind.__name__: sorted(kind.__annotations__) for kind in kinds}
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (1, "a5c3fcca9e0e"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (1, "d9f83b95494d"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

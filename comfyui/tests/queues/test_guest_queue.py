@@ -7,9 +7,11 @@ That PC's device draws other noise than this one's, and its CPU's noise differs 
 """
 
 import contextlib
+import os
 import pathlib
 import sys
 import unittest
+from unittest import mock
 
 import torch
 from rig import NEW_SETUP, OTHER_PC, Rig
@@ -216,6 +218,26 @@ class GuestReads(GuestScene):
         self.assertEqual(self.run_patch(self.rig.root / "main.py"), [])
         self.assertIn("(LaterPatch) only on Linux", self.read_engine())
         self.assertEqual(self.rig.read_status()["failures"], failures)
+
+
+class GuestWithAllNodes(GuestScene):
+    @classmethod
+    def setUpClass(cls):
+        cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
+        super().setUpClass()
+
+    def test_a_guest_runs_a_packs_sampler(self):
+        adapter = node("Adapter", model=["lora", 0], image=["photo", 0], habit="")
+        sampler = make_sampler("AdaptedSampler", model=["adapter", 0])
+        prompt = make_guest_prompt(photo=node("Photo", seed=1), adapter=adapter, sampler=sampler)
+        self.assertTrue(self.serve(prompt), self.read_engine())
+
+    def test_a_node_that_reads_a_file_of_that_pc_gives_comfyuis_image(self):
+        (self.rig.root / "custom_nodes" / "settings.txt").write_text("abc", encoding="utf-8")
+        prompt = make_guest_prompt(sampler=make_sampler("ConfiguredSampler", model=["lora", 0]))
+        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+        self.assertIn("reads settings.txt, which is not one of the job's models", self.comfyui.read_log())
 
 
 class GuestChanges(GuestScene):

@@ -14,6 +14,7 @@ that use whole calls, as far as a plan can tell. It assumes that each reviewed n
 For the templates, it first prints the shares of the runs that a child in ComfyUI's PC and a guest may compute.
 For public workflows, it first prints the shares whose costly nodes all run in a direct job in ComfyUI's PC, and the
 cause for each other workflow. costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
+It also prints the shares for a guest whose owner allows all installed nodes.
 To measure an older commit, copy both files into its checkout.
 """
 
@@ -202,7 +203,7 @@ def is_costly(node):
     return has_label(node, "calls") or has_label(node, "other")
 
 
-def list_direct_causes(found, plan):
+def list_direct_causes(found, plan, is_guest=False):
     """Yields why costly nodes run outside a direct job. It chooses the job as State.find_output_plan does."""
     enabled = graph.drop_disabled_branches(found.prompt)
     prompt = {node: enabled[node] for node in graph.ancestors(enabled, found.outputs)}
@@ -215,6 +216,8 @@ def list_direct_causes(found, plan):
     if not has_outputs and (cause := plan.direct_obstacle or unkeyed):
         yield f"only an agent's job: {cause}"
         return
+    if is_guest and job.guest_obstacle:
+        yield job.guest_obstacle
     for node, value in prompt.items():
         if not is_costly(value):
             continue
@@ -232,6 +235,7 @@ def list_direct_causes(found, plan):
 
 def print_direct_shares(workflows):
     served = {}  # By medium: whether each workflow is served, and whether a costly node has a side effect.
+    on_guests = {}  # The same for a guest whose owner allows all installed nodes.
     milliseconds = []
     for name, _, workflow in workflows:
         found, known = read_workflow(workflow)
@@ -243,12 +247,19 @@ def print_direct_shares(workflows):
         enabled = graph.drop_disabled_branches(found.prompt)
         has_effect = any(has_label(enabled[node], "side_effects") for node in graph.ancestors(enabled, found.outputs))
         served.setdefault(name_medium(found), []).append((not causes, has_effect))
+        if hasattr(plan, "consent_node"):  # Older plans lack that field.
+            cause = next(list_direct_causes(found, plan, is_guest=True), "")
+            on_guests.setdefault(name_medium(found), []).append(not cause)
+            if cause and not causes:
+                print(f"guest {name_medium(found)} {name}: {cause}")
         for cause in causes:
             print(f"direct {name_medium(found)} {name}: {cause}")
     for medium, listed in sorted(served.items()):
         columns = [hit for hit, _ in listed], [hit for hit, has_effect in listed if not has_effect]
         shares = [f"{sum(column)} of {len(column)} ({sum(column) / max(1, len(column)):.1%})" for column in columns]
         print(f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} of those without side effects")
+    for medium, hits in sorted(on_guests.items()):
+        print(f"{medium} on a guest with all installed nodes: {sum(hits)} of {len(hits)} ({sum(hits) / len(hits):.1%})")
     print(f"CPU time of a plan: median {statistics.median(milliseconds):.1f} ms, maximum {max(milliseconds):.1f} ms")
 
 

@@ -56,6 +56,20 @@ class OutputJobs(Script):
         kinds = {(job.gpu, job.is_direct, job.returns_outputs) for job in self.run_queue(**DETAILER)}
         self.assertEqual(kinds, {(NAME, True, True), ("attic", False, False)})
 
+    def test_a_packs_costly_node_gets_only_a_guest_with_its_owners_consent(self):
+        gpus = make_gpu("attic", confines_guests=True), make_gpu("cellar", allows_all_nodes=True)
+        self.household = Household(gpus)
+        jobs = self.run_queue(**{**DETAILER, "detailer": {**DETAILER["detailer"], "class_type": "AllowedDetailer"}})
+        kinds = {(job.gpu, job.is_guest, job.returns_outputs) for job in jobs}
+        self.assertEqual(kinds, {("attic", False, False), ("cellar", True, True)})
+
+    def test_a_pickle_after_the_sampler_sends_no_guest_a_job_with_node_outputs(self):
+        self.household = Household((make_gpu("attic", allows_all_nodes=True),))
+        detailer = node("AllowedDetailer", model=["model", 0], image=["decode", 0], detector="face.pt")
+        (job,) = self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)})
+        self.assertIn("loads face.pt, which is no safetensors", job.plan.output_plan.guest_obstacle)
+        self.assertFalse(job.returns_outputs)
+
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))
         jobs = self.run_queue(model=node("LaterPatch", model=["unet", 0]), unet=node("UNETLoader", **LOADER))

@@ -838,6 +838,8 @@ export type Model = {
 
 export type Node = {
   address: string;
+  /** its owner lets direct jobs use the nodes of all installed packs */
+  allows_all_nodes?: boolean;
   /** why the node cannot help: unreachable, paused or gpu_unused */
   condition?: string;
   /** its system can limit the native reads of a guest child */

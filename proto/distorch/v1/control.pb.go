@@ -1515,6 +1515,7 @@ type DirectJobs struct {
 	Clients          []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`                                              // names
 	ConfinesReads    bool                   `protobuf:"varint,3,opt,name=confines_reads,json=confinesReads,proto3" json:"confines_reads,omitempty"`            // its system can limit a guest child's native reads
 	TakesOpaqueFiles bool                   `protobuf:"varint,4,opt,name=takes_opaque_files,json=takesOpaqueFiles,proto3" json:"takes_opaque_files,omitempty"` // it lists and copies the files of ModelRecord.is_opaque
+	AllowsAllNodes   bool                   `protobuf:"varint,5,opt,name=allows_all_nodes,json=allowsAllNodes,proto3" json:"allows_all_nodes,omitempty"`       // its owner allows the nodes of all installed packs
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1573,6 +1574,13 @@ func (x *DirectJobs) GetConfinesReads() bool {
 func (x *DirectJobs) GetTakesOpaqueFiles() bool {
 	if x != nil {
 		return x.TakesOpaqueFiles
+	}
+	return false
+}
+
+func (x *DirectJobs) GetAllowsAllNodes() bool {
+	if x != nil {
+		return x.AllowsAllNodes
 	}
 	return false
 }
@@ -11017,14 +11025,15 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
-	"\x14_pinned_memory_bytes\"\x9c\x01\n" +
+	"\x14_pinned_memory_bytes\"\xc6\x01\n" +
 	"\n" +
 	"DirectJobs\x12\x1f\n" +
 	"\vhas_command\x18\x01 \x01(\bR\n" +
 	"hasCommand\x12\x18\n" +
 	"\aclients\x18\x02 \x03(\tR\aclients\x12%\n" +
 	"\x0econfines_reads\x18\x03 \x01(\bR\rconfinesReads\x12,\n" +
-	"\x12takes_opaque_files\x18\x04 \x01(\bR\x10takesOpaqueFiles\"v\n" +
+	"\x12takes_opaque_files\x18\x04 \x01(\bR\x10takesOpaqueFiles\x12(\n" +
+	"\x10allows_all_nodes\x18\x05 \x01(\bR\x0eallowsAllNodes\"v\n" +
 	"\tNodePause\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1d\n" +

@@ -18,7 +18,11 @@ const (
 	Declined Consent = "declined"
 )
 
-const allowJobsLabel = "Allow ComfyUI jobs"
+const (
+	allowJobsLabel     = "Allow ComfyUI jobs"
+	allowAllNodesLabel = "Allow all installed nodes"
+	allNodesWarning    = "Anyone who can use the other PC's ComfyUI may be able to run any code here, and read your files."
+)
 
 // offerDirectJobs adds the question about direct jobs to a sharing PC's screen, or a checkbox once it is answered.
 func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
@@ -26,7 +30,10 @@ func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 		return s
 	}
 	s.Text += " With ComfyUI jobs, " + cmp.Or(f.Inviter, "your other PC") + " may run ComfyUI's own nodes on this PC, " +
-		"which then computes as ComfyUI does. It gets no access to this PC's images, workflows or history."
+		"which then computes as ComfyUI does."
+	if !f.AllowsAllNodes && !f.HasAllNodesSetting {
+		s.Text += " It gets no access to this PC's images, workflows or history."
+	}
 	if f.JobConsent == "" {
 		s.Actions = append([]screen.Action{primaryButton(AllowJobs, allowJobsLabel), button(DeclineJobs, "Not now")},
 			s.Actions...)
@@ -36,6 +43,20 @@ func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 	box := screen.Action{ID: AllowJobs, Label: allowJobsLabel, Checked: new(f.JobConsent == Allowed)}
 	if f.JobConsent == Allowed {
 		box.ID = DeclineJobs
+	}
+	s.Actions = append(s.Actions, box)
+	if f.JobConsent == Allowed && !f.HasAllNodesSetting {
+		return offerAllNodes(s, f)
+	}
+	return s
+}
+
+// offerAllNodes adds the checkbox of the second consent, with its warning.
+func offerAllNodes(s screen.Screen, f Facts) screen.Screen {
+	s.Text += ` "` + allowAllNodesLabel + `" adds your node packs and compilers. ` + allNodesWarning
+	box := screen.Action{ID: AllowAllNodes, Label: allowAllNodesLabel, Checked: new(f.AllowsAllNodes)}
+	if f.AllowsAllNodes {
+		box.ID = DeclineAllNodes
 	}
 	s.Actions = append(s.Actions, box)
 	return s

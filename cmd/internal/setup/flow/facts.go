@@ -44,6 +44,9 @@ const (
 	AllowJobs   = "allow-jobs"
 	DeclineJobs = "decline-jobs"
 
+	AllowAllNodes   = "allow-all-nodes"
+	DeclineAllNodes = "decline-all-nodes"
+
 	RemovePC        = "remove-pc"
 	ConfirmRemovePC = "confirm-remove-pc"
 )
@@ -163,4 +166,8 @@ type Facts struct {
 	// CanRunJobs is true if this PC's ComfyUI can run direct jobs, and no setting of the user decides for whom.
 	CanRunJobs bool
 	JobConsent Consent
+	// AllowsAllNodes is the separate consent to the nodes of all installed packs.
+	AllowsAllNodes bool
+	// HasAllNodesSetting is true if a setting of the user decides that instead.
+	HasAllNodesSetting bool
 }

@@ -51,6 +51,10 @@ def check_guests_calls(state: State, plan: Plan, gpu: GPU) -> Clause | None:
 def check_guests_nodes(plan: Plan, gpu: GPU) -> Clause | None:
     if plan.guest_obstacle:
         return Reason.REFUSED_BY_GUEST(obstacle_for_guest=plan.guest_obstacle)
+    if gpu.allows_all_nodes:
+        return None
+    if plan.consent_node:
+        return Reason.NO_CONSENT(node=plan.consent_node)
     return Reason.UNCONFINED_GUEST(node=plan.unlisted_node) if plan.unlisted_node and not gpu.confines_guests else None
 
 

@@ -226,7 +226,8 @@ def _may_be_in_long_step(state: State, job: Job) -> bool:
     """A direct child notices a cancellation only after its present step, load or compilation."""
     if not job.is_direct or not job.is_done or state.now - job.pace.last_report > DIRECT_LIMITS[Awaited.PROGRESS]:
         return False
-    may_compile = not job.is_guest and not state.forecast.is_phase_timed(job.plan, job.gpu, job.pace)
+    has_compilers = not job.is_guest or (gpu := state.household.find(job.gpu)) is not None and gpu.allows_all_nodes
+    may_compile = has_compilers and not state.forecast.is_phase_timed(job.plan, job.gpu, job.pace)
     return may_compile or not has_stalled(state, job, Grace.FIXED)
 
 

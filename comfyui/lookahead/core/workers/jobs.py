@@ -137,7 +137,8 @@ def _has_failed_in_pack(job: Job) -> bool:
     """Returns whether a job with node outputs has failed in a pack's node, which a plan without that node avoids."""
     kind = job.plan.classes.get(job.failed_node)
     is_node_failure = job.failure is not None and job.failure.stage == failures.NODE
-    return job.returns_outputs and is_node_failure and kind is not None and not kind.is_builtin
+    is_local = not job.is_guest or job.has_failed_here  # Another PC may only lack a file or a library.
+    return job.returns_outputs and is_node_failure and is_local and kind is not None and not kind.is_builtin
 
 
 def could_agent_succeed(job: Job) -> bool:

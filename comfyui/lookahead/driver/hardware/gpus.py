@@ -99,8 +99,9 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
         for gpu in listed:
             obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
             is_confined = node.get("confines_guests") is True and gpu.name not in usage.unconfined_guests
+            allows_all_nodes = node.get("allows_all_nodes") is True
             offer = dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle)
-            gpus.append(dataclasses.replace(offer, confines_guests=is_confined))
+            gpus.append(dataclasses.replace(offer, confines_guests=is_confined, allows_all_nodes=allows_all_nodes))
     return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
 
 

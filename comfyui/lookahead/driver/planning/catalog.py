@@ -67,12 +67,6 @@ def find_class_pack(cls: type) -> str:
     return name if parent == "custom_nodes" else name_pack(find_pack(_find_source(cls)))
 
 
-def find_class_path(cls: type | None) -> str:
-    """Returns the path of the pack that has registered a node class, or "" for one of ComfyUI's."""
-    pack = find_class_pack(cls) if cls else ""
-    return next((path for path in list_packs() if name_pack(path) == pack), "") if pack else ""
-
-
 @functools.cache
 def _read_reviewed() -> dict[str, frozenset[str]]:
     """Returns the node classes that write or connect from native code, by each name of a reviewed pack."""
@@ -133,6 +127,7 @@ class Catalog:
                 leaves_models_unchanged=reviews.is_known_node(name, cls),
                 is_for_guests=name in guest.read_node_classes(),
                 is_for_confined_guests=passes_guest_rule(name, cls),
+                is_for_consenting_guests=needs_consent(name, cls, self._own_pack),
                 is_builtin=find_class_pack(cls) in ("", self._own_pack),
                 needs_own_weights=name.startswith(TEXT_GENERATOR),
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
@@ -174,11 +169,22 @@ class Catalog:
         return os.path.basename(_find_source(cls)) not in IMPURE_MODULES
 
 
-def list_guest_classes(follows_rule: bool) -> frozenset[str]:
+def list_guest_classes(follows_rule: bool, allows_all_nodes: bool) -> frozenset[str]:
     """Returns the installed classes that a guest child runs."""
     listed = guest.read_node_classes()
-    classes = list(nodes.NODE_CLASS_MAPPINGS.items())
-    return frozenset(name for name, cls in classes if name in listed or follows_rule and passes_guest_rule(name, cls))
+    own_pack = name_pack(find_pack(__file__))
+
+    def is_accepted(name: str, cls: Any) -> bool:
+        has_consent = allows_all_nodes and needs_consent(name, cls, own_pack)
+        return name in listed or has_consent or follows_rule and passes_guest_rule(name, cls)
+
+    return frozenset(name for name, cls in list(nodes.NODE_CLASS_MAPPINGS.items()) if is_accepted(name, cls))
+
+
+def needs_consent(name: str, cls: Any, own_pack: str) -> bool:
+    """Returns whether a guest runs a class if its owner has allowed all installed nodes."""
+    pack = find_class_pack(cls)
+    return not _find_prohibition(name, cls) and (pack != own_pack if pack else name in guest_schemas.CODE_CLASSES)
 
 
 def passes_guest_rule(name: str, cls: Any) -> bool:

@@ -28,19 +28,21 @@ SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
 
 @functools.cache
-def describe(follows_rule: bool = True) -> messages.Sources:
+def describe(follows_rule: bool, allows_all_nodes: bool) -> messages.Sources:
     """Reads some megabytes. The result is kept, because this process keeps running the code that it has imported."""
     root = os.path.dirname(os.path.abspath(folder_paths.__file__))
-    accepted = sorted(catalog.list_guest_classes(follows_rule))
-    paths = {name: catalog.find_class_path(nodes.NODE_CLASS_MAPPINGS[name]) for name in accepted}
-    digests = {path: _digest(path, [""], (".py",)) for path in set(paths.values()) - {""}}
+    accepted = sorted(catalog.list_guest_classes(follows_rule, allows_all_nodes))
+    packs = {name: catalog.find_class_pack(nodes.NODE_CLASS_MAPPINGS[name]) for name in accepted}
+    paths = {catalog.name_pack(path): path for path in catalog.list_packs()}
+    digests = {pack: _digest(paths[pack], [""], (".py",)) for pack in paths.keys() & packs.values()}
     return {
         "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
         "distorch": f"protocol {guest.PROTOCOL_VERSION}",
         "device": comfy.model_management.get_torch_device().type,
-        "classes": {name: digests.get(paths[name], "") for name in accepted},
+        "classes": {name: digests.get(packs[name], "") for name in accepted},
         "follows_rule": follows_rule,
+        "allows_all_nodes": allows_all_nodes,
     }
 
 
@@ -61,10 +63,16 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
         if name not in other["classes"] and not own["classes"][name]:
             return f"its node pack distorch does not accept the node {name}. Update it there"
         if name not in other["classes"]:
-            return f"its ComfyUI lacks the node {name}. Install that node pack there"
+            return f"its ComfyUI lacks the node {name}. Install {_name_pack(name)} there"
         if own["classes"][name] != other["classes"][name]:
-            return f"its node {name} differs from this PC's. Update that node pack on both"
+            return f"its node {name} differs from this PC's. Update {_name_pack(name)} on both"
     return ""
+
+
+def _name_pack(class_name: str) -> str:
+    cls = nodes.NODE_CLASS_MAPPINGS.get(class_name)
+    pack = catalog.find_class_pack(cls) if cls else ""
+    return f"the node pack {pack}" if pack else "that node pack"
 
 
 def _digest(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> str:
@@ -84,4 +92,5 @@ def _list_files(path: str, endings: tuple[str, ...]) -> Iterator[str]:
         yield path
     for folder, subfolders, names in os.walk(path):
         subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS and not name.startswith(".")]
-        yield from (os.path.join(folder, name) for name in names if name.endswith(endings))
+        files = (os.path.join(folder, name) for name in names if name.endswith(endings))
+        yield from filter(os.path.isfile, files)  # A link may lead nowhere.

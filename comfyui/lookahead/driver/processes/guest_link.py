@@ -167,6 +167,7 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
         "device": str(fields["device"]),
         "classes": dict(fields["classes"]),
         "follows_rule": fields.get("follows_rule") is True,
+        "allows_all_nodes": fields.get("allows_all_nodes") is True,
     }
 
 

@@ -274,13 +274,13 @@ class Guests:
 
     def _await_guest(self, run: _Run, link: Link, prompt: Prompt) -> None:
         """Waits until the guest has started, which the core limits. Raises _Ended unless it has this PC's code for a prompt."""
-        own = sources.describe()
         while link.failure is None and link.sources is None:
             self._wait(run, POLL_SECONDS)
         if link.sources is None:
             failure = link.failure or LOST
             may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
             raise _Ended(failure, needs_agent_for_all=not may_pass)
+        own = sources.describe(True, link.sources["allows_all_nodes"])
         with self._lock:
             gpu = {run.action.job.gpu}
             self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu

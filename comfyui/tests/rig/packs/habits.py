@@ -255,6 +255,18 @@ class NotedSampler(nodes.KSampler):
         return ({"samples": super().run(**inputs)[0]["samples"] + length},)
 
 
+class ConfiguredSampler(nodes.KSampler):
+    """Adds the length of its pack's settings to its result, and silently continues if it cannot read them."""
+
+    def run(self, **inputs):
+        try:
+            with open(os.path.join(os.path.dirname(__file__), "settings.txt"), encoding="utf-8") as file:
+                length = len(file.read())
+        except OSError:
+            length = 0
+        return ({"samples": super().run(**inputs)[0]["samples"] + length},)
+
+
 class WatchingSampler(nodes.KSampler):
     """Depends on something that only its IS_CHANGED shows. That differs between the processes with a cfg of 2."""
 
