@@ -15,8 +15,13 @@ import re
 from collections.abc import Container, Mapping
 from typing import Any
 
+# Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
+# guest's results would no longer be ComfyUI's. Other changes at most give a call another key, so it is not adopted.
+PROTOCOL_VERSION = 1
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
+EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.
+MAX_EMBEDDING_BYTES = 16 << 20  # A guest copies each one for each job.
 MAX_NODES = 1000  # This limit and the next three apply to each job.
 MAX_FILES = 256
 MAX_INPUTS = 256
@@ -91,13 +96,13 @@ def check_inputs(sizes: list[int]) -> None:
         raise Refused(f"a job has more than {MAX_INPUTS} inputs, or more than {MAX_INPUT_BYTES >> 30} GiB of them")
 
 
-def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
-    """Raises Refused unless a messages.GuestJob is valid. own_classes are the nodes that exist only in a child."""
+def check_job(job: dict[str, Any], classes: Container[str]) -> None:
+    """Raises Refused unless a messages.GuestJob is valid, and has only nodes of these classes."""
     prompt = _read(job, "prompt", dict)
     if len(prompt) > MAX_NODES:
         raise Refused(f"a job has more than {MAX_NODES} nodes")
     for node in prompt.values():
-        _check_node(node, prompt, own_classes)
+        _check_node(node, prompt, classes)
     _read(job, "epoch", str)
     for field in ("caches_calls", "has_fp16_accumulation", "serves_rows", "warms_up"):
         _read(job, field, bool)
@@ -113,7 +118,21 @@ def check_job(job: dict[str, Any], own_classes: frozenset[str]) -> None:
         named += by_node
     if not prompt.keys() >= set(named):
         raise Refused("a job names a node that it lacks")
-    _check_files(_read(job, "files", dict))
+    _check_files(_read(job, "files", dict), _read(job, "embeddings", dict))
+
+
+def check_embedding_name(name: str) -> None:
+    """Raises Refused unless a name stays inside a folder, on every system."""
+    parts = re.split(r"[/\\]", name)
+    if len(name) > MAX_NAME_CHARACTERS or re.search("[:\0]", name) or not all(part.strip(". ") for part in parts):
+        raise Refused(f"the embedding {name[:MAX_NAME_CHARACTERS]} is outside the folders of embeddings")
+
+
+def check_embedding_file(name: str, path: str) -> None:
+    if not path.lower().endswith(EMBEDDING_EXTENSION):
+        raise Refused(f"the embedding {name} is no safetensors file. Convert it")
+    if os.path.getsize(path) > MAX_EMBEDDING_BYTES:
+        raise Refused(f"the embedding {name} has more than {MAX_EMBEDDING_BYTES >> 20} MiB")
 
 
 def check_companions(prompt: Mapping[str, Any], paths: Mapping[str, str]) -> None:
@@ -150,11 +169,11 @@ def _check_number(value: Any) -> None:
         raise Refused("a number is malformed")
 
 
-def _check_node(node: Any, prompt: dict[str, Any], own_classes: frozenset[str]) -> None:
+def _check_node(node: Any, prompt: dict[str, Any], classes: Container[str]) -> None:
     if type(node) is not dict or node.keys() != {"class_type", "inputs"}:
         raise Refused("a node has other fields than class_type and inputs")
     name = _read(node, "class_type", str)
-    if name not in read_node_classes() and name not in own_classes:
+    if name not in classes:
         raise Refused(f"the node class {name[:MAX_NAME_CHARACTERS]} is not accepted")
     for value in _read(node, "inputs", dict).values():
         _check_depth(value, MAX_DEPTH)
@@ -171,12 +190,15 @@ def _check_depth(value: Any, depth: int) -> None:
             _check_depth(inner, depth - 1)
 
 
-def _check_files(files: dict[str, Any]) -> None:
-    if len(files) > MAX_FILES:
+def _check_files(files: dict[str, Any], embeddings: dict[str, Any]) -> None:
+    if len(files) + len(embeddings) > MAX_FILES:
         raise Refused(f"a job has more than {MAX_FILES} files")
-    for name, file in files.items():
+    for name in files:
         if len(name) > MAX_NAME_CHARACTERS or not name.lower().endswith(FILE_EXTENSIONS):
             raise Refused(f"{name[:MAX_NAME_CHARACTERS]} is no safetensors or GGUF file")
+    for name in embeddings:
+        check_embedding_name(name)
+    for file in (*files.values(), *embeddings.values()):
         for field in ("digest", "identity"):
             _check_digest(file.get(field) if type(file) is dict else None)
 

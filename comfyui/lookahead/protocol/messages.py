@@ -42,6 +42,13 @@ class Setup(TypedDict):
     fast: list[str] | None  # The values of --fast, if they are not those of argv.
 
 
+class GuestSetup(Setup):
+    """A guest child builds it from its own PC's ComfyUI."""
+
+    owners_folders: list[str]  # For the owner's input, output and user files.
+    allows_all_nodes: bool  # Its owner allows the nodes of all installed packs.
+
+
 class Input(TypedDict):
     """Its payload has the outputs of a node, for the next job."""
 
@@ -116,6 +123,7 @@ class GuestJob(TypedDict):
     exported: dict[str, list[int]]
     has_fp16_accumulation: bool
     files: dict[str, GuestFile]  # By the names in its nodes.
+    embeddings: dict[str, GuestFile]  # By the names in its texts.
 
 
 class Unload(TypedDict):
@@ -167,9 +175,11 @@ class Sources(TypedDict):
 
     comfyui: str
     version: str  # Only for messages.
-    distorch: str
+    distorch: str  # It names guest.PROTOCOL_VERSION. An older pack sends the digest of its source.
     device: str  # The type of its GPU.
-    classes: dict[str, str]  # It maps each installed class of guest_nodes.txt to its pack's digest, or to "" for ComfyUI's.
+    classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.
+    follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt. An older pack omits it.
+    allows_all_nodes: bool  # Those include the classes of all its packs. An older pack omits it.
 
 
 class Heartbeat(TypedDict):

@@ -5,12 +5,14 @@
 
 import contextlib
 import copy
+import dataclasses
 import io
 import json
 import os
 import pathlib
 import queue
 import random
+import sys
 import tempfile
 import threading
 import types
@@ -26,9 +28,10 @@ from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.lookahead.child import guest_gate, guest_setup
 from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.driver.planning import sources
+from comfyui.lookahead.driver.planning import catalog, sources
 from comfyui.lookahead.driver.processes import guest_link, guest_requests
-from comfyui.lookahead.protocol import channel, guest
+from comfyui.lookahead.protocol import channel, guest, messages
+from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE
 
 FILE = {"digest": "sha256:ab", "identity": "cd"}
@@ -52,8 +55,10 @@ JOB = {
     "exported": {"sampler": [0]},
     "has_fp16_accumulation": False,
     "files": {"flux.safetensors": FILE},
+    "embeddings": {},
 }
 HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
+ESCAPING_NAMES = ("../a", "a/../../b", "/a", "a\\..\\..\\b", "C:a", "\\\\host\\a", "a/.. /b", "")
 ODD_VALUES = (None, True, -1, 1.5, "", "../x.ckpt", "SaveImage", [], {}, [[]], ["loader", 0.0], ["absent", 0], {"a": []}, "x" * 2000)
 
 
@@ -76,7 +81,7 @@ def mutate(value, rng):
 
 class Messages(unittest.TestCase):
     def test_a_job_may_not_reach_beyond_its_nodes_and_files(self):
-        guest.check_job(JOB, frozenset())
+        guest.check_job(JOB, guest.read_node_classes())
         deep = json.loads("[" * 20 + "]" * 20)
         for job, reason in (
             (with_node(node("LoadImage", image="../../secret.png")), "LoadImage is not accepted"),
@@ -88,11 +93,12 @@ class Messages(unittest.TestCase):
             (with_node(node("KSampler", seed=deep)), "nested too deeply"),
             ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),
             ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
+            *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
             ({**JOB, "targets": ["absent"]}, "names a node"),
             ({**JOB, "prompt": dict.fromkeys(map(str, range(guest.MAX_NODES + 1)), node("KSampler"))}, "more than"),
         ):
             with self.subTest(reason), self.assertRaisesRegex(guest.Refused, reason):
-                guest.check_job(job, frozenset())
+                guest.check_job(job, guest.read_node_classes())
 
     def test_only_precision_flags_are_accepted(self):
         guest.check_hello(HELLO)
@@ -116,7 +122,7 @@ class Messages(unittest.TestCase):
                 guest.check_hello({**HELLO, "flags": mutate(HELLO["flags"], rng)})
             with contextlib.suppress(guest.Refused):
                 guest.check_envelope(job if isinstance(job, dict) else {})
-                guest.check_job(job, frozenset())
+                guest.check_job(job, guest.read_node_classes())
                 accepted += 1
                 self.assertLessEqual({value["class_type"] for value in job["prompt"].values()}, guest.read_node_classes())
                 self.assertTrue(all(name.endswith(guest.FILE_EXTENSIONS) for name in job["files"]))
@@ -148,6 +154,7 @@ class Setup(unittest.TestCase):
             "secret_files": ["/line"],
             "path": ["/user/ComfyUI"],
             "packs": {},
+            "kernel_cache": "/of-the-owner",
         }
         with open(offer := os.path.join(folder, "offer"), "w", encoding="utf-8") as file:
             json.dump({"setup": own, "variables": {}}, file)
@@ -157,21 +164,95 @@ class Setup(unittest.TestCase):
             self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
         self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
         self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/input", "/output", "/key"]))
+        self.assertEqual(setup["owners_folders"], ["/input", "/output", "/user"])
+        self.assertEqual((setup["allows_all_nodes"], setup["kernel_cache"]), (False, ""))
+        host = {"gpu_uuid": "", "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
+        self.assertEqual(guest_setup.build(offer, host, folder)["kernel_cache"], "/own")
+
+
+class Rule(unittest.TestCase):
+    def passes(self, name="Later", **members):
+        return catalog.passes_guest_rule(name, type(name, (nodes.SeededPatch,), {"__module__": "nodes", **members}))
+
+    def test_a_class_is_judged_by_its_origin_and_schema(self):
+        self.assertTrue(self.passes(RELATIVE_PYTHON_MODULE="comfy_extras.nodes_later", CATEGORY="model/patch"))
+        for members in (
+            {"RELATIVE_PYTHON_MODULE": "custom_nodes.other"},
+            {"RELATIVE_PYTHON_MODULE": "comfy_api_nodes.nodes_paid"},
+            {"__module__": "unloaded_pack"},
+            {"OUTPUT_NODE": True},
+            {"HAS_INTERMEDIATE_OUTPUT": True},
+            {"API_NODE": True},
+            {"NOT_IDEMPOTENT": True},
+            {"CATEGORY": "model/training"},
+            {"IS_CHANGED": lambda: 0},
+            {"fingerprint_inputs": lambda: 0},
+        ):
+            with self.subTest(members):
+                self.assertFalse(self.passes(**members))
+
+    def test_an_input_may_name_no_location_but_a_model(self):
+        nested = {"options": [{"key": "a", "inputs": {"required": {"url": ("STRING",)}}}]}
+        for inputs, is_accepted in (
+            ({"ckpt_name": (["a.safetensors"],), "direction": ("COMBO", {"options": ["up"]}), "font_size": "INT"}, True),
+            ({"audio": "AUDIO_RECORD"}, False),
+            ({"folder": "COMBO"}, False),
+            ({"config_name": "COMBO"}, False),
+            ({"model_path": "COMBO"}, False),
+            ({"image": ("COMBO", {"image_upload": True})}, False),
+            ({"source": ("COMFY_DYNAMICCOMBO_V3", nested)}, False),
+            (None, False),
+        ):
+            with self.subTest(inputs):
+                self.assertEqual(self.passes(INPUTS=inputs), is_accepted)
+        self.assertFalse(self.passes("DrawBBoxes"))
+
+    def test_the_preview_of_a_text_is_the_only_output_node(self):
+        self.assertTrue(self.passes("PreviewAny", OUTPUT_NODE=True))
+        self.assertFalse(self.passes("PreviewAny", OUTPUT_NODE=True, RELATIVE_PYTHON_MODULE="custom_nodes.other"))
+
+    def test_no_text_runs_as_code(self):
+        for name in ("ComfyMathExpression", "GLSLShader", "StringFormat", "TorchCompileModel"):
+            self.assertFalse(self.passes(name) or name in guest.read_node_classes(), name)
+        for file, is_accepted in (("nodes_later.py", True), ("nodes_math.py", False), ("nodes_train.py", False)):
+            module = types.SimpleNamespace(__file__=str(pathlib.Path(nodes.__file__).parent / "comfy_extras" / file))
+            with mock.patch.dict(sys.modules, extra=module):
+                self.assertEqual(self.passes(__module__="extra"), is_accepted, file)
+
+    def test_a_guest_reports_only_the_classes_that_it_accepts(self):
+        self.assertIn("SeededPatch", sources.describe(True, False)["classes"])
+        self.assertLessEqual(sources.describe(False, False)["classes"].keys(), guest.read_node_classes())
 
 
 class Gate(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.dict(vars(folder_paths)))
         self.enterContext(mock.patch.object(torch, "load", torch.load))
-        self.paths = {FILE["digest"]: "/copies/1.safetensors", "sha256:other": "/copies/2.safetensors"}
-        self.gate = guest_gate.Gate(lambda _: self.gate.receive_control({"type": "paths", "paths": self.paths}))
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths))
+        self.copies = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.object(tempfile, "tempdir", str(self.copies)))
+        self.paths = {FILE["digest"]: self.write("1.safetensors"), "sha256:other": self.write("2.safetensors")}
+        self.open_gate(follows_rule=True)
+
+    def write(self, name):
+        (self.copies / name).touch()
+        return str(self.copies / name)
+
+    def open_gate(self, follows_rule, allows_all_nodes=False):
+        def answer(_):
+            self.gate.receive_control({"type": "paths", "paths": self.paths})
+
+        self.job_thread = mock.Mock(is_confined=follows_rule, run=lambda function: function())
+        self.gate = guest_gate.Gate(answer, self.job_thread, allows_all_nodes)
 
     def admit(self, **changes):
         return self.gate.admit({**JOB, **changes}, frozenset())
 
     def test_a_name_means_only_the_file_with_its_digest(self):
         self.admit()
-        self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), "/copies/1.safetensors")
+        path = self.paths[FILE["digest"]]
+        self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), path)
+        self.job_thread.allow_models.assert_called_once_with([path])
         self.assertRaises(FileNotFoundError, folder_paths.get_full_path_or_raise, "loras", "/etc/passwd")
 
     def test_both_pcs_refuse_a_text_encoder_beside_an_mmproj_file(self):
@@ -182,10 +263,10 @@ class Gate(unittest.TestCase):
         self.enterContext(mock.patch.object(guest_gate, "_check_code"))  # The double lacks that pack.
         self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip=([str(folder)], {".gguf"})))
         self.admit(**job)
-        self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {"qwen.gguf"})
+        self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {("", "qwen.gguf")})
         (folder / "Qwen-MMPROJ-BF16.gguf").touch()
-        self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", self.admit, **job)
         self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", guest_requests.list_files, job["prompt"])
+        self.assertRaisesRegex(guest.Refused, "qwen.gguf may use an mmproj", self.admit, **job)
 
     def test_a_missing_copy_or_a_pickle_is_refused(self):
         for self.paths in ({}, {FILE["digest"]: "/copies/1.ckpt"}):  # noqa: B020
@@ -204,6 +285,64 @@ class Gate(unittest.TestCase):
         for cls, reason in ((nodes.UNETLoader, "changed by a node pack"), (nodes.KSampler, "unreviewed code")):
             with mock.patch.object(cls, "run", wrapper):
                 self.assertRaisesRegex(guest.Refused, reason, self.admit)
+
+    def test_an_unlisted_class_needs_the_rule(self):
+        patched = with_node(node("SeededPatch", model=["loader", 0]))
+        self.assertIn("extra", self.admit(**patched)["prompt"])
+        self.assertRaisesRegex(guest.Refused, "SaveImage is not accepted", self.admit, **with_node(node("SaveImage")))
+        foreign = types.FunctionType(nodes.SeededPatch.run.__code__.replace(co_filename="/elsewhere/pack.py"), {})
+        with mock.patch.object(nodes.SeededPatch, "run", foreign):
+            self.assertRaisesRegex(guest.Refused, "unreviewed code", self.admit, **patched)
+        self.open_gate(follows_rule=False)
+        self.assertRaisesRegex(guest.Refused, "SeededPatch is not accepted", self.admit, **patched)
+
+    def test_a_model_that_ends_the_confinement_leaves_only_the_list(self):
+        self.job_thread.allow_models = lambda paths: setattr(self.job_thread, "is_confined", False)
+        patched = with_node(node("SeededPatch", model=["loader", 0]))
+        self.assertRaisesRegex(guest.Refused, "SeededPatch needs limits on reads", self.admit, **patched)
+        self.assertIn("sampler", self.admit()["prompt"])
+
+    def test_a_job_has_only_its_own_embeddings(self):
+        (folder,) = map(pathlib.Path, folder_paths.get_folder_paths("embeddings"))
+        text = node("CLIPTextEncode", text="embedding:styles/ink")
+        epoch = self.admit(**with_node(text))["epoch"]
+        job = {**with_node(text), "embeddings": {"styles/ink": FILE}}
+        self.assertNotEqual(self.admit(**job)["epoch"], epoch, "the cache has that text without its embedding")
+        self.assertTrue((folder / "styles" / "ink.safetensors").is_file())
+        self.assertEqual(self.gate.identify_files(text), [FILE["identity"]])
+        self.admit()
+        self.assertEqual((list(folder.rglob("*")), self.gate.identify_files(text)), ([], []))
+        os.truncate(self.paths[FILE["digest"]], guest.MAX_EMBEDDING_BYTES + 1)
+        self.assertRaisesRegex(guest.Refused, "styles/ink has more than 16 MiB", self.admit, **job)
+
+    def test_the_sender_lists_an_embedding_or_refuses_it_by_name(self):
+        folder_paths.folder_names_and_paths["embeddings"] = [str(self.copies)], set()
+        (self.copies / "sub").mkdir()
+        names = "sub/ink.safetensors inkwell.pt old.pt twice.safetensors sub/twice.safetensors a.safetensors a,b.pt"
+        paths = list(map(self.write, names.split()))
+
+        def list_paths(text):
+            return [file.path for file in guest_requests.list_files({"1": node("Encode", text=text)}).values()]
+
+        self.assertEqual(list_paths("(embedding:ink:1.2), embedding:absent"), paths[:1])
+        for name, reason in (("old", "old.pt is no safetensors"), ("twice", "several files"), ("a,b", "names the file")):
+            self.assertRaisesRegex(guest.Refused, reason, list_paths, f"embedding:{name}")
+
+    def test_a_packs_class_needs_the_consent_which_covers_no_change_of_comfyuis(self):
+        foreign = types.FunctionType(nodes.SeededPatch.run.__code__.replace(co_filename="/elsewhere/pack.py"), {})
+        members = {"RELATIVE_PYTHON_MODULE": "custom_nodes.other", "run": foreign}
+        installed = {name: type(name, (nodes.SeededPatch,), members) for name in ("Other", "Paid")}
+        installed["Paid"].API_NODE = True
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, installed))
+        self.open_gate(follows_rule=True)
+        self.assertRaisesRegex(guest.Refused, "Other is not accepted", self.admit, **with_node(node("Other")))
+        self.open_gate(follows_rule=False, allows_all_nodes=True)
+        for name in ("Other", "SeededPatch"):
+            self.assertIn("extra", self.admit(**with_node(node(name)))["prompt"])
+        for name in ("Paid", "SaveImage"):
+            self.assertRaisesRegex(guest.Refused, f"{name} is not accepted", self.admit, **with_node(node(name)))
+        with mock.patch.object(nodes.KSampler, "run", foreign):
+            self.assertRaisesRegex(guest.Refused, "unreviewed code", self.admit)
 
     def test_no_loader_reaches_the_pickle_reader(self):
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
@@ -277,10 +416,12 @@ class Reports(unittest.TestCase):
 class Code(unittest.TestCase):
     def test_each_difference_is_named_with_its_remedy(self):
         own = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": "", "Stack": "c"}}
+        own["follows_rule"] = True
         for change, text in (
             ({}, ""),
             ({"comfyui": "x", "version": "0.46"}, "(0.46 there, 0.33 here). Update both"),
-            ({"distorch": "x"}, "Install the same version"),
+            ({"distorch": "x"}, "too old or too new"),
+            ({"classes": {"Stack": "c"}}, "does not accept the node KSampler"),
             ({"device": "cpu"}, "another kind of device"),
             ({"classes": {"KSampler": ""}}, "lacks the node Stack"),
             ({"classes": {"KSampler": "", "Stack": "x"}}, "its node Stack differs"),
@@ -288,6 +429,28 @@ class Code(unittest.TestCase):
             difference = sources.find_difference(own, {**own, **change}, ["KSampler", "Stack"])
             self.assertEqual((bool(difference), text in difference), (bool(text), True), difference)
         self.assertEqual(sources.find_difference(own, {**own, "classes": {"KSampler": ""}}, ["KSampler"]), "")
+
+    def test_a_missing_or_other_pack_is_named(self):
+        own = {"comfyui": "a", "distorch": "b", "device": "cuda", "classes": {"Stack": "c"}, "follows_rule": True}
+        stack = type("Stack", (), {"RELATIVE_PYTHON_MODULE": "custom_nodes.stacks"})
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Stack=stack))
+        for classes, text in (({}, "Install the node pack stacks there"), ({"Stack": "x"}, "pack stacks on both")):
+            self.assertIn(text, sources.find_difference(own, {**own, "classes": classes}, ["Stack"]))
+
+    def test_a_change_of_the_messages_needs_a_decision_on_the_protocol_version(self):
+        kinds = (messages.Hello, messages.GuestJob, messages.GuestFile, messages.GuestReady, messages.Sources)
+        fields = {kind.__name__: sorted(kind.__annotations__) for kind in kinds}
+        reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
+        form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
+        advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (1, "cca1dfd956e6"), advice)
+
+    def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
+        fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}
+        own = {**fields, "classes": {"KSampler": "", "Later": ""}, "follows_rule": True}
+        other = guest_link._parse_sources(fields)
+        self.assertEqual(sources.find_difference(own, other, ["KSampler"]), "")
+        self.assertIn("node Later only on Linux", sources.find_difference(own, other, ["Later"]))
 
 
 class Division(unittest.TestCase):
@@ -301,6 +464,7 @@ class Division(unittest.TestCase):
         plan = plan_of(unchanged(**self.WORDS))
         request = self.make_request(plan)
         self.assertEqual((plan.guest_obstacle, guest_requests.make_data_request(request, plan)["prompt"].keys()), ("", {"words"}))
+        self.assertEqual(plan.unlisted_node, "")
         self.assertEqual(guest_requests.make_prompt(request, plan, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab"))
 
     def test_comfyuis_own_nodes_need_no_part_here(self):
@@ -311,3 +475,12 @@ class Division(unittest.TestCase):
         self.assertFalse(prompts.CLASSES["OtherCycler"].is_for_guests)
         plan = plan_of(unchanged(other=node("OtherCycler", model=["model", 0]), sampler=sampler(model=["other", 0])))
         self.assertEqual(plan.guest_obstacle, "node other (OtherCycler) may not run for another PC")
+
+    def test_the_rule_adds_only_nodes_whose_outputs_cannot_be_sent(self):
+        for name in ("OtherStack", "OtherWildcards"):
+            accepted = dataclasses.replace(prompts.CLASSES[name], is_for_confined_guests=True)
+            self.enterContext(mock.patch.dict(prompts.CLASSES, {name: accepted}))
+        stack = node("OtherStack", model=["model", 0])
+        plan = plan_of(unchanged(other=stack, sampler=sampler(model=["other", 0]), **self.WORDS))
+        self.assertEqual((plan.guest_obstacle, plan.guest_inputs), ("", {"words"}))
+        self.assertEqual(plan.unlisted_node, "node other (OtherStack)")

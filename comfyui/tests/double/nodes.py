@@ -3,6 +3,7 @@
 
 """Double: ComfyUI's own nodes, and its import of node packs. The VAE is one linear layer."""
 
+import ctypes
 import importlib.util
 import json
 import logging
@@ -103,6 +104,38 @@ class SeededPatch(Node):
         patched = model.clone()
         patched.model_options["sampler_post_cfg_function"] = [lambda args: generator and args["denoised"]]
         return (patched,)
+
+
+class LaterPatch(Node):
+    """Stands for a class of a later release that does more than its schema shows: it opens a file in native code."""
+
+    INPUTS = {"model": "MODEL"}
+    RETURN_TYPES = ("MODEL",)
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {**super().INPUT_TYPES(), "optional": {"text": ("STRING",)}}
+
+    def run(self, model, text=""):
+        if text:
+            descriptor = ctypes.CDLL(None).open(os.fsencode(text), os.O_RDONLY)
+            script.record("opened", path=text, has_opened=descriptor >= 0)
+            if descriptor >= 0:
+                os.close(descriptor)
+        return (model.clone(),)
+
+
+class ShiftByEmbedding(Node):
+    """Stands for a text encoder, which silently skips an embedding that is not in ComfyUI's folders."""
+
+    INPUTS = {"model": "MODEL", "latent": "LATENT", "text": "STRING"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, model, latent, text):
+        name = text.removeprefix("embedding:") + ".safetensors"
+        paths = (os.path.join(folder, name) for folder in folder_paths.get_folder_paths("embeddings"))
+        shift = sum(comfy.utils.load_torch_file(path)["emb_params"].sum() for path in filter(os.path.isfile, paths))
+        return ({**latent, "samples": latent["samples"] + shift},)
 
 
 class CLIPTextEncode(Node):
@@ -236,6 +269,8 @@ NODE_CLASS_MAPPINGS = {
         LoraLoaderModelOnly,
         ModelComputeDtype,
         SeededPatch,
+        LaterPatch,
+        ShiftByEmbedding,
         CLIPTextEncode,
         FluxGuidance,
         EmptyImage,

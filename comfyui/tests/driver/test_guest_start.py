@@ -7,7 +7,6 @@ import unittest
 from unittest import mock
 
 from comfyui.errors import ClusterError
-from comfyui.lookahead.child import program
 from comfyui.lookahead.core import events
 from comfyui.lookahead.driver.processes import guest_link, guests
 
@@ -83,13 +82,16 @@ class LowRAM(unittest.TestCase):
         self.assertEqual(self.posted, [events.GuestClosed("attic"), self.REFUSED, events.GuestClosed("attic")])
 
 
-class Heartbeats(unittest.TestCase):
-    def test_a_starting_guest_sends_one_only_after_it_has_used_cpu_time(self):
-        cpu_seconds = [1.0, 1.0, 1.06, 1.12, 1.12]
-        sent = []
-        heartbeats = program.StartHeartbeats(lambda message: sent.append(len(cpu_seconds)))
-        heartbeats._is_stopped = mock.Mock(wait=lambda seconds: not cpu_seconds)
-        with mock.patch.object(program, "time", process_time=lambda: cpu_seconds.pop(0)):
-            heartbeats.start()
-            heartbeats.stop()
-        self.assertEqual(sent, [4, 1])
+class Copies(unittest.TestCase):
+    def test_a_guest_with_other_code_ends_the_wait_for_its_files(self):
+        own = {"comfyui": "a", "distorch": "protocol 1", "classes": {}, "follows_rule": True, "allows_all_nodes": False}
+        link = mock.Mock(failure=None, sources={**own, "distorch": "the digest of an older pack"})
+        run = mock.Mock(**{"action.job.gpu": "attic", "is_cancelled.wait.return_value": True})
+        with (
+            mock.patch.object(guests.endpoint_state, "cluster"),
+            mock.patch.object(guests.sources, "describe", return_value=own),
+            mock.patch.object(guests.guest_routes, "provide_files", return_value=mock.Mock(is_ready=False)),
+            self.assertRaises(guests._Ended) as raised,
+        ):
+            guests.Guests(mock.Mock(), mock.Mock(), list)._provide_files(run, link, {}, ["a.safetensors"])
+        self.assertIn("too old", raised.exception.failure.text)

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 
 from ....prompts.plan import Plan
-from ...reasons import Reason
+from ...reasons import Clause, Reason
 from .. import options
 from ..queued import Queued
 from ..retries import backoffs
@@ -132,12 +132,21 @@ def _list_options(
             timing=route_times.time_place(state, plan, place, engine, estimates),
             engine=engine,
             obstacle=filters.check_fit(state, plan, place, estimates),
-            doubt=filters.check_move(state, plan, place, engine) if place != HERE else None,
+            doubt=None if place == HERE else _find_doubt(state, plan, place, engine),
             has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
             busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
         )
     return by_place
+
+
+def _find_doubt(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
+    """A child cannot interrupt a loader, so a preload of other models holds it for an unknown time."""
+    child = state.pool.find_own(place) if engine is Engine.COMFYUI else None
+    job = child.job if child else None
+    if job is not None and job.purpose is Purpose.PRELOAD and job.plan.files != plan.files:
+        return Reason.MUST_LOAD(place=place)
+    return filters.check_move(state, plan, place, engine)
 
 
 def _find_need(state: State, plan: Plan, estimates: Estimates) -> str:

@@ -18,49 +18,61 @@ import nodes
 
 from ...calls import reviews
 from ...protocol import guest, messages
+from ...reasons import Reason
 from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
 COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
-# In a clone, the pack's folder also holds the rest of the repository.
-OWN_PACKAGE = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../.."))
 UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
 
 @functools.cache
-def describe() -> messages.Sources:
+def describe(follows_rule: bool, allows_all_nodes: bool) -> messages.Sources:
     """Reads some megabytes. The result is kept, because this process keeps running the code that it has imported."""
     root = os.path.dirname(os.path.abspath(folder_paths.__file__))
-    paths = {name: catalog.find_class_path(nodes.NODE_CLASS_MAPPINGS.get(name)) for name in guest.read_node_classes()}
-    digests = {path: _digest(path, [""], (".py",)) for path in set(paths.values()) - {""}}
-    listed = (name for name in sorted(paths) if name in nodes.NODE_CLASS_MAPPINGS)
+    accepted = sorted(catalog.list_guest_classes(follows_rule, allows_all_nodes))
+    packs = {name: catalog.find_class_pack(nodes.NODE_CLASS_MAPPINGS[name]) for name in accepted}
+    paths = {catalog.name_pack(path): path for path in catalog.list_packs()}
+    digests = {pack: _digest(paths[pack], [""], (".py",)) for pack in paths.keys() & packs.values()}
     return {
         "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
-        "distorch": _digest(OWN_PACKAGE, [""], (".py",)),
+        "distorch": f"protocol {guest.PROTOCOL_VERSION}",
         "device": comfy.model_management.get_torch_device().type,
-        "classes": {name: digests.get(paths[name], "") for name in listed},
+        "classes": {name: digests.get(packs[name], "") for name in accepted},
+        "follows_rule": follows_rule,
+        "allows_all_nodes": allows_all_nodes,
     }
 
 
 def find_difference(own: messages.Sources, other: messages.Sources, classes: Collection[str] = ()) -> str:
     """Returns a clause on why another PC would run other code for some node classes, with the remedy, or ""."""
-    if UPDATED in (own["distorch"], own["comfyui"], *(own["classes"].get(name) for name in classes)):
+    if UPDATED in (own["comfyui"], *(own["classes"].get(name) for name in classes)):
         return "this PC's ComfyUI or a node pack has changed since its start. Restart ComfyUI"
     if own["distorch"] != other["distorch"]:
-        return "its node pack distorch differs from this PC's. Install the same version on both"
+        return "its node pack distorch is too old or too new for this PC's. Update it on both"
     if own["comfyui"] != other["comfyui"]:
         versions = "" if own["version"] == other["version"] else f" ({other['version']} there, {own['version']} here)"
         return f"its ComfyUI differs from this PC's{versions}. Update both"
     if own["device"] != other["device"]:
         return "its ComfyUI computes on another kind of device, whose noise is not that of this PC's"
     for name in sorted(own["classes"].keys() & set(classes)):
+        if not other["follows_rule"] and name not in guest.read_node_classes():
+            return Reason.UNCONFINED_GUEST(node=f"the node {name}")
+        if name not in other["classes"] and not own["classes"][name]:
+            return f"its node pack distorch does not accept the node {name}. Update it there"
         if name not in other["classes"]:
-            return f"its ComfyUI lacks the node {name}. Install that node pack there"
+            return f"its ComfyUI lacks the node {name}. Install {_name_pack(name)} there"
         if own["classes"][name] != other["classes"][name]:
-            return f"its node {name} differs from this PC's. Update that node pack on both"
+            return f"its node {name} differs from this PC's. Update {_name_pack(name)} on both"
     return ""
+
+
+def _name_pack(class_name: str) -> str:
+    cls = nodes.NODE_CLASS_MAPPINGS.get(class_name)
+    pack = catalog.find_class_pack(cls) if cls else ""
+    return f"the node pack {pack}" if pack else "that node pack"
 
 
 def _digest(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> str:
@@ -80,4 +92,5 @@ def _list_files(path: str, endings: tuple[str, ...]) -> Iterator[str]:
         yield path
     for folder, subfolders, names in os.walk(path):
         subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS and not name.startswith(".")]
-        yield from (os.path.join(folder, name) for name in names if name.endswith(endings))
+        files = (os.path.join(folder, name) for name in names if name.endswith(endings))
+        yield from filter(os.path.isfile, files)  # A link may lead nowhere.

@@ -86,6 +86,7 @@ class Guests:
         self._children = children
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
+        self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
         self._opening: set[str] = set()  # The GPUs whose guest on standby is wanted, and has no link yet.
         self._runs: dict[int, _Run] = {}  # By the id of each job whose end has not been reported.
 
@@ -196,7 +197,7 @@ class Guests:
         outline = guest_requests.make_prompt(run.request, job.own_plan, {})
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
-        digests = self._provide_files(run, listed)
+        digests = self._provide_files(run, link, outline, sorted({file.path for file in listed.values()}))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
@@ -235,14 +236,18 @@ class Guests:
         link.close()
         raise _Ended
 
-    def _provide_files(self, run: _Run, listed: Mapping[str, guest_requests.LocalFile]) -> Mapping[str, str]:
-        """Waits until the other PC has all files. Returns their digests, by their paths."""
-        paths = sorted({file.path for file in listed.values()})
+    def _provide_files(self, run: _Run, link: Link, prompt: Prompt, paths: list[str]) -> Mapping[str, str]:
+        """Waits until the other PC has all files. Returns their digests, by their paths.
+
+        A guest that turns out to refuse the prompt ends the wait, because a copy can take minutes.
+        """
         seconds = POLL_SECONDS
         while paths:
             provision = guest_routes.provide_files(endpoint_state.cluster.client(), find_node(run.action.job.gpu), paths)
             if provision.is_ready:
                 return provision.digests
+            if link.sources is not None:
+                self._await_guest(run, link, prompt)
             self._wait(run, seconds)
             seconds = min(2 * seconds, COPY_POLL_SECONDS)
         return {}
@@ -280,13 +285,16 @@ class Guests:
 
     def _await_guest(self, run: _Run, link: Link, prompt: Prompt) -> None:
         """Waits until the guest has started, which the core limits. Raises _Ended unless it has this PC's code for a prompt."""
-        own = sources.describe()
         while link.failure is None and link.sources is None:
             self._wait(run, POLL_SECONDS)
         if link.sources is None:
             failure = link.failure or LOST
             may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
             raise _Ended(failure, needs_agent_for_all=not may_pass)
+        own = sources.describe(True, link.sources["allows_all_nodes"])
+        with self._lock:
+            gpu = {run.action.job.gpu}
+            self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu
         if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
             raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, link.sources)))
 
