@@ -89,6 +89,27 @@ func TestConsentToAllNodes(t *testing.T) {
 		click("Allow ComfyUI jobs", "", false)
 		pc.set(func(s *fakeState) { s.hasAllNodesSetting = true })
 		u.requireRefusal(flow.AllowAllNodes, "")
+		u.see(screen.Ready, "Sharing with den")
+		u.click("Allow ComfyUI jobs", screen.Ready, "agent.direct_jobs.all_nodes adds your node packs")
+	})
+}
+
+func TestConsentEndsInAnotherCluster(t *testing.T) {
+	current := &ComfyUI{Python: os.Args[0], GuestCommand: []string{"python", "program.py"}}
+	simulate(t, fakeState{inviters: onlyDen, clusterID: "first"}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(current)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "")
+		u.click("Allow ComfyUI jobs", screen.Ready, "")
+		u.click("Allow all installed nodes", screen.Ready, "")
+		for _, cluster := range []string{"first", "second"} {
+			u.Close()
+			pc.set(func(s *fakeState) { s.clusterID = cluster })
+			u = pc.open(current)
+			u.see(screen.Ready, "Sharing with den")
+			requireEqual(t, "jobs in "+cluster, pc.get().allowsJobs, cluster == "first")
+			requireEqual(t, "all nodes in "+cluster, pc.get().allowsAllNodes, cluster == "first")
+		}
 	})
 }
 

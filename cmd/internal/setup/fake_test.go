@@ -39,6 +39,7 @@ type fakeState struct {
 	isOnLoopback       bool // the latest child was
 	allowsJobs         bool // the latest child did
 	hasAllNodesSetting bool
+	clusterID          string
 	allowsAllNodes     bool // the same
 	hasJobSetting      bool
 
@@ -290,4 +291,8 @@ func requireEqual[T comparable](t *testing.T, name string, got, want T) {
 	}
 }
 
-func (p *fakePC) hasAllNodesSetting() bool { return p.get().hasAllNodesSetting }
+func (p *fakePC) readAllNodesSetting() (isAllowed, isSet bool) {
+	return true, p.get().hasAllNodesSetting
+}
+
+func (p *fakePC) readClusterID() string { return p.get().clusterID }

@@ -146,7 +146,9 @@ func (m *manager) describe(isPage bool) screen.Screen {
 	f.IsSinglePC = s.listensOnLoopback()
 	f.CanRunJobs = s.ComfyUI.canRunJobs() && !m.system.hasJobSetting()
 	f.JobConsent, f.AllowsAllNodes = s.JobConsent, s.allowsAllNodes()
-	f.HasAllNodesSetting = m.system.hasAllNodesSetting()
+	if isAllowed, isSet := m.system.readAllNodesSetting(); isSet {
+		f.AllowsAllNodes, f.HasAllNodesSetting = isAllowed, true
+	}
 	f.NetworkSetting = m.system.findNetworkSetting()
 	if step := f.Dialog.Step; !f.Child.IsRunning && (step == flow.Idle || step == flow.Opening) {
 		f.External = m.system.findExternal()
@@ -163,6 +165,7 @@ func (m *manager) storeConsent(id string) error {
 		m.stored.JobConsent = flow.Declined
 	}
 	m.stored.AllowsAllNodes = id == flow.AllowAllNodes
+	m.stored.ConsentCluster = m.system.readClusterID()
 	return m.save()
 }
 

@@ -53,11 +53,24 @@ type storedState struct {
 	JobConsent flow.Consent `json:"job_consent,omitempty"`
 	// AllowsAllNodes is the separate consent to all installed nodes. It ends with JobConsent.
 	AllowsAllNodes bool `json:"allows_all_nodes,omitempty"`
+	// ConsentCluster is the id of the cluster that has both answers. An earlier release did not store it.
+	ConsentCluster string `json:"consent_cluster,omitempty"`
 	// isInviting is true while a single PC waits for another one. It is not saved, so a restart closes the network.
 	isInviting bool
 }
 
 func (s storedState) allowsAllNodes() bool { return s.AllowsAllNodes && s.JobConsent == flow.Allowed }
+
+// keepConsentOnlyFor ends the answers for another cluster. `distorch leave` and `distorch join` bypass the setup.
+func (s *storedState) keepConsentOnlyFor(cluster string) {
+	if s.JobConsent == "" || cluster == "" {
+		return
+	}
+	if s.ConsentCluster != "" && s.ConsentCluster != cluster {
+		s.JobConsent, s.AllowsAllNodes = "", false
+	}
+	s.ConsentCluster = cluster
+}
 
 func readJSON(folder, name string, value any) error {
 	raw, err := wholefile.Read(filepath.Join(folder, name))

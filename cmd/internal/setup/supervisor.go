@@ -98,7 +98,8 @@ func (m *manager) supervise(ctx context.Context) {
 
 // runChild runs one child until it exits, ctx ends or its childSpec changes.
 func (m *manager) runChild(ctx context.Context) (_ childExit, hasCrashed bool) {
-	m.storeOrLog(func(*storedState) {}) // a start at login needs the ComfyUI of this start
+	// This also saves the ComfyUI of this start, which a start at login needs.
+	m.storeOrLog(func(s *storedState) { s.keepConsentOnlyFor(m.system.readClusterID()) })
 	stored, _ := m.snapshot()
 	if err := m.saveModelFolders(); err != nil {
 		return childExit{problem: describeUnsavedFolders(err), reason: exitBlocked}, true

@@ -27,6 +27,8 @@ import (
 type system interface {
 	// readMembership returns the role that the data directory's identity implies.
 	readMembership() flow.Role
+	// readClusterID returns "" if the data directory has no readable cluster.
+	readClusterID() string
 	// findExternal returns flow.Facts.External. It is valid only while the manager has no child.
 	findExternal() string
 	// hasLoopbackCluster reports whether this PC coordinates a cluster whose addresses are all on loopback.
@@ -35,8 +37,8 @@ type system interface {
 	findNetworkSetting() string
 	// hasJobSetting reports whether the user has set the clients of direct jobs.
 	hasJobSetting() bool
-	// hasAllNodesSetting reports whether a setting of the user decides on the consent to all installed nodes.
-	hasAllNodesSetting() bool
+	// readAllNodesSetting returns the user's own setting for the consent to all installed nodes.
+	readAllNodesSetting() (isAllowed, isSet bool)
 	isPaused() bool
 	setPaused(bool) error
 	startsAtLogin() bool
@@ -127,6 +129,18 @@ func (s *localSystem) readMembership() flow.Role {
 	return flow.Second
 }
 
+func (s *localSystem) readClusterID() string {
+	dir, err := identity.OpenDir(s.Config.DataDir)
+	if err != nil {
+		return ""
+	}
+	cluster, err := dir.Cluster()
+	if err != nil {
+		return ""
+	}
+	return cluster.ID
+}
+
 func (s *localSystem) findExternal() string {
 	s.probing.Lock()
 	defer s.probing.Unlock()
@@ -141,7 +155,9 @@ func (s *localSystem) findExternal() string {
 
 func (s *localSystem) hasJobSetting() bool { return s.isConfigured(jobClientsKey) }
 
-func (s *localSystem) hasAllNodesSetting() bool { return s.isConfigured(allNodesKey) }
+func (s *localSystem) readAllNodesSetting() (isAllowed, isSet bool) {
+	return s.Config.Agent.DirectJobs.AllNodes, s.isConfigured(allNodesKey)
+}
 
 func (s *localSystem) isPaused() bool { return pausefile.Dir(s.Config.DataDir).IsRequested() }
 

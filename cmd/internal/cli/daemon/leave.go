@@ -188,7 +188,10 @@ func clearClusterState(dir identity.Dir) error {
 	}
 	// Calibrations and checkpoint hashes belong to the machine, so they are kept.
 	// So are the user's uploads, results and workflows.
-	names := []string{"etcd", backup.OthersFile, "blobs", "patches", "copies", "history", "results", savedFlagsFile, advertise.CoordinatorFile, advertise.AgentFile}
+	names := []string{
+		"etcd", backup.OthersFile, "blobs", "patches", "copies", "history", "results", "guest-kernels", savedFlagsFile,
+		advertise.CoordinatorFile, advertise.AgentFile,
+	}
 	for _, name := range blobs.ClusterState() {
 		names = append(names, filepath.Join(blobs.Folder, name))
 	}

@@ -31,8 +31,10 @@ func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 	}
 	s.Text += " With ComfyUI jobs, " + cmp.Or(f.Inviter, "your other PC") + " may run ComfyUI's own nodes on this PC, " +
 		"which then computes as ComfyUI does."
-	if !f.AllowsAllNodes && !f.HasAllNodesSetting {
+	if !f.AllowsAllNodes {
 		s.Text += " It gets no access to this PC's images, workflows or history."
+	} else if f.HasAllNodesSetting {
+		s.Text += " Your setting agent.direct_jobs.all_nodes adds your node packs and compilers. " + allNodesWarning
 	}
 	if f.JobConsent == "" {
 		s.Actions = append([]screen.Action{primaryButton(AllowJobs, allowJobsLabel), button(DeclineJobs, "Not now")},

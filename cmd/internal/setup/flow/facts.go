@@ -168,6 +168,6 @@ type Facts struct {
 	JobConsent Consent
 	// AllowsAllNodes is the separate consent to the nodes of all installed packs.
 	AllowsAllNodes bool
-	// HasAllNodesSetting is true if a setting of the user decides that instead.
+	// HasAllNodesSetting is true if that value is a setting of the user, which the screen cannot change.
 	HasAllNodesSetting bool
 }
