@@ -42,6 +42,7 @@ class Activity:
     named: file_stamps.Stamps = dataclasses.field(default_factory=dict)  # Paths in its inputs, and listed folders.
     written: set[str] = dataclasses.field(default_factory=set)  # In the folder that stands for ComfyUI's temp folder.
     unverified: str = ""  # In a guest: a file or a folder of its own PC that a pack has tried to read.
+    unsupplied: str = ""  # In a guest: a model that it has looked for, and that the job does not name.
 
 
 class NodeWatch:
@@ -55,12 +56,15 @@ class NodeWatch:
         In a guest, is_supplied recognises the files that equal those of the job's sender.
         """
         self._is_supplied = is_supplied
+        self.unverified = ""  # The latest Activity.unverified, because a pack may keep what it has read.
         self._running = threading.local()
         self._packs = tuple({form for path in packs for form in (path, os.path.realpath(path))})
         self._ignored = (*SYSTEM_FOLDERS, *(os.path.realpath(folder) for folder in own_folders if folder))
         self._reset_peak = torch.cuda.reset_peak_memory_stats
         sys.addaudithook(self._audit)
         self._follow(folder_paths, "get_full_path", self._note_read)  # Native code then opens that file.
+        if is_supplied is not None:
+            self._follow_model_searches()
         self._follow(torch, "manual_seed", lambda activity, _: setattr(activity, "has_seeded", True))
         # A node that resets the peak would hide its allocations.
         self._follow(torch.cuda, "reset_peak_memory_stats", lambda activity, _: setattr(activity, "has_used_gpu", True))
@@ -106,6 +110,23 @@ class NodeWatch:
 
         setattr(module, name, call_and_note)
 
+    def _follow_model_searches(self) -> None:
+        """A guest's folders have only the job's models, so a search may end differently than on the sender's PC."""
+        find_path, list_names = folder_paths.get_full_path, folder_paths.get_filename_list
+
+        def get_full_path(folder_name: str, filename: str) -> Any:
+            path = find_path(folder_name, filename)
+            if path is None and (activity := self._activity):
+                activity.unsupplied = filename
+            return path
+
+        def get_filename_list(folder_name: str) -> Any:
+            if (activity := self._activity) and self._find_caller() == provenance.PACK:
+                self.unverified = activity.unverified = f"the folder {folder_name}"
+            return list_names(folder_name)
+
+        folder_paths.get_full_path, folder_paths.get_filename_list = get_full_path, get_filename_list
+
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in FILE_EVENTS or (activity := self._activity) is None or isinstance(arguments[0], int):
             return
@@ -114,7 +135,7 @@ class NodeWatch:
             return
         is_writing = event == "open" and arguments[2] & WRITING_FLAGS
         if caller == provenance.PACK and not is_writing and self._is_unverified(path):
-            activity.unverified = path
+            self.unverified = activity.unverified = os.path.basename(path)
         if event != "open":
             if caller == provenance.PACK and not path.startswith(self._ignored):
                 activity.named.setdefault(path, file_stamps.stamp(path))

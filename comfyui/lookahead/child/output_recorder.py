@@ -145,8 +145,9 @@ class OutputRecorder:
         generators = results.read_generators() if run.conditions else {}
         with self._checking_models(run):
             returned = await self._compute(run, compute)
-        if run.activity.unverified:  # The sender's file of that name may differ.
-            raise MustStay(f"reads {os.path.basename(run.activity.unverified)}, which is not one of the job's models")
+        suspected = run.activity.unsupplied or self.watch.unverified
+        if unverified := suspected if run.has_pack_code else run.activity.unverified:
+            raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
         if name and not any(returned[2:]):
             entry = self.entries.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
             entry.is_adoptable = is_adoptable

@@ -325,6 +325,7 @@ class Gate(unittest.TestCase):
             return [file.path for file in guest_requests.list_files({"1": node("Encode", text=text)}).values()]
 
         self.assertEqual(list_paths("(embedding:ink:1.2), embedding:absent"), paths[:1])
+        self.assertEqual(list_paths("embedding: ink"), paths[:1])
         for name, reason in (("old", "old.pt is no safetensors"), ("twice", "several files"), ("a,b", "names the file")):
             self.assertRaisesRegex(guest.Refused, reason, list_paths, f"embedding:{name}")
 

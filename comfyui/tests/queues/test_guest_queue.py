@@ -238,10 +238,16 @@ class GuestWithAllNodes(GuestScene):
 
     def test_a_node_that_reads_a_file_of_that_pc_gives_comfyuis_image(self):
         (self.rig.root / "custom_nodes" / "settings.txt").write_text("abc", encoding="utf-8")
-        prompt = make_guest_prompt(sampler=make_sampler("ConfiguredSampler", model=["lora", 0]))
-        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
-        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
-        self.assertIn("reads settings.txt, which is not one of the job's models", self.comfyui.read_log())
+        for count, name in enumerate(("ConfiguredSampler", "LaterConfiguredSampler"), 1):
+            prompt = make_guest_prompt(sampler=make_sampler(name, model=["lora", 0]))
+            result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+            self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+            self.assertGreaterEqual(self.comfyui.read_log().count("may depend on settings.txt, which is not"), count)
+
+    def test_a_guest_stops_at_a_search_for_a_model_that_the_job_does_not_name(self):
+        prompt = make_guest_prompt(sampler=make_sampler("SearchingSampler", model=["lora", 0]))
+        self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assertIn("may depend on optional.safetensors, which is not", self.comfyui.read_log())
 
 
 class GuestChanges(GuestScene):

@@ -22,7 +22,7 @@ from ....prompts import graph, moves, plan
 from ....prompts.moves import LORA_FOLDER
 
 MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
-EMBEDDING = re.compile(r"embedding:((?:\\[()]|[^\s,:()<\[])+)")
+EMBEDDING = re.compile(r"embedding:(\s*)((?:\\[()]|[^\s,:()<\[])+)")
 ESCAPED_PARENTHESIS = re.compile(r"\\([()])")  # ComfyUI removes the backslash before it looks for an embedding.
 LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.
 EMBEDDING_FOLDER = "embeddings"
@@ -58,8 +58,10 @@ def list_references(values: Iterable[Any], is_skipped: EntryFilter | None = None
     for text in _find_texts(values, is_skipped):
         if MODEL_FILE.fullmatch(text):
             references.add(Reference("", text))
-        embeddings = (ESCAPED_PARENTHESIS.sub(r"\1", name) for name in EMBEDDING.findall(text))
-        references.update(Reference(EMBEDDING_FOLDER, name) for name in embeddings)
+        for space, escaped_name in EMBEDDING.findall(text):
+            name = ESCAPED_PARENTHESIS.sub(r"\1", escaped_name)
+            if not space or find_embeddings(name):  # ComfyUI accepts a space, but prose has one too.
+                references.add(Reference(EMBEDDING_FOLDER, name))
         references.update(Reference(LORA_FOLDER, name) for name in LORA_TAG.findall(text))
     return references
 

@@ -256,15 +256,30 @@ class NotedSampler(nodes.KSampler):
 
 
 class ConfiguredSampler(nodes.KSampler):
-    """Adds the length of its pack's settings to its result, and silently continues if it cannot read them."""
+    """Adds the length of its pack's settings to its result. It reads them once, and ignores a failure."""
+
+    length = None
 
     def run(self, **inputs):
-        try:
-            with open(os.path.join(os.path.dirname(__file__), "settings.txt"), encoding="utf-8") as file:
-                length = len(file.read())
-        except OSError:
-            length = 0
-        return ({"samples": super().run(**inputs)[0]["samples"] + length},)
+        if ConfiguredSampler.length is None:
+            try:
+                with open(os.path.join(os.path.dirname(__file__), "settings.txt"), encoding="utf-8") as file:
+                    ConfiguredSampler.length = len(file.read())
+            except OSError:
+                ConfiguredSampler.length = 0
+        return ({"samples": super().run(**inputs)[0]["samples"] + ConfiguredSampler.length},)
+
+
+class LaterConfiguredSampler(ConfiguredSampler):
+    """Uses the settings that another node has read."""
+
+
+class SearchingSampler(nodes.KSampler):
+    """Its result depends on a model that no input names."""
+
+    def run(self, **inputs):
+        has_model = folder_paths.get_full_path("loras", "optional.safetensors") is not None
+        return ({"samples": super().run(**inputs)[0]["samples"] + has_model},)
 
 
 class WatchingSampler(nodes.KSampler):
