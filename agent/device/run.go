@@ -27,6 +27,9 @@ func run(ctx context.Context, name string, args ...string) ([]byte, error) {
 	cmd.Stdout, cmd.Stderr = &out, &messages
 	cmd.WaitDelay = driverTimeout / 10
 	err := cmd.Run()
+	if errors.Is(err, exec.ErrNotFound) { // Windows reports this for a missing path too.
+		return nil, fmt.Errorf("%s: %w", name, fs.ErrNotExist)
+	}
 	if len(messages.b) > 0 {
 		_, _ = out.Write(append([]byte("\n"), messages.b...)) // It never fails.
 	}
