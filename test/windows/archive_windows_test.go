@@ -31,7 +31,7 @@ func TestPortableArchive(t *testing.T) {
 	check(t, os.CopyFS(filepath.Join(dir, "custom_nodes"), archive))
 
 	data, coordinator := filepath.Join(t.TempDir(), "data"), freeAddress(t)
-	comfy := startComfyUI(t, python, dir, append(agentSettings(t, "first"), cluster.FixedRates, "DISTORCH_DATA_DIR="+data,
+	comfy := startComfyUI(t, python, dir, dir, append(agentSettings(t, "first"), cluster.FixedRates, "DISTORCH_DATA_DIR="+data,
 		"DISTORCH_COORDINATOR_LISTEN="+coordinator, "DISTORCH_COORDINATOR_ETCD_CLIENT_LISTEN="+freeAddress(t))...)
 	first := setupTab{comfy, "first", comfy.sendSetup}
 	first.awaitState("new")

@@ -56,7 +56,7 @@ func TestPortableComfyUI(t *testing.T) {
 	join := first.joinCommand()
 	agent := second.start(join...)
 	first.expect(0, "", "token", "create", "--client", "studio", "--out", createParent(t, dir, "user", "distorch.txt"))
-	comfy := startComfyUI(t, python, dir)
+	comfy := startComfyUI(t, python, dir, dir)
 
 	demo := comfy.demoPrompt()
 	requireRedOnBlue(t, comfy.run(demo))
@@ -184,28 +184,33 @@ type comfyUI struct {
 
 // startComfyUI runs the portable build until the test ends, and waits until it answers. The wait has no
 // deadline but the test's, because a first start writes the bytecode of thousands of modules.
-func startComfyUI(t *testing.T, python, dir string, env ...string) comfyUI {
+// base has the models, node packs, outputs and settings. In a portable build, it is the checkout.
+func startComfyUI(t *testing.T, python, checkout, base string, env ...string) comfyUI {
 	address, err := cluster.FreeAddress(t.Context())
 	check(t, err)
 	host, port, err := net.SplitHostPort(address)
 	check(t, err)
 	cmd := exec.Command(python, "-s")
-	cmd.Dir = filepath.Dir(dir)
+	cmd.Dir = filepath.Dir(checkout)
 	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "MKL_CBWR=AUTO,STRICT", "MKL_DYNAMIC=FALSE") // the workers' rounding
 	cmd.Env = append(append(cmd.Env, "DISTORCH_LOCAL_NODES=first"), env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{CreationFlags: windows.CREATE_NO_WINDOW} // its own console
-	server, err := cluster.LaunchComfyUI(cluster.ComfyUIConfig{
-		Python: cmd, Checkout: dir, Port: port, Log: filepath.Join(t.TempDir(), "log"),
+	config := cluster.ComfyUIConfig{
+		Python: cmd, Checkout: checkout, Port: port, Log: filepath.Join(t.TempDir(), "log"),
 		Flags: []string{"--listen", host, "--disable-metadata", "--use-pytorch-cross-attention", "--front-end-root", t.TempDir()},
-	})
+	}
+	if base != checkout {
+		config.Base = base
+	}
+	server, err := cluster.LaunchComfyUI(config)
 	check(t, err)
 	process := server.Process.Process
 	killAtCleanup(t, process)
 	check(t, server.AwaitStart(t.Context()))
-	return comfyUI{t, process, dir, server.URL}
+	return comfyUI{t, process, base, server.URL}
 }
 
-// request decodes the response into result, and also returns it.
+// request decodes the response into result unless that is nil, and also returns it.
 func (c comfyUI) request(method, path string, body []byte, result any) []byte {
 	c.t.Helper()
 	request, err := http.NewRequestWithContext(withDeadline(c.t), method, c.url+path, bytes.NewReader(body))
@@ -219,7 +224,9 @@ func (c comfyUI) request(method, path string, body []byte, result any) []byte {
 	if response.StatusCode != http.StatusOK {
 		c.t.Fatalf("%s %s: %s: %s", method, path, response.Status, raw)
 	}
-	check(c.t, json.Unmarshal(raw, result))
+	if result != nil {
+		check(c.t, json.Unmarshal(raw, result))
+	}
 	return raw
 }
 
@@ -275,7 +282,18 @@ func (c comfyUI) run(p prompt) []byte {
 
 func (c comfyUI) queue(p prompt) (id string) {
 	c.t.Helper()
-	body, err := json.Marshal(map[string]prompt{"prompt": p})
+	return c.post(map[string]any{"prompt": p})
+}
+
+// queueOn queues a prompt as the tab's button "Run on" does.
+func (c comfyUI) queueOn(gpu string, p prompt) (id string) {
+	c.t.Helper()
+	return c.post(map[string]any{"prompt": p, "extra_data": map[string]string{"distorch_run_on": gpu}})
+}
+
+func (c comfyUI) post(request map[string]any) (id string) {
+	c.t.Helper()
+	body, err := json.Marshal(request)
 	check(c.t, err)
 	var queued struct {
 		ID string `json:"prompt_id"`

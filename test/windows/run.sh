@@ -54,6 +54,7 @@ provide_comfyui() {
 	find "$COMFYUI_DIR/" -mindepth 1 -maxdepth 1 -printf '%f\n' |
 		grep -vxE '\..*|venv|models|custom_nodes|user|input|output|temp|extra_model_paths.yaml' |
 		tar -C "$COMFYUI_DIR" -c -T - | tar -C "$1/ComfyUI" -x
+	sed -i '/^comfyui[-_]/Id' "$1/ComfyUI/requirements.txt" # a fork would try to install them at its start
 }
 
 mkdir -p "$WINE_DIR" "$binaries"
@@ -86,7 +87,7 @@ run_tests() {
 
 status=0
 engine=./agent/engine/torch
-portable='^TestPortable(ComfyUI|Archive)$'
+portable='^TestPortable(ComfyUI|DirectQueue|Archive)$'
 skip="PyTorch|$portable"
 case $selection in
 short) run_tests "$(entries short.txt)" "$@" ;;
@@ -111,7 +112,7 @@ comfyui | archive)
 	provide_comfyui "$profile/Downloads/ComfyUI_windows_portable"
 	export WINE_COMFYUI_PROFILE="Z:$profile"
 	skip=PyTorch
-	name=TestPortableComfyUI
+	name='TestPortable(ComfyUI|DirectQueue)'
 	if [ "$selection" = archive ]; then
 		name=TestPortableArchive
 		env -u GOOS -u GOARCH make -s pack-archive PROGRAM="$WINE_DIR/distorch.exe" OUT="$profile/Downloads"

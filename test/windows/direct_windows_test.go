@@ -1,0 +1,126 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package windows
+
+import (
+	"bytes"
+	"net/http"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+const (
+	directQueueLength = 8
+	directEngine      = "comfyui" // in a prompt's history
+)
+
+// TestPortableDirectQueue has a direct child serve queues in one PC. testdata/two_gpus.py pretends that the CPU is two GPUs.
+func TestPortableDirectQueue(t *testing.T) {
+	_, checkout, python := findPortable(t)
+	base := t.TempDir()
+	writeModels(t, base)
+	pack, err := os.ReadFile(filepath.Join("testdata", "two_gpus.py"))
+	check(t, err)
+	check(t, os.WriteFile(createParent(t, base, "custom_nodes", "two_gpus.py"), pack, 0o600))
+	check(t, os.WriteFile(createParent(t, base, "input", "偏移.txt"), []byte("100"), 0o600))
+	pc := newMachine(t)
+	pc.expect(0, "", "comfy", "install", filepath.Join(base, "custom_nodes"))
+	pc.start(upCommand(t)...)
+	pc.expect(0, "", "token", "create", "--client", "studio", "--out", createParent(t, base, "user", "distorch.txt"))
+	comfy := startComfyUI(t, python, checkout, base)
+
+	// ComfyUI computes these images before it has a child.
+	samplers := []string{"KSampler", "PackSampler"}
+	want := map[string][][]byte{}
+	for _, sampler := range samplers {
+		for seed := range directQueueLength {
+			want[sampler] = append(want[sampler], comfy.run(comfy.directPrompt(sampler, seed)))
+		}
+	}
+
+	comfy.useSecondGPU()
+	for _, sampler := range samplers {
+		comfy.finish(comfy.queueOn("first/cuda:1", comfy.directPrompt(sampler, directQueueLength))) // The child loads the model.
+		before := comfy.countPackSamplings()
+		served := comfy.runDirectQueue(sampler, want[sampler])
+		t.Logf("%s: the child served %d of %d prompts", sampler, served, directQueueLength)
+		if local := comfy.countPackSamplings() - before; sampler == "PackSampler" && local != directQueueLength-served {
+			t.Errorf("ComfyUI ran %s %d times, although the child served %d of %d prompts", sampler, local, served, directQueueLength)
+		}
+	}
+
+	if !bytes.Equal(comfy.finish(comfy.queueOn("first/cuda:1", comfy.directPrompt("SavingSampler", 0))), want["KSampler"][0]) {
+		t.Error("SavingSampler: the image differs from that of ComfyUI alone")
+	}
+	diary, err := os.ReadFile(filepath.Join(base, "output", "diary.txt"))
+	if string(diary) != "sampled" {
+		t.Errorf("SavingSampler wrote %q (%v), want one entry", diary, err)
+	}
+}
+
+// directPrompt returns the demo with ComfyUI's own loaders, a LoRA, and a sampler that draws noise in each step.
+func (c comfyUI) directPrompt(sampler string, seed int) prompt {
+	p := c.demoPrompt()
+	p["loader"] = node{"UNETLoader", inputs{"unet_name": modelName, "weight_dtype": "default"}}
+	p["1"] = node{"LoraLoaderModelOnly", inputs{"model": link("loader"), "lora_name": loraName, "strength_model": 1}}
+	p["6"] = node{sampler, p["6"].Inputs}
+	p["6"].Inputs["seed"] = seed
+	p["6"].Inputs["sampler_name"] = "euler_ancestral"
+	return p
+}
+
+// useSecondGPU turns the switch on, and waits until a child has passed its readiness job.
+func (c comfyUI) useSecondGPU() {
+	settings := `{"distorch.useOtherPCs": true, "distorch.route": "automatic", "distorch.shareSingleImages": false, "distorch.allowedPacks": "two_gpus"}`
+	c.request(http.MethodPost, "/settings", []byte(settings), nil)
+	var sidebar struct {
+		Lookahead struct{ Readiness struct{ State string } }
+	}
+	await(withDeadline(c.t), c.t, c.process, "the readiness job", func() bool {
+		raw := c.request(http.MethodGet, "/distorch/sidebar", nil, &sidebar)
+		if sidebar.Lookahead.Readiness.State == "failed" {
+			c.t.Fatalf("the readiness job failed: %s", raw)
+		}
+		return sidebar.Lookahead.Readiness.State == "ready"
+	})
+}
+
+// runDirectQueue queues one prompt for each wanted image, and returns how many of them a direct child has served.
+func (c comfyUI) runDirectQueue(sampler string, want [][]byte) (served int) {
+	ids := make([]string, len(want))
+	for seed := range ids {
+		ids[seed] = c.queue(c.directPrompt(sampler, seed))
+	}
+	for seed, id := range ids {
+		if !bytes.Equal(c.finish(id), want[seed]) {
+			c.t.Errorf("%s with seed %d: the image differs from that of ComfyUI alone", sampler, seed)
+		}
+		if c.isServedDirectly(id) {
+			served++
+		}
+	}
+	if served == 0 {
+		c.t.Errorf("%s: the child served no prompt: %s", sampler, c.request(http.MethodGet, "/distorch/sidebar", nil, nil))
+	}
+	return served
+}
+
+func (c comfyUI) isServedDirectly(id string) bool {
+	var history map[string]struct {
+		Distorch struct {
+			Samplers map[string]struct{ Route, Engine string }
+		}
+	}
+	c.request(http.MethodGet, "/history/"+id, nil, &history)
+	sampler := history[id].Distorch.Samplers["6"]
+	return sampler.Route != "here" && sampler.Engine == directEngine
+}
+
+// countPackSamplings returns how often ComfyUI's own process has run the node PackSampler.
+func (c comfyUI) countPackSamplings() int {
+	var counts struct{ Samplings int }
+	c.request(http.MethodGet, "/two_gpus/counts", nil, &counts)
+	return counts.Samplings
+}

@@ -1,0 +1,65 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A node pack that makes the PC seem to have two NVIDIA GPUs. ComfyUI and its direct child compute on the CPU.
+
+The simulated GPUs of the Linux tests need a CUDA build of PyTorch, which PyPI does not have for Windows.
+"""
+
+import collections
+import importlib
+import os
+import types
+
+import folder_paths
+import nodes
+import server
+import torch
+from aiohttp import web
+
+PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
+GPUS = importlib.import_module(f"{PACKAGE}.lookahead.driver.hardware.gpus")
+READ_NODES = GPUS.read_nodes
+
+counts = collections.Counter()  # Of this process.
+
+
+def read_nodes_with_gpus(previous):
+    answer = READ_NODES(previous)
+    devices = [
+        {"name": f"cuda:{index}", "kind": "cuda", "uuid": uuid, "memory": 1 << 34, "free": 1 << 34}
+        for index, uuid in enumerate(("own", "other"))
+    ]
+    return {**answer, "nodes": [{**node, "devices": devices} for node in answer["nodes"]]}
+
+
+def read_properties(_):
+    return types.SimpleNamespace(uuid=os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-own"))
+
+
+GPUS.read_nodes = read_nodes_with_gpus
+torch.cpu.get_device_properties = read_properties
+
+
+@server.PromptServer.instance.routes.get("/two_gpus/counts")
+async def read_counts(_):
+    return web.json_response(counts)
+
+
+class PackSampler(nodes.KSampler):
+    """No review knows it, so its job returns node outputs. It reads a file that no input names."""
+
+    def sample(self, seed, **inputs):
+        counts["samplings"] += 1
+        with open(os.path.join(folder_paths.get_input_directory(), "偏移.txt"), encoding="utf-8") as file:
+            return super().sample(seed=seed + int(file.read()), **inputs)
+
+
+class SavingSampler(nodes.KSampler):
+    def sample(self, **inputs):
+        with open(os.path.join(folder_paths.get_output_directory(), "diary.txt"), "a", encoding="utf-8") as file:
+            file.write("sampled")
+        return super().sample(**inputs)
+
+
+NODE_CLASS_MAPPINGS = {"PackSampler": PackSampler, "SavingSampler": SavingSampler}
