@@ -201,6 +201,17 @@ class _OutputPlanner(CallPlanner):
         sources = links(self.prompt[node]).values() if self.classes[node].is_output else ()
         return frozenset().union(*(self.find_models(*link) for link in sources if self.type_of(*link) in WEIGHT_TYPES))
 
+    def may_skip_loader(self, node: str, in_job: Container[str]) -> bool:
+        """Returns whether a node loads a pack's own type of model from a named file, and only the job needs that model."""
+        if not self.sizes[node] or self.makes_data(node) or node in self.sampled:
+            return False
+        receivers = (other for other in self.order if any(model.loader == node for model in self.taken[other]))
+        group = {other: self.classes[other] for other in (node, *receivers)}
+        return all(
+            other in in_job and not kind.is_lazy and not kind.is_output and WEIGHT_TYPES.isdisjoint(kind.outputs)
+            for other, kind in group.items()
+        )
+
     def find_diffusion_loaders(self, node: str) -> frozenset[str]:
         """A sampler without a MODEL counts all its loaders, or itself if it loads its own model."""
         if (found := super().find_diffusion_loaders(node)) or node not in self.samplers:
@@ -267,6 +278,7 @@ class _OutputPlanner(CallPlanner):
             needs_outputs=self.needs_outputs(in_job),
             adoptable=frozenset(filter(self.is_adoptable, in_job)),
             transforming=frozenset(filter(self.is_transforming, in_job)),
+            skippable_loaders=frozenset(node for node in loaders if self.may_skip_loader(node, in_job)),
             obstacle=self.explain_staying_node(),
             own_model_bytes=0,  # The child has a GPU of its own.
         )

@@ -105,6 +105,7 @@ class Plan:
     needs_outputs: bool = False  # Whole calls would leave some of that job's work to ComfyUI.
     adoptable: frozenset[str] = frozenset()  # In an output_plan: the nodes that may turn out to be costly.
     transforming: frozenset[str] = frozenset()  # In an output_plan: the nodes that make images or latents from tensors.
+    skippable_loaders: frozenset[str] = frozenset()  # In an output_plan: see job_data/sole_copies.py.
 
     @property
     def is_empty(self) -> bool:

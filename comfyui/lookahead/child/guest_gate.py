@@ -73,6 +73,7 @@ class Gate:
             "caches_calls": job["caches_calls"],
             "adoptable": job["adoptable"],
             "exported": job["exported"],
+            "skipped_loaders": [],
             "gpu_model": "",
             "has_fp16_accumulation": job["has_fp16_accumulation"],
             "expects_replay": False,

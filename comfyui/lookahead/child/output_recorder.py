@@ -53,7 +53,7 @@ class _Run:
     has_pack_code: bool
     is_own: bool  # Its class has only code of ComfyUI or of this pack.
     is_patch: bool  # It comes before the samplers, and may return one of ComfyUI's models.
-    follows_proxy: bool  # It is adopted even if it is cheap. See _follows_proxy.
+    is_forced: bool  # It is adopted even if it is cheap. See _follows_proxy and _is_in_loaders_group.
     conditions: results.Conditions | None = None  # It is None if ComfyUI runs the node in any case.
     activity: Activity = dataclasses.field(default_factory=Activity)
     has_changed_modules: bool = False
@@ -87,6 +87,7 @@ class OutputRecorder:
         self._is_guest = defer is not None
         self._job: messages.JobRequest
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
+        self._sole_objects: set[graph.Link] = set()  # Those among them that ComfyUI has no RAM to make.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
         self._forwardable: dict[graph.Link, lineage.Key] = {}  # The data that this job's sampled nodes have sent.
         self._adopted: set[str] = set()  # The nodes whose results this job has sent.
@@ -97,6 +98,7 @@ class OutputRecorder:
         """Evicts the outdated entries of the cache, and sends the results of the others. Returns the nodes of those."""
         self._job = job
         self._kept_objects = set()
+        self._sole_objects = set()
         self._used_models = set()
         self._forwardable = {}
         self._adopted = set()
@@ -129,10 +131,10 @@ class OutputRecorder:
             has_pack_code=tracer.may_run_pack_code(cls, inputs),
             is_own=tracer.has_only_own_code(cls),
             is_patch=node not in self._job["sampled"] and not WEIGHT_TYPES.isdisjoint(map(str, cls.RETURN_TYPES)),
-            follows_proxy=self._follows_proxy(node, cls),
+            is_forced=self._is_in_loaders_group(node) or self._follows_proxy(node, cls),
         )
         is_adoptable = node in (self._job["adoptable"] or ())
-        if is_adoptable or run.follows_proxy:
+        if is_adoptable or run.is_forced:
             try:
                 run.conditions = self._read_conditions(node, cls, _with_proxies(inputs))
             except NoKey as error:
@@ -249,7 +251,7 @@ class OutputRecorder:
         activity = run.activity
         is_worth_sending = activity.is_costly or self._is_guest and all(map(values.is_data, outputs))
         is_sampled = run.node in self._job["sampled"]
-        if run.conditions is None or not is_worth_sending and not run.follows_proxy:
+        if run.conditions is None or not is_worth_sending and not run.is_forced:
             return False
         if any(shown.values()) or activity.has_sent_message or any(map(os.path.exists, activity.written)):
             if is_sampled:
@@ -267,6 +269,8 @@ class OutputRecorder:
             return True
         if run.leaves_local_state and not run.is_own:
             return False
+        if self._is_in_loaders_group(run.node):  # The plan has ensured that only this job needs its objects.
+            return True
         group = {run.node}
         for node, value in job["prompt"].items():  # Each node follows its ancestors.
             if node not in job["sampled"] and any(source in group for source, _ in graph.links(value).values()):
@@ -330,6 +334,8 @@ class OutputRecorder:
             socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]
         ]
         self._kept_objects.update(itertools.product(self.entries.list_equal(node), sockets))
+        if self._is_in_loaders_group(node):
+            self._sole_objects.update(itertools.product(self.entries.list_equal(node), sockets))
         self._adopted.update(self.entries.list_equal(node))
         self._send(node, results.name_result, result, has_ended=True)
 
@@ -352,6 +358,12 @@ class OutputRecorder:
                 },
                 b"",
             )
+
+    def _is_in_loaders_group(self, node: str) -> bool:
+        """Returns whether a node is a loader that ComfyUI skips, or receives an object that stems from one."""
+        value = self._job["prompt"].get(node)
+        receives_object = value is not None and not self._sole_objects.isdisjoint(graph.links(value).values())
+        return receives_object or node in self._job["skipped_loaders"]
 
     def _follows_proxy(self, node: str, cls: Any) -> bool:
         """Returns whether ComfyUI skips a node even if it is cheap, because it has a proxy for one of its inputs.

@@ -354,6 +354,13 @@ class GPUsAwaited(Event):
 
 
 @dataclass(frozen=True)
+class RAMNeeded(Event):
+    """ComfyUI is about to load a model of which a GPU's direct child has the only copy that fits into the RAM."""
+
+    gpu: str
+
+
+@dataclass(frozen=True)
 class OutputsHeld(Event):
     outputs: Mapping[str, Held]  # By the digests of their nodes.
     is_of_running: bool = True  # Otherwise they are of a queued prompt.

@@ -55,6 +55,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.RouteAsked: route_events.choose,
     events.PromptBegan: turn_events.begin,
     events.GPUsAwaited: ownership.decide_wait,
+    events.RAMNeeded: lifetimes.yield_sole_copy,
     events.Noted: turn_events.note,
 }
 # These events are ignored unless a prompt is running.

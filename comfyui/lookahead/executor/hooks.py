@@ -34,7 +34,7 @@ from ..driver.planning.plans import Entry
 from ..driver.processes import guest_offer
 from ..outputs.tracer import Tracer
 from ..view import route_view
-from . import cache_keys, local, missing_files, omitted_files, user_prompt
+from . import cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
 from .handover import Handover
 from .loaded_files import LoadedFiles
 from .running import RunningPrompt
@@ -117,6 +117,7 @@ class Hooks:
                 nonlocal is_announced
                 with logging_errors():
                     self._handover.begin_node(instance)
+                    output_adoption.reclaim_ram(self.dispatcher, instance, inputs)
                 missing_files.check(instance, inputs, self._turn.running if self._turn else None)
                 if is_nested:
                     return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)

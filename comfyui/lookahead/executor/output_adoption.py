@@ -15,9 +15,10 @@ from ...forwards import call_cache
 from ...prompts import graph
 from ..calls import previews
 from ..calls.description import NoKey
+from ..core import events
 from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
-from ..driver.job_data.call_results import CallResults
+from ..driver.job_data.preparation import JobData
 from ..outputs import absent, description, file_stamps, lineage, results, tracer
 from . import local
 from .fallback import Call
@@ -30,8 +31,10 @@ log = logging.getLogger("distorch")
 class OutputAdoption(JobReader):
     """After a miss, ComfyUI runs the remaining nodes itself."""
 
-    def __init__(self, dispatcher: Dispatcher, node_tracer: tracer.Tracer, replay: Replay, calls: CallResults) -> None:
-        super().__init__(dispatcher, replay, calls, keeps_loaders=True)
+    def __init__(self, dispatcher: Dispatcher, node_tracer: tracer.Tracer, replay: Replay, data: JobData) -> None:
+        assert data.calls is not None
+        super().__init__(dispatcher, replay, data.calls, keeps_loaders=True)
+        self._adoptable = data.adoptable
         self._tracer = node_tracer
         self._plan = self._job.own_plan
         self._nodes = set(self._job.cut.prompt) - set(self._job.cut.sent)
@@ -44,7 +47,7 @@ class OutputAdoption(JobReader):
         """Returns the result of get_output_data."""
         proxies = absent.list_absent(inputs).values()
         untouched = self._note_received(inputs)
-        if (node in self._plan.adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
+        if (node in self._adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
             taken = None  # The data of a node that ComfyUI runs too.
             with self._missing_on_error():  # Another PC may send any values.
                 if found := self._find(node, type(instance), inputs, untouched):
@@ -160,6 +163,13 @@ class OutputAdoption(JobReader):
         states = results.read_generators()
         if any(states.get(name) != state for name, state in result["generators_before"].items()):
             raise Difference(f"a node that had other random numbers on {self._job.gpu}", has_other_data=True)
+
+
+def reclaim_ram(dispatcher: Dispatcher, instance: Any, inputs: Inputs) -> None:
+    """Is called before ComfyUI runs a node. It waits for the end of a child that has the only copy of that node's model."""
+    for gpu in dispatcher.effects.preparer.sole_copies.take_holders(instance, inputs):
+        dispatcher.post(events.RAMNeeded(gpu))
+        dispatcher.effects.await_freed_gpus()
 
 
 async def _run_skipped(call: Call, instance: Any, inputs: Inputs, generators: results.Generators) -> Outputs:

@@ -131,7 +131,7 @@ class Turn(progress.ProgressHandler):
             self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference(), not route.is_required)
             self._running.replay.install()
             if data is not None and data.calls is not None and data.job.returns_outputs:
-                self._adoption = OutputAdoption(self._dispatcher, self._tracer, self._running.replay, data.calls)
+                self._adoption = OutputAdoption(self._dispatcher, self._tracer, self._running.replay, data)
             elif data is not None and data.calls is not None:
                 self._adoption = Adoption(self._dispatcher, self._keys, self._running.replay, data.calls, keeps_loaders)
         else:
@@ -418,7 +418,7 @@ class Turn(progress.ProgressHandler):
 def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
     """Returns the placement for a job with node outputs. Its nodes before the first sampler have usually run by now."""
     assert data.calls is not None
-    nodes = placement.on_cluster & data.job.own_plan.adoptable
+    nodes = placement.on_cluster & data.adoptable
     adoptable = frozenset(node for node in nodes if not data.calls.is_left_out(node))
     return dataclasses.replace(placement, adoptable=adoptable)
 

@@ -68,6 +68,7 @@ class JobRequest(TypedDict):
     caches_calls: bool  # Whether it sends the results of whole calls.
     adoptable: list[str] | None  # If it is set, it sends the outputs of the costly ones among these nodes instead.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
+    skipped_loaders: list[str]  # Those among adoptable that ComfyUI must not run. See job_data/sole_copies.py.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
     has_fp16_accumulation: bool  # In ComfyUI's process, if adoptable is set.
     expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.

@@ -69,11 +69,12 @@ class RepeatedNode(unittest.TestCase):
         result = {**RESULT, "outputs": [None], "generators_after": {"python": child.getstate()}}
         job = mock.Mock(is_guest=False, gpu="attic")
         job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-        job.own_plan.configure_mock(adoptable={"upscale"}, samplers=(), loaders={})
+        job.own_plan.configure_mock(samplers=(), loaders={})
         job.plan.loaders = {}
         sent = {results.name_conditions("upscale"): CONDITIONS, results.name_result("upscale"): result}
         calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)
-        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), calls)
+        data = mock.Mock(calls=calls, adoptable={"upscale"})
+        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), data)
         call = mock.AsyncMock(side_effect=lambda *_: ([[random.random()]], {}, False, False))
         with mock.patch.object(adoption, "_compare_conditions"):
             (proxy,) = asyncio.run(adoption.run("upscale", call, object(), {}))[0]

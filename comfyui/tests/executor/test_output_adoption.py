@@ -27,11 +27,12 @@ class GuestsResult(unittest.TestCase):
         """Returns the outputs that ComfyUI uses. The keys of both PCs match."""
         job = mock.Mock(is_guest=True, gpu="attic")
         job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-        job.own_plan.configure_mock(adoptable={"upscale"}, samplers=(), loaders={})
+        job.own_plan.configure_mock(samplers=(), loaders={})
         job.plan.loaders = {}
         sent = {results.name_conditions("upscale"): conditions, results.name_result("upscale"): {**RESULT, **changes}}
         calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)
-        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), calls)
+        data = mock.Mock(calls=calls, adoptable={"upscale"})
+        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), data)
         call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
         with mock.patch.object(adoption, "_compare_conditions"):
             return asyncio.run(adoption.run("upscale", call, object(), {}))[0]

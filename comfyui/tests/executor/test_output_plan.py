@@ -84,6 +84,18 @@ class Samplers(unittest.TestCase):
         found = plan_outputs(**with_wrapper())
         self.assertEqual((found.loaders, found.steps), ({"sampler": {"model"}}, 6))
 
+    def test_wrappers_loader_is_skippable_if_it_names_a_file_and_only_the_job_needs_its_model(self):
+        self.assertEqual(plan_outputs(**with_wrapper()).skippable_loaders, {"model"})
+        switched = node("WrapperLatent", model=["switch", 0], steps=6)
+        for name, changes in {
+            "no file": with_wrapper(node("WrapperLoader")),
+            "ComfyUI's type": {},
+            "lazy": {**with_wrapper(), "switch": node("OtherSwitch", a=MODEL), "sampler": switched},
+            "saved": {**with_wrapper(), "show": node("Save", model=MODEL)},
+        }.items():
+            found = plan_outputs(**changes)
+            self.assertEqual((bool(found.targets), found.skippable_loaders), (True, set()), name)
+
     def test_loader_is_recognised_by_its_type_its_input_or_its_file(self):
         named = [node("WrapperObject", ckpt="org/name"), node("WrapperObject", file="a.safetensors")]
         for loader in (node("WrapperLoader"), *named):

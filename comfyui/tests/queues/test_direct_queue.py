@@ -3,6 +3,7 @@
 
 """A queue on a second GPU of ComfyUI's PC, through the hooks and a real direct child."""
 
+import os
 import unittest
 
 import script
@@ -28,6 +29,13 @@ def make_adapted_prompt(model="adapter", habit="", **nodes):
     adapter = node("Adapter", model=["model", 0], image=["photo", 0], habit=habit)
     sampler = make_sampler("AdaptedSampler", model=[model, 0])
     return make_prompt(**{"photo": node("Photo", seed=1), "adapter": adapter, "sampler": sampler, **nodes})
+
+
+def make_wrapped_prompt(shift=0.5, **nodes):
+    """The sampler gets a pack's own type of model through a cheap node."""
+    loader = node("WrapperLoader", unet_name=MODEL, weight_dtype="default")
+    model = node("WrapperShift", model=["loader", 0], shift=shift)
+    return make_prompt(loader=loader, model=model, sampler=make_sampler("WrapperSampler"), **nodes)
 
 
 class DirectQueue(unittest.TestCase):
@@ -131,6 +139,47 @@ class DirectQueue(unittest.TestCase):
         result = self.run_chosen(make_adapted_prompt(text=node("TunedText", model=["model", 0], seed=1)))
         self.assertEqual(result.local_steps, STEPS)
         self.assertIn("TunedText, which has changed a loaded model", self.rig.read_status()["note"])
+
+    def limit_ram(self, copies):
+        self.addCleanup(self.comfyui.request, "/probe/ram", {"copies": None})
+        self.comfyui.request("/probe/ram", {"copies": copies})
+
+    def count_own_loads(self, prompt):
+        """The prompt must be served with fresh values."""
+        result = self.run_chosen(prompt)
+        self.assert_from_second_gpu(result)
+        self.assert_like_fresh(prompt, result)
+        return len(result.select("load"))
+
+    def test_comfyui_runs_a_wrappers_loader_if_the_ram_holds_two_copies(self):
+        self.limit_ram(2.5)
+        self.assertEqual(self.count_own_loads(make_wrapped_prompt()), 1)
+
+    def test_only_the_child_runs_a_wrappers_loader_if_the_ram_holds_one_copy(self):
+        self.limit_ram(1.5)
+        self.assertEqual(self.count_own_loads(make_wrapped_prompt()), 0)
+        self.limit_ram(0.5)
+        self.assertEqual([self.count_own_loads(make_wrapped_prompt(shift)) for shift in (0.5, 0.25)], [0, 0])
+
+    def test_the_child_with_the_only_copy_ends_before_comfyui_loads_after_a_miss(self):
+        self.limit_ram(1.5)
+        self.assertEqual(self.count_own_loads(make_wrapped_prompt()), 0)
+        pid = [event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"][-1]
+        self.limit_ram(0.5)
+        prompt = make_wrapped_prompt(["number", 0], number=node("FickleNumber"))
+        result = self.run_chosen(prompt)
+        self.assertEqual((result.local_steps, len(result.select("load"))), (STEPS, 1))
+        self.assert_like_fresh(prompt, result)
+        self.assertIn("(WrapperShift), which had other inputs", self.rig.read_status()["note"])
+        self.assertRaises(ProcessLookupError, os.kill, pid, 0)
+
+    def test_a_second_copy_of_comfyuis_wrapped_model_is_refused_and_named(self):
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "here"})
+        self.addCleanup(self.rig.write_settings, SWITCH_ON)
+        self.comfyui.run(make_wrapped_prompt())
+        self.limit_ram(0.5)
+        self.assertEqual(self.run_chosen(make_wrapped_prompt()).local_steps, STEPS)
+        self.assertIn("(WrapperLoader) must stay in ComfyUI", self.rig.read_status()["note"])
 
     def test_node_outputs_of_other_inputs_are_not_used(self):
         prompt = make_prompt(text=node("FickleText", text="a circle"), sampler=make_sampler("SamplerWithModel"))

@@ -190,6 +190,8 @@ class Executor:
             self._note(has_wrong_job=fault == "other data")
             world.post(events.CallMissed("a call that differed from its job", has_other_data=fault == "other data"))
             world.post(events.JobAbandoned(is_wrong=fault == "other data"))
+            if fault == "other key" and job.is_direct and not job.is_guest:
+                world.post(events.RAMNeeded(job.gpu))
             return (yield from self._fall_back("its job cannot be used"))
         yield from self._sleep(world.household.replay_seconds)
         self._note(has_hits=True)

@@ -29,7 +29,7 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     can_move = plan.moves and plan.targets and not event.must_stay and not running.has_given_up_gpu
     placement = _choose(state, running, event.job, event.household or Household()) if can_move else None
     if placement is not None and plan.agent_obstacle and not placement.is_direct:
-        _report_staying(state, running, plan.agent_obstacle)
+        _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or plan.agent_obstacle)
         placement = None
     state.outbox.add(Placed(placement, running.route))
 

@@ -72,6 +72,7 @@ class Job:
     is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
     is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
     returns_outputs: bool = False  # It is direct, and ComfyUI takes node outputs from it instead of whole calls.
+    is_only_user: bool = False  # It returns outputs, and ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.

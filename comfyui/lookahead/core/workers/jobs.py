@@ -33,6 +33,8 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     job.is_guest = gpu in state.pool.guest_gpus
     job.device = chosen.device if chosen else ""
     job.returns_outputs = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
+    if job.returns_outputs and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
+        job.is_only_user = purpose.is_awaited or state.find_pin(item).pin is not None
     if job.is_direct:
         job.cut = cut if job.returns_outputs else cut.with_loaders(item.plan.users_loaders)
     else:

@@ -8,9 +8,10 @@ from __future__ import annotations
 from ....prompts.plan import Mode
 from .. import events, options
 from ..placement import schedule
+from ..retries import failures
 from ..state import State
 from ..timing.pace import Loaded
-from . import idle_jobs
+from . import idle_jobs, jobs
 from .pool import Child
 from .worker import Stage, Trigger
 
@@ -74,6 +75,16 @@ def yield_ram(state: State, tick: events.Tick) -> None:
         _stop_idle_direct(state, "ComfyUI needs its RAM")
     elif tick.is_ram_exhausted and state.is_comfyui_idle:
         _stop_idle_direct(state, "other programs need its RAM")
+
+
+def yield_sole_copy(state: State, event: events.RAMNeeded) -> None:
+    reason = "ComfyUI loads a model that the RAM cannot hold twice"
+    if (child := state.pool.find_direct(event.gpu)) is None:
+        return
+    if child.job is not None and not child.job.is_done:
+        jobs.fail_direct(state, child.job, reason, failures.CHILD_MEMORY)
+    state.pool.stop(state.now, child, reason)
+    state.has_yielded_ram = True
 
 
 def _stop_idle_direct(state: State, reason: str) -> None:

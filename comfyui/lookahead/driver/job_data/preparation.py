@@ -31,6 +31,7 @@ from ..processes import job_errors
 from . import readiness_job, requests
 from .answers import Answers, RecentParts
 from .call_results import CallResults
+from .sole_copies import SoleCopies
 
 
 @dataclasses.dataclass
@@ -44,12 +45,19 @@ class JobData:
     request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
     payloads: requests.Payloads = dataclasses.field(default_factory=dict)
     child: int = 0  # The core's id of the child to which it was sent.
+    skipped_loaders: frozenset[str] = frozenset()  # See SoleCopies.choose.
+
+    @property
+    def adoptable(self) -> frozenset[str]:
+        """The nodes whose outputs a job with node outputs may send."""
+        return self.job.own_plan.adoptable | self.skipped_loaders
 
 
 class Preparer:
     """One thread calls prepare."""
 
     def __init__(self, checks: Checks, read_gpus: Callable[[], Sequence[GPU]]) -> None:
+        self.sole_copies = SoleCopies()
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
@@ -116,6 +124,10 @@ class Preparer:
             files.check_copies(job.cut.prompt)
         if job.purpose is not Purpose.CHECK:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
+            if job.returns_outputs:
+                data.skipped_loaders = self.sole_copies.choose(job)
+                request["adoptable"] = sorted(data.adoptable)
+                request["skipped_loaders"] = sorted(data.skipped_loaders)
             # Another GPU rounds an encoding differently, although its key is the same.
             scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
             data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())

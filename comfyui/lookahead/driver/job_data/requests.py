@@ -50,6 +50,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "caches_calls": False,
         "adoptable": None,
         "exported": {},
+        "skipped_loaders": [],
         "gpu_model": "",
         "has_fp16_accumulation": False,
         "expects_replay": True,

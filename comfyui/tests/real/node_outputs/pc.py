@@ -35,8 +35,9 @@ class Result:
 
 
 class PC(pc.PC):
-    def __init__(self, checkout, distorch, folder, real_packs, flags=()):
+    def __init__(self, checkout, distorch, folder, real_packs, flags=(), sizes=()):
         self.FLAGS = flags
+        self._sizes = sizes
         self._real_packs = real_packs
         self._read_defaults = functools.cache(self._ask_defaults)
         super().__init__(checkout, distorch, folder)
@@ -50,7 +51,7 @@ class PC(pc.PC):
             file.write_bytes(file.read_bytes() + b"\n# An update has changed this file.\n")
         return {
             path.name: shutil.copy(path, folder) for path in (*PACKS.glob("*.py"), SERVED_PACKS / "small_models.py")
-        }, []
+        }, self._sizes
 
     def write_models(self):
         self.write_wildcard("a fox")
@@ -110,6 +111,7 @@ class PC(pc.PC):
 class Case(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, seeds and folder.
     FLAGS = ()
+    SIZES = ()  # Settings of the simulated PC.
 
     @classmethod
     def list_real_packs(cls):
@@ -119,7 +121,7 @@ class Case(unittest.TestCase):
     def setUpClass(cls):
         folder = cls.options.folder / cls.__name__
         folder.mkdir()
-        cls.pc = PC(cls.options.comfyui, cls.options.distorch, folder, cls.list_real_packs(), cls.FLAGS)
+        cls.pc = PC(cls.options.comfyui, cls.options.distorch, folder, cls.list_real_packs(), cls.FLAGS, cls.SIZES)
         cls.addClassCleanup(cls.pc.stop)
         cls.pc.write_models()
 

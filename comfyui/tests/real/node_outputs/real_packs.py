@@ -19,6 +19,9 @@ PACKS = (
     "RES4LYF",
     "rgthree-comfy",
 )
+AMPLE_RAM_MIB = 1 << 20
+SPARE_RAM_MIB = 1024  # distorch keeps this much free.
+WRAPPERS_LOAD_LINE = "num_heads: "
 
 
 def face_detailer(g):
@@ -95,9 +98,29 @@ WORKFLOWS = (*QUEUED, passed, packs_loader, upscaled, ultimate_upscale)
 class RealPacks(Case):
     """Each Python file of the packs gets a comment, so no review of their source applies."""
 
+    SIZES = (f"ram_mib={AMPLE_RAM_MIB}",)
+
     @classmethod
     def list_real_packs(cls):
         return [cls.options.packs / name for name in PACKS]
+
+    def test_ram_for_one_copy_of_a_wrappers_model(self):
+        def count_own_loads():
+            return self.pc.comfy.process.log.read_text(errors="replace").count(WRAPPERS_LOAD_LINE)
+
+        loads = count_own_loads()
+        self.serve(plain)  # The child has started, which needs more RAM.
+        used_bytes = sum(usage.ram for usage in self.pc.gpus.usages().values())
+        model_bytes = (self.pc.base / "models/diffusion_models/wrapped_wan.safetensors").stat().st_size
+        self.addCleanup(self.pc.change, *self.SIZES)
+        self.pc.change(f"ram_mib={SPARE_RAM_MIB + (used_bytes + 3 * model_bytes // 2 >> 20)}")
+        results = [self.serve(wrapper, seed) for seed in range(2)]
+        self.pc.change(*self.SIZES)
+        self.assertEqual(count_own_loads(), loads, results[0].log)
+        for seed, result in enumerate(results):
+            self.assertEqual((result.engine, result.products), ("comfyui", 0), result.log)
+            self.assert_like_fresh(result, wrapper, seed)
+        self.assertGreater(count_own_loads(), loads)
 
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""

@@ -217,6 +217,32 @@ class AdaptedSampler(nodes.KSampler):
         return ({"samples": super().run(model, **inputs)[0]["samples"] + model.model_options["adapter_shift"]},)
 
 
+class WrapperLoader(nodes.UNETLoader):
+    """Has its own type of model."""
+
+    RETURN_TYPES = ("WRAPPERMODEL",)
+
+    def run(self, **inputs):
+        return ({"patcher": super().run(**inputs)[0], "shift": 0.0},)
+
+
+class WrapperShift(nodes.Node):
+    """Is cheap."""
+
+    INPUTS = {"model": "WRAPPERMODEL", "shift": "FLOAT"}
+    RETURN_TYPES = ("WRAPPERMODEL",)
+
+    def run(self, model, shift):
+        return ({**model, "shift": shift},)
+
+
+class WrapperSampler(nodes.KSampler):
+    INPUTS = {**nodes.KSampler.INPUTS, "model": "WRAPPERMODEL"}
+
+    def run(self, model, **inputs):
+        return ({"samples": super().run(model["patcher"], **inputs)[0]["samples"] + model["shift"]},)
+
+
 class CountingPatch(nodes.Node):
     """Is cheap, and records that it has run."""
 

@@ -21,6 +21,7 @@ from aiohttp import web
 NODE_CLASS_MAPPINGS = {}
 PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
 HANG_SECONDS = 60
+MODEL_BYTES = 8 << 30
 # These limits of a few real seconds would expire on a busy machine.
 SHORT_LIMITS = (
     "cluster.FIRST_SECONDS",
@@ -202,6 +203,20 @@ def install(routes):
         together = core.Route(core.TOGETHER, "the test says so", engine=core.Engine.AGENT)
         route = together if (await request.json())["is_on"] else core.Route()
         replace(core, "_choose_fastest", lambda _: route)
+        return web.json_response({})
+
+    memory = load("lookahead.driver.hardware.memory")
+    files = load("lookahead.driver.planning.files")
+    measure_ram, measure_models = memory.measure_available_ram, files.measure_models
+
+    @routes.post("/probe/ram")
+    async def limit_ram(request):
+        """Makes the models of a loader seem to have 8 GiB, and the free RAM to hold some copies. None ends that."""
+        copies = (await request.json())["copies"]
+        is_real = copies is None
+        free_bytes = memory.SPARE_RAM_BYTES + int((copies or 0) * MODEL_BYTES)
+        replace(memory, "measure_available_ram", measure_ram if is_real else lambda: free_bytes)
+        replace(files, "measure_models", measure_models if is_real else lambda *listed: len(listed) * MODEL_BYTES)
         return web.json_response({})
 
     @routes.post("/probe/fp16-accumulation")

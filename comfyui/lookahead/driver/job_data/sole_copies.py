@@ -1,0 +1,62 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Lets a direct child have the only copy of a pack's own type of model, if the RAM cannot hold two.
+
+The loader of such a model reads all weights at once. So ComfyUI adopts that loader too, and gets proxies for its outputs.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from ....prompts import graph
+from ...core.queued import Inputs
+from ...core.timing.pace import Change
+from ...core.workers.job import Job
+from ...outputs import tracer
+from ..hardware import memory
+from ..planning import files
+
+log = logging.getLogger("distorch")
+
+
+class SoleCopies:
+    """The thread that prepares jobs calls choose, and ComfyUI's execution thread calls take_holders."""
+
+    def __init__(self) -> None:
+        self._loaders: dict[str, list[graph.Node]] = {}  # By GPU: those that only its child has run.
+
+    def choose(self, job: Job) -> frozenset[str]:
+        """Returns the loaders that ComfyUI skips for a job with node outputs.
+
+        A choice lasts for as long as the child keeps its models, because another one would load them again.
+        """
+        if job.is_guest:  # It has the RAM of another PC.
+            return frozenset()
+        loaders = {node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())}
+        if job.pace.change is Change.FILES:
+            self._loaders.pop(job.gpu, None)
+            if loaders and job.is_only_user and _lacks_ram(2 * files.measure_models(*loaders.values())):
+                self._loaders[job.gpu] = list(loaders.values())
+                names = ", ".join(graph.describe_node(loaders, node) for node in loaders)
+                log.info("distorch: only %s runs %s, because the RAM cannot hold a second copy", job.gpu, names)
+        return frozenset(loaders if job.gpu in self._loaders else ())
+
+    def take_holders(self, instance: Any, inputs: Inputs) -> list[str]:
+        """Returns and forgets the GPUs whose children must end, because a node of ComfyUI is about to load their files."""
+        if not self._loaders or tracer.IS_ANNOUNCED in getattr(instance, "__dict__", ()):
+            return []
+        named = files.list_references(tracer.list_visible(type(instance), inputs).values())
+        holders = []
+        for gpu, loaders in self._loaders.copy().items():
+            is_needed = any(named & files.list_references(loader["inputs"].values()) for loader in loaders)
+            if is_needed and _lacks_ram(files.measure_models(*loaders)):
+                self._loaders.pop(gpu, None)
+                holders.append(gpu)
+        return holders
+
+
+def _lacks_ram(file_bytes: int) -> bool:
+    return bool(memory.find_model_ram_shortage(file_bytes, is_static=True))
