@@ -163,6 +163,30 @@ class NodeOutputs(Case):
             with self.subTest(name):
                 self.assert_stays(build, f"sampled again.*{name}")
 
+    def test_a_counter_a_clock_and_a_random_number_have_comfyuis_value(self):
+        for kind in ("counter", "clock", "random"):
+            with self.subTest(kind):
+
+                def build(g, kind=kind):
+                    return g.load(g.add("ChangingWord", kind=kind)).patch("PassModel").render()
+
+                first = self.pc.compute(self.pc.make(build, self.tag))  # Only ComfyUI's counter advances.
+                result = self.serve(build, 2)
+                self.assertRegex(result.log, "sampled again.*CLIPTextEncode")
+                self.assertEqual(result.counts[kind], first.counts[kind] + 1)
+                word = result.choices["word"]
+                self.assert_like_fresh(result, lambda g, word=word: g.load(word).patch("PassModel").render(), 2)
+
+    def test_a_loop_and_an_expanding_node_stay(self):
+        def looped(g):
+            begin = g.add("BeginLoop", samples=g.load().make_latent())
+            latent = g.sample(latent=[begin[0], 1])
+            return g.decode(g.add("EndLoop", flow=begin, model=g.model, **g.texts, samples=latent))
+
+        first = self.assert_stays(looped, r"BeginLoop\) begins a loop")
+        second = self.assert_stays(lambda g: g.load().render("ExpandingSampler"), r"ExpandingSampler\) expands")
+        self.assertEqual(second.counts["expansions"], first.counts["expansions"] + 2)  # One is the reference's.
+
     def test_replaced_functions_are_compared(self):
         def make(choice):
             def build(g):

@@ -16,6 +16,7 @@ import folder_paths
 import nodes
 import numpy
 import torch
+from comfy_execution.graph_utils import GraphBuilder
 
 IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 NODE_CLASS_MAPPINGS = {}
@@ -42,6 +43,7 @@ def node(*outputs, **members):
 
 
 ANY, CLIP, CONDITIONING, FLOAT, IMAGE, INT = "*", "CLIP", "CONDITIONING", "FLOAT", "IMAGE", "INT"
+FLOW_CONTROL = "FLOW_CONTROL"
 LATENT, MODEL, OWN_MODEL, STRING, VAE = "LATENT", "MODEL", "OWN_MODEL", "STRING", "VAE"
 
 
@@ -206,6 +208,14 @@ def PickWord(text: STRING, choice: INT, seed: INT):
     return (f"{text} {('red', 'blue')[choose('PickWord', choice, seed)]}",)
 
 
+@node(STRING, IS_CHANGED=staticmethod(lambda **_: float("nan")))
+def ChangingWord(kind: STRING):
+    """Returns another text in each run. kind is "counter", "clock" or "random"."""
+    counts[kind] += 1
+    choices["word"] = str({"counter": counts[kind], "clock": time.time_ns(), "random": random.random()}[kind])
+    return (choices["word"],)
+
+
 @node(IMAGE)
 def PickPixel(image: IMAGE, choice: INT, seed: INT):
     changed = image.clone()
@@ -339,6 +349,25 @@ def TilingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, 
     latent = sample(model, positive, negative, latent_image, seed)
     PickPadding(model, 0, seed)
     return (latent,)
+
+
+@node(FLOW_CONTROL, LATENT)
+def BeginLoop(samples: LATENT):
+    return None, samples
+
+
+@node(LATENT)
+def EndLoop(flow: FLOW_CONTROL, model: MODEL, positive: CONDITIONING, negative: CONDITIONING, samples: LATENT):
+    return ExpandingSampler(model, positive, negative, samples, 1)
+
+
+@node(LATENT)
+def ExpandingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
+    """Expands into another sampler, as each round of a loop does."""
+    counts["expansions"] += 1
+    graph = GraphBuilder()
+    inputs = {"model": model, "positive": positive, "negative": negative, "latent_image": latent_image, "seed": seed}
+    return {"result": (graph.node("ChainSampler", **inputs).out(0),), "expand": graph.finalize()}
 
 
 @node(IMAGE)
