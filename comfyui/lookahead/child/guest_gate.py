@@ -101,6 +101,7 @@ class Gate:
             "warms_up": job["warms_up"],
             "adoptable": job["adoptable"],
             "exported": job["exported"],
+            "skipped_loaders": [],
             "gpu_model": "",
             "has_fp16_accumulation": job["has_fp16_accumulation"],
             "expects_replay": False,

@@ -53,6 +53,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "warms_up": job.pace.change is not Change.NONE,
         "adoptable": None,
         "exported": {},
+        "skipped_loaders": [],
         "gpu_model": "",
         "has_fp16_accumulation": False,
         "expects_replay": True,
