@@ -36,7 +36,7 @@ export interface GraphNode {
 }
 
 export interface Graph {
-  nodes: { type: string; subgraph?: Graph }[];
+  nodes: { type: string; subgraph?: Graph; widgets?: Widget[] }[];
 }
 
 interface Setting {
