@@ -309,7 +309,8 @@ def _explain_full_gpu(machine: Content, gpu: Content) -> Status | None:
 def _needs_agent(route: Content | None, gpu: Content) -> bool:
     """Returns whether the agent would compute the next prompt on a GPU, instead of a direct child."""
     upcoming = route and route["next"]
-    is_shared = bool(route and route["choice"] == options.ALL_TOGETHER or upcoming and upcoming["route"] == "together")
+    is_together = upcoming and upcoming["route"] == "together" and not upcoming.get("shares_steps")
+    is_shared = bool(route and route["choice"] == options.ALL_TOGETHER or is_together)
     return is_shared or gpu["engine"] == "agent"
 
 

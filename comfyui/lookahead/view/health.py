@@ -10,6 +10,7 @@ from typing import Any
 
 from ...sentences import capitalise
 from ..core.gpus import GPU, find_node
+from ..core.placement.routes import Engine
 from ..core.retries import backoffs, failures, proofs, stalls
 from ..core.retries.backoffs import Attempt, Scope
 from ..core.retries.failures import Failure
@@ -108,7 +109,8 @@ def describe_readiness(state: State) -> dict[str, Any]:
 
 def has_tested_agent(state: State, gpu: GPU) -> bool:
     """Returns whether the agent has computed on a GPU. A direct child's test proves nothing about the agent."""
-    has_answered = any(gpu.name in members for members in state.origins.cached_members.values())
+    by_agent = (digest for digest, origin in state.origins.cached.items() if origin.engine is Engine.AGENT)
+    has_answered = any(gpu.name in state.origins.cached_members.get(digest, ()) for digest in by_agent)
     return has_answered or state.proofs.is_proven((gpu.identity, state.settings.permissions, False))
 
 

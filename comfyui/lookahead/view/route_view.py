@@ -73,6 +73,7 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
         "is_preview": item is state.preview,
         "route": name_route(route),
         "gpu": route.gpu,
+        "shares_steps": route.partner is not None,
         "headline": f"{'Waits for' if waits else 'Runs on'} {place}",
         "reason": health.write_sentence(route.reason or NOT_AUTOMATIC, state, plan.remote_files),
         "times": [

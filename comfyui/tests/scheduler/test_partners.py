@@ -13,6 +13,7 @@ from comfyui.lookahead.core import actions, events, options
 from comfyui.lookahead.core.placement.division import divide
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.lookahead.view import health, route_view
 
 GUIDED = Model("guided", steps=20, step_seconds=0.6, load_seconds=4.0, forwards_per_step=2)
 OTHER = GUIDED._replace(name="other")
@@ -67,6 +68,15 @@ class Sharing(Household):
         self.world.wait(60)
         self.assertLess(self.run_image(), 0.6 * self.time_alone())
         self.assertEqual(set(self.world.loads.values()), {1})
+
+    def test_the_tab_does_not_take_a_partner_for_an_agent(self):
+        self.start()
+        self.run_image()
+        self.run_image()
+        state = self.world.scheduler.state
+        self.assertIsNotNone(self.partner)
+        self.assertFalse(health.has_tested_agent(state, state.household.find(ATTIC)))
+        self.assertTrue(route_view.describe(state)["next"]["shares_steps"])
 
     def test_its_times_are_not_stored_as_those_of_comfyui_alone(self):
         self.start()
