@@ -118,11 +118,13 @@ class NodeWatch:
             path = find_path(folder_name, filename)
             if path is None and (activity := self._activity):
                 activity.unsupplied = filename
+                if self._find_caller() == provenance.PACK:
+                    self._note_unverified(activity, filename)
             return path
 
         def get_filename_list(folder_name: str) -> Any:
             if (activity := self._activity) and self._find_caller() == provenance.PACK:
-                self.unverified = activity.unverified = f"the folder {folder_name}"
+                self._note_unverified(activity, f"the folder {folder_name}")
             return list_names(folder_name)
 
         folder_paths.get_full_path, folder_paths.get_filename_list = get_full_path, get_filename_list
@@ -135,7 +137,7 @@ class NodeWatch:
             return
         is_writing = event == "open" and arguments[2] & WRITING_FLAGS
         if caller == provenance.PACK and not is_writing and self._is_unverified(path):
-            self.unverified = activity.unverified = os.path.basename(path)
+            self._note_unverified(activity, os.path.basename(path))
         if event != "open":
             if caller == provenance.PACK and not path.startswith(self._ignored):
                 activity.named.setdefault(path, file_stamps.stamp(path))
@@ -143,6 +145,11 @@ class NodeWatch:
             self._note_read(activity, path)
         elif caller == provenance.PACK and path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
             activity.written.add(path)
+
+    def _note_unverified(self, activity: Activity, name: str) -> None:
+        """The choices that a node's class offers do not affect its result."""
+        if all(frame.f_code.co_name != "INPUT_TYPES" for frame, _ in traceback.walk_stack(None)):
+            self.unverified = activity.unverified = name
 
     def _is_unverified(self, path: str) -> bool:
         if self._is_supplied is None or self._is_supplied(path) or path.startswith(SYSTEM_FOLDERS):

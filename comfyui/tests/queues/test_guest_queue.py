@@ -236,6 +236,19 @@ class GuestWithAllNodes(GuestScene):
         prompt = make_guest_prompt(photo=node("Photo", seed=1), adapter=adapter, sampler=sampler)
         self.assertTrue(self.serve(prompt), self.read_engine())
 
+    def test_a_guest_runs_a_node_whose_class_lists_a_folder(self):
+        prompt = make_guest_prompt(sampler=make_sampler("ListingSampler", model=["lora", 0]))
+        self.assertTrue(self.serve(prompt), self.read_engine())
+
+
+class GuestWithUnverifiedReads(GuestScene):
+    """Each test leaves a guest that refuses all packs' nodes."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
+        super().setUpClass()
+
     def test_a_node_that_reads_a_file_of_that_pc_gives_comfyuis_image(self):
         (self.rig.root / "custom_nodes" / "settings.txt").write_text("abc", encoding="utf-8")
         for count, name in enumerate(("ConfiguredSampler", "LaterConfiguredSampler"), 1):

@@ -300,6 +300,19 @@ class LaterConfiguredSampler(ConfiguredSampler):
     """Uses the settings that another node has read."""
 
 
+class ListingSampler(nodes.KSampler):
+    """Lists a folder of models for its inputs' choices, as loaders do."""
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        folder_paths.get_filename_list("loras")
+        return super().INPUT_TYPES()
+
+    def run(self, **inputs):
+        self.INPUT_TYPES()
+        return super().run(**inputs)
+
+
 class SearchingSampler(nodes.KSampler):
     """Its result depends on a model that no input names."""
 
