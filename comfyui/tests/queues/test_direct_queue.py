@@ -165,7 +165,6 @@ class DirectQueue(unittest.TestCase):
         self.limit_ram(1.5)
         self.assertEqual(self.count_own_loads(make_wrapped_prompt()), 0)
         pid = [event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"][-1]
-        self.limit_ram(0.5)
         prompt = make_wrapped_prompt(["number", 0], number=node("FickleNumber"))
         result = self.run_chosen(prompt)
         self.assertEqual((result.local_steps, len(result.select("load"))), (STEPS, 1))

@@ -126,8 +126,8 @@ class Preparer:
             files.check_copies(job.cut.prompt)
         if job.purpose is not Purpose.CHECK:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
+            data.skipped_loaders = self.sole_copies.choose(job)
             if job.returns_outputs:
-                data.skipped_loaders = self.sole_copies.choose(job)
                 request["adoptable"] = sorted(data.adoptable)
                 request["skipped_loaders"] = sorted(data.skipped_loaders)
             # Another GPU rounds an encoding differently, although its key is the same.

@@ -11,6 +11,8 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+import nodes
+
 from ....prompts import graph
 from ...core.queued import Inputs
 from ...core.timing.pace import Change
@@ -29,30 +31,34 @@ class SoleCopies:
         self._loaders: dict[str, list[graph.Node]] = {}  # By GPU: those that only its child has run.
 
     def choose(self, job: Job) -> frozenset[str]:
-        """Returns the loaders that ComfyUI skips for a job with node outputs.
+        """Returns the loaders that ComfyUI skips for a job.
 
         A choice lasts for as long as the child keeps its models, because another one would load them again.
         """
-        if job.is_guest:  # It has the RAM of another PC.
-            return frozenset()
-        loaders = {node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())}
         if job.pace.change is Change.FILES:
             self._loaders.pop(job.gpu, None)
-            if loaders and job.is_only_user and _lacks_ram(2 * files.measure_models(*loaders.values())):
-                self._loaders[job.gpu] = list(loaders.values())
-                names = ", ".join(graph.describe_node(loaders, node) for node in loaders)
-                log.info("distorch: only %s runs %s, because the RAM cannot hold a second copy", job.gpu, names)
+        if job.is_guest or not job.returns_outputs:  # A guest has the RAM of another PC.
+            return frozenset()
+        loaders = {node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())}
+        is_loading = bool(loaders) and job.pace.change is Change.FILES
+        if is_loading and job.is_only_user and _lacks_ram(2 * files.measure_models(*loaders.values())):
+            self._loaders[job.gpu] = list(loaders.values())
+            names = ", ".join(graph.describe_node(loaders, node) for node in loaders)
+            log.info("distorch: only %s runs %s, because the RAM cannot hold a second copy", job.gpu, names)
         return frozenset(loaders if job.gpu in self._loaders else ())
 
     def take_holders(self, instance: Any, inputs: Inputs) -> list[str]:
-        """Returns and forgets the GPUs whose children must end, because a node of ComfyUI is about to load their files."""
+        """Returns and forgets the GPUs whose children must end, because ComfyUI is about to run one of their loaders.
+
+        The free RAM does not count, because such a child may only have begun to load.
+        """
         if not self._loaders or tracer.IS_ANNOUNCED in getattr(instance, "__dict__", ()):
             return []
         named = files.list_references(tracer.list_visible(type(instance), inputs).values())
         holders = []
         for gpu, loaders in self._loaders.copy().items():
-            is_needed = any(named & files.list_references(loader["inputs"].values()) for loader in loaders)
-            if is_needed and _lacks_ram(files.measure_models(*loaders)):
+            same = (each for each in loaders if nodes.NODE_CLASS_MAPPINGS.get(each["class_type"]) is type(instance))
+            if any(named & files.list_references(loader["inputs"].values()) for loader in same):
                 self._loaders.pop(gpu, None)
                 holders.append(gpu)
         return holders
