@@ -26,6 +26,7 @@ from . import forms
 from . import state as sampling_state
 
 OWN_WRAPPER = "distorch"  # the key of batching.compute
+SHARING_WRAPPER = "distorch_shared_steps"  # the key of lookahead's SharedSampling, which only divides a call
 UNKNOWN_SAMPLING = "the changed sampling code of this ComfyUI"
 STEP_CALLBACKS = ("on_prepare_state", "on_apply_hooks")  # a patcher runs them in every call of calc_cond_batch
 STEP_METHODS = ("prepare_state", "apply_hooks", "prepare_hook_patches_current_keyframe")  # likewise

@@ -20,8 +20,8 @@ from ...endpoint import state as endpoint_state
 from ...forwards.call_cache import Call
 from ...forwards.outcome import Outcome
 from ...gain import wording
-from ...sampling import rows
-from ..calls import keys, model_state, results, steps, surroundings
+from ...sampling import known_code, rows
+from ..calls import keys, results, steps, surroundings
 from ..calls.description import NoKey
 from ..core import events
 from ..core.actions import Choice
@@ -34,8 +34,6 @@ from ..reasons import Reason
 from .replay import INTERRUPT_SECONDS
 
 log = logging.getLogger("distorch")
-
-WRAPPER_KEY = f"{model_state.OWN_PREFIX}_shared_steps"
 
 Outputs = list[torch.Tensor]  # One for each list of conditions.
 
@@ -136,7 +134,7 @@ class SharedSampling:
         self._options = steps.identify_options(options := extra_args["model_options"])
         inner = options["transformer_options"]
         wrappers = inner.get("wrappers", {})
-        own = {**wrappers.get(WrappersMP.CALC_COND_BATCH, {}), WRAPPER_KEY: [self._compute_step]}
+        own = {**wrappers.get(WrappersMP.CALC_COND_BATCH, {}), known_code.SHARING_WRAPPER: [self._compute_step]}
         options = {**options, "transformer_options": {**inner, "wrappers": {**wrappers, WrappersMP.CALC_COND_BATCH: own}}}
         sampler = keys.bind(self._call).arguments["sampler"]
         latent: torch.Tensor = sampler.sample(guider, sigmas, {**extra_args, "model_options": options}, *args)

@@ -64,6 +64,7 @@ class ModelChanges(unittest.TestCase):
             return model_changes.find_patch(patcher, {"transformer_options": {"sample_sigmas": torch.ones(2), **inner}})
 
         self.assertEqual(find(self.make(), patches={"attn1": []}, wrappers={"outer_sample": {"distorch": [print]}}), "")
+        self.assertEqual(find(self.make(), wrappers={"calc_cond_batch": {"distorch_shared_steps": [print]}}), "")
         self.assertIn("patches", find(self.make(), patches={"attn1": [print]}))
         self.assertIn("teacache", find(self.make(), wrappers={"diffusion_model": {"teacache": [print]}}))
         self.assertIn("bypass", find(self.make(injections={"bypass": [print]})))
