@@ -315,7 +315,8 @@ def install() -> None:
         comfy.model_management.total_ram = gpu.ram_bytes / (1 << 20)
         wrap(psutil, "virtual_memory", functools.partial(read_scaled_ram, gpu.ram_bytes))
     # ComfyUI computes on the CPU. The node pack recognises its GPU among an agent's devices by this UUID.
-    torch.cpu.get_device_properties = lambda _: SimpleNamespace(uuid=tracing.pc.gpu_uuid(gpu.index))
+    properties = SimpleNamespace(uuid=tracing.pc.gpu_uuid(gpu.index), name=gpu.settings.model(gpu.index).name)
+    torch.cpu.get_device_properties = lambda _: properties
     for name in LOADERS:
         loader = nodes.NODE_CLASS_MAPPINGS[name]
         wrap(loader, "execute" if hasattr(loader, "execute") else loader.FUNCTION, functools.partial(run_loader, gpu))
