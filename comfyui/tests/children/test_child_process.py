@@ -142,12 +142,6 @@ class Pipes(unittest.TestCase):
         self.child.send({"type": "exit"})
         self.assertEqual((self.receive(), poll(lambda: self.child.output)), (3, ["the crash"]))
 
-    @unittest.skipUnless(sys.platform == "linux", "only Linux can resize a pipe")
-    def test_one_read_takes_a_mebibyte_of_a_result(self):
-        import fcntl
-
-        self.assertEqual(fcntl.fcntl(self.child._process.stdout, fcntl.F_GETPIPE_SZ), 1 << 20)
-
     def test_unchanged_data_is_sent_once(self):
         self.child.send_job({"type": "job"}, {"video": b"1", "text": b"2"})
         self.child.send_job({"type": "job"}, {"video": b"1", "other": b"3"})

@@ -43,8 +43,6 @@ VARIABLES = {
 NO_COMPILERS = {"TORCH_DISABLE_NATIVE_JIT": "1"}  # PyTorch would start one for some operations. A guest's agent sets it too.
 MAX_OUTPUT_LINES = 200
 MAX_LINE_BYTES = 1000
-PIPE_BYTES = 1 << 20  # The largest size that Linux allows by default.
-F_SETPIPE_SZ = 1031  # Python 3.9 lacks this constant.
 POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
 LISTING_SECONDS = 10.0  # Finding a child's compilers reads all processes of the PC, so it is done only this often.
 COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
@@ -73,7 +71,6 @@ class Child:
             env={**os.environ, **VARIABLES, **(_select_gpu(setup["gpu_uuid"]) if setup["gpu_uuid"] else NO_COMPILERS)},
             creationflags=job_object.CREATION_FLAGS,
         )
-        _enlarge_pipe(self._process.stdout)
         self._close_job = job_object.add_process(self._process)
         self.start_time = time.monotonic()
         self.has_job = False  # The receiver of its messages clears it.
@@ -185,15 +182,6 @@ class Child:
             shutil.rmtree(self._scratch, ignore_errors=True)
             self._log_reader.join(1)
             self._on_exit(self, code)
-
-
-def _enlarge_pipe(pipe: IO[bytes] | None) -> None:
-    """Linux's default is 64 KiB. Each read waits for the interpreter lock, and the child's GPU is idle meanwhile."""
-    if sys.platform == "linux" and pipe is not None:
-        import fcntl
-
-        with contextlib.suppress(OSError):  # The user's limit for pipes is reached.
-            fcntl.fcntl(pipe, F_SETPIPE_SZ, PIPE_BYTES)
 
 
 def _read_cpu_seconds(process: psutil.Process) -> float:
