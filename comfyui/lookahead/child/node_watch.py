@@ -112,7 +112,8 @@ class NodeWatch:
 
     def _follow_model_searches(self) -> None:
         """A guest's folders have only the job's models, so a search may end differently than on the sender's PC."""
-        find_path, list_names = folder_paths.get_full_path, folder_paths.get_filename_list
+        find_path = folder_paths.get_full_path
+        list_names = folder_paths.get_filename_list
 
         def get_full_path(folder_name: str, filename: str) -> Any:
             path = find_path(folder_name, filename)
@@ -127,7 +128,8 @@ class NodeWatch:
                 self._note_unverified(activity, f"the folder {folder_name}")
             return list_names(folder_name)
 
-        folder_paths.get_full_path, folder_paths.get_filename_list = get_full_path, get_filename_list
+        folder_paths.get_full_path = get_full_path
+        folder_paths.get_filename_list = get_filename_list
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in FILE_EVENTS or (activity := self._activity) is None or isinstance(arguments[0], int):
