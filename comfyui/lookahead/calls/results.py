@@ -63,10 +63,11 @@ def follow_steps(call: Call, on_step: OnStep) -> Call:
     return call._replace(args=arguments.args, kwargs=arguments.kwargs)
 
 
-def copy_rounded(call: Call) -> dict[str, list[torch.Tensor]]:
-    """Returns the parts of a sampling's keys.ROUNDED_ARGUMENTS."""
+def read_rounded(call: Call, copy: bool = True) -> dict[str, list[torch.Tensor]]:
+    """Returns the parts of a sampling's keys.ROUNDED_ARGUMENTS. A sampler such as uni_pc changes them in place."""
     given = keys.bind(call).arguments
-    return {name: [part.to("cpu", copy=True) for part in keys.list_parts(given[name])] for name in keys.ROUNDED_ARGUMENTS}
+    parts = {name: keys.list_parts(given[name]) for name in keys.ROUNDED_ARGUMENTS}
+    return {name: [part.to("cpu", copy=copy) for part in listed] for name, listed in parts.items()}
 
 
 def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tuple[Any, Result]:
@@ -74,7 +75,7 @@ def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tupl
     last_step: list[Any] = []
     rounded = {}
     if call.method == keys.SAMPLING:
-        rounded = copy_rounded(call)
+        rounded = read_rounded(call)
 
         def keep_step(step: Sequence[Any]) -> None:
             last_step[:] = step
@@ -113,7 +114,8 @@ def leaves_other_state(call: Call, result: Result) -> bool:
 
 def find_other_data(call: Call, result: Result) -> str:
     """Compares the inputs that a key does not cover. Returns their name if they differ, and otherwise ""."""
-    if call.method == keys.SAMPLING and (difference := find_other_rounded(call, result["rounded"])):
+    is_sampling = call.method == keys.SAMPLING
+    if is_sampling and (difference := find_other_rounded(read_rounded(call, copy=False), result["rounded"])):
         return difference
     states = read_generators() if result["generators"] else {}
     for name, (before, _) in result["generators"].items():
@@ -122,12 +124,10 @@ def find_other_data(call: Call, result: Result) -> str:
     return ""
 
 
-def find_other_rounded(call: Call, rounded: dict[str, list[torch.Tensor]]) -> str:
-    """Does the same for a sampling and another process's result of copy_rounded."""
-    for name in keys.ROUNDED_ARGUMENTS:
-        parts = keys.list_parts(keys.bind(call).arguments[name])
-        others = rounded[name]
-        if len(parts) != len(others) or not all(_is_close(name, own.cpu(), other) for own, other in zip(parts, others)):
+def find_other_rounded(own: dict[str, list[torch.Tensor]], other: dict[str, list[torch.Tensor]]) -> str:
+    """Does the same for two processes' results of read_rounded."""
+    for name, parts in own.items():
+        if len(parts) != len(other[name]) or not all(_is_close(name, *pair) for pair in zip(parts, other[name])):
             return DIFFERENCES[name]
     return ""
 

@@ -83,6 +83,7 @@ class SharedSampling:
         self._node = node
         self._call: Call
         self._key: keys.Key
+        self._rounded: dict[str, list[torch.Tensor]]  # From before the sampler has begun.
         self._outcome: Outcome
         self._guider: Any  # It has the processed conditions while the sampler runs.
         self._options: Any  # See steps.identify_options.
@@ -120,6 +121,7 @@ class SharedSampling:
                 return Reason.COUPLED_ROWS(patch=found)
             self._dispatcher.post(events.SharingBegan(self._node, self.partner))
             self._key = self._keys.compute(call)
+            self._rounded = results.read_rounded(call)
         except NoKey as error:
             self._dispatcher.post(events.CallMissed(str(error)))
             return Reason.NEEDS_REPLAY(cause=error)
@@ -224,7 +226,7 @@ class SharedSampling:
             self._dispatcher.post(events.SharingEnded(self.partner, obstacle, has_other_model=True))
             raise Unusable(obstacle)
         difference = surroundings.find_difference(self._key.surroundings, greeting["surroundings"])
-        if difference := difference or results.find_other_rounded(self._call, greeting["rounded"]):
+        if difference := difference or results.find_other_rounded(self._rounded, greeting["rounded"]):
             raise Unusable(Reason.OTHER_SAMPLING(difference=difference))
 
     def _receive(self, x: torch.Tensor, count: int) -> Outputs:

@@ -90,6 +90,9 @@ class SharedSteps(Case):
         numpy.testing.assert_array_equal(late.values, waited.values)
         self.assertEqual(self.pc.comfy.get(f"/history/{late.run.id}")[late.run.id]["distorch"]["warning"], "")
 
+    def test_a_sampler_that_changes_its_sigmas(self):
+        self.assert_like_alone(lambda g: g.load().render(steps=3, sampler_name="uni_pc"), BOTH)
+
     def test_a_slow_gpu_takes_one_image_of_four(self):
         self.assert_like_alone(lambda g: g.load().render(latent=g.make_latent(4)), BOTH, percent=28)
 
