@@ -186,6 +186,7 @@ def install(routes):
         """Makes the core fail at the next event of a type."""
         name = (await request.json())["event"]
         step = dispatcher._scheduler.step
+        dispatcher._failed_events.clear()  # Only the first failure of each type is logged as an error.
 
         def fail_once(now, event):
             if type(event).__name__ != name:
