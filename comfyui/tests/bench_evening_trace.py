@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable, NamedTuple
 
@@ -89,10 +90,14 @@ class TraceCache:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._traces: dict[str, Trace] = {}
+        # The thread of a guest's jobs cannot read the folder. The reader's thread starts before that limit applies.
+        self._reader = ThreadPoolExecutor(1)
+        self._reader.submit(folder.exists).result()
 
     def find(self, key: str) -> Trace | None:
         if key not in self._traces and self._locate(key).exists():
-            self._traces[key] = decode_trace(self._locate(key).read_text(encoding="utf-8"))
+            text = self._reader.submit(self._locate(key).read_text, encoding="utf-8").result()
+            self._traces[key] = decode_trace(text)
         return self._traces.get(key)
 
     def add(self, key: str, trace: Trace) -> None:
