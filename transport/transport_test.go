@@ -401,7 +401,9 @@ func testCancelThenReuse(t *testing.T, carrier *fixture) {
 			if !stalled {
 				close(g.open)
 			}
-			if err := <-result; !errors.Is(err, context.Canceled) {
+			// Through an open gate, the whole write can arrive before its caller notices the cancellation.
+			mayComplete := !stalled
+			if err := <-result; !errors.Is(err, context.Canceled) && (err != nil || !mayComplete) {
 				t.Fatalf("got %v", err)
 			}
 			copy(src, pattern(n, 8)) // the race detector watches this
@@ -413,7 +415,11 @@ func testCancelThenReuse(t *testing.T, carrier *fixture) {
 			if err := a.WriteImm(t.Context(), addr, "b", r.Key(), 0, [][]byte{src}, imm); err != nil {
 				t.Fatal(err)
 			}
-			if c := next(t, b.Completions()); c.Imm != imm {
+			c := next(t, b.Completions())
+			if mayComplete && c.Imm == testImmediate() {
+				c = next(t, b.Completions())
+			}
+			if c.Imm != imm {
 				t.Fatalf("completed %+v", c)
 			}
 			requireEqual(t, buf, src)
