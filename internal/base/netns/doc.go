@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package netns builds small test networks from Linux network namespaces. Each host has an address and is
-// connected to a bridge in a separate namespace. A link can be rate-limited or disconnected.
+// connected to a bridge in a separate namespace. A link can be rate-limited, delayed or disconnected.
 //
 // Tests, benchmarks and the demo import it. The components of distorch must not.
 //
@@ -15,6 +15,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"time"
 )
 
 // ErrUnsupported says that this system or this user cannot make namespaces.
@@ -27,7 +28,8 @@ const MaxHosts = 200
 // Options describe a network. The zero rate leaves the links unshaped.
 type Options struct {
 	Hosts         int
-	BitsPerSecond uint64 // of every link, each way
+	BitsPerSecond uint64        // of every link, each way
+	Delay         time.Duration // from one host to another, each way; this process then copies every frame
 }
 
 // Loss says which packets of a host are lost: all that it sends or, where these are

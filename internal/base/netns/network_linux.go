@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"time"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
@@ -32,6 +33,7 @@ type Host struct {
 	nl   *netlink.Handle
 	link netlink.Link // the host's end
 	port netlink.Link // the bridge's end
+	line delayLine    // unused without a delay
 	net  *Network
 }
 
@@ -63,7 +65,7 @@ func (n *Network) build(o Options) error {
 	for i := range o.Hosts {
 		h := &Host{addr: hostAddr(i), ns: netns.None(), net: n}
 		n.hosts = append(n.hosts, h)
-		if err := h.build(bridge, fmt.Sprintf("port%d", i)); err != nil {
+		if err := h.build(bridge, fmt.Sprintf("port%d", i), o.Delay/2); err != nil {
 			return fmt.Errorf("host %s: %w", h.addr, err)
 		}
 		if o.BitsPerSecond > 0 {
@@ -102,19 +104,33 @@ func (h *Host) SetOnline(isOnline bool) error {
 // mask is that of the network.
 var mask = net.CIDRMask(16, 32)
 
-func (h *Host) build(bridge netlink.Link, port string) error {
+// addCable creates the host's link and the bridge's port.
+func (h *Host) addCable(port string, delay time.Duration) error {
+	if delay > 0 {
+		return h.line.connect(lineEnd{h.ns, "eth0"}, lineEnd{h.net.ns, port}, delay)
+	}
+	veth := netlink.NewVeth(netlink.LinkAttrs{Name: port})
+	veth.PeerName, veth.PeerNamespace = "eth0", netlink.NsFd(h.ns)
+	if err := h.net.nl.LinkAdd(veth); err != nil {
+		return unsupported("add a veth pair", err)
+	}
+	return nil
+}
+
+func (h *Host) build(bridge netlink.Link, port string, delay time.Duration) error {
 	var err error
 	if h.ns, h.nl, err = namespace(); err != nil {
 		return err
 	}
 	sw := h.net.nl
-	veth := netlink.NewVeth(netlink.LinkAttrs{Name: port, MasterIndex: bridge.Attrs().Index})
-	veth.PeerName, veth.PeerNamespace = "eth0", netlink.NsFd(h.ns)
-	if err := sw.LinkAdd(veth); err != nil {
-		return unsupported("add a veth pair", err)
+	if err := h.addCable(port, delay); err != nil {
+		return err
 	}
 	if h.port, err = sw.LinkByName(port); err != nil {
 		return fmt.Errorf("find link %s: %w", port, err)
+	}
+	if err := sw.LinkSetMaster(h.port, bridge); err != nil {
+		return fmt.Errorf("attach link %s to the bridge: %w", port, err)
 	}
 	if h.link, err = h.nl.LinkByName("eth0"); err != nil {
 		return fmt.Errorf("find link eth0: %w", err)
@@ -134,7 +150,7 @@ func (h *Host) build(bridge netlink.Link, port string) error {
 func (n *Network) Close() error {
 	var errs []error
 	for _, h := range n.hosts {
-		errs = append(errs, release(&h.ns, h.nl))
+		errs = append(errs, h.line.close(), release(&h.ns, h.nl))
 		h.nl = nil
 	}
 	errs = append(errs, release(&n.ns, n.nl))

@@ -60,6 +60,32 @@ func serve(t *testing.T, h *Host, f func(net.Conn) error) string {
 	return l.Addr().String()
 }
 
+// TestDelay has only a lower bound, which a busy machine cannot break.
+func TestDelay(t *testing.T) {
+	const delay = 30 * time.Millisecond
+	n := newNetwork(t, Options{Hosts: 2, BitsPerSecond: 1e8, Delay: delay})
+	addr := serve(t, n.Hosts()[1], func(c net.Conn) error {
+		_, err := io.Copy(c, c)
+		return err
+	})
+	conn, err := n.Hosts()[0].Dial(t.Context(), "tcp", addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	sent, begin := strings.Repeat("several frames ", 1000), time.Now()
+	if _, err := io.WriteString(conn, sent); err != nil {
+		t.Fatal(err)
+	}
+	echo := make([]byte, len(sent))
+	if _, err := io.ReadFull(conn, echo); err != nil || string(echo) != sent {
+		t.Fatalf("the echo differs, or has failed: %v", err)
+	}
+	if took := time.Since(begin); took < 2*delay {
+		t.Errorf("the echo came after %v, want at least %v", took, 2*delay)
+	}
+}
+
 func TestHostsReachEachOther(t *testing.T) {
 	n := newNetwork(t, Options{Hosts: 2})
 	a, b := n.Hosts()[0], n.Hosts()[1]
