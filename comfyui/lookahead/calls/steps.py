@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict
 
@@ -26,6 +27,7 @@ INDEPENDENT_PATHS = (
     ("object_patches", "model_sampling"),
     ("object_patches", "manual_cast_dtype"),
 )
+OUTER_WRAPPERS = ("wrappers", "predict_noise")  # They run around the guidance, as the options above do.
 FREEU_FILE = "nodes_freelunch.py"
 # Hunyuan3D 2.1 swaps the halves of its batch. Stable Cascade also attends to the padding that a batch gives a text.
 BATCH_DEPENDENT_MODELS = ("Hunyuan3Dv2_1", "StableCascade_C")
@@ -39,6 +41,7 @@ class Greeting(TypedDict):
     """A child's first message about a sampling. ComfyUI compares it with its own sampling."""
 
     key: str
+    runtime: str  # See describe_runtime.
     surroundings: surroundings.Description
     rounded: dict[str, list[torch.Tensor]]
 
@@ -53,6 +56,11 @@ class Rows(TypedDict):
 
 class _Sampler(NamedTuple):
     sample: Sample
+
+
+def describe_runtime() -> str:
+    """Two GPUs of one model round alike only if this is equal too."""
+    return f"PyTorch {torch.__version__} with CUDA {torch.version.cuda} on {sys.platform}"
 
 
 def replace_sampler(call: Call, sample: Sample) -> Call:
@@ -83,7 +91,7 @@ def _is_independent(path: model_state.Path, value: Any) -> bool:
     if path == (*OPTIONS, "patches", "output_block_patch"):
         codes = (getattr(patch, "__code__", None) for patch in value)
         return all(code is not None and os.path.basename(code.co_filename) == FREEU_FILE for code in codes)
-    return path in INDEPENDENT_PATHS
+    return path in INDEPENDENT_PATHS or path[:2] == OUTER_WRAPPERS
 
 
 def identify_options(model_options: dict[str, Any]) -> Any:

@@ -24,7 +24,12 @@ def serve(
 
     exchange sends an answer, and returns the next steps.Rows. check raises an error if an answer must not be used.
     """
-    greeting = steps.Greeting(key=key.whole, surroundings=key.surroundings, rounded=results.read_rounded(call))
+    greeting = steps.Greeting(
+        key=key.whole,
+        runtime=steps.describe_runtime(),
+        surroundings=key.surroundings,
+        rounded=results.read_rounded(call),
+    )
 
     def answer_forever(guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any) -> Any:
         def compute(rows: steps.Rows) -> list[torch.Tensor]:

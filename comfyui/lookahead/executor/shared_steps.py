@@ -210,9 +210,11 @@ class SharedSampling:
     def _send(self, sent: steps.Rows) -> bool:
         """Returns False if the child is not ready for this step."""
         if not self._has_joined:
-            if (greeting := self._await_answer(None)) is None:
+            if (answer := self._await_answer(None)) is None:
                 return False
-            self._compare(payload.decode(greeting))
+            self._compare(greeting := payload.decode(answer))
+            if greeting["runtime"] != steps.describe_runtime():
+                self.partner = self.partner._replace(is_equal=False)
             self._has_joined = True
         assert self._job is not None
         self._job.rows.send(payload.encode(sent, "the rows of a step"))

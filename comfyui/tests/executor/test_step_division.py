@@ -81,7 +81,7 @@ class Patches(unittest.TestCase):
         patch = make_function("nodes_freelunch.py")
         inner = {"patches": {"output_block_patch": [patch]}, "optimized_attention_override": patch}
         options = {"transformer_options": inner, "sampler_post_cfg_function": [patch], "disable_cfg1_optimization": True}
-        own = {"calc_cond_batch": {"distorch_check": [patch]}}
+        own = {"calc_cond_batch": {"distorch_check": [patch]}, "predict_noise": {None: [patch]}}
         self.assertEqual(steps.find_obstacle(make_guider(options, object_patches={"model_sampling": patch}, wrappers=own)), "")
 
     def test_only_an_option_that_the_model_call_sees_changes_a_call(self):

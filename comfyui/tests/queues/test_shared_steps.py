@@ -58,9 +58,11 @@ class Partner:
         self.assertTrue(again.values.equal(first.values))
 
     def test_an_idle_child_loads_the_model_that_the_user_has_chosen(self):
-        prompt = make_guided_prompt("model", loader=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn"))
+        loader = node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn")
+        # Earlier tests may look like Run (Instant), so the child may sample the open prompt. Run has another seed.
+        opened, prompt = (make_guided_prompt("model", loader=loader) for _ in range(2))
         before = self.count_loads()
-        self.comfyui.request("/distorch/next", {"prompt": prompt})
+        self.comfyui.request("/distorch/next", {"prompt": opened})
         self.addCleanup(self.comfyui.request, "/distorch/next", {})
         self.comfyui.wait_until("the child has loaded", lambda: self.rig.plan(0.5) and self.count_loads() > before)
         self.rig.settle()
@@ -72,7 +74,12 @@ class Partner:
 
 
 class Guest(Partner, unittest.TestCase):
-    pass
+    def test_an_equal_gpu_that_joins_late_causes_a_warning_only_with_another_runtime(self):
+        for fields in ({}, {"runtime": "another PyTorch"}):
+            self.comfyui.request("/probe/share-steps", {"is_equal": True, "joins_late": True, **fields})
+            result = self.comfyui.run(make_guided_prompt())
+            self.assertEqual(self.list_gpus(result), ["this GPU", self.rig.helper], self.comfyui.read_log())
+            self.assertEqual("may not repeat" in result.history["distorch"]["warning"], bool(fields))
 
 
 class DirectChild(Partner, unittest.TestCase):

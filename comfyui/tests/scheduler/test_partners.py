@@ -5,6 +5,7 @@
 
 import dataclasses
 import unittest
+from unittest import mock
 
 from simulation import scenes
 from simulation.household import Model, Prompt
@@ -69,6 +70,28 @@ class Sharing(Household):
         self.assertLess(self.run_image(), 0.6 * self.time_alone())
         self.assertEqual(set(self.world.loads.values()), {1})
 
+    def test_a_warm_equal_gpu_shares_the_first_of_a_few_long_steps(self):
+        self.start()
+        model = GUIDED._replace(steps=4, step_seconds=4.0)
+        self.run_image(model)
+        self.assertLess(self.run_image(model), self.time_alone() - 3.5 * model.step_seconds / 2)
+        self.configure(prepares_next=True)
+        self.world.guess = Prompt("", model, seed="never used")
+        self.world.tick_soon()
+        self.world.wait(3)
+        self.assertFalse(self.list_jobs(Purpose.GUESS)[-1].is_done)
+        self.assertLess(self.run_image(model), self.time_alone() - 3.1 * model.step_seconds / 2, "it ends a job first")
+
+    def test_a_shared_prompt_takes_the_place_of_the_test_job_that_would_unload_its_models(self):
+        self.start()
+        self.run_image()
+        self.world.run_queue([Prompt("second", GUIDED)], stop_seconds=1.0)
+        state = self.world.scheduler.state
+        state.proofs = type(state.proofs)()
+        tests = len(self.list_jobs(Purpose.READINESS))
+        self.world.wait(60)
+        self.assertEqual(len(self.list_jobs(Purpose.READINESS)), tests)
+
     def test_the_tab_does_not_take_a_partner_for_an_agent(self):
         self.start()
         self.run_image()
@@ -90,6 +113,19 @@ class Sharing(Household):
         self.assertIsNone(self.partner)
         self.run_image()
         self.assertEqual((self.partner.percent, self.partner.is_equal), (45, False))
+
+    def test_an_equal_gpu_with_another_runtime_counts_as_unequal_from_then_on(self):
+        def post_with_other_runtime(event):
+            is_end = isinstance(event, events.SharingEnded)
+            return post(events.SharingEnded(event.partner._replace(is_equal=False)) if is_end else event)
+
+        self.start()
+        post = self.world.post
+        with mock.patch.object(self.world, "post", post_with_other_runtime):
+            self.run_image()
+        self.assertTrue(self.partner.is_equal)
+        self.run_image()
+        self.assertFalse(self.partner.is_equal)
 
     def test_a_much_slower_or_faster_gpu_and_a_step_with_one_row_are_not_shared(self):
         for slowdown, model in ((2.0, GUIDED), (0.3, GUIDED), (1.0, DISTILLED)):

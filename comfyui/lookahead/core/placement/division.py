@@ -14,7 +14,7 @@ class Partner(NamedTuple):
     gpu: str
     key: str  # Its GPU.key.
     percent: int  # Its part of the speed of both GPUs, from 1 to 99.
-    is_equal: bool  # It is the same model as ComfyUI's GPU, so ComfyUI can compute its rows without changing the image.
+    is_equal: bool  # It has ComfyUI's model of GPU and runtime, so ComfyUI can compute its rows with the same result.
 
 
 class Division(NamedTuple):

@@ -19,7 +19,8 @@ from ..queued import Running, list_held
 from ..retries import backoffs, stalls
 from ..state import State
 from ..timing.forecast import HERE
-from ..workers import jobs, ownership
+from ..timing.pace import Loaded
+from ..workers import idle_jobs, jobs, ownership
 from ..workers.job import Purpose
 from . import filters, origins, schedule
 from .division import Partner
@@ -38,6 +39,7 @@ def list_partners(state: State, running: Running) -> dict[str, Partner]:
 
 def begin(state: State, running: Running, event: events.SharingBegan) -> None:
     gpu = event.partner.gpu
+    running.sharing_began = state.now
     is_usable = gpu in state.household.others and not filters.check_partner(state, running.item.plan, gpu)
     if is_usable and not running.partner_obstacle:
         _start_job(state, running, event.node, event.partner)
@@ -54,15 +56,32 @@ def decide_wait(state: State, running: Running, event: events.RowsMissing) -> No
         return
     if running.partner_job is None:  # Its child was busy.
         _start_job(state, running, event.node, event.partner)
-    if event.saved_seconds is None and event.partner.is_equal:
+    if event.saved_seconds is None and event.partner.is_equal and not _is_about_to_join(state, running, gpu):
         state.outbox.add(Decision(Choice.COMPUTE, f"{gpu} is not ready yet", running.partner_job))
     else:
         state.outbox.add(Decision(Choice.WAIT, f"{gpu} computes some rows of this step", running.partner_job))
 
 
+def _is_about_to_join(state: State, running: Running, gpu: str) -> bool:
+    """A child that has the models needs only a moment, also to end a cancelled job. A long step gains by waiting."""
+    plan = running.item.plan
+    route = running.route
+    child = state.pool.find_own(gpu)
+    if child is None or not route.shared_seconds or HERE not in route.times:
+        return False
+    is_available = child.job is None or child.job is running.partner_job or child.job.is_done
+    has_models = state.pool.find_loaded(gpu, state.epoch) == Loaded.of(plan)
+    saved_seconds = (route.times[HERE].seconds - route.shared_seconds) / max(1, plan.steps)
+    return is_available and has_models and schedule.is_worth_waiting(saved_seconds, state.now - running.sharing_began)
+
+
 def end(state: State, running: Running, event: events.SharingEnded) -> None:
     if event.has_other_model and event.partner.gpu in state.pool.local_direct_gpus:
         state.epoch += 1  # The child may have cached a file that was replaced. A guest finds files by their content.
+    if not event.partner.is_equal:
+        state.routing.unequal_partners.add(event.partner.gpu)
+    if (job := running.partner_job) is not None and job.pace.done > 1 and not event.obstacle:  # One is its greeting.
+        idle_jobs.accept_as_proof(state, job)
     if event.obstacle and not running.partner_obstacle:
         _drop_out(state, running, event.partner.gpu, event.obstacle)
     running.chosen_gpu = ""

@@ -37,6 +37,7 @@ class Routing:
         self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
+        self.unequal_partners: set[str] = set()  # A GPU of ComfyUI's model is among them if its runtime differs.
         self._announced_count = 0
         self._announcement_end = 0.0
         self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)

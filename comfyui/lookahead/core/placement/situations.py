@@ -95,7 +95,8 @@ def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> S
         timing = route_times.time_shared_steps(state, plan, gpu.name, here) if here else None
         if timing is not None and filters.check_new_partner(state, plan, gpu.name, by_place[gpu.name]) is None:
             percent = min(99, max(1, round(100 / (1 + state.forecast.slowdown(plan, gpu.name)))))
-            partner = Partner(gpu.name, gpu.key or gpu.name, percent, gpu.equals_own)
+            is_equal = gpu.equals_own and gpu.name not in state.routing.unequal_partners
+            partner = Partner(gpu.name, gpu.key or gpu.name, percent, is_equal)
             found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
     return max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
 

@@ -230,7 +230,8 @@ def _conclude(state: State, job: Job) -> None:
     if job.failure is not None and jobs.could_agent_succeed(job):
         jobs.fail_direct(state, job, job.error, job.failure.stage)
     elif job.purpose.is_for_prompt:
-        idle_jobs.accept_as_proof(state, job)
+        if job.has_sampled:
+            idle_jobs.accept_as_proof(state, job)
         jobs.finish(state, job)
     elif job.purpose is Purpose.LOADERS:
         state.outbox.add(DiscardJob(job, "it has ended"))

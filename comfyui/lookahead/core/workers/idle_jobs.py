@@ -132,9 +132,9 @@ def conclude(state: State, job: Job) -> None:
 
 
 def accept_as_proof(state: State, job: Job) -> None:
-    """Lets a prompt's finished job take the place of its GPU's readiness job."""
+    """Lets a job that has computed for a prompt take the place of its GPU's readiness job."""
     gpu = state.household.find(job.gpu)
-    if job.has_sampled and job.plan.mode is Mode.OTHER_PCS and gpu is not None:
+    if job.plan.mode is Mode.OTHER_PCS and gpu is not None:
         _prove(state, gpu.name, identify(state, gpu))
 
 

@@ -114,6 +114,9 @@ class SharedSteps(Case):
 
         self.assert_like_alone(build, BOTH[:1])
 
+    def test_a_cfg_that_drops_to_1_halfway(self):
+        self.assert_like_alone(lambda g: g.load().patch("CFGOverride", cfg=1.0, start_percent=0.5).render(steps=4), BOTH)
+
     def test_a_patch_inside_the_model_call_is_not_shared(self):
         for name in ("SelfAttentionGuidance", "EasyCache"):
             with self.subTest(name):

@@ -206,11 +206,22 @@ def install(routes):
         replace(core, "_choose_fastest", lambda _: route)
         return web.json_response({})
 
+    steps = load("lookahead.calls.steps")
+    sampling = load("lookahead.executor.shared_steps").SharedSampling
+    describe_runtime, send_rows = steps.describe_runtime, sampling._send
+
     @routes.post("/probe/share-steps")
     async def share_steps(request):
-        """Has the other GPU share all steps, or none if is_equal is null, so that no forecast decides a test."""
+        """Has the other GPU share all steps, or none if is_equal is null, so that no forecast decides a test.
+
+        With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
+        """
         situations = load("lookahead.core.placement.situations")
-        is_equal = (await request.json())["is_equal"]
+        fields = await request.json()
+        is_equal = fields["is_equal"]
+
+        def send_late(self, rows):
+            return self._step_count > 0 and send_rows(self, rows)
 
         def share_always(state, *_):
             (gpu,) = state.household.usable
@@ -220,6 +231,9 @@ def install(routes):
         replace(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
         waiting = load("lookahead.core.placement.partners")
         replace(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
+        replace(waiting, "_is_about_to_join", lambda *_: True)
+        replace(sampling, "_send", send_late if fields.get("joins_late") else send_rows)
+        replace(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})
 
     memory = load("lookahead.driver.hardware.memory")
