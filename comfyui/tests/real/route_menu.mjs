@@ -6,6 +6,7 @@
 import assert from "node:assert/strict";
 
 const SIDEBAR = "**/distorch/sidebar";
+const OPENER = ".distorch-tab-button, [data-testid=distorch-tab-button]";
 const NEXT = "**/distorch/next";
 const MODEL = "flux1-dev.safetensors";
 const CHOICES = [
@@ -137,17 +138,17 @@ async function checkOffer(scene) {
   assert.ok(await menu.isVisible());
 }
 
+function loadEmptyLatent(page, width) {
+  const prompt = { 1: { class_type: "EmptyLatentImage", inputs: { width, height: 64, batch_size: 1 } } };
+  return page.evaluate((value) => window.app.loadApiJson(value, "route"), prompt);
+}
+
 /** The page reports its workflow after a change, and only while the tab shows a route. */
 async function checkReports(scene) {
   const { page } = scene;
-  const opener = page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]");
+  const opener = page.locator(OPENER);
   const hasWidth = (width) => (request) => request.url().endsWith("/next") && request.postData().includes(`:${width},`);
-  const edit = (width) =>
-    page.evaluate((value) => {
-      const prompt = { 1: { class_type: "EmptyLatentImage", inputs: { width: value, height: 64, batch_size: 1 } } };
-      return window.app.loadApiJson(prompt, "route");
-    }, width);
-  await Promise.all([page.waitForRequest(hasWidth(128)), edit(128)]);
+  await Promise.all([page.waitForRequest(hasWidth(128)), loadEmptyLatent(page, 128)]);
   await scene.awaitPolls(2);
   let reports = 0;
   await page.route(NEXT, (request) => {
@@ -160,12 +161,34 @@ async function checkReports(scene) {
 
   await opener.click();
   await scene.root.waitFor({ state: "hidden" });
-  await edit(256);
+  await loadEmptyLatent(page, 256);
   await page.evaluate(() => window.app.api.dispatchCustomEvent("promptQueued", { number: 0, batchCount: 1 }));
   await scene.readStored();
   assert.equal(reports, 0, "a closed tab reports prompts");
   await Promise.all([page.waitForRequest(hasWidth(256)), opener.click()]);
   await page.unroute(NEXT);
+}
+
+/** With a closed tab, the page still reports another model, and each prompt of Run (Instant). */
+async function checkWorkAhead(scene) {
+  const { page } = scene;
+  const opener = page.locator(OPENER);
+  const has = (text) => (request) => request.url().endsWith("/next") && request.postData().includes(text);
+  const setQueueMode = (mode) =>
+    page.evaluate((value) => Object.assign(window.app.extensionManager.queueSettings, { mode: value }).mode, mode);
+  await scene.setInPage("distorch.route", "automatic");
+  await opener.click();
+  await scene.root.waitFor({ state: "hidden" });
+  const prompt = { 1: { class_type: "UNETLoader", inputs: { unet_name: MODEL, weight_dtype: "default" } } };
+  const chooseModel = () => page.evaluate((value) => window.app.loadApiJson(value, "route"), prompt);
+  await Promise.all([page.waitForRequest(has(MODEL)), chooseModel()]);
+
+  await setQueueMode("instant-running");
+  const queue = () => window.app.api.dispatchCustomEvent("promptQueued", { number: 0, batchCount: 1 });
+  await Promise.all([page.waitForRequest(has(MODEL)), page.evaluate(queue)]);
+  await setQueueMode("disabled");
+  await loadEmptyLatent(page, 256);
+  await opener.click();
 }
 
 /** Run announces a queue before its first prompt. ComfyUI never sees these prompts. */
@@ -208,6 +231,7 @@ export async function checkRoute(page, url) {
   await checkChoices(scene);
   await checkOffer(scene);
   await checkReports(scene);
+  await checkWorkAhead(scene);
   await checkAnnouncement(page);
   await checkBlankTexts(page);
 
