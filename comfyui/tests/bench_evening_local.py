@@ -59,6 +59,7 @@ QUANTISATION_SUFFIXES = ("scaled_fp8", ".scale_weight", ".weight_scale", ".weigh
 MAX_KEPT_ELEMENTS = 1 << 10  # nodes use small buffers, such as a VAE's means, outside of any call
 # A result is constant except for this many values. An agent's result is constant too.
 VARYING_VALUES = 256
+INTERRUPT_SECONDS = 0.1  # A GPU finishes the work that has been issued.
 BASE = Path(folder_paths.base_path)
 IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 SELECTED_UUID = os.environ.get("CUDA_VISIBLE_DEVICES", "").removeprefix("GPU-")  # of a direct child
@@ -131,12 +132,18 @@ class GPU:
         return sum(float((file.read_bytes().split() or [b"0"])[0]) for file in files)
 
     def occupy(self, begin: float, seconds: float) -> None:
-        """Sleeps until work that was issued at begin has ended. The work of several threads does not overlap."""
+        """Sleeps until work that was issued at begin has ended. The work of several threads does not overlap.
+
+        An interrupt ends the work, because each of ComfyUI's layers checks for one.
+        """
         before = self.read_agent_seconds()
         with self._lock:
             end = self._free_at = max(begin, self._free_at) + seconds
         while (left := end + self.read_agent_seconds() - before - time.perf_counter()) > 0:
-            time.sleep(left)
+            time.sleep(min(left, INTERRUPT_SECONDS))
+            if comfy.model_management.processing_interrupted():
+                self._free_at = 0.0
+                comfy.model_management.throw_exception_if_processing_interrupted()
 
 
 @dataclasses.dataclass

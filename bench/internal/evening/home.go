@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/bench/internal/comfyui"
@@ -20,10 +21,12 @@ import (
 	"github.com/distorch/distorch/bench/internal/household"
 	"github.com/distorch/distorch/internal/base/netns"
 	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 const (
-	eveningLink = 1e9 // bits per second
+	eveningLink  = 1e9      // bits per second
+	householdRAM = 32 << 30 // of each PC
 	// eveningMemory is the agent.memory of a PC with 32 GB. An agent refuses more than this machine has.
 	eveningMemory = 24e9
 	// grainNodes makes saving an image as slow as saving a photograph.
@@ -34,6 +37,11 @@ const (
 	clientName = "bench"
 	// routeSetting stores the choice in the tab's menu of routes.
 	routeSetting = "distorch.route"
+)
+
+var (
+	ethernet = netns.Options{Hosts: maxPCs, BitsPerSecond: eveningLink}
+	wiFi     = netns.Options{Hosts: maxPCs, BitsPerSecond: 2e8, Delay: 30 * time.Millisecond}
 )
 
 // pcName returns the name of a household's PC. ComfyUI runs on PC 0.
@@ -57,7 +65,14 @@ type eveningHome struct {
 }
 
 // startHome starts a coordinator. The caller adds agents and ComfyUI, and calls close, also after an error.
-func startHome(ctx context.Context, o *harness.Options, name, files string) (h *eveningHome, err error) {
+func startHome(ctx context.Context, o *harness.Options, name, files string) (*eveningHome, error) {
+	return startHomeOn(ctx, o, name, files, ethernet)
+}
+
+// startHomeOn is startHome with another network.
+func startHomeOn(
+	ctx context.Context, o *harness.Options, name, files string, network netns.Options,
+) (h *eveningHome, err error) {
 	h = &eveningHome{options: o, name: name, files: files}
 	// All homes of a run have one path, because an agent stores a file's hash under its path.
 	if h.dir, err = filepath.Abs(filepath.Join(o.Dir, "home")); err != nil {
@@ -68,7 +83,7 @@ func startHome(ctx context.Context, o *harness.Options, name, files string) (h *
 	}
 	h.Cluster, err = cluster.Start(ctx, cluster.Config{
 		Binary: o.Binary, Dir: h.dir, Models: h.inComfyUI("models"), Env: []string{"DISTORCH_LOG_LEVEL=info", "DISTORCH_MODELS_COMFYUI="},
-		Network: netns.Options{Hosts: maxPCs, BitsPerSecond: eveningLink},
+		Network: network,
 		State:   func(name string) (string, error) { return filepath.Join(h.dir, name), nil },
 	})
 	if err != nil {
@@ -100,6 +115,13 @@ func linkCustomNodes(base string, targets ...string) (err error) {
 }
 
 func (h *eveningHome) inComfyUI(path string) string { return filepath.Join(h.dir, "ComfyUI", path) }
+
+// setRAM makes all PCs independent of this machine's RAM.
+func (h *eveningHome) setRAM(size tensor.Bytes) {
+	for i := range h.memory {
+		h.memory[i].ram = size
+	}
+}
 
 // gpuFolder returns the folder of a PC's simulated GPUs.
 func (h *eveningHome) gpuFolder(pc string) string { return filepath.Join(h.dir, "gpu-"+pc) }

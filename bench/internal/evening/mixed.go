@@ -19,7 +19,6 @@ import (
 const (
 	// clockNodes lets the benchmark advance the scheduler's clock.
 	clockNodes = "comfyui/tests/bench_evening_clock.py"
-	mixedRAM   = 32 << 30 // of each PC
 	// editLead is the time from an edit to its Run. It is an assumption.
 	editLead = 5 * time.Second
 	// quietTime without background work lets the benchmark skip the rest of a pause.
@@ -29,13 +28,14 @@ const (
 )
 
 // mixedStandIn has the settings of every ComfyUI and child that plays the script. The prices are assumptions.
-var mixedStandIn = standInSettings{RAM: mixedRAM, loadingCosts: loadingCosts{DiskRate: 2e9, LoRASeconds: 1}}
+var mixedStandIn = standInSettings{RAM: householdRAM, loadingCosts: loadingCosts{DiskRate: 2e9, LoRASeconds: 1}}
 
-// mixedHousehold is a new setup that plays the script mixed. All its PCs have ComfyUI and the model files.
+// mixedHousehold is a new setup that plays a script. All its PCs have ComfyUI and the model files.
 type mixedHousehold struct {
 	name, title string
 	pcs         []simulatedPC // ComfyUI has the first GPU of the first PC.
-	// alternative has the GPUs of the best setup without distorch, with a plain ComfyUI on each.
+	hasWiFi     bool
+	// alternative has the GPUs of the best setup without distorch, with a plain ComfyUI on each. It may be nil.
 	alternative      simulatedPC
 	alternativeTitle string
 	maxToAlternative float64 // the target for the total wait ÷ the alternative's
@@ -55,15 +55,27 @@ func mixedHouseholds() []mixedHousehold {
 	}}
 }
 
+// awkwardHouseholds are compared only with ComfyUI alone.
+func awkwardHouseholds() []mixedHousehold {
+	return []mixedHousehold{
+		{name: "one-pc", title: "awkward Runs in one PC", pcs: []simulatedPC{{rtx3060, rtx3060}}},
+		{name: "wi-fi", title: "awkward Runs on Wi-Fi", pcs: []simulatedPC{{rtx3060}, {rtx3060}}, hasWiFi: true},
+	}
+}
+
 // listBaselines returns the GPUs of ComfyUI alone, and those of the alternative.
 func (m mixedHousehold) listBaselines() []simulatedPC {
+	if m.alternative == nil {
+		return []simulatedPC{m.pcs[0][:1]}
+	}
 	return []simulatedPC{m.pcs[0][:1], m.alternative}
 }
 
 // mixedScene is a household whose user presses Run at a fixed time after each edit.
 type mixedScene struct {
 	mixedHousehold
-	lead time.Duration
+	script []scriptStep
+	lead   time.Duration
 }
 
 // mixedSections returns a section for all baselines, and one for each scene.
@@ -76,10 +88,18 @@ func mixedSections() []harness.Section {
 				setup.name += "-0s"
 				setup.title += ", Run at once"
 			}
-			all = append(all, harness.Section{Name: setup.name, Title: "the script mixed: " + setup.title, Run: mixedScene{setup, lead}.measure})
+			all = append(all, mixedScene{setup, mixedScript(), lead}.makeSection("the script mixed: "))
 		}
 	}
+	for _, setup := range awkwardHouseholds() {
+		setup.name = "awkward-" + setup.name
+		all = append(all, mixedScene{setup, awkwardScript(), editLead}.makeSection("the script awkward: "))
+	}
 	return all
+}
+
+func (s mixedScene) makeSection(titlePrefix string) harness.Section {
+	return harness.Section{Name: s.name, Title: titlePrefix + s.title, Run: s.measure}
 }
 
 // measureMixedBaselines replaces the baselines of all households in the cache.
@@ -116,7 +136,7 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 	if o.PCs != 0 || o.Parts.String() != "" {
 		return errors.New("the script runs only as a whole: leave out -pcs and -parts, and select sections with -only")
 	}
-	begin, runs := time.Now(), expandScript(mixedScript())
+	begin, runs := time.Now(), expandScript(s.script)
 	baselines, err := newScriptBaselines(ctx, o, runs)
 	if err != nil {
 		return err
@@ -125,8 +145,12 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 	if err != nil {
 		return err
 	}
-	report := mixedReport{Report: r, scene: s, runs: runs, alone: played[0], alternative: played[1]}
-	h, err := startHome(ctx, o, s.name, baselines.files)
+	report := mixedReport{Report: r, scene: s, runs: runs, alone: played[0], alternative: played[len(played)-1]}
+	network := ethernet
+	if s.hasWiFi {
+		network = wiFi
+	}
+	h, err := startHomeOn(ctx, o, s.name, baselines.files, network)
 	defer func() { err = errors.Join(err, h.close()) }()
 	if err != nil {
 		return err
@@ -164,9 +188,7 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 func (h *eveningHome) startReady(ctx context.Context, pcs []simulatedPC) error {
 	h.hasGuests = true
 	h.loading = mixedStandIn.loadingCosts
-	for i := range pcs {
-		h.memory[i].ram = mixedStandIn.RAM
-	}
+	h.setRAM(householdRAM)
 	if err := linkCustomNodes(h.inComfyUI(""), clockNodes); err != nil {
 		return err
 	}
@@ -255,6 +277,12 @@ func (h *eveningHome) playRun(ctx context.Context, run scriptRun, lead time.Dura
 		}
 		result.seconds = cancelling.Seconds()
 		backoff.Sleep(ctx, plainPause)
+	}
+	if run.scrollsFirst {
+		if err := h.scroll(ctx, run.prompts[0]); err != nil {
+			return result, err
+		}
+		lead = 0
 	}
 	prompts := buildGraphs(run.prompts)
 	if err := h.postEdit(ctx, prompts[0]); err != nil {

@@ -52,6 +52,17 @@ func TestMixedScript(t *testing.T) {
 	}
 }
 
+func TestAGuidanceNodeLastsForOneRun(t *testing.T) {
+	for _, run := range expandScript(awkwardScript()) {
+		graphs := fmt.Sprint(run.prompts[0].build(), run.cancelled.build())
+		for class := range guidanceInputs {
+			if has := strings.Contains(graphs, class); has != (class == run.guidance) {
+				t.Errorf("%s: has %s: %v", run.title, class, has)
+			}
+		}
+	}
+}
+
 func TestEachSizeIsTracedWithOneRowAndWithTwo(t *testing.T) {
 	var got []string
 	for _, p := range listTracingPrompts(expandScript(mixedScript())) {
@@ -82,7 +93,9 @@ func TestCacheSeparatesBaselinesByGPUsAndScript(t *testing.T) {
 
 // TestMixedFigures has a worst Run that is neither the longest one nor the one with the longest delay.
 func TestMixedFigures(t *testing.T) {
-	setup := mixedHousehold{title: "home", alternativeTitle: "dispatcher", maxToAlternative: 0.8}
+	setup := mixedHousehold{
+		title: "home", alternative: simulatedPC{rtx3060}, alternativeTitle: "dispatcher", maxToAlternative: 0.8,
+	}
 	r := mixedReport{
 		Report: harness.NewReport(io.Discard), scene: mixedScene{mixedHousehold: setup}, runs: expandScript(mixedScript()),
 		alone: playedBaseline{Waits: []float64{40, 5, 55}}, alternative: playedBaseline{Waits: []float64{40, 5, 35}},

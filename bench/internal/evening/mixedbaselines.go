@@ -83,7 +83,7 @@ func (b *scriptBaselines) traceCalls(ctx context.Context) error {
 	if _, err := os.Stat(marker); err == nil {
 		return nil
 	}
-	setup := plainSetup{gpus: simulatedPC{rtx4090}, files: scriptWorkload.listFiles(), standIn: standInSettings{RAM: mixedRAM}}
+	setup := plainSetup{gpus: simulatedPC{rtx4090}, files: scriptWorkload.listFiles(), standIn: standInSettings{RAM: householdRAM}}
 	err := withPlainComfyUIs(ctx, b.options, setup, b.files, func(servers []*comfyui.Server) error {
 		return servers[0].Follow(ctx, &comfyui.Timeline{}, prompts)
 	})

@@ -70,13 +70,22 @@ type mixedReport struct {
 }
 
 func (r mixedReport) printHeader() {
+	if r.scene.alternative == nil {
+		r.Note("ComfyUI alone was measured at %s", r.alone.MeasuredAt.Format(time.DateTime))
+		r.Note("%-18s %6s %11s %9s  %s", "wait in s", "alone", "", "distorch", "routes")
+		return
+	}
 	r.Note("ComfyUI alone was measured at %s, and the %s at %s",
 		r.alone.MeasuredAt.Format(time.DateTime), r.scene.alternativeTitle, r.alternative.MeasuredAt.Format(time.DateTime))
 	r.Note("%-18s %6s %11s %9s  %s", "wait in s", "alone", r.scene.alternativeTitle, "distorch", "routes")
 }
 
 func (r mixedReport) printRun(i int, result playedRun) {
-	r.Note("%-18s %6.1f %11.1f %9.1f  %s%s", r.runs[i].title, r.alone.Waits[i], r.alternative.Waits[i], result.seconds,
+	alternative := ""
+	if r.scene.alternative != nil {
+		alternative = fmt.Sprintf("%.1f", r.alternative.Waits[i])
+	}
+	r.Note("%-18s %6.1f %11s %9.1f  %s%s", r.runs[i].title, r.alone.Waits[i], alternative, result.seconds,
 		strings.Join(result.routes, ", "), describeTraces(result.traces))
 }
 
@@ -91,9 +100,12 @@ func (r mixedReport) reportWaits(results []playedRun) {
 	}
 	s := r.scene
 	total, alone, alternative := sum(waits), sum(r.alone.Waits), sum(r.alternative.Waits)
-	r.Figure(s.title+": total wait ÷ the "+s.alternativeTitle+"'s", total/alternative, harness.Target{Want: s.maxToAlternative, IsMax: true},
-		"alone %.1f s, %s %.1f s, distorch %.1f s; agents' GPU time %.1f s; other programs used %.2f cores",
-		alone, s.alternativeTitle, alternative, total, agentSeconds, otherSeconds/total)
+	if s.alternative != nil {
+		target := harness.Target{Want: s.maxToAlternative, IsMax: true}
+		r.Figure(s.title+": total wait ÷ the "+s.alternativeTitle+"'s", total/alternative, target,
+			"alone %.1f s, %s %.1f s, distorch %.1f s; agents' GPU time %.1f s; other programs used %.2f cores",
+			alone, s.alternativeTitle, alternative, total, agentSeconds, otherSeconds/total)
+	}
 	r.Row(s.title+": total wait ÷ ComfyUI alone", fmt.Sprintf("%.3f", total/alone), "",
 		"%.1f s and %.1f s; each Run: %.1f", total, alone, waits)
 	worst := findWorstRun(waits, r.alone.Waits)

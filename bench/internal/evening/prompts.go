@@ -77,10 +77,19 @@ type templateEdits struct {
 	isPlainUNet   bool    // SDXL's LoRA changes only the text encoders
 	dtype         string  // of the diffusion model on the cluster
 
+	guidance string // the class of a further node that patches SDXL; see guidanceInputs
+
 	hasNoLoRA      bool // SDXL has no LoRA at all
 	isPortrait     bool // the image has 832×1216 pixels
 	isUpscaled     bool // SDXL enlarges its latent by a quarter, and samples it again
 	splitsGuidance bool // SDXL gets ComfyUI's node MultiGPU CFG Split
+}
+
+// guidanceInputs has the settings of ComfyUI's nodes that change a step's model calls.
+var guidanceInputs = map[string]comfyui.Inputs{
+	"PerturbedAttentionGuidance": {"scale": 3},
+	"CFGOverride":                {"cfg": 1, "start_percent": 0.5, "end_percent": 1},
+	"EasyCache":                  {"reuse_threshold": 0.2, "start_percent": 0.15, "end_percent": 0.95, "verbose": false},
 }
 
 // templateGraph is the graph of a template, with the links to its intermediate results.
@@ -203,6 +212,11 @@ func (g *templateGraph) sampleSDXL() []any {
 	model, negative := g.diffusion[0], g.encode("text, watermark")
 	if g.isPatched {
 		model = g.Add("FreeU_V2", comfyui.Inputs{"model": model, "b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2})
+	}
+	if g.guidance != "" {
+		inputs := comfyui.Inputs{"model": model}
+		maps.Copy(inputs, guidanceInputs[g.guidance])
+		model = g.Add(g.guidance, inputs)
 	}
 	if g.splitsGuidance {
 		model = g.Add("MultiGPU_WorkUnits", comfyui.Inputs{"model": model, "max_gpus": 2})

@@ -84,6 +84,7 @@ func (s dispatchScene) runWithDistorch(
 		return err
 	}
 	h.hasGuests = !s.hasOnlyAgents
+	h.setRAM(householdRAM)
 	if err := h.startWithFiles(ctx, s.pcs, s.workload.listFiles()); err != nil {
 		return err
 	}

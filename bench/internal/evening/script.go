@@ -29,6 +29,9 @@ type scriptStep struct {
 	cancelsFirst bool // The user runs the unedited workflow and cancels it.
 	upscales     bool // It repeats the first image of the previous step, and upscales it.
 	followsBreak bool
+
+	scrollsFirst bool   // The user steps through the names of scrolledCheckpoints, and presses Run at once.
+	guidance     string // see templateEdits; only this step has that node
 }
 
 // mixedScript returns an evening with SDXL that alternates between single images and queues.
@@ -45,6 +48,18 @@ func mixedScript() []scriptStep {
 		{title: "other checkpoint", changesCheckpoint: true},
 		{title: "fifth text", changesText: true},
 		{title: "break, sixth text", followsBreak: true, changesText: true},
+	}
+}
+
+// awkwardScript returns Runs whose steps are hard to share, or whose model is hard to load early.
+func awkwardScript() []scriptStep {
+	return []scriptStep{
+		{title: "first, with PAG", guidance: "PerturbedAttentionGuidance"},
+		{title: "cfg 1 from halfway", guidance: "CFGOverride"},
+		{title: "EasyCache", guidance: "EasyCache"},
+		{title: "cancel, new text", cancelsFirst: true, changesText: true},
+		{title: "forty checkpoints", scrollsFirst: true, changesCheckpoint: true},
+		{title: "third text", changesText: true},
 	}
 }
 
@@ -88,6 +103,7 @@ func expandScript(steps []scriptStep) (runs []scriptRun) {
 		if step.followsBreak {
 			run.pause = breakTime
 		}
+		open.guidance = step.guidance
 		if step.cancelsFirst {
 			run.cancelled = takeSeed()
 		}
