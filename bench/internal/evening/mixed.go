@@ -146,6 +146,10 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 		return err
 	}
 	report := mixedReport{Report: r, scene: s, runs: runs, alone: played[0], alternative: played[len(played)-1]}
+	files := listScriptFiles(s.script)
+	if _, err := provideSparseFiles(ctx, o, files); err != nil {
+		return err
+	}
 	network := ethernet
 	if s.hasWiFi {
 		network = wiFi
@@ -155,7 +159,7 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 	if err != nil {
 		return err
 	}
-	if err := h.startReady(ctx, s.pcs); err != nil {
+	if err := h.startReady(ctx, s.pcs, files); err != nil {
 		return err
 	}
 	r.Note("distorch is ready after %.0f s", time.Since(begin).Seconds())
@@ -185,14 +189,14 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 }
 
 // startReady starts the PCs and ComfyUI, and waits until each other GPU has passed its test.
-func (h *eveningHome) startReady(ctx context.Context, pcs []simulatedPC) error {
+func (h *eveningHome) startReady(ctx context.Context, pcs []simulatedPC, files []modelFile) error {
 	h.hasGuests = true
 	h.loading = mixedStandIn.loadingCosts
 	h.setRAM(householdRAM)
 	if err := linkCustomNodes(h.inComfyUI(""), clockNodes); err != nil {
 		return err
 	}
-	if err := h.startWithFiles(ctx, pcs, scriptWorkload.listFiles()); err != nil {
+	if err := h.startWithFiles(ctx, pcs, files); err != nil {
 		return err
 	}
 	var status comfyui.LookaheadStatus

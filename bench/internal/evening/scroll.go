@@ -5,8 +5,7 @@ package evening
 
 import (
 	"context"
-	"fmt"
-	"os"
+	"slices"
 	"time"
 
 	"github.com/distorch/distorch/bench/internal/household"
@@ -15,22 +14,27 @@ import (
 
 const (
 	scrolledCheckpoints = 40
-	// The user stays at every eighth name long enough for a child to begin loading it, and also at the last one.
+	// At every eighth name, the user stays long enough for a child to begin loading it.
 	namesPerHesitation = 8
 	glanceTime         = 300 * time.Millisecond
 	hesitationTime     = 2 * time.Second
 )
 
-// scroll reports the prompt with one checkpoint after another. They are links to the prompt's own file, because an
-// agent would need minutes of CPU time to hash as many files.
+// scrollWorkload has another file for each hesitation. Forty files would need minutes of hashing.
+var scrollWorkload = workload{model: scriptWorkload.model, variants: scrolledCheckpoints / namesPerHesitation}
+
+// listScriptFiles returns the model files that distorch sees in a script.
+func listScriptFiles(script []scriptStep) []modelFile {
+	if slices.ContainsFunc(script, func(step scriptStep) bool { return step.scrollsFirst }) {
+		return scrollWorkload.listFiles()
+	}
+	return scriptWorkload.listFiles()
+}
+
+// scroll reports a prompt with one checkpoint after another. The last one is not the prompt's own.
 func (h *eveningHome) scroll(ctx context.Context, prompt scriptPrompt) error {
-	model := scriptWorkload.findModel(prompt.checkpoint)
-	original := model.diffusion[0]
 	for i := 1; i <= scrolledCheckpoints; i++ {
-		model.diffusion[0] = original + modelFile(fmt.Sprint("-link", i))
-		if err := os.Symlink(original.pathIn(h.files), model.diffusion[0].pathIn(h.inComfyUI("models"))); err != nil {
-			return err
-		}
+		model := scrollWorkload.findModel(prompt.checkpoint + 1 + i)
 		if err := h.postEdit(ctx, newTemplate(household.PromptWriter{}, model, prompt.templateEdits).Graph); err != nil {
 			return err
 		}
