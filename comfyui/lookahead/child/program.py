@@ -252,7 +252,7 @@ def main() -> None:
         try:
             worker.serve(inbox, ready)
         except BaseException:
-            traceback.print_exc()
+            print(traceback.format_exc(), file=sys.stderr, flush=True)  # ComfyUI's stream has a buffer.
     os._exit(1)  # a pack's thread could keep the process alive
 
 

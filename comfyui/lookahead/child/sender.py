@@ -11,6 +11,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import os
+import sys
 import threading
 import time
 import traceback
@@ -94,7 +95,7 @@ class Sender:
             while frame := self._take_frame():
                 self._write(*frame)
         except Exception:
-            traceback.print_exc()
+            print(traceback.format_exc(), file=sys.stderr, flush=True)
             os._exit(1)
 
     def _take_frame(self) -> _Frame | None:
