@@ -164,7 +164,6 @@ class Checker:
             REPEAT_ID: {"class_type": repeat.NODE, "inputs": inputs},
         }
         request["prompt"] = {**request["prompt"], **added}
-        request["original"] = {**request["original"], **added}
         request["targets"] = [REPEAT_ID]
         request["sampled"] = [REPEAT_ID]
         return request, {digest: reference.data}

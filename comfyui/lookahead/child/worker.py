@@ -326,7 +326,9 @@ class Worker:
             nodes.interrupt_processing()
 
     def _run(self, job: messages.JobRequest, inputs: dict[str, bytes]) -> None:
-        prompt = graph.Rewritten(job["prompt"], job["original"], {}, {})
+        # The executor looks up a failed or interrupted node in the original, which lacks the nodes of a test or a load.
+        added = {node: value for node, value in job["prompt"].items() if node not in job["original"]}
+        prompt = graph.Rewritten(job["prompt"], {**job["original"], **added}, {}, {})
         name = f"ahead-{job['id']}"
         known = {digest: outputs for digest, outputs in self._inputs.items() if digest in job["inputs"]}
         self._inputs = {**known, **{digest: payload.decode(data) for digest, data in inputs.items()}}

@@ -223,7 +223,8 @@ class PromptExecutor:
                 await run.require(node_id)
         except comfy.model_management.InterruptProcessingException:
             failed = run.dynprompt.get_real_node_id(run.order.staged_node_id)
-            return "execution_interrupted", {"node_id": failed, "executed": run.executed}
+            name = run.dynprompt.original_prompt[failed]["class_type"]
+            return "execution_interrupted", {"node_id": failed, "node_type": name, "executed": run.executed}
         except Exception as e:
             failed = run.dynprompt.get_real_node_id(run.order.staged_node_id)
             logging.exception("node %s failed", failed)

@@ -18,6 +18,7 @@ GATES_VARIABLE = "RIG_GATES"  # Names the folder of the gates. A guest child get
 EVENTS_FILE = "events.jsonl"  # in the temporary folder
 STEP_SECONDS = 1.0  # that a step of a local model takes on the virtual clock
 POLL_SECONDS = 0.01
+LOAD = "load"  # In place of a seed, it names the gate of load_models_gpu.
 WAIT = "wait"  # until the gate is opened, or the prompt is interrupted
 HANG = "hang"  # until the gate is opened
 CRASH = "crash"

@@ -7,6 +7,7 @@ import os
 import signal
 import unittest
 
+import script
 from rig import NEW_SETUP, Rig
 from rig.scene import MAX_ROUNDING, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
@@ -84,6 +85,22 @@ class Guest(Partner, unittest.TestCase):
 
 class DirectChild(Partner, unittest.TestCase):
     HAS_TWO_GPUS = True
+
+    def test_a_child_survives_a_cancelled_load_before_run(self):
+        loader = node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e5m2")
+        crashes = self.comfyui.read_log().count("crashes")
+        gate = self.comfyui.close_gate("child", script.LOAD)
+        self.addCleanup(self.comfyui.request, "/distorch/next", {})
+        self.comfyui.request("/distorch/next", {"prompt": make_guided_prompt("model", loader=loader)})
+        self.comfyui.wait_until("the child loads", lambda: self.rig.plan(0.5) and self.has_reached(gate))
+        self.comfyui.request("/distorch/next", {})
+        self.comfyui.request("/free", {"unload_models": True})
+        self.rig.settle()
+        self.comfyui.open_gate(gate)
+        self.assertEqual(self.comfyui.read_log().count("crashes"), crashes, self.comfyui.read_log())
+
+    def has_reached(self, gate):
+        return any(event.get("name") == gate.name for event in self.comfyui.read_child_events())
 
     def test_both_samplers_of_a_prompt_are_shared(self):
         second = make_sampler(model=["lora", 0], cfg=2.0, negative=["bad", 0], latent_image=["sampler", 0], denoise=0.5)

@@ -84,6 +84,9 @@ def extra_reserved_memory():
 
 
 def load_models_gpu(models, memory_required=0, force_full_load=False):
+    import script  # It imports this module.
+
+    script.pass_gate(script.LOAD, 0)
     loads.append((models, memory_required))
 
 
