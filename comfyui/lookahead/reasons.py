@@ -87,6 +87,7 @@ class Reason(enum.Enum):
     # These say why ComfyUI computes a prompt that another GPU was to compute.
     SLOW_REPLAY = "ComfyUI needs as long to run this workflow with finished steps as to compute them"
     SHARES_STEPS = "this GPU and {gpu} can each compute a part of every step"
+    SHARED_STEPS = "{gpu} has computed a part of its steps"
     PARTNER_LEFT = "ComfyUI computes the steps without {gpu}, because {cause}"
     NO_DIVISION = "its steps have no parts that two GPUs could share"
     COUPLED_ROWS = "{patch} may need all parts of a step on one GPU"

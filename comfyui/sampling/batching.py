@@ -179,12 +179,13 @@ def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in:
         return []
     if any(hook_conditions.has_other_hooks(c) or c.get("gligen") is not None for listed in given for c in listed):
         return []
-    if state.records_apart and x_in.shape[0] > 1 and rows.are_independent(conds):
+    records_apart = state.records_apart and not rows.depend_on_padding(model, conds)
+    if records_apart and x_in.shape[0] > 1 and rows.are_independent(conds):
         return [part for row in range(x_in.shape[0]) for part in _split(rows.select(conds, row), row)]
     cells = sum(map(len, given)) * x_in.shape[0] * math.prod(x_in.shape[2:])
     dtype = model.manual_cast_dtype or model.get_dtype()
     is_large = cells * dtype.itemsize * BYTES_PER_CELL * model.memory_usage_factor > MAX_BATCH_BYTES
-    return _split(conds) if len(given) > 1 and (state.records_apart or is_large or not _is_one_batch(given)) else []
+    return _split(conds) if len(given) > 1 and (records_apart or is_large or not _is_one_batch(given)) else []
 
 
 def has_patches(options: Options) -> bool:

@@ -5,12 +5,15 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import torch
 
 # ComfyUI's classes of conditions whose tensors are repeated or cut to the size of the batch.
 TENSOR_CLASSES = ("CONDRegular", "CONDNoiseShape", "CONDCrossAttn", "CONDList")
+PADDED_CLASS = "CONDCrossAttn"
+UNET_CLASS = "UNetModel"
 FRAME_COUNT = "num_video_frames"  # of video models whose rows are the frames of one video
 
 Condition = dict[str, Any]
@@ -28,6 +31,19 @@ def are_uniform(conds: list[Any]) -> bool:
     values += [value.cond for condition in conditions for value in (condition.get("model_conds") or {}).values()]
     members = (member for value in values for member in (value if isinstance(value, list) else [value]))
     return are_independent(conds) and all(len(member) == 1 for member in members if torch.is_tensor(member))
+
+
+def depend_on_padding(model: Any, conds: list[Any]) -> bool:
+    """Returns whether a condition gives another result alone than in ComfyUI's batch, which repeats a shorter text.
+
+    That repetition changes nothing for a UNet, whose text has an attention of its own.
+    """
+    if type(getattr(model, "diffusion_model", None)).__name__ == UNET_CLASS:
+        return False
+    named = (item for listed in conds for each in listed or [] for item in (each.get("model_conds") or {}).items())
+    texts = [(name, value) for name, value in named if type(value).__name__ == PADDED_CLASS]
+    pairs = ((a, b) for (name, a), (other, b) in itertools.combinations(texts, 2) if name == other)
+    return any(a.cond.shape[1] != b.cond.shape[1] and a.can_concat(b) for a, b in pairs)
 
 
 def count_hint_rows(conds: list[Any]) -> int:

@@ -149,7 +149,8 @@ def _describe_image(image: outcome.Image) -> dict[str, Any]:
     """Returns the line after the last image in parts. Its rows are measured seconds."""
     sentences = [image.shares, *map(capitalise, image.notes.split("; "))]
     if not image.alone_seconds and not image.is_ahead:
-        sentences.append(f"No comparison: {queues.UNMEASURED}. Run the workflow once with ComfyUI's own loaders")
+        advice = "Run the workflow once with ComfyUI's own loaders, and with the route This GPU only"
+        sentences.append(f"No comparison: {queues.UNMEASURED}. {advice}")
     return {
         "headline": f"Sampling took {wording.describe_duration(image.total_seconds, image.alone_seconds)}",
         "detail": " ".join(f"{sentence}." for sentence in sentences if sentence),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import types
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict
 
@@ -29,8 +30,7 @@ INDEPENDENT_PATHS = (
 )
 OUTER_WRAPPERS = ("wrappers", "predict_noise")  # They run around the guidance, as the options above do.
 FREEU_FILE = "nodes_freelunch.py"
-# Hunyuan3D 2.1 swaps the halves of its batch. Stable Cascade also attends to the padding that a batch gives a text.
-BATCH_DEPENDENT_MODELS = ("Hunyuan3Dv2_1", "StableCascade_C")
+BATCH_DEPENDENT_MODELS = ("Hunyuan3Dv2_1",)  # It swaps the halves of its batch.
 CODE_IN_CONDITIONS = ("hooks", "gligen")
 
 # It takes the arguments of KSAMPLER.sample: the guider, the sigmas, extra_args, and further ones.
@@ -78,11 +78,20 @@ def find_obstacle(guider: Any) -> str:
             return f"the model {cls.__name__}"
     state = {name: vars(patcher).get(name) or {} for name in CODE_ATTRIBUTES}
     state["model_options"] = getattr(guider, "model_options", patcher.model_options)
-    for path, value in model_state.flatten(state).items():
-        if not _is_independent(path, value):
-            return f"the model's {' '.join(str(name) for name in path if name not in OPTIONS)}"
+    if found := {path: value for path, value in model_state.flatten(state).items() if not _is_independent(path, value)}:
+        source = next(filter(None, map(_name_source, found.values())), "")
+        names = (str(name) for name in next(iter(found)) if name not in OPTIONS)
+        return f"a patch from {source}" if source else f"the model's {' '.join(names)}"
     conditions = (each for listed in guider.original_conds.values() for each in listed if isinstance(each, dict))
     return next((f"a conditioning's {name}" for each in conditions for name in CODE_IN_CONDITIONS if name in each), "")
+
+
+def _name_source(patch: Any) -> str:
+    """Returns the node pack or the file of ComfyUI that defines a function, or "" for another value."""
+    code = getattr(patch[0] if isinstance(patch, list) else patch, "__code__", None)
+    path = code.co_filename.replace("\\", "/") if isinstance(code, types.CodeType) else ""
+    _, is_in_pack, inner = path.rpartition("/custom_nodes/")
+    return inner.split("/")[0] if is_in_pack else os.path.basename(path) and f"ComfyUI's {os.path.basename(path)}"
 
 
 def _is_independent(path: model_state.Path, value: Any) -> bool:

@@ -149,6 +149,7 @@ class Running:
     is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
     has_declined_job: bool = False
     has_divided_steps: bool = False  # Its times are not those of ComfyUI alone.
+    helping_partner: str = ""  # The GPU that has computed some of those steps.
     sharing_began: float = 0.0  # Of the running sampler.
     partner_job: Job | None = None  # It computes rows of the running sampler's steps.
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further rows itself.

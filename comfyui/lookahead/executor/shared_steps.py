@@ -51,11 +51,11 @@ class Part(NamedTuple):
         return len(self.conditions) * len(x[self.images])
 
 
-def divide_step(conds: list[Any], images: int, percent: int) -> tuple[Part, Part] | None:
+def divide_step(model: Any, conds: list[Any], images: int, percent: int) -> tuple[Part, Part] | None:
     """Returns ComfyUI's part and the partner's, or None if no division is worth it."""
     given = [index for index, listed in enumerate(conds) if listed]
     by_images = divide(images, percent) if rows.are_uniform(conds) else Division(0, 1.0)
-    by_conditions = divide(len(given), percent)
+    by_conditions = Division(0, 1.0) if rows.depend_on_padding(model, conds) else divide(len(given), percent)
     if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
         return None
     if not given or max(by_images.speedup, by_conditions.speedup) < MIN_SHARED_SPEEDUP:
@@ -150,7 +150,7 @@ class SharedSampling:
         is_covered = model is self._guider.inner_model and all(id(listed) in known for listed in conds if listed)
         is_covered = is_covered and timestep.shape == x_in.shape[:1]
         is_covered = is_covered and steps.identify_options(model_options) == self._options
-        parts = divide_step(conds, len(x_in), self.partner.percent) if is_covered else None
+        parts = divide_step(model, conds, len(x_in), self.partner.percent) if is_covered else None
         if parts is None:
             return executor(model, conds, x_in, timestep, model_options)
 

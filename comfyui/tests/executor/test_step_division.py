@@ -23,6 +23,11 @@ class CONDConstant(CONDRegular):
     pass
 
 
+class CONDCrossAttn(CONDRegular):
+    def can_concat(self, other):
+        return max(self.cond.shape[1], other.cond.shape[1]) <= 4 * min(self.cond.shape[1], other.cond.shape[1])
+
+
 def make_condition(rows=1, **fields):
     return [{"model_conds": {"c_crossattn": CONDRegular(torch.zeros(rows, 3))}, **fields}]
 
@@ -38,40 +43,54 @@ def make_function(file):
 
 class Division(unittest.TestCase):
     def test_one_guided_image_is_divided_by_its_conditions(self):
-        self.assertEqual(divide_step([make_condition(), make_condition()], 1, 50), (Part([0], ALL), Part([1], ALL)))
+        self.assertEqual(divide_step(None, [make_condition(), make_condition()], 1, 50), (Part([0], ALL), Part([1], ALL)))
 
     def test_a_step_without_guidance_has_one_row(self):
-        self.assertIsNone(divide_step([make_condition(), None], 1, 50))
+        self.assertIsNone(divide_step(None, [make_condition(), None], 1, 50))
 
     def test_a_slower_gpu_gets_fewer_images(self):
         conds = [make_condition(), make_condition()]
-        self.assertEqual(divide_step(conds, 4, 28), (Part([0, 1], slice(0, 3)), Part([0, 1], slice(3, None))))
-        self.assertIsNone(divide_step(conds, 1, 28))
+        self.assertEqual(divide_step(None, conds, 4, 28), (Part([0, 1], slice(0, 3)), Part([0, 1], slice(3, None))))
+        self.assertIsNone(divide_step(None, conds, 1, 28))
 
     def test_a_batch_stays_whole_if_its_images_have_their_own_inputs_or_are_frames(self):
         hints = types.SimpleNamespace(cond_hint_original=torch.zeros(4, 3))
         frames = [{"model_conds": {"num_video_frames": CONDConstant(4)}}]
         for condition in (make_condition(4), make_condition(mask=torch.zeros(4, 2)), make_condition(control=hints), frames):
-            self.assertIsNone(divide_step([condition, None], 4, 50))
-            self.assertEqual(divide_step([condition, make_condition()], 4, 50), (Part([0], ALL), Part([1], ALL)))
+            self.assertIsNone(divide_step(None, [condition, None], 4, 50))
+            self.assertEqual(divide_step(None, [condition, make_condition()], 4, 50), (Part([0], ALL), Part([1], ALL)))
+
+    def test_texts_that_comfyui_pads_stay_together_except_in_a_unet(self):
+        unet = types.SimpleNamespace(diffusion_model=type("UNetModel", (), {})())
+        for model, length, images, parts in (
+            (None, 154, 1, None),
+            (None, 154, 2, (Part([0, 1], slice(0, 1)), Part([0, 1], slice(1, None)))),
+            (None, 77, 1, (Part([0], ALL), Part([1], ALL))),
+            (None, 770, 1, (Part([0], ALL), Part([1], ALL))),  # ComfyUI makes two calls too.
+            (unet, 154, 1, (Part([0], ALL), Part([1], ALL))),
+        ):
+            conds = [[{"model_conds": {"text": CONDCrossAttn(torch.zeros(1, each, 3))}}] for each in (77, length)]
+            self.assertEqual(divide_step(model, conds, images, 50), parts, (length, images))
 
     def test_a_hint_for_each_condition_keeps_the_step_whole(self):
         condition = make_condition(control=types.SimpleNamespace(cond_hint_original=torch.zeros(2, 3)))
-        self.assertIsNone(divide_step([condition, condition], 1, 50))
+        self.assertIsNone(divide_step(None, [condition, condition], 1, 50))
 
 
 class Patches(unittest.TestCase):
     def test_code_inside_the_model_call_is_named(self):
-        patch = make_function("nodes_sag.py")
+        patch = make_function("/ComfyUI/comfy_extras/nodes_sag.py")
+        sag = "a patch from ComfyUI's nodes_sag.py"
+        of_pack = make_function("C:\\ComfyUI\\custom_nodes\\TeaCache\\source\\nodes.py")
         for guider, name in (
-            (make_guider({"model_function_wrapper": patch}), "model_function_wrapper"),
-            (make_guider({"context_handler": patch}), "context_handler"),
-            (make_guider({"sampler_calc_cond_batch_function": patch}), "sampler_calc_cond_batch_function"),
-            (make_guider({"transformer_options": {"patches_replace": {"attn1": {0: patch}}}}), "patches_replace attn1"),
-            (make_guider({"transformer_options": {"patches": {"output_block_patch": [patch]}}}), "output_block_patch"),
-            (make_guider(wrappers={"diffusion_model": {"easycache": [patch]}}), "easycache"),
-            (make_guider(injections={"motion": [patch]}), "injections motion"),
-            (make_guider(object_patches={"diffusion_model.forward": patch}), "diffusion_model.forward"),
+            (make_guider({"transformer_options": {"threshold": 0.4}, "model_function_wrapper": of_pack}), "from TeaCache"),
+            (make_guider({"context_handler": object()}), "the model's context_handler"),
+            (make_guider({"sampler_calc_cond_batch_function": patch}), sag),
+            (make_guider({"transformer_options": {"patches_replace": {"attn1": {0: patch}}}}), sag),
+            (make_guider({"transformer_options": {"patches": {"output_block_patch": [patch]}}}), sag),
+            (make_guider(wrappers={"diffusion_model": {"easycache": [patch]}}), sag),
+            (make_guider(injections={"motion": [object()]}), "injections motion"),
+            (make_guider(object_patches={"diffusion_model.forward": patch}), sag),
             (make_guider(model=type("Hunyuan3Dv2_1", (), {})()), "Hunyuan3Dv2_1"),
             (make_guider(conditions={"hooks": patch}), "hooks"),
         ):

@@ -12,6 +12,7 @@ from simulation.household import Model, Prompt
 
 from comfyui.lookahead.core import actions, events, options
 from comfyui.lookahead.core.placement.division import divide
+from comfyui.lookahead.core.retries import backoffs
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.view import health, route_view
@@ -100,6 +101,7 @@ class Sharing(Household):
         self.assertIsNotNone(self.partner)
         self.assertFalse(health.has_tested_agent(state, state.household.find(ATTIC)))
         self.assertTrue(route_view.describe(state)["next"]["shares_steps"])
+        self.assertEqual(state.records.recent[-1].reason, f"{ATTIC} has computed a part of its steps")
 
     def test_its_times_are_not_stored_as_those_of_comfyui_alone(self):
         self.start()
@@ -162,6 +164,13 @@ class Sharing(Household):
         self.world.wait(10)
         self.run_image()
         self.assertIsNone(self.partner)
+
+    def test_the_route_names_the_cause_while_a_partner_is_left_out(self):
+        self.start()
+        self.run_image()
+        state = self.world.scheduler.state
+        state.backoffs.count(backoffs.identify_partner(state.latest.plan, ATTIC), "of a test")
+        self.assertIn(f"without {ATTIC}, because of a test", route_view.describe(state)["next"]["reason"])
 
     def test_a_frozen_or_crashed_child_delays_no_image(self):
         for fault in ("freeze", "crash"):

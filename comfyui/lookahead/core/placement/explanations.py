@@ -60,6 +60,12 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
         return records.CLUSTER, route.reason
     if plan.mode is Mode.EXPLICIT and plan.loaders:
         return records.CLUSTER, Reason.EXPLICIT_LOADER()
+    if running.helping_partner and not running.partner_obstacle:
+        return records.COMFYUI, Reason.SHARED_STEPS(gpu=running.helping_partner)
+    if route.partner is not None:
+        gpu = route.partner.gpu
+        cause = Reason.MUST_LOAD(place=gpu) if running.has_divided_steps else Reason.NO_DIVISION()
+        return records.COMFYUI, Reason.PARTNER_LEFT(gpu=gpu, cause=cause)
     return records.COMFYUI, running.local_reason
 
 

@@ -82,6 +82,7 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
         state.routing.unequal_partners.add(event.partner.gpu)
     if (job := running.partner_job) is not None and job.pace.done > 1 and not event.obstacle:  # One is its greeting.
         idle_jobs.accept_as_proof(state, job)
+        running.helping_partner = job.gpu
     if event.obstacle and not running.partner_obstacle:
         _drop_out(state, running, event.partner.gpu, event.obstacle)
     running.chosen_gpu = ""

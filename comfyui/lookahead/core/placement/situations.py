@@ -79,6 +79,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         repeats=_find_repeated(state, item),
         allows_single_images=allows_single_images,
         sharing=_find_sharing(state, plan, by_place) if may_share else None,
+        sharing_setback=_explain_sharing_backoff(state, plan) if may_share else "",
         current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
         run_length=state.routing.expect_run_length(plan),
         waiting=waiting,
@@ -99,6 +100,13 @@ def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> S
             partner = Partner(gpu.name, gpu.key or gpu.name, percent, is_equal)
             found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
     return max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
+
+
+def _explain_sharing_backoff(state: State, plan: Plan) -> str:
+    for gpu in state.household.others:
+        if cause := state.backoffs.explain(backoffs.identify_partner(plan, gpu)):
+            return Reason.PARTNER_LEFT(gpu=gpu, cause=cause)
+    return ""
 
 
 def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:
