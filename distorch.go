@@ -46,6 +46,6 @@ var GoldenCases embed.FS
 //
 //go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
 //go:embed comfyui/[^t]*/*.py comfyui/lookahead/*/*.py comfyui/lookahead/*/*/*.py
-//go:embed comfyui/recording/operations.txt comfyui/lookahead/calls/reviewed_nodes.json comfyui/lookahead/driver/planning/reviewed_packs.json comfyui/lookahead/protocol/guest_nodes.txt
+//go:embed comfyui/recording/operations.txt comfyui/lookahead/driver/planning/reviewed_packs.json comfyui/lookahead/protocol/guest_nodes.txt
 //go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
 var NodePack embed.FS

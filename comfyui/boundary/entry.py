@@ -31,7 +31,7 @@ class Feature(enum.Enum):
     LISTS = "sending the items of a list ahead"
     WINDOWS = "sending context windows ahead"
     LOOKAHEAD = "sampling queued prompts ahead, with or without Use my other GPUs,"
-    WHOLE_CALLS = "taking whole samplings from other GPUs, which is faster than replaying their steps,"
+    NODE_OUTPUTS = "taking finished nodes from other GPUs, which is faster than replaying their steps,"
     BUFFER_RELEASE = "freeing ComfyUI's GPU buffers after a node that ran ahead of its turn"
     VRAM_HEADROOM = "keeping dynamic VRAM free for sampling ahead"
     NODE_TEXTS = "showing messages below the running node"

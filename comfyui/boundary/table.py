@@ -43,7 +43,7 @@ _CHILD_PACKS = "a child imports packs as ComfyUI does"
 _OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
 _WRAPPED = "a loader is replaced only if no other pack has wrapped it"
 _FOREIGN_MERGE = "a model is recorded if another pack has replaced it"
-_CACHED_CALL = "a prompt takes the result of this call from its job"
+_CACHED_CALL = "a child observes this call, and a prompt may take its result"
 _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "the children and the agent share ComfyUI's GPU"
 _HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
@@ -342,24 +342,24 @@ _SWITCH_READS = [
     *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, _ARGUMENTS, "reserve_vram"),
 ]
 
-_WHOLE_CALLS = [
-    *declare(Feature.WHOLE_CALLS, Use.REPLACED, _CACHED_CALL, "comfy.samplers:CFGGuider",
+_NODE_OUTPUTS = [
+    *declare(Feature.NODE_OUTPUTS, Use.REPLACED, _CACHED_CALL, "comfy.samplers:CFGGuider",
         "sample(noise, latent_image, sampler, sigmas, ..., callback=, disable_pbar=)"),
-    *declare(Feature.WHOLE_CALLS, Use.REPLACED, _CACHED_CALL, "comfy.sd:CLIP", "encode_from_tokens(...)"),
-    *declare(Feature.WHOLE_CALLS, Use.REPLACED, _CACHED_CALL, "comfy.sd:VAE",
+    *declare(Feature.NODE_OUTPUTS, Use.REPLACED, _CACHED_CALL, "comfy.sd:CLIP", "encode_from_tokens(...)"),
+    *declare(Feature.NODE_OUTPUTS, Use.REPLACED, _CACHED_CALL, "comfy.sd:VAE",
         "decode(...)", "decode_tiled(...)", "encode(...)", "encode_tiled(...)"),
-    *declare(Feature.WHOLE_CALLS, Use.REPLACED, _CACHED_CALL, "comfy.clip_vision:ClipVisionModel", "encode_image(...)"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "it holds an encoded image", "comfy.clip_vision", "Output optional"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "a prompt shows the steps of its job", "comfy.utils", "ProgressBar optional"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "an adopted sampler shows previews", "latent_preview",
+    *declare(Feature.NODE_OUTPUTS, Use.REPLACED, _CACHED_CALL, "comfy.clip_vision:ClipVisionModel", "encode_image(...)"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "it holds an encoded image", "comfy.clip_vision", "Output optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "a prompt shows the steps of its job", "comfy.utils", "ProgressBar optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "an adopted sampler shows previews", "latent_preview",
         "prepare_callback optional"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "a sampler's node calls it after the sampling", "comfy.model_base:BaseModel",
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "a sampler's node calls it after the sampling", "comfy.model_base:BaseModel",
         "process_latent_out optional"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "it runs before the call", "comfy.samplers", "sample optional"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "a key covers the changes of a model", _PATCHER,
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.samplers", "sample optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "a key covers the changes of a model", _PATCHER,
         ".patches", ".hook_patches", ".forced_hooks", ".backup", ".object_patches_backup"),
-    *declare(Feature.WHOLE_CALLS, Use.READ, "a key follows a model that a node loads again and compiles", _PATCHER,
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "a key follows a model that a node loads again and compiles", _PATCHER,
         ".parent optional", "is_dynamic() optional", ".wrappers", ".callbacks since 0.11"),
 ]
 
@@ -466,5 +466,5 @@ _PUBLIC = [
 
 ENTRIES = (
     *(_PATCHERS + _LOADING + _PARTS + _RECORDING + _LOCAL_WEIGHTS + _SHORTCUTS),
-    *(_PUBLIC + _SWITCH_HOOKS + _SWITCH_READS + _WHOLE_CALLS + _CHILD + _SERVER),
+    *(_PUBLIC + _SWITCH_HOOKS + _SWITCH_READS + _NODE_OUTPUTS + _CHILD + _SERVER),
 )

@@ -17,13 +17,13 @@ from .workflow_plan import Repetition
 def read_result(repetition: Repetition, data: JobData) -> tuple[list[Any], Times]:
     """Returns the images and the times of a job that has ended. It raises ClusterError."""
     job = data.job
-    outputs = data.calls.read(name_outputs(repetition.image[0])) if data.calls else None
-    if data.calls is None or outputs is None:
+    outputs = data.results.read(name_outputs(repetition.image[0])) if data.results else None
+    if data.results is None or outputs is None:
         raise ClusterError(job.error or "it has made no image; check with a workflow that has ComfyUI's own decoder")
     times = Times(loading=job.pace.last_report - job.pace.start)
     timed_samplers = job.pace.time_samplers()
     for node in repetition.nodes & repetition.plan.sampled:
-        seconds = data.calls.count_seconds(node)
+        seconds = data.results.count_seconds(node)
         if node in timed_samplers:  # Its first step includes loading.
             times.sampling += min(seconds, timed_samplers[node].step_seconds * timed_samplers[node].steps)
         elif node in repetition.samplers:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The place where sampling ahead sees each whole call of a model: a sampling, an encoding or a decoding."""
+"""The place where sampling ahead sees each call of a model: a sampling, an encoding or a decoding."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _HANDLER: contextvars.ContextVar[Handler | None] = contextvars.ContextVar("disto
 
 @contextlib.contextmanager
 def handling(handler: Handler | None) -> Iterator[None]:
-    """Passes the whole calls of the enclosed code to a handler. Other threads are not affected."""
+    """Passes the model calls of the enclosed code to a handler. Other threads are not affected."""
     token = _HANDLER.set(handler)
     try:
         yield

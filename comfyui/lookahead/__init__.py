@@ -3,20 +3,20 @@
 
 """Samples queued prompts ahead on idle GPUs. docs/design/sampling-ahead.md describes the behaviour.
 
-A confined child process for each idle GPU runs a queued prompt, and ComfyUI keeps the results of its whole calls and
-the cluster's answers to its forwards. At the prompt's turn, ComfyUI runs every node itself, and finds each of them by
-a digest of its inputs. A child that has computed something else has only wasted an idle GPU's time. A second executor
+A confined child process for each idle GPU runs a queued prompt, and ComfyUI keeps the outputs of its costly nodes
+and the cluster's answers to its forwards. At the prompt's turn, ComfyUI takes each of them only if its own inputs are
+the same. A child that has computed something else has only wasted an idle GPU's time. A second executor
 in ComfyUI's own process would be unsafe, because progress, interrupts and the random generator are global.
 
 A direct child computes on its GPU itself, with ComfyUI's own models. docs/design/direct-jobs.md describes that.
-In ComfyUI's PC, it can also return whole nodes, as docs/design/node-outputs.md describes.
+docs/design/node-outputs.md describes the results of all jobs.
 
 The folders, each of which imports only earlier ones:
 
     core      makes every decision, without I/O, threads or a clock
     view      describes the core's state for the user
     protocol  the messages between ComfyUI and a child
-    calls     gives keys to whole samplings, encodings and decodings, in ComfyUI and in a child
+    calls     gives keys to samplings, encodings and decodings, in ComfyUI and in a child
     outputs   the keys and results of adopted nodes
     driver    reads the queue and the cluster for the core, and carries out its actions
     executor  runs on ComfyUI's execution thread

@@ -184,7 +184,6 @@ class Reason(enum.Enum):
     REPLAY_FOR_LOADERS = "distorch's loaders"
     REPLAY_FOR_FILE = "{name}, which this PC lacks"
     REPLAY_FOR_RAM = "models that exceed this PC's memory"
-    REPLAY_FOR_NODE = "{node}, which may change a model"
 
     # These are notes in the tab about the consequences of such failures.
     COMFYUI_COMPUTES_QUEUED = "ComfyUI computes a queued prompt itself, because {cause}"
@@ -217,6 +216,10 @@ class Reason(enum.Enum):
     CONTINUED_IN_COMFYUI = "a prompt continued on ComfyUI's own model: {error}"
     CONTINUES_ELSEWHERE = "this GPU ran out of memory, so the prompt continues on {place}"
     MISSED_BY_CAUSE = "a prompt was sampled again, because of {cause}"
+    MISSED_BY_CAUSE_AND_SUSPECT = (
+        "a prompt was sampled again, because of {cause}. Perhaps {nodes} counts, draws random numbers or depends on "
+        "an earlier prompt"
+    )
     MISSED_BY_SUSPECT = (
         "a prompt was sampled again, because it differed from its job on {gpu}: a file was replaced, "
         "or {nodes} counts, draws random numbers or depends on an earlier prompt"

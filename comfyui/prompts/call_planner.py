@@ -1,11 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Plans a job that returns whole calls or single forwards. It imports nothing of ComfyUI.
+"""Plans a job whose models an agent can load. It imports nothing of ComfyUI.
 
 The child runs the samplers of the cluster's models, the later nodes that use such models, and all nodes that these need.
 Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if it is
-wrong, the child's forwards differ from ComfyUI's, and are not used.
+wrong, the inputs of the child's nodes differ from ComfyUI's, and their results are not used.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import re
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 from typing import Any, NamedTuple, Protocol
 
 from . import forwards, graph, guests, moves, settings
@@ -292,17 +292,58 @@ class CallPlanner:
                 return f"{name} takes its model from a latent"
         return ""
 
-    def list_model_users(self) -> list[str]:
-        """Returns the nodes that get a model of a replaced loader."""
-        return [node for node in self.order if any(model.loader in self.moves for model in self.taken[node])]
+    def takes_tensor(self, node: str) -> bool:
+        return any(self.type_of(*link) in TENSOR_TYPES for link in links(self.prompt[node]).values())
 
-    def find_unknown_node(self) -> str:
-        unknown = (node for node in self.list_model_users() if not self.classes[node].leaves_models_unchanged)
-        return next((graph.describe_node(self.prompt, node) for node in unknown), "")
+    def list_used_types(self, node: str) -> set[str]:
+        return {self.type_of(node, socket) for socket in self.sockets[node]}
+
+    def is_transforming(self, node: str) -> bool:
+        has_result = not self.list_used_types(node).isdisjoint(("MASK", *RESULT_TYPES))
+        return has_result and self.takes_tensor(node) and not self.classes[node].is_output
+
+    def is_likely_costly(self, node: str) -> bool:
+        kind = self.classes[node]
+        if node in self.samplers:
+            return True
+        only_passes = kind.is_lazy or is_bundle(self.prompt[node], set(kind.outputs))
+        return bool(self.taken[node]) and not only_passes and not kind.is_output and self.may_compute(node)
+
+    def is_adoptable(self, node: str) -> bool:
+        kind = self.classes[node]
+        if node in self.samplers:
+            return True
+        uses_replaced = any(model.loader in self.moves for model in self.taken[node])
+        may_compute = node in self.sampled or self.may_compute(node)
+        return uses_replaced and may_compute and not kind.is_lazy and not kind.is_output
+
+    def list_used_models(self, node: str) -> frozenset[tuple[str, str]]:
+        """Returns the models that a node computes with or saves. A value of an unknown type may only be data."""
+        if self.is_likely_costly(node):
+            return self.taken[node]
+        sources = links(self.prompt[node]).values() if self.classes[node].is_output else ()
+        return frozenset().union(*(self.find_models(*link) for link in sources if self.type_of(*link) in WEIGHT_TYPES))
+
+    def list_sharing(self, in_job: Collection[str]) -> list[tuple[str, str]]:
+        """Returns each costly node of a pack with a node outside the job that gets one of its models.
+
+        The costly node may change that model, and ComfyUI's copy would lack the change.
+        """
+        users = {model: node for node in self.order if node not in in_job for model in self.list_used_models(node)}
+        costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
+        return sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)
+
+    def explain_replayed(self, in_job: Collection[str], adoptable: Collection[str]) -> dict[str, str]:
+        """Returns the costly nodes that ComfyUI must run too, each with a text that completes "because of"."""
+        causes = {node: "shows or saves its result" for node in sorted(adoptable) if self.classes[node].is_output}
+        for node, user in self.list_sharing(in_job):
+            if node in adoptable:
+                causes[node] = f"shares a model with {graph.describe_node(self.prompt, user)}"
+        return {node: f"{graph.describe_node(self.prompt, node)}, which {cause}" for node, cause in causes.items()}
 
     def may_compute(self, node: str) -> bool:
         """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
-        kinds = {self.type_of(node, socket) for socket in self.sockets[node]}
+        kinds = self.list_used_types(node)
         has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or bool(kinds & ENCODING_TYPES)
         return has_data or "MODEL" in kinds and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
 
@@ -361,6 +402,9 @@ class CallPlanner:
         shareable = self.find_shareable(child_prompt)
         division = guests.divide({**child_prompt, **users_loaders}, targets, self.classes, users_loaders, shareable)
         with_local_files = [node for node in users_loaders if self.moves[node].needs_local_file]
+        in_job = [node for node, value in child_prompt.items() if value["class_type"] != INPUT_NODE]
+        adoptable = set(filter(self.is_adoptable, in_job))
+        replayed = self.explain_replayed(in_job, adoptable)
         return Plan(
             mode=self.mode,
             digests=self.digests,
@@ -385,8 +429,9 @@ class CallPlanner:
             own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
             key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt], *self.remote]),
             obstacle=obstacle,
-            unknown_node=self.find_unknown_node(),
-            computing=frozenset(filter(self.may_compute, set(self.list_model_users()) - self.sampled)),
+            replay_obstacle=next(iter(replayed.values()), ""),
+            adoptable=frozenset(adoptable - replayed.keys()),
+            transforming=frozenset(filter(self.is_transforming, in_job)),
             users_loaders=users_loaders,
             direct_obstacle=self.find_direct_obstacle(child_prompt, inputs),
             guest_inputs=division.inputs,

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Plans a job that returns node outputs. It imports nothing of ComfyUI.
+"""Plans a direct job that runs all costly nodes of a prompt. It imports nothing of ComfyUI.
 
 Such a job runs the user's own nodes, so the plan needs no table of loaders. It guesses the costly nodes from their
 sockets and inputs. The child then observes which of them use its GPU.
@@ -70,12 +70,6 @@ class _OutputPlanner(CallPlanner):
         if not objects or self.taken[node]:
             return bool(objects) and self.sizes[node] > 0
         return self.has_own_model(node) or any(kind in WEIGHT_TYPES or MODEL_WORD.search(kind) for kind in objects)
-
-    def takes_tensor(self, node: str) -> bool:
-        return any(self.type_of(*link) in TENSOR_TYPES for link in links(self.prompt[node]).values())
-
-    def list_used_types(self, node: str) -> set[str]:
-        return {self.type_of(node, socket) for socket in self.sockets[node]}
 
     def makes_data(self, node: str) -> bool:
         """Returns whether another node uses a tensor or a text of this one."""
@@ -149,10 +143,6 @@ class _OutputPlanner(CallPlanner):
                 holders.add(other)
         return True
 
-    def is_transforming(self, node: str) -> bool:
-        has_result = not self.list_used_types(node).isdisjoint(("MASK", *RESULT_TYPES))
-        return has_result and self.takes_tensor(node) and not self.classes[node].is_output
-
     def place(self, node: str) -> None:
         reason = self.find_own_obstacle(node, is_local_loader=False)
         if reason := f"{graph.describe_node(self.prompt, node)} {reason}" if reason else self.find_blocked_input(node):
@@ -177,29 +167,13 @@ class _OutputPlanner(CallPlanner):
         return set(ancestors(self.prompt, filter(self.is_target, self.order))) - self.blocked.keys()
 
     def keep_shared_models(self) -> None:
-        """Leaves a pack's costly node to ComfyUI if a node outside the job gets one of its models.
-
-        The costly node may change that model, and ComfyUI's copy would lack the change.
-        """
-        while True:
-            in_job = self.list_job_nodes()
-            users = {model: node for node in self.order if node not in in_job for model in self.list_used_models(node)}
-            costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
-            shared = sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)
-            if not shared:
-                return
+        """Leaves a pack's costly node to ComfyUI if a node outside the job gets one of its models."""
+        while shared := self.list_sharing(self.list_job_nodes()):
             for node, user in shared:
                 names = [graph.describe_node(self.prompt, each) for each in (node, user)]
                 self.blocked[node] = f"{names[0]} shares a model with {names[1]}, which runs in ComfyUI"
             for node in self.order:
                 self.place(node)
-
-    def list_used_models(self, node: str) -> frozenset[tuple[str, str]]:
-        """Returns the models that a node computes with or saves. A value of an unknown type may only be data."""
-        if self.is_likely_costly(node):
-            return self.taken[node]
-        sources = links(self.prompt[node]).values() if self.classes[node].is_output else ()
-        return frozenset().union(*(self.find_models(*link) for link in sources if self.type_of(*link) in WEIGHT_TYPES))
 
     def may_skip_loader(self, node: str, in_job: Container[str]) -> bool:
         """Returns whether a node loads a pack's own type of model from a named file, and only the job needs that model."""
@@ -237,27 +211,19 @@ class _OutputPlanner(CallPlanner):
         loops = (node for node in self.order if any(map(LOOP_TYPE.search, self.classes[node].outputs)))
         return next((f"{graph.describe_node(self.prompt, node)} begins a loop" for node in loops), "")
 
-    def has_unkeyed_work(self, node: str) -> bool:
-        """Returns whether a pack's node computes with a model, or makes an object such as a sampler for one."""
-        kind = self.classes[node]
-        is_known = kind.leaves_models_unchanged or moves.has_replacement(self.prompt[node]["class_type"])
-        makes_code = not is_known and not self.list_used_types(node).isdisjoint(CODE_TYPES)
-        return not kind.is_builtin and (makes_code or self.is_likely_costly(node))
+    def has_pack_work(self, node: str) -> bool:
+        """Returns whether a pack's node computes with a model, loads one, or makes an object such as a sampler."""
+        used = self.list_used_types(node)
+        only_patches = bool(self.taken[node]) and used.isdisjoint(CODE_TYPES - WEIGHT_TYPES)
+        is_known = only_patches or moves.has_replacement(self.prompt[node]["class_type"])
+        makes_code = not is_known and not used.isdisjoint(CODE_TYPES)
+        is_costly = self.is_likely_costly(node) or self.is_computing_patch(node)
+        return not self.classes[node].is_builtin and (makes_code or is_costly)
 
     def may_hide_model(self, node: str) -> bool:
         """Returns whether only running a pack's node shows its cost. A depth estimator has the sockets of a blur."""
         kind = self.classes[node]
         return not kind.is_builtin and not kind.is_pure and self.is_adoptable(node) and self.makes_data(node)
-
-    def needs_outputs(self, in_job: list[str]) -> bool:
-        """A possibly hidden model counts only if node outputs lose nothing against whole calls.
-
-        An image's encoding is a whole call. Its output is an object, so ComfyUI may have to repeat that node.
-        """
-        if any(map(self.has_unkeyed_work, in_job)):
-            return True
-        encodes_image = any("CLIP_VISION_OUTPUT" in self.list_used_types(node) for node in in_job)
-        return not encodes_image and not self.explain_staying_node() and any(map(self.may_hide_model, in_job))
 
     def explain_staying_node(self) -> str:
         """Returns why the first costly node outside the job stays in ComfyUI, or ""."""
@@ -275,9 +241,7 @@ class _OutputPlanner(CallPlanner):
             return Plan(obstacle=planned.obstacle)
         return dataclasses.replace(
             planned,
-            needs_outputs=self.needs_outputs(in_job),
-            adoptable=frozenset(filter(self.is_adoptable, in_job)),
-            transforming=frozenset(filter(self.is_transforming, in_job)),
+            has_unknown_work=any(self.has_pack_work(node) or self.may_hide_model(node) for node in in_job),
             skippable_loaders=frozenset(node for node in loaders if self.may_skip_loader(node, in_job)),
             obstacle=self.explain_staying_node(),
             own_model_bytes=0,  # The child has a GPU of its own.

@@ -37,12 +37,11 @@ class NodeClass:
     outputs: tuple[str, ...]  # types
     obstacle: str = ""  # why no child may run it; completes a sentence that begins with the node
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
-    leaves_models_unchanged: bool = False  # it is known to write into no weight and no module of its models
     is_for_guests: bool = False  # every other PC accepts it in a direct job
     is_for_confined_guests: bool = False  # A PC that confines native reads accepts it.
     is_for_consenting_guests: bool = False  # A PC accepts it if its owner has allowed all installed nodes.
     is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
-    needs_own_weights: bool = False  # Only a job that returns node outputs can run it.
+    needs_own_weights: bool = False  # Only the job of an output_plan can run it.
     is_output: bool = False
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache
@@ -91,8 +90,7 @@ class Plan:
     own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
-    unknown_node: str = ""  # names a node that may change a model of a replaced loader, so that its calls have no keys
-    computing: frozenset[str] = frozenset()  # the nodes before the samplers that may compute data with such a model
+    replay_obstacle: str = ""  # Why ComfyUI must run one of the job's costly nodes too. It completes "because of".
     users_loaders: Prompt = dataclasses.field(default_factory=dict)  # those of moves in child_prompt, as the user has them
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
@@ -105,11 +103,11 @@ class Plan:
     remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
     staying: dict[str, str] = dataclasses.field(default_factory=dict)  # the loaders that are not replaced, with Move.obstacle
-    # The plan of a direct job that returns node outputs, or None if no such job is possible.
+    # The plan of a direct job that runs all costly nodes, also with models that no agent can load. It may be None.
     output_plan: Plan | None = None
-    needs_outputs: bool = False  # Whole calls would leave some of that job's work to ComfyUI.
-    adoptable: frozenset[str] = frozenset()  # In an output_plan: the nodes that may turn out to be costly.
-    transforming: frozenset[str] = frozenset()  # In an output_plan: the nodes that make images or latents from tensors.
+    has_unknown_work: bool = False  # That job computes more than ComfyUI's own samplers, encoders and decoders.
+    adoptable: frozenset[str] = frozenset()  # The nodes of the job that may turn out to be costly.
+    transforming: frozenset[str] = frozenset()  # The nodes of the job that make images or latents from tensors.
     skippable_loaders: frozenset[str] = frozenset()  # In an output_plan: see job_data/sole_copies.py.
 
     @property
@@ -138,7 +136,7 @@ class Plan:
 
     @functools.cached_property
     def for_guest(self) -> Plan:
-        """An output_plan for a guest. Its CPU rounds a resized image differently, so ComfyUI takes that one too."""
+        """This plan for a guest. Its CPU rounds a resized image differently, so ComfyUI takes that one too."""
         on_this_pc = ancestors(self.child_prompt, self.guest_inputs)
         return dataclasses.replace(self, adoptable=(self.adoptable | self.transforming).difference(on_this_pc))
 

@@ -53,10 +53,12 @@ def make_plan(
         return planned
     if not planned.targets and planned.staying:
         direct = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
-        if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.unknown_node:
+        if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.replay_obstacle:
             planned = direct
     needs_cluster = remote or find_cluster_node(used)  # A direct child has only this PC's files, and no connection.
-    if needs_cluster or not host.can_adopt_outputs:
+    if not host.can_adopt_outputs:
+        return dataclasses.replace(planned, replay_obstacle="a change in this ComfyUI", adoptable=frozenset())
+    if needs_cluster:
         return planned
     for_outputs = output_planner.make_plan(used, outputs, catalog, failing)
     if reason := _explain_local_loader(for_outputs.child_prompt, replacements):
@@ -83,13 +85,13 @@ def _add_output_plan(for_calls: Plan, for_outputs: Plan, prompt: Prompt) -> Plan
         reason = for_calls.obstacle or f"{name} runs only with ComfyUI's own code"
         guest_obstacle = for_outputs.guest_obstacle or reason
         obstacles = dataclasses.replace(for_outputs, agent_obstacle=reason, guest_obstacle=guest_obstacle)
-        return dataclasses.replace(obstacles, output_plan=for_outputs, needs_outputs=True)
-    has_whole_calls = not for_outputs.needs_outputs and for_calls.child_prompt.keys() >= set(for_outputs.targets)
+        return dataclasses.replace(obstacles, output_plan=for_outputs, has_unknown_work=True)
+    has_same_work = not for_calls.direct_obstacle and for_calls.child_prompt.keys() >= set(for_outputs.targets)
     return dataclasses.replace(
         for_calls,
         key=graph.digest([for_calls.key, for_outputs.key]),
         output_plan=for_outputs,
-        needs_outputs=bool(for_calls.direct_obstacle) or not has_whole_calls,
+        has_unknown_work=for_outputs.has_unknown_work or not has_same_work,
     )
 
 

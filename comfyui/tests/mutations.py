@@ -19,12 +19,12 @@ from typing import NamedTuple
 PACK = pathlib.Path(__file__).resolve().parents[1]
 HANG_SECONDS = "30"  # Many faults make a test wait for something that never happens.
 SERVED = "test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts"
-REPLAYED = "test_queue.Agent.test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way"
+REPLAYED = "test_queue.Agent.test_a_sampler_that_shows_its_result_is_replayed_while_its_job_is_under_way"
 WRONG_JOBS = "test_queue_faults.WrongJobs"
 LOST_JOBS = "test_queue_faults.LostAgentJobs"
 FAILURES = "test_job_failures.Jobs"
 DIRECT_QUEUE = "test_direct_queue.DirectQueue"
-ADOPTION = "test_adoption.Comparison"
+ADOPTION = "test_call_answers.Comparison"
 LATER_NOISE = "test_direct_calls.Noise.test_a_generator_continues_from_the_state_of_comfyuis_gpu"
 DECODING_KEY = "test_call_keys.Keys.test_each_positional_and_named_argument_of_a_decoding_changes_its_key"
 ACCESS = "test_http_routes.AccessLevels.test_each_route_admits_only_its_callers"
@@ -54,7 +54,7 @@ FAULTS = {
         f"{WRONG_JOBS}.test_the_answers_of_a_replaced_model_are_not_used",
     ),
     "no-fallback": Fault(
-        "executor/turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
+        "executor/turn.py", "  if self._fallback is None:", "  if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
     ),
     "ignored-node-inputs": Fault(
         "executor/output_adoption.py",
@@ -80,12 +80,18 @@ FAULTS = {
         'replaced_code.has_fp16_accumulation() if job["adoptable"] is None',
         "test_guest_queue.GuestPrecision",
     ),
-    "no-whole-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
+    "no-model-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
+    "skipped-replacement": Fault(
+        "child/output_recorder.py",
+        'graph.digest(code) != self._job["code"]',
+        "False",
+        "test_queue.Queue.test_comfyuis_replaced_function_runs_around_the_guests_sampling",
+    ),
     "ignored-patches": Fault(
         "calls/description.py",
         "if not patcher.patches:",
         "if True:",
-        f"{WRONG_JOBS}.test_a_patch_that_differs_from_the_jobs_is_not_taken",
+        "test_call_keys.Keys.test_each_other_part_changes_the_key",
     ),
     "cached-exclusion": Fault(
         "executor/hooks.py",
@@ -181,19 +187,19 @@ FAULTS = {
     "ignored-keywords": Fault("calls/keys.py", "type)], call.kwargs]", "type)]]", DECODING_KEY),
     "ignored-arguments": Fault("calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY),
     "other-code": Fault(
-        "executor/adoption.py",
+        "executor/call_answers.py",
         'key.surroundings, result["surroundings"]',
         "key.surroundings, key.surroundings",
         f"{ADOPTION}.test_result_of_other_code_is_refused",
     ),
     "other-state": Fault(
-        "executor/adoption.py",
+        "executor/call_answers.py",
         "if results.leaves_other_state(call, result):",
         "if False:",
         f"{ADOPTION}.test_result_that_leaves_another_state_is_refused",
     ),
     "other-data": Fault(
-        "executor/adoption.py",
+        "executor/call_answers.py",
         "results.find_other_data(call, result):",
         '"":',
         f"{ADOPTION}.test_result_of_other_noise_is_refused",

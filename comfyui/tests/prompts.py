@@ -11,7 +11,7 @@ from comfyui.prompts.plan import Mode, NodeClass
 
 
 def pure(*outputs, **fields):
-    return NodeClass(outputs, is_pure=True, leaves_models_unchanged=True, is_for_guests=True, is_builtin=True, **fields)
+    return NodeClass(outputs, is_pure=True, is_for_guests=True, is_builtin=True, **fields)
 
 
 CLASSES = {
@@ -29,7 +29,7 @@ CLASSES = {
     "ControlNetLoader": pure("CONTROL_NET"),
     "ModelPatchLoader": pure("MODEL_PATCH"),
     "ApplyPatch": pure("MODEL"),
-    "LaterPatch": NodeClass(("MODEL",), leaves_models_unchanged=True, is_for_confined_guests=True, is_builtin=True),
+    "LaterPatch": NodeClass(("MODEL",), is_for_confined_guests=True, is_builtin=True),
     "LoraLoader": pure("MODEL", "CLIP"),
     "CLIPTextEncode": pure("CONDITIONING"),
     "ControlNetApply": pure("CONDITIONING"),
@@ -44,6 +44,7 @@ CLASSES = {
     "ComfySwitchNode": pure("COMFY_MATCHTYPE_V3", is_lazy=True),
     "OtherSwitch": NodeClass(("*",), is_lazy=True),
     "OtherStack": NodeClass(("MODEL", "CLIP")),
+    "ShowingSampler": NodeClass(("LATENT",), is_output=True),
     "OtherCycler": NodeClass(("MODEL",), may_change=True),
     "OtherWildcards": NodeClass(("STRING",)),
     "OtherPipe": NodeClass(("PIPE", "MODEL", "LATENT")),

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives a key to a whole call of a model, so that ComfyUI can use a child's result instead of computing it.
+"""Gives a key to a call of a model, by which ComfyUI and a child find out that they make the same call.
 
-Both processes compute the key from their own values. docs/design/whole-calls.md describes what it covers.
+Both processes compute the key from their own values. docs/design/call-keys.md describes what it covers.
 """

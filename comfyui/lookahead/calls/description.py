@@ -23,14 +23,13 @@ from comfy.patcher_extension import WrappersMP
 from ...host import provenance, speed
 from ...sampling import known_code
 from ...weights import merge_code
-from . import model_state, reviews
+from . import model_state, pack_code
 from .digests import RecentDigests, digest_tensor
 from .tracking import History
 
 MAX_DEPTH = 48
 GRAD_MODE_MODULE = "torch.utils._contextlib"  # It defines the wrappers of torch.no_grad and torch.inference_mode.
 MEMORY_MARK = "comfy_"  # It is in the name of each attribute that ComfyUI's memory manager adds to a module.
-OPTION_ATTRIBUTES = ("model_options", "wrappers", "callbacks")
 COMPILE_WRAPPER = ("wrappers", WrappersMP.APPLY_MODEL, speed.COMPILE)
 IGNORED_OPTIONS = ("model_options", "transformer_options", speed.IGNORED)
 MODULE_MEMBERS = ("_buffers", "_modules", "_forward_hooks", "_forward_pre_hooks")  # The private ones that count.
@@ -47,8 +46,7 @@ def digest_description(described: Any) -> str:
 class Describer:
     """Turns values into nested lists of scalars, and collects their code. Its methods raise NoKey."""
 
-    def __init__(self, find_history: Callable[[Any], History | None], digests: RecentDigests | None) -> None:
-        """Without digests, it reads no tensor, and only finds out whether the values have a description."""
+    def __init__(self, find_history: Callable[[Any], History | None], digests: RecentDigests) -> None:
         self.data: list[str] = []  # The digests of the tensors that are no part of a model.
         self.functions: dict[Any, None] = {}
         self.classes: dict[type, str] = {}  # The text that stands for each class in a description.
@@ -76,11 +74,6 @@ class Describer:
             return self._describe_composite(value)
         finally:
             del self._enclosing[id(value)]
-
-    def describe_options(self, patcher: Any) -> Any:
-        """Describes the changes of a model that a forward can find in its transformer_options."""
-        state = {path: value for path, value in model_state.read_state(patcher).items() if path[0] in OPTION_ATTRIBUTES}
-        return self._describe_changes(self._use_model(patcher.model), state)
 
     def _describe_composite(self, value: Any) -> Any:
         kind = type(value)
@@ -116,8 +109,6 @@ class Describer:
         is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
         if not is_plain or tensor.is_meta or tensor.is_quantized:
             raise NoKey("a weight of another model")
-        if self._digests is None:
-            return ""
         if self._patched is not None:
             known = self._patched.tensor_digests
             if id(tensor) not in known:
@@ -138,7 +129,7 @@ class Describer:
             if function.__closure__ and not sets_grad_mode:  # The closure may hold a setting, such as autocast's dtype.
                 raise NoKey(f"the function {code.co_name}")
             return [function.__module__, code.co_name, self.describe(vars(function).get("__wrapped__"))]
-        if not reviews.is_known_code(function):
+        if not pack_code.is_known_code(function):
             raise NoKey(known_code.describe(function))
         self.functions[function] = None
         cells = [cell.cell_contents for cell in function.__closure__ or ()]
@@ -154,8 +145,8 @@ class Describer:
             return self.classes[cls]
         described = []
         for base in cls.__mro__:
-            is_known = reviews.is_known_code(base)
-            if not is_known and (reviews.is_of_pack(base) or provenance.find_origin(base) == provenance.LIBRARY):
+            is_known = pack_code.is_known_code(base)
+            if not is_known and (pack_code.is_of_pack(base) or provenance.find_origin(base) == provenance.LIBRARY):
                 raise NoKey(known_code.describe(base))
             members = vars(base).values() if is_known and "<locals>" in base.__qualname__ else ()
             methods = [member for member in members if isinstance(member, types.FunctionType)]
@@ -166,9 +157,9 @@ class Describer:
     def _describe_object(self, value: Any) -> Any:
         """Describes an object of a known class by its attributes. Others, such as a generator, may hide state."""
         cls = type(value)
-        is_known = cls is types.SimpleNamespace or reviews.is_known_code(cls)
+        is_known = cls is types.SimpleNamespace or pack_code.is_known_code(cls)
         if not is_known or not hasattr(value, "__dict__"):
-            name = known_code.describe(cls) if reviews.is_of_pack(cls) else f"an object of the class {cls.__name__}"
+            name = known_code.describe(cls) if pack_code.is_of_pack(cls) else f"an object of the class {cls.__name__}"
             raise NoKey(name)
         members = {name: item for name, item in vars(value).items() if name != "loaded_keys"}  # Of a LoRA's file.
         return [self.describe(cls), self.describe(members)]

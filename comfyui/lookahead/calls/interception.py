@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Passes the whole calls of ComfyUI's models to forwards/call_cache.py, in ComfyUI and in a child."""
+"""Passes the samplings, encodings and decodings of ComfyUI's models to forwards/call_cache.py, in ComfyUI and in a child."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NODE_CLASSES = ("HunyuanVideo15LatentUpscaleWithModel", "ImageUpscaleWithModel",
 def install(stamp_files: Callable[[graph.Node], Any]) -> Keys:
     """Call it before the other hooks of the executor are installed. If the feature is off, no call gets a key."""
     tracker = Tracker(stamp_files)
-    if boundary.is_on(boundary.Feature.WHOLE_CALLS):
+    if boundary.is_on(boundary.Feature.NODE_OUTPUTS):
         _intercept_methods()
         tracker.install()
     return Keys(tracker)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Computes the key of a whole call."""
+"""Computes the key of a model call: a sampling, an encoding or a decoding."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import torch
 from ...forwards.call_cache import Call
 from ...host import provenance, speed
 from ...sampling import known_code
-from . import model_state, reviews
+from . import model_state, pack_code
 from .description import Describer, NoKey, digest_description
 from .digests import RecentDigests
 from .surroundings import Description, Surroundings
@@ -32,10 +32,9 @@ MAX_SEARCHES = 32  # The size of the cache of reachability searches.
 
 
 class Key(NamedTuple):
-    data: str  # The digest of the input tensors. If it differs, a replay of single steps would miss too.
+    data: str  # The digest of the input tensors. If it differs, a replay of single forwards would miss too.
     whole: str  # The digest of all arguments, including the models.
     surroundings: Description = ("", "")  # The reachable code and constants, which the digests do not cover.
-    traced_options: str = ""  # See Keys._digest_traced_options. It is empty unless the model is compiled.
 
 
 def bind(call: Call) -> inspect.BoundArguments:
@@ -54,39 +53,16 @@ class Keys:
     """Computes keys. Only the thread that executes nodes uses it."""
 
     def __init__(self, tracker: Tracker) -> None:
-        self._tracker = tracker
-        self._digests = RecentDigests()
+        self.tracker = tracker
+        self.digests = RecentDigests()
         self._searches: collections.OrderedDict[Any, Surroundings] = collections.OrderedDict()
 
     def compute(self, call: Call) -> Key:
         """Returns a call's key, or raises NoKey. It omits the values of ROUNDED_ARGUMENTS."""
-        describer = Describer(self._tracker.find_history, self._digests)
+        describer = Describer(self.tracker.find_history, self.digests)
         described, surroundings = self._describe(call, describer)
         data = [describer.data, _outline_inputs(call) if call.method == SAMPLING else None]
-        traced_options = self._digest_traced_options(call) if describer.has_compiled_module else ""
-        return Key(digest_description(data), digest_description(described), surroundings, traced_options)
-
-    def find_obstacle(self, call: Call) -> str:
-        """Returns why a call has no key, or "" if it has one. It reads no tensor."""
-        try:
-            self._describe(call, Describer(self._tracker.find_history, None))
-        except NoKey as error:
-            return str(error)
-        return ""
-
-    def may_have_changed_model(self) -> bool:
-        return self._tracker.may_have_changed_model()
-
-    def _digest_traced_options(self, call: Call) -> str:
-        """Returns a digest of the options that torch.compile may have built into a sampling's graphs.
-
-        ComfyUI removes the guards on transformer_options. So a graph that was traced with other options would
-        silently apply those, and a process must discard its graphs when this digest changes.
-        """
-        guider = bind(call).arguments["self"]
-        describer = Describer(self._tracker.find_history, None)
-        options = describer.describe_options(guider.model_patcher)
-        return digest_description([options, describer.describe([type(guider), _list_members(guider).get("model_options")])])
+        return Key(digest_description(data), digest_description(described), surroundings)
 
     def _describe(self, call: Call, describer: Describer) -> tuple[list[Any], Description]:
         try:
@@ -179,7 +155,7 @@ def _check_modules(root: torch.nn.Module, history: History) -> None:
         bases = {base for cls in set(map(type, model_state.list_parts(root))) for base in _list_own_classes(cls)}
         history.classes = frozenset(bases)
         layers = [cls for cls in bases if issubclass(cls, torch.nn.Module)]
-        history.code_watch = provenance.CodeWatch(sorted(layers, key=repr), ENTRY_METHODS, reviews.remove_wrappers)
+        history.code_watch = provenance.CodeWatch(sorted(layers, key=repr), ENTRY_METHODS, pack_code.remove_wrappers)
     for name in history.code_watch.find_replaced():
         raise NoKey(name)
     for code in model_state.list_added_code(root):
@@ -189,6 +165,6 @@ def _check_modules(root: torch.nn.Module, history: History) -> None:
 
 def _list_own_classes(cls: type) -> list[type]:
     """Returns a class of ComfyUI or PyTorch itself, and otherwise such bases of it."""
-    if provenance.find_origin(cls) in (*reviews.OWN_ORIGINS, provenance.TORCH):
+    if provenance.find_origin(cls) in (*pack_code.OWN_ORIGINS, provenance.TORCH):
         return [cls]
     return [own for base in cls.__bases__ for own in _list_own_classes(base)]

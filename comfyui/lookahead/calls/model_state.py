@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import random
 import types
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -35,6 +36,8 @@ SAMPLING_ATTRIBUTES = frozenset(
     "conds inner_model loaded_models cond_hint extra_concat model_sampling_current timestep_range".split()
 )
 MAX_SEARCHED_OBJECTS = 100_000
+MAX_SAMPLED_WEIGHTS = 256  # Of one model.
+SAMPLED_VALUES = 8
 # A search does not enter these. They hold no model, or lead to all objects of the process.
 LEAF_TYPES = (*SCALARS, torch.Tensor, torch.nn.Module, type, types.ModuleType, types.FrameType, DynamicPrompt)
 
@@ -123,23 +126,43 @@ def identify(value: Any) -> Any:
 
 def list_parts(root: torch.nn.Module) -> list[Any]:
     """Returns a model's modules and its plain objects, such as its latent format."""
-    helpers = [value for value in vars(root).values() if hasattr(value, "__dict__") and not callable(value)]
-    return [*root.modules(), *helpers]
+    return [*root.modules(), *list_helpers(root)]
 
 
-def take_snapshot(root: torch.nn.Module) -> list[Any]:
-    """Returns something that stays equal until an attribute, a hook or a weight of a model's modules is replaced."""
+def list_helpers(owner: Any) -> list[Any]:
+    return [value for value in vars(owner).values() if hasattr(value, "__dict__") and not callable(value)]
+
+
+def take_snapshot(parts: Iterable[Any]) -> list[Any]:
+    """Returns something that stays equal until an attribute, a hook or a weight of some objects is replaced."""
     snapshot: list[Any] = []
-    for owner in list_parts(root):
+    for owner in parts:
         snapshot.append(type(owner))
         for name, value in vars(owner).items():
             if name.startswith(speed.COMPILE_MARKS):
                 continue
             if isinstance(value, dict):
                 snapshot += map(id, value.values())
+            elif type(value) is list:
+                snapshot += map(id, value)
             else:
                 snapshot.append(value if type(value) in SCALARS else id(value))
     return snapshot
+
+
+def is_readable(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return is_plain and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested or tensor.is_complex())
+
+
+def choose_sampled(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns tensors for read_sample. A fixed stride could skip one kind of layer in each block."""
+    readable = [tensor for tensor in tensors if is_readable(tensor) and tensor.is_contiguous()]
+    return random.Random(0).sample(readable, min(len(readable), MAX_SAMPLED_WEIGHTS))
+
+
+def read_sample(tensor: torch.Tensor) -> str:
+    return repr(tensor.detach().view(-1)[:SAMPLED_VALUES].tolist())
 
 
 def list_added_code(root: torch.nn.Module) -> Iterator[Any]:

@@ -17,10 +17,8 @@ from typing import Any
 
 import comfy.model_management
 
-from ...forwards.call_cache import Call
 from ...host import provenance
 from ..protocol import payload
-from . import keys
 
 log = logging.getLogger("distorch")
 
@@ -31,11 +29,6 @@ def are_on() -> bool:
     """Returns whether the running prompt shows previews. ComfyUI sets the method for each prompt."""
     method = getattr(sys.modules["comfy.cli_args"].args, "preview_method", "none")
     return bool(getattr(method, "value", method) != "none")
-
-
-def find_callback(call: Call) -> Callback | None:
-    """Returns the callback of a sampling that would show previews."""
-    return keys.bind(call).arguments["callback"] if call.method == keys.SAMPLING and are_on() else None
 
 
 def make_callback(patchers: Sequence[Any]) -> Callback | None:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The result of a whole call, with its effects on the random generators and on a sampler's callback."""
+"""The result of a model call, with its effects on the random generators and on a sampler's callback."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ import comfy.model_management
 import torch
 
 from ...forwards.call_cache import Call
+from ...host import values
 from . import keys, surroundings
+from .description import NoKey
 
 # ComfyUI computes a schedule on the GPU once it has loaded the model, and a GPU rounds exp differently from a CPU.
 # Two kinds of CPU also differ in the last bits of noise, and of a resized latent.
@@ -30,12 +32,12 @@ class Result(TypedDict):
     """A call's value and side effects. It holds only the types that host/values.py can encode."""
 
     value: Any
+    key: list[str]  # The fields whole and data of its keys.Key.
     surroundings: surroundings.Description
     generators: dict[str, list[torch.Tensor]]  # The states before and after the call, of those that it has used.
     rounded: dict[str, list[torch.Tensor]]  # The parts of keys.ROUNDED_ARGUMENTS.
     last_step: list[Any]  # The arguments of the callback's last call.
     denoised: list[torch.Tensor]  # See _convert_last_step.
-    report: dict[str, Any]  # For the line below a sampler.
 
 
 def list_generators() -> dict[str, Any]:
@@ -88,13 +90,23 @@ def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tupl
     used = {name: [before[name], after[name]] for name in before if not torch.equal(before[name], after[name])}
     return value, {
         "value": _pack(call, value),
+        "key": [key.whole, key.data],
         "surroundings": key.surroundings,
         "generators": used,
         "rounded": rounded,
         "last_step": last_step,
         "denoised": _convert_last_step(call, last_step),
-        "report": {},
     }
+
+
+def find_obstacle(call_keys: keys.Keys, call: Call, result: Result) -> str:
+    """Returns why another process may not skip a call that has ended, or "". It completes "because of"."""
+    try:
+        if call.method == keys.SAMPLING and call_keys.compute(call).whole != result["key"][0]:
+            return "a patch that keeps state between samplings"
+    except NoKey as error:
+        return str(error)
+    return "" if values.is_data(result) else "a result that is not plain data"
 
 
 def _convert_last_step(call: Call, last_step: list[Any]) -> list[torch.Tensor]:

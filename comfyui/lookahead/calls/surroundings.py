@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Finds the code and the constants that a whole call can reach, such as those of the sampler and the guider.
+"""Finds the code and the constants that a model call can reach, such as those of the sampler and the guider.
 
 It is a reachability search by name, so a function that a pack has replaced counts only if the call can use it.
 provenance.CodeWatch covers PyTorch's layers, comfy.ops and the attention kernels.
@@ -20,7 +20,7 @@ import torch
 
 from ...host import provenance
 from ...sampling import known_code
-from . import reviews
+from . import pack_code
 from .model_state import SCALARS
 
 # These choose devices and kernels, or report progress. They differ between ComfyUI and a child, and keep the formula.
@@ -181,25 +181,25 @@ class _Search:
 
 
 def _is_searched(code: Any) -> bool:
-    """Returns whether a function or a class is ComfyUI's or reviewed, and takes part in a formula."""
+    """Returns whether a function or a class is ComfyUI's, and takes part in a formula."""
     module = code.__globals__.get("__name__") if isinstance(code, types.FunctionType) else code.__module__
     if str(module).startswith(IGNORED_MODULES) or provenance.find_origin(code) == provenance.DISTORCH:
         return False
-    return reviews.is_known_code(code)
+    return pack_code.is_known_code(code)
 
 
 def _find_code(value: Any) -> Any:
     """Returns the function of a class's attribute."""
     if isinstance(value, property):
         return value.fget
-    return reviews.remove_wrappers(value.__func__ if isinstance(value, (classmethod, staticmethod)) else value)
+    return pack_code.remove_wrappers(value.__func__ if isinstance(value, (classmethod, staticmethod)) else value)
 
 
 def _has_foreign_layer(code: Any) -> bool:
-    """Returns whether code or its wrapper is another pack's and unreviewed. An object counts by its class."""
+    """Returns whether code or its wrapper is another pack's. An object counts by its class."""
     layers = [layer if isinstance(layer, (type, types.FunctionType)) else type(layer) for layer in provenance.unwrap(code)]
-    foreign = (layer for layer in layers or [type(code)] if reviews.is_of_pack(layer))
-    return any(not reviews.is_known_code(layer) and not _is_generated(layer) for layer in foreign)
+    foreign = (layer for layer in layers or [type(code)] if pack_code.is_of_pack(layer))
+    return any(not pack_code.is_known_code(layer) and not _is_generated(layer) for layer in foreign)
 
 
 def _is_generated(code: Any) -> bool:

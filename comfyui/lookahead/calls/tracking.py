@@ -3,7 +3,7 @@
 
 """Follows each model from its loader through all nodes, because ComfyUI's cache keeps a changed model for later prompts.
 
-A key cannot cover a model's weights. It names the loader instead, so no unknown node may have had the model since.
+A key cannot cover a model's weights. It names the loader instead, so no node may have changed the model since.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import functools
 import logging
 import types
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import execution
@@ -23,7 +23,7 @@ import torch
 
 from ...host import provenance
 from ...prompts import graph, moves, settings
-from . import model_state, reviews
+from . import model_state, pack_code
 from .model_state import Path
 
 log = logging.getLogger("distorch")
@@ -50,6 +50,27 @@ class History:
     classes: frozenset[type] = frozenset()  # Of its modules. It is set together with code_watch.
 
 
+def find_class(instance: Any) -> Any:
+    """Returns the class that a node has in the user's prompt."""
+    return getattr(type(instance), USERS_CLASS, type(instance))
+
+
+class _Watch:
+    """Notices whether a node changes some models."""
+
+    def __init__(self, models: list[torch.nn.Module], parts: list[Any], sampled: list[torch.Tensor]) -> None:
+        self.models = models
+        self._parts = parts
+        self._sampled = sampled
+        self._before = self._read()
+
+    def has_changed(self) -> bool:
+        return self._read() != self._before
+
+    def _read(self) -> list[Any]:
+        return [model_state.take_snapshot(self._parts), *map(model_state.read_sample, self._sampled)]
+
+
 class Tracker:
     """Keeps the History of each loaded model. Only the thread that executes nodes uses it."""
 
@@ -65,13 +86,20 @@ class Tracker:
         """Returns whether a node may have written into a loaded model. Without any History, nothing is known."""
         return not self._histories or any(history.changed_by for history in self._histories.values())
 
+    def is_replaceable_loader(self, cls: type) -> bool:
+        return moves.has_replacement(self._name_class(cls))
+
+    def are_unchanged(self, modules: Iterable[torch.nn.Module]) -> bool:
+        """Returns whether each of some models has a History, and no node has changed it."""
+        return all((history := self._histories.get(module)) and not history.changed_by for module in modules)
+
     def install(self) -> None:
         """Call it before the other hooks of get_output_data are installed, because they run further nodes."""
         original = execution.get_output_data
 
         @functools.wraps(original)
         async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
-            with self.following(getattr(type(obj), USERS_CLASS, type(obj)), input_data_all) as outputs:
+            with self.following(find_class(obj), input_data_all) as outputs:
                 result = await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
                 outputs.append(result[0])
             return result
@@ -83,18 +111,17 @@ class Tracker:
         """Surrounds a node. The caller appends the node's outputs to the list."""
         name = self._name_class(cls)
         loader = None
-        snapshots = {}
+        watches = []
         with self._distrusting_on_error(name):
             loader = self._describe_loader(name, inputs) if moves.has_replacement(name) else None
-            snapshots = self._receive(name, cls, inputs)
+            watches = self._receive(name, cls, inputs)
         outputs: list[Any] = []
         try:
             yield outputs
         finally:
             with self._distrusting_on_error(name):
-                for module, snapshot in snapshots.items():
-                    if model_state.take_snapshot(module) != snapshot:
-                        self._distrust(module, name)
+                for module in [model for watch in watches if watch.has_changed() for model in watch.models]:
+                    self._distrust(module, name)
                 if loader is not None and outputs:
                     self._note_loaded(loader, outputs[0])
                 elif outputs:
@@ -155,32 +182,58 @@ class Tracker:
                 loaded_code = frozenset(map(id, model_state.list_added_code(patcher.model)))
                 self._histories[patcher.model] = History(history.origin, history.loader, history.changed_by, history.loaded_state, loaded_code)
 
-    def _receive(self, name: str, cls: Any, inputs: Inputs) -> dict[torch.nn.Module, list[Any]]:
-        """Returns a snapshot of each model that a known node may patch, because not all of them use a clone."""
+    def _receive(self, name: str, cls: Any, inputs: Inputs) -> list[_Watch]:
+        """Watches each model that a node may patch, because not all nodes use a clone."""
         if not self._histories:
-            return {}
-        is_known = reviews.is_known_node(name, cls)
-        ignored = {WORKFLOW_INPUT, *(reviews.list_passive_inputs(name) if is_known else ())}
-        given = [value for key, listed in inputs.items() if key not in ignored for value in listed]
+            return []
+        given = [value for key, listed in inputs.items() if key != WORKFLOW_INPUT for value in listed]
         reachable = list(model_state.list_reachable(given))
         modules = [value for value in reachable if isinstance(value, torch.nn.Module) and value in self._histories]
         if not modules:
-            return {}
-        if not is_known or _has_unknown_code(reachable):
+            return []
+        is_own = pack_code.is_own_node(cls, ())
+        if _has_unknown_code(reachable) or is_own and not pack_code.is_own_node(cls):
             for module in modules:
                 self._distrust(module, name)
-            return {}
-        kinds = {kind for kind in cls.RETURN_TYPES if type(kind) is str}  # A pack's wildcard type may have no hash.
+            return []
+        if not is_own:
+            return self._watch_pack_node(modules, reachable)
+        kinds = {kind for kind in cls.RETURN_TYPES if type(kind) is str}
         may_encode = "VAE" not in kinds and "VAE" in map(_name_type, given)
         if may_encode or kinds & COMPUTED_TYPES:  # Loading a model changes its modules, and may evict another one.
-            return {}
-        patched = (model_state.find_patcher(value) for value in given if _name_type(value) in kinds)
-        return {patcher.model: model_state.take_snapshot(patcher.model) for patcher in patched if patcher is not None}
+            return []
+        patched = filter(None, (model_state.find_patcher(value) for value in given if _name_type(value) in kinds))
+        return [_Watch([patcher.model], model_state.list_parts(patcher.model), []) for patcher in patched]
+
+    def _watch_pack_node(self, models: list[torch.nn.Module], reachable: list[Any]) -> list[_Watch]:
+        """A node that loads one of its models onto a GPU counts as having changed all of them."""
+        trusted = [model for model in models if not self._histories[model].changed_by]
+        if not trusted:
+            return []
+        parts = []
+        sampled = []
+        for value in reachable:
+            if isinstance(value, torch.nn.Module):
+                parts += model_state.list_parts(value)
+                sampled += model_state.choose_sampled([*value.parameters(), *value.buffers()])
+            elif not issubclass(type(value), model_state.LEAF_TYPES) and (patcher := model_state.find_patcher(value)):
+                patches = model_state.list_reachable([patcher.patches])
+                sampled += model_state.choose_sampled(each for each in patches if isinstance(each, torch.Tensor))
+                parts += _list_tokenisers(value)
+        for model in trusted:
+            self._histories[model].tensor_digests.clear()
+        return [_Watch(trusted, parts, sampled)]
 
     def _distrust(self, module: torch.nn.Module, name: str) -> None:
         history = self._histories.setdefault(module, History())
         history.changed_by = history.changed_by or name
         history.tensor_digests.clear()
+
+
+def _list_tokenisers(holder: Any) -> list[Any]:
+    """Returns the tokeniser of a text encoder, with those of its parts."""
+    tokeniser = vars(holder).get(model_state.TOKENISER[1])
+    return [tokeniser, *model_state.list_helpers(tokeniser)] if hasattr(tokeniser, "__dict__") else []
 
 
 def _is_dynamic(patcher: Any) -> bool:
@@ -197,4 +250,4 @@ def _has_unknown_code(reachable: list[Any]) -> bool:
     plain = [value for value in reachable if not issubclass(type(value), model_state.LEAF_TYPES)]
     plain = [value for value in plain if not model_state.is_patcher(value)]  # A loader may have its own class.
     codes = {value if isinstance(value, types.FunctionType) else type(value) for value in plain}
-    return any(reviews.is_of_pack(code) and not reviews.is_known_code(code) for code in codes)
+    return any(pack_code.is_of_pack(code) and not pack_code.is_known_code(code) for code in codes)

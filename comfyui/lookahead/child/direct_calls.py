@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the whole calls of a direct child, and rejects those that ComfyUI's own GPU would compute differently."""
+"""Runs the nodes and model calls of a direct child, and rejects those that ComfyUI's own GPU would compute differently."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ from typing import Any
 import comfy.sd
 import torch
 
+from ...host import speed
+from ..calls import model_state
+from ..calls.description import COMPILE_WRAPPER
+from ..outputs import description
 from .noise import NoiseSupply
 
 UNTILED_METHODS = ("VAE.decode", "VAE.encode")
@@ -36,6 +40,20 @@ def check_finite(value: Any) -> None:
     elif isinstance(value, torch.Tensor) and value.is_floating_point() and value.numel():
         if not all(limit.isfinite() for limit in value.aminmax()):  # Unlike isfinite, it needs no memory.
             raise ArithmeticError("its result on that GPU is not finite")
+
+
+def describe_traced_options(guider: Any) -> str:
+    """Returns the options that torch.compile may build into a sampling's graphs, or "" if its model is not compiled.
+
+    ComfyUI removes the guards on transformer_options. So a graph that was traced with other options would silently
+    apply those, and a child must discard its graphs when this text changes.
+    """
+    patcher = guider.model_patcher
+    has_compiled_patch = any(speed.uncompiled(each) is not each for each in patcher.object_patches.values())
+    if not has_compiled_patch and COMPILE_WRAPPER not in model_state.read_state(patcher):
+        return ""
+    options = [patcher.model_options, patcher.wrappers, patcher.callbacks, vars(guider).get("model_options")]
+    return description.describe_state([type(guider), options])
 
 
 class _KernelErrors(logging.Handler):

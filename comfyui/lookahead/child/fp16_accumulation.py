@@ -10,7 +10,7 @@ from ..protocol import messages
 
 
 class Fp16Accumulation:
-    """A job with node outputs has the present value of its ComfyUI. Any other job has the value from this child's start.
+    """A job whose nodes are observed has the present value of its ComfyUI. Any other job has this child's first value.
 
     Only the thread that executes nodes uses it.
     """

@@ -1,20 +1,22 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Evicts the entries of a direct child's cache that a new ComfyUI would compute differently."""
+"""Evicts the entries of a child's cache that a new ComfyUI would compute differently."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import torch
 
+from ...host import values
 from ...prompts import graph
+from ..calls.digests import digest_tensor
 from ..core.queued import Outputs
 from ..outputs import description, file_stamps, model_changes, results, tracer
-from ..outputs.lineage import Traced
+from ..outputs.lineage import Digest, Traced
 from .fresh_models import LoadedPatcher
 
 
@@ -29,29 +31,31 @@ class Entry:
     is_adoptable: bool = False  # In the job that has run it. ComfyUI's cache has a proxy only for an adoptable node.
     conditions: results.Conditions | None = None
     result: results.Result | None = None
-    data: str = ""  # It describes the outputs in result, into which a later node may write.
+    stored_name: str = ""  # If ComfyUI has that result under this name, a later job does not send it again.
+    is_lost: bool = False  # ComfyUI may have discarded what the node has sent.
+    data: str = ""  # It describes the outputs that are data, into which a later node may write.
 
-    def keep(self, conditions: results.Conditions, result: results.Result) -> None:
-        """Keeps the reports about an adopted node, which each later job sends again."""
-        self.conditions = conditions
-        self.result = result
-        self.data = description.describe_data(result["outputs"])
-
-    def is_outdated(self, outputs: Outputs) -> bool:
-        if file_stamps.find_changed(self.files) or self.state and self.state != describe_objects(outputs):
+    def is_outdated(self, outputs: Outputs, digest: Digest) -> bool:
+        if self.is_lost or file_stamps.find_changed(self.files):
             return True
-        return self.result is not None and self.data != description.describe_data(self.result["outputs"])
+        if self.state and self.state != describe_objects(outputs):
+            return True
+        return self.result is not None and self.data != describe_outputs(outputs, digest)
 
 
 class FreshCache:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self) -> None:
+    def __init__(self, digest: Digest = digest_tensor) -> None:
+        self._digest = digest
         self._entries: dict[Any, Entry] = {}  # By the keys of ComfyUI's cache.
         self._keys: dict[str, Any] = {}  # By the nodes of the running job.
 
-    def begin_job(self, prompt: graph.Prompt, cache: Any, adoptable: Container[str]) -> dict[str, Entry]:
-        """Returns the nodes that stay cached. prompt has each node after its ancestors."""
+    def begin_job(self, prompt: graph.Prompt, cache: Any, adoptable: Collection[str]) -> dict[str, Entry]:
+        """Returns the nodes that stay cached. prompt has each node after its ancestors.
+
+        A job without adoptable nodes sends no results, so it can use the entries of any job.
+        """
         self._keys = {node: cache.cache_key_set.get_data_key(node) for node in prompt}
         try:
             valid = self._list_valid(prompt, cache, adoptable)
@@ -65,7 +69,7 @@ class FreshCache:
         self._entries = {self._keys[node]: entry for node, entry in valid.items()}
         return valid
 
-    def _list_valid(self, prompt: graph.Prompt, cache: Any, adoptable: Container[str]) -> dict[str, Entry]:
+    def _list_valid(self, prompt: graph.Prompt, cache: Any, adoptable: Collection[str]) -> dict[str, Entry]:
         valid = {}
         changed = set()  # The keys of the nodes whose descendants must run again.
         for node, value in prompt.items():
@@ -74,8 +78,8 @@ class FreshCache:
             if (cached := cache.get_local(node)) is None:
                 continue
             is_derived = any(self._keys[source] in changed for source, _ in graph.links(value).values())
-            is_replanned = entry is not None and entry.is_adoptable != (node in adoptable)
-            if entry is None or is_derived or is_replanned or entry.is_outdated(cached.outputs):
+            is_replanned = entry is not None and bool(adoptable) and entry.is_adoptable != (node in adoptable)
+            if entry is None or is_derived or is_replanned or entry.is_outdated(cached.outputs, self._digest):
                 changed.add(key)
                 continue
             valid[node] = entry
@@ -95,6 +99,9 @@ class FreshCache:
         self._entries[self._keys[node]] = entry
         return entry
 
+    def clear(self) -> None:
+        self._entries = {}
+
     def list_equal(self, node: str) -> list[str]:
         """Returns a node and those with the same class and inputs. ComfyUI's executor runs only one of them."""
         return [other for other, key in self._keys.items() if key == self._keys.get(node)] or [node]
@@ -102,6 +109,10 @@ class FreshCache:
     def list_files(self, nodes: Iterable[str]) -> file_stamps.Stamps:
         entries = filter(None, (self._entries.get(self._keys[node]) for node in nodes))
         return {path: stamp for entry in entries for path, stamp in entry.files.items()}
+
+
+def describe_outputs(outputs: Outputs, digest: Digest) -> str:
+    return description.describe_data([listed for listed in outputs if values.is_data(listed)], digest)
 
 
 def describe_objects(lists: Iterable[list[Any]]) -> str:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Decides when a direct child must load its models again, so that a job finds them as a new ComfyUI would."""
+"""Decides when a child must load its models again, so that a job finds them as a new ComfyUI would."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ from ...prompts.graph import Prompt
 from ..calls import model_state
 from ..outputs import description, model_changes
 
-MAX_SAMPLED_WEIGHTS = 256  # Of one model.
-SAMPLED_VALUES = 8
 PATCH_ATTRIBUTES = {"patches", "patches_uuid"}
 
 
@@ -38,7 +36,7 @@ class FreshModels:
     def begin_job(self, prompt: Prompt, job_nodes: Iterable[str]) -> bool:
         """Returns whether the models must be loaded again. prompt is the user's."""
         earlier_wiring = self._wiring
-        self._settings = digest_settings(prompt, job_nodes)
+        self._settings = digest_settings(prompt, [node for node in job_nodes if node in prompt])
         self._wiring = graph.digest(
             {node: [prompt[node]["class_type"], graph.links(prompt[node])] for node in self._settings}
         )
@@ -86,9 +84,9 @@ class LoadedPatcher:
         if description.describe_state(self._patcher) == self._state:
             return False
         copied = vars(self._original.clone())
-        vars(self._patcher).update(
-            {name: copied[name] for name in model_state.list_patcher_attributes() | PATCH_ATTRIBUTES}
-        )
+        of_cluster = {name for name in copied if name.startswith(model_state.OWN_PREFIX)}
+        names = model_state.list_patcher_attributes() | PATCH_ATTRIBUTES | of_cluster
+        vars(self._patcher).update({name: copied[name] for name in names})
         self._state = description.describe_state(self._patcher)
         return True
 
@@ -136,8 +134,8 @@ class WeightSamples:
         samples = {}
         for number, patcher in enumerate(self._patchers):
             weights = sorted(patcher.model.named_parameters(), key=lambda pair: pair[0])
-            for name, weight in weights[:: len(weights) // MAX_SAMPLED_WEIGHTS + 1]:
+            for name, weight in weights[:: len(weights) // model_state.MAX_SAMPLED_WEIGHTS + 1]:
                 stored = patcher.backup[name].weight if name in patcher.backup else weight
-                if description.is_readable(stored) and stored.is_contiguous():
-                    samples[number, name, stored.dtype] = repr(stored.detach().view(-1)[:SAMPLED_VALUES].tolist())
+                if model_state.is_readable(stored) and stored.is_contiguous():
+                    samples[number, name, stored.dtype] = model_state.read_sample(stored)
         return samples

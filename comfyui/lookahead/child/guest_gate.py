@@ -19,7 +19,7 @@ import nodes
 import torch
 
 from ...prompts import graph, moves
-from ..calls import reviews
+from ..calls import pack_code
 from ..core.options import Imports, Permissions
 from ..driver.hardware import memory
 from ..driver.planning import catalog, files
@@ -96,10 +96,10 @@ class Gate:
             "final": {node: node for node in job["final"]},
             "saving": [],
             "unexpandable": list(prompt),
-            "caches_calls": job["caches_calls"],
             "serves_rows": job["serves_rows"],
             "warms_up": job["warms_up"],
             "adoptable": job["adoptable"],
+            "code": job["code"],
             "exported": job["exported"],
             "skipped_loaders": [],
             "gpu_model": "",
@@ -171,9 +171,10 @@ def _check_code(prompt: graph.Prompt, own_classes: frozenset[str], allows_packs:
         if name not in nodes.NODE_CLASS_MAPPINGS:
             raise Refused(f"its ComfyUI lacks {graph.describe_node(prompt, node)}")
         cls = nodes.NODE_CLASS_MAPPINGS[name]
-        is_known = reviews.is_known_node(name, cls) or allows_packs and bool(catalog.find_class_pack(cls))
+        is_packs_node = catalog.find_class_pack(cls) if allows_packs else catalog.has_only_its_packs_code(cls)
+        is_known = pack_code.is_own_node(cls) or is_packs_node
         if not is_known and name not in own_classes and not moves.has_replacement(name):
-            raise Refused(f"{graph.describe_node(prompt, node)} has unreviewed code on that PC")
+            raise Refused(f"{graph.describe_node(prompt, node)} has another pack's code on that PC")
     for node, move in moves.find_moves(prompt, catalog.Catalog(Permissions(), Imports()).describe_host()).items():
         if move.is_wrapped:
             raise Refused(f"{graph.describe_node(prompt, node)} is changed by a node pack of that PC")

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Observes what a node does in a direct child: whether it uses the GPU, which files it opens, and what it shows."""
+"""Observes what a node does in a child: whether it uses the GPU, which files it opens, and what it shows."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class NoiseSupply:
 
     @contextlib.contextmanager
     def supplying(self) -> Iterator[None]:
-        """Surrounds a whole call. Raises UnknownDraw if that call has used a generator of the GPU in another way."""
+        """Surrounds a node. Raises UnknownDraw if that node has used a generator of the GPU in another way."""
         replacements: dict[str, Any] = {"Generator": self._make_generator_class()}
         replacements["manual_seed"] = self._check_before(torch.manual_seed)
         for function in RANDOM_FUNCTIONS:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+import uuid
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import nodes
@@ -18,29 +20,27 @@ import torch
 from ...cluster import memory_size
 from ...forwards import call_cache
 from ...forwards.call_cache import Call
-from ...host import speed, values
+from ...host import values
 from ...prompts import graph
 from ...prompts.call_planner import WEIGHT_TYPES
-from ..calls import keys, model_state, reviews
+from ..calls import keys, pack_code
 from ..calls import results as call_results
-from ..calls.description import COMPILE_WRAPPER, NoKey
+from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
 from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import messages
-from .call_recorder import Report, send_in_parts
-from .direct_calls import DirectCalls, TiledFallback, check_finite
-from .fresh_cache import Entry, FreshCache, describe_objects
+from . import result_parts, row_server
+from .direct_calls import DirectCalls, TiledFallback, check_finite, describe_traced_options
+from .forward_watch import Compute, ForwardWatch, MustStay
+from .fresh_cache import Entry, FreshCache, describe_objects, describe_outputs
 from .fresh_models import FreshModels, WeightSamples
 from .node_watch import Activity, NodeWatch
 from .pipe_client import Withheld
+from .result_parts import Report, send_in_parts
 from .step_sender import StepSender
-
-
-class MustStay(Exception):
-    """A node must run in ComfyUI. The text completes a sentence that begins with that node."""
 
 
 @dataclasses.dataclass
@@ -61,6 +61,8 @@ class _Run:
     leaves_state: bool = False  # See results.Result.
     leaves_local_state: bool = False  # That state is in a function, or in an object that ComfyUI has too.
     last_step: list[Any] = dataclasses.field(default_factory=list)
+    calls: list[str] | None = None  # The names of its model calls' results, if it sends those. See _sends_calls.
+    call_obstacle: str = ""  # Why one of those has no result. It completes "because of".
 
 
 class OutputRecorder:
@@ -70,20 +72,26 @@ class OutputRecorder:
         self,
         node_tracer: tracer.Tracer,
         watch: NodeWatch,
-        direct: DirectCalls,
-        steps: StepSender,
+        direct: DirectCalls | None,
         report: Report,
         defer: Report | None,
+        exchange_rows: Callable[[int, bytes], bytes],
     ) -> None:
-        """defer is set in a guest. It sends the results of sampled nodes in the background."""
-        self.entries = FreshCache()
+        """direct is None in a child whose models are on the cluster.
+
+        defer is set in a guest. It sends the results of sampled nodes in the background.
+        """
+        self.entries = FreshCache(node_tracer.call_keys.digests.compute)
         self.models = FreshModels()
         self.watch = watch
+        self.forwards = ForwardWatch(report)
+        self.steps = StepSender(report)
         self._tracer = node_tracer
+        self._keys = node_tracer.call_keys
         self._direct = direct
-        self._steps = steps
         self._report = report
         self._defer = defer
+        self._exchange_rows = exchange_rows
         self._is_guest = defer is not None
         self._job: messages.JobRequest
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
@@ -91,6 +99,7 @@ class OutputRecorder:
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
         self._forwardable: dict[graph.Link, lineage.Key] = {}  # The data that this job's sampled nodes have sent.
         self._adopted: set[str] = set()  # The nodes whose results this job has sent.
+        self._stored: list[Entry] = []  # Those whose results this job has sent for later jobs too.
         self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
@@ -102,28 +111,41 @@ class OutputRecorder:
         self._used_models = set()
         self._forwardable = {}
         self._adopted = set()
+        self._stored = []
         self._sent_bytes = 0
         self._is_seeded = False
         results.seed_generators()
         cached = self.entries.begin_job(job["prompt"], cache, job["adoptable"] or ())
         for node, entry in cached.items():
-            if entry.result is not None:
-                self._send(node, results.name_conditions, entry.conditions)
-                self._send_result(node, entry.result)
+            if entry.conditions is not None and entry.result is not None and job["adoptable"]:
+                self._send_conditions(node, entry.conditions)
+                self._send_result(node, entry.result, entry.stored_name)
         return list(cached)
+
+    def fail_job(self) -> None:
+        """Is called after a job that has failed or was cancelled."""
+        for entry in self._stored:
+            entry.is_lost = True
 
     def forget(self) -> None:
         """Is called when the child has dropped its cache."""
-        self.entries = FreshCache()
+        self.entries.clear()
         self.models.forget()
 
     def list_left_out(self, node: str) -> list[str]:
         """Returns a finished node and its equals, unless they have a result. That may still be on its way."""
         return [each for each in self.entries.list_equal(node) if each not in self._adopted]
 
-    async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Callable[[], Awaitable[Any]]) -> Any:
-        """Returns the result of compute, which is get_output_data for that node. It raises MustStay."""
-        has_model = any(isinstance(value, torch.nn.Module) for value in tracer.list_objects(inputs))
+    async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Compute) -> Any:
+        """Returns the result of compute. In a direct child, it raises MustStay."""
+        record = functools.partial(self._record, node, cls, inputs)
+        if self._direct is not None:
+            return await record(compute)
+        return await self.forwards.run_node(self._job, node, record, compute, lambda: node in self._adopted)
+
+    async def _record(self, node: str, cls: Any, inputs: Inputs, compute: Compute) -> Any:
+        modules = [value for value in tracer.list_objects(inputs) if isinstance(value, torch.nn.Module)]
+        has_model = bool(modules)
         run = _Run(
             node,
             inputs,
@@ -135,18 +157,19 @@ class OutputRecorder:
         )
         is_adoptable = node in (self._job["adoptable"] or ())
         if is_adoptable or run.is_forced:
-            try:
-                run.conditions = self._read_conditions(node, cls, _with_proxies(inputs))
-            except NoKey as error:
-                raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
-            self._send(node, results.name_conditions, run.conditions)
+            self._begin_adoptable(run, cls)
         name = self._job["prompt"].get(node, {}).get("class_type", "")  # It is empty for a node from an expansion.
-        if has_model and not reviews.is_known_node(name, cls):
-            self.models.note_receiver(node)
         state = _describe_inputs(inputs) if run.conditions else ("", "")
         generators = results.read_generators() if run.conditions else {}
-        with self._checking_models(run):
-            returned = await self._compute(run, compute)
+        returned = None
+        try:
+            with self._checking_models(run):
+                returned = await self._compute(run, compute)
+        finally:
+            if has_model and not pack_code.is_own_node(cls) and not self._has_only_patched(run, modules, returned):
+                self.models.note_receiver(node)
+        if run.call_obstacle:
+            raise _make_key_error(run.call_obstacle)
         suspected = run.activity.unsupplied or self.watch.unverified
         if unverified := suspected if run.has_pack_code else run.activity.unverified:
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
@@ -157,21 +180,55 @@ class OutputRecorder:
                 made.has_used_gpu = run.activity.has_used_gpu
                 if made.has_pack_code and not has_model:
                     self.models.require_class(name)
-            if self._may_adopt(run, returned[0], returned[1]):
+            if run.calls is not None:
+                self._adopt_calls(run, entry, returned[0])
+            elif self._may_adopt(run, returned[0], returned[1]):
                 self._note_state(run, state)
                 if self._may_keep_objects(run) or any(map(values.is_data, self._list_connected(node, returned[0]))):
                     self._adopt(run, entry, returned[0], generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
 
+    def _begin_adoptable(self, run: _Run, cls: Any) -> None:
+        code = self._tracer.code.describe()
+        if self._sends_calls(run, code):
+            run.calls = []
+            run.conditions = {"key": [], "forwarded": {}, "changes": {}, "code": code}
+        else:
+            try:
+                run.conditions = self._read_conditions(run.node, cls, _with_proxies(run.inputs), code)
+            except NoKey as error:
+                raise _make_key_error(str(error)) from None
+        self._send_conditions(run.node, run.conditions)
+
+    def _sends_calls(self, run: _Run, code: dict[str, str]) -> bool:
+        """Returns whether ComfyUI runs a node itself, and takes only the results of its model calls.
+
+        If the packs of the two processes have replaced other functions, only ComfyUI can run its own replacements.
+        """
+        has_proxy = run.is_forced or any(map(_has_proxy, run.inputs.values()))
+        return not run.has_pack_code and not has_proxy and graph.digest(code) != self._job["code"]
+
+    def _has_only_patched(self, run: _Run, modules: list[torch.nn.Module], returned: Any) -> bool:
+        """Returns whether a pack's node has computed nothing, changed no model, and made no code, as a LoRA loader."""
+        if returned is None or any(returned[2:]) or run.activity.is_costly:
+            return False
+        objects = [listed for listed in returned[0] if not values.is_data(listed)]
+        if not all(isinstance(listed, Traced) and not listed.lineage.has_pack_code for listed in objects):
+            return False
+        tracker = self._keys.tracker
+        models = [module for module in modules if tracker.find_history(module) or description.has_weights(module)]
+        return bool(models) and tracker.are_unchanged(models)
+
     def _note_state(self, run: _Run, before: tuple[str, str]) -> None:
         """before is the result of _describe_inputs from before the node."""
         assert run.conditions is not None
         after = _describe_inputs(run.inputs)
-        run.leaves_local_state = after[0] != before[0] or self._tracer.code.describe() != run.conditions["code"]
+        has_replaced_code = run.has_pack_code and self._tracer.code.describe() != run.conditions["code"]
+        run.leaves_local_state = after[0] != before[0] or has_replaced_code
         run.leaves_state = run.leaves_local_state or after != before
 
-    def _read_conditions(self, node: str, cls: Any, inputs: Inputs) -> results.Conditions:
+    def _read_conditions(self, node: str, cls: Any, inputs: Inputs, code: dict[str, str]) -> results.Conditions:
         """Hashes no adopted output that only this node receives. Hashing a video takes seconds in each process."""
         links = graph.links(self._job["prompt"][node]).items()
         forwarded = {
@@ -183,7 +240,8 @@ class OutputRecorder:
             name: results.identify_forwarded(inputs[name], self._forwardable[link], link[1])
             for name, link in forwarded.items()
         }
-        return {**results.read_conditions(self._tracer, node, cls, {**inputs, **identified}), "forwarded": forwarded}
+        conditions = results.read_conditions(self._tracer, node, cls, {**inputs, **identified}, code)
+        return {**conditions, "forwarded": forwarded}
 
     def _is_only_receiver(self, node: str, source: str) -> bool:
         """Another node could write into the outputs of source, in either process."""
@@ -192,15 +250,19 @@ class OutputRecorder:
         received = (linked for value in others for linked, _ in graph.links(value).values())
         return sources.isdisjoint(itertools.chain(self._job["exported"], received))
 
-    async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
+    async def _compute(self, run: _Run, compute: Compute) -> Any:
         job = self._job
-        guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
+        guard: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
+        if self._direct is not None and run.conditions is not None:
+            guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
         may_name_paths = run.conditions is not None and not self._is_guest  # Another PC cannot name this one's files.
         texts = [each for listed in run.inputs.values() for each in listed if may_name_paths and isinstance(each, str)]
         try:
-            with self.watch.watching(texts) as run.activity, guard if run.conditions else contextlib.nullcontext():
+            with self.watch.watching(texts) as run.activity, guard:
                 with call_cache.handling(lambda call: self._run_call(run, call)):
-                    return await compute()
+                    returned = await compute()
+                run.activity.has_used_gpu |= self.forwards.last_request is not None
+                return returned
         except TiledFallback as error:
             if run.node not in job["final"] or run.node in job["returned"]:
                 raise
@@ -208,18 +270,44 @@ class OutputRecorder:
             raise Withheld from None
 
     def _run_call(self, run: _Run, call: Call) -> Any:
+        job = self._job
         run.activity.has_used_gpu = True
-        if call.method != keys.SAMPLING:
-            with self._direct.calling(call.method):
-                return call.run()
-        with self._steps.sending(self._job["id"], run.node, 0) as send_step:
+        is_sampling = call.method == keys.SAMPLING
+        calling: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
+        if self._direct is not None:
+            traced_options = describe_traced_options(call.args[0]) if is_sampling else ""
+            if is_sampling and job["serves_rows"]:
+                with self._direct.running(call.method, traced_options) as check:
+                    exchange = functools.partial(self._exchange_rows, job["id"])
+                    row_server.serve(call, self._keys.compute(call), exchange, check, job["warms_up"])
+            calling = self._direct.calling(call.method, traced_options)
+        with self.steps.sending(job["id"], run.node) as send_step, calling:
+            if run.calls is not None:
+                return self._send_call(run, call, send_step)
 
             def keep_step(step: Sequence[Any]) -> None:
                 run.last_step = [*step[:2], *step[3:4]]
                 send_step(step)
 
-            with self._direct.calling(call.method, _describe_traced_options(call.args[0].model_patcher)):
-                return call_results.follow_steps(call, keep_step).run()
+            return (call_results.follow_steps(call, keep_step) if is_sampling else call).run()
+
+    def _send_call(self, run: _Run, call: Call, send_step: call_results.OnStep) -> Any:
+        """Runs a call, and sends its result before the node can write into it."""
+        assert run.calls is not None
+        try:
+            key = self._keys.compute(call)
+        except NoKey as error:
+            if self._direct is not None:
+                raise _make_key_error(str(error)) from None
+            run.call_obstacle = str(error)
+            return call.run()
+        value, result = call_results.capture(call, key, send_step)
+        if self._direct is not None:
+            check_finite(result["value"])
+        run.call_obstacle = run.call_obstacle or call_results.find_obstacle(self._keys, call, result)
+        if not run.call_obstacle:
+            run.calls.append(self._send_value(run.node, result, is_reusable=run.node not in self._job["sampled"]))
+        return value
 
     @contextlib.contextmanager
     def _checking_models(self, run: _Run) -> Iterator[None]:
@@ -315,24 +403,64 @@ class OutputRecorder:
             "generators_after": {name: after[name] for name in used},
             "leaves_state": run.leaves_state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
+            "calls": [],
+            "report": self.forwards.describe_sampling(),
         }
-        self._check_size(run.node, result)
+        self._check_size(result)
         if is_sampled:
-            check_finite(data)
+            if self._direct is not None:
+                check_finite(data)
             sockets = (socket for socket, listed in enumerate(data) if listed is not None)
             self._forwardable.update({(run.node, socket): run.conditions["key"] for socket in sockets})
-        else:  # Only these nodes stay in the cache.
-            entry.keep(run.conditions, result if run.activity.has_seeded else {**result, "generators_after": {}})
-        self._send_result(run.node, result)
+        later: results.Result = result if run.activity.has_seeded else {**result, "generators_after": {}}
+        is_reusable = not is_sampled and None not in data and later["generators_after"] == result["generators_after"]
+        name = self._send_value(run.node, result, is_reusable)
+        self._send_result(run.node, result, name)
+        if not is_sampled:  # Only these nodes stay in the cache.
+            is_stored = is_reusable and values.count_bytes(result) <= result_parts.MAX_WHOLE_BYTES
+            self._keep(entry, run.conditions, later, outputs, name if is_stored else "")
 
-    def _check_size(self, node: str, result: results.Result) -> None:
+    def _adopt_calls(self, run: _Run, entry: Entry, outputs: Outputs) -> None:
+        """A costly node without a model call has an empty result, from which ComfyUI learns the cause of its miss."""
+        assert run.conditions is not None and run.calls is not None
+        if not run.activity.is_costly:
+            return
+        result: results.Result = {
+            "outputs": [],
+            "is_repeated": True,
+            "files": {},
+            "generators_before": {},
+            "generators_after": {},
+            "leaves_state": False,
+            "last_step": [],
+            "calls": run.calls,
+            "report": self.forwards.describe_sampling(),
+        }
+        self._send_result(run.node, result)
+        if run.node not in self._job["sampled"]:
+            self._keep(entry, run.conditions, result, outputs, "")
+
+    def _keep(
+        self, entry: Entry, conditions: results.Conditions, result: results.Result, outputs: Outputs, stored_name: str
+    ) -> None:
+        """Keeps the reports about an adopted node for later jobs."""
+        entry.conditions = conditions
+        entry.result = result
+        entry.stored_name = stored_name
+        entry.data = describe_outputs(outputs, self._keys.digests.compute)
+        if stored_name or result["calls"]:
+            self._stored.append(entry)
+
+    def _check_size(self, result: results.Result) -> None:
         """Raises MustStay for a result that ComfyUI would refuse, because it would then discard the earlier ones."""
-        size = values.count_bytes(result) * len(self.entries.list_equal(node))
+        size = values.count_bytes(result)
         if self._sent_bytes + size > answers.MAX_BYTES:
             limit = memory_size(answers.MAX_BYTES)
             raise MustStay(f"returns {memory_size(size)}, and all results of a job together may have only {limit}")
 
-    def _send_result(self, node: str, result: results.Result) -> None:
+    def _send_result(self, node: str, result: results.Result, name: str = "") -> None:
+        """name is set if ComfyUI has got that result already."""
+        name = name or self._send_value(node, result, is_reusable=False)
         sockets = [
             socket for socket, listed in enumerate(result["outputs"]) if listed is None and not result["is_repeated"]
         ]
@@ -340,27 +468,26 @@ class OutputRecorder:
         if self._is_in_loaders_group(node):
             self._sole_objects.update(itertools.product(self.entries.list_equal(node), sockets))
         self._adopted.update(self.entries.list_equal(node))
-        self._send(node, results.name_result, result, has_ended=True)
-
-    def _send(self, node: str, make_name: Callable[[str], str], value: Any, has_ended: bool = False) -> None:
-        job_id = self._job["id"]
-        defer = self._defer if has_ended and node in self._job["sampled"] else None
-        report = defer or self._report
+        report = self._find_defer(node) or self._report
         for each in self.entries.list_equal(node):
-            name = make_name(each)
-            self._sent_bytes += send_in_parts(report, job_id, name, value, is_deferred=defer is not None)
-            report(
-                {
-                    "type": "call",
-                    "id": job_id,
-                    "node": each,
-                    "number": 0,
-                    "key": name,
-                    "data_key": "",
-                    "has_ended": has_ended,
-                },
-                b"",
-            )
+            report({"type": "node", "id": self._job["id"], "node": each, "result": name}, b"")
+
+    def _send_conditions(self, node: str, conditions: results.Conditions) -> None:
+        job_id = self._job["id"]
+        for each in self.entries.list_equal(node):
+            self._sent_bytes += send_in_parts(self._report, job_id, results.name_conditions(each), conditions)
+            self._report({"type": "node", "id": job_id, "node": each, "result": ""}, b"")
+
+    def _send_value(self, node: str, value: Any, is_reusable: bool) -> str:
+        """Returns the name under which ComfyUI stores it. No other job or child uses that name."""
+        name = uuid.uuid4().hex
+        defer = self._find_defer(node)
+        report = defer or self._report
+        self._sent_bytes += send_in_parts(report, self._job["id"], name, value, is_reusable, defer is not None)
+        return name
+
+    def _find_defer(self, node: str) -> Report | None:
+        return self._defer if node in self._job["sampled"] else None
 
     def _is_in_loaders_group(self, node: str) -> bool:
         """Returns whether a node is a loader that ComfyUI skips, or receives an object that stems from one."""
@@ -405,10 +532,5 @@ def _describe_inputs(inputs: Inputs) -> tuple[str, str]:
     return in_both, describe_objects(filter(_has_proxy, inputs.values()))
 
 
-def _describe_traced_options(patcher: Any) -> str:
-    """Returns the options that torch.compile may build into its graphs, or "" for a model that is not compiled."""
-    state = model_state.read_state(patcher)
-    is_compiled = COMPILE_WRAPPER in state or any(
-        speed.uncompiled(each) is not each for each in patcher.object_patches.values()
-    )
-    return description.describe_state([patcher.model_options, patcher.wrappers]) if is_compiled else ""
+def _make_key_error(cause: str) -> MustStay:
+    return MustStay(f"cannot be compared with ComfyUI's, because of {cause}")

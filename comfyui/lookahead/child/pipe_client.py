@@ -133,7 +133,7 @@ class Naming:
     is_replaying = False
 
     def __init__(self, note_forward: Callable[[Request], bool] = lambda _: False) -> None:
-        """note_forward returns whether ComfyUI gets the result of a whole call instead of a forward's answer."""
+        """note_forward returns whether ComfyUI gets the result of a node instead of a forward's answer."""
         self._note_forward = note_forward
         self._single_graphs: dict[str, str] = {}  # by final node: the digest of the only graph of its latest whole run
         self._expected = ""  # that digest, for the running node

@@ -84,7 +84,7 @@ class CheckFinite:
 
 
 def make_kernel_test(surround: Callable[[], contextlib.AbstractContextManager[Any]]) -> type:
-    """Returns a node class. surround returns the context in which a whole call runs."""
+    """Returns a node class. surround returns the context in which an adoptable node runs."""
 
     class KernelTest:
         """The readiness job of a direct child, which has no built-in model. It runs the kernels of a sampling once."""

@@ -23,9 +23,9 @@ class StepSender:
         self._thread = concurrent.futures.ThreadPoolExecutor(1, "distorch-steps")
 
     @contextlib.contextmanager
-    def sending(self, job_id: int, node: str, number: int) -> Iterator[results.OnStep]:
+    def sending(self, job_id: int, node: str) -> Iterator[results.OnStep]:
         """Surrounds a call. No step is sent afterwards, because ComfyUI refuses a guest's reports about ended jobs."""
-        message = messages.Step(type="step", id=job_id, node=node, number=number)
+        message = messages.Step(type="step", id=job_id, node=node)
         latest: concurrent.futures.Future[None] | None = None
 
         def send(step: Sequence[Any]) -> None:

@@ -22,14 +22,14 @@ import execution
 import folder_paths
 import nodes
 
-from ... import sharing
+from ... import boundary, sharing
 from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...forwards import state as forwards_state
 from ...host import running_prompt, values
 from ...prompts import graph, plan
 from .. import state as lookahead_state
-from ..calls import interception
+from ..calls import interception, tracking
 from ..core.retries import failures
 from ..driver.hardware import memory, survey
 from ..driver.job_data import readiness_job, weight_copies
@@ -39,14 +39,15 @@ from ..executor import user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
 from . import own_gpu, stand_ins
-from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
+from .forward_watch import MustStay
 from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
-from .output_recorder import MustStay, OutputRecorder
+from .output_recorder import OutputRecorder
 from .pipe_client import Naming, PipeClient, Questions
+from .result_parts import send_in_parts
 from .start_ups import StartUps
 
 if TYPE_CHECKING:
@@ -118,27 +119,23 @@ class Worker:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if self._gate else None
-        recorder = CallRecorder(call_keys, self.report, direct, defer, self._exchange_rows)
-        self._steps = recorder.steps
-        self._output_recorder: OutputRecorder | None = None
-        if direct is not None:
-            tracer = Tracer(identify_files, lambda: self._job["prompt"])
-            tracer.install()
-            is_supplied = self._gate.is_supplied if self._gate else None
-            watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
-            self._output_recorder = OutputRecorder(tracer, watch, direct, recorder.steps, self.report, defer)
-        self._active_recorder: OutputRecorder | None = None  # It is set if the job returns node outputs.
-        forwards_state.forward_cache.handler = naming = Naming(recorder.note_forward)
+        tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
+        tracer.install()
+        is_supplied = self._gate.is_supplied if self._gate else None
+        watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
+        self._recorder = OutputRecorder(tracer, watch, direct, self.report, defer, self._exchange_rows)
+        self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
+        forwards_state.forward_cache.handler = naming = Naming(self._recorder.forwards.note_forward)
         sharing.Sharing.is_enabled = False
-        self._wrap_nodes(naming, recorder)
+        self._wrap_nodes(naming)
         user_prompt.install()
         self._redirect_saving()
         comfy.utils.set_progress_bar_enabled(False)
         comfy.utils.set_progress_bar_global_hook(self._on_progress)
         logging.disable(logging.INFO)  # the parent keeps only the last lines
 
-    def _wrap_nodes(self, naming: Naming, recorder: CallRecorder) -> None:
-        """Sets the memory cap for each node, records its calls, shortens the final nodes, and keeps the cause of a failure."""
+    def _wrap_nodes(self, naming: Naming) -> None:
+        """Sets the memory cap for each node, records its result, shortens the final nodes, and keeps the cause of a failure."""
         original = execution.get_output_data
 
         async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
@@ -149,11 +146,12 @@ class Worker:
                 final = naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext()
                 compute = functools.partial(original, prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
                 if self._active_recorder is None:
-                    with recorder.running_node(self._job, unique_id), final:
+                    with final:
                         result = await compute()
                 else:
+                    cls = tracking.find_class(obj)
                     with final:
-                        result = await self._active_recorder.run_node(unique_id, type(obj), input_data_all, compute)
+                        result = await self._active_recorder.run_node(unique_id, cls, input_data_all, compute)
                     if self._stepped_node != unique_id:  # A node without a progress bar counts as one step.
                         self._on_progress(1, 1, None)
             except MustStay as error:
@@ -238,7 +236,10 @@ class Worker:
 
     def _serve_job(self, job: messages.JobRequest, inputs: dict[str, bytes]) -> None:
         self._report_usage(is_working=True)
-        recorder = self._active_recorder = None if job["adoptable"] is None else self._output_recorder
+        is_observed = job["adoptable"] is not None and boundary.is_on(boundary.Feature.NODE_OUTPUTS)
+        recorder = self._active_recorder = self._recorder if is_observed else None
+        if recorder is None:  # The next observed job then runs all its nodes.
+            self._recorder.forget()
         has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
         if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
             self._unload()
@@ -255,6 +256,8 @@ class Worker:
         self._gpu_bytes = 0
         self._has_listed_parts = False
         self._run(job, inputs)
+        if self._failure is not None and recorder is not None:
+            recorder.fail_job()
         self._sender.end_job(self._describe_end())
         self._clean_up()
         self._report_usage(is_working=False)
@@ -283,8 +286,7 @@ class Worker:
     def _unload(self) -> None:
         """Does what ComfyUI does for POST /free."""
         self._executor.reset()
-        if self._output_recorder is not None:
-            self._output_recorder.forget()
+        self._recorder.forget()
         if self._is_direct:
             comfy.model_management.free_memory(sharing.ALL, comfy.model_management.get_torch_device())
             gc.collect()
@@ -308,7 +310,7 @@ class Worker:
                 self._cancelled = message["id"]
                 self._interrupt_if_ended()
             elif message["type"] == "watch":
-                self._steps.watched_job = message["id"]
+                self._recorder.steps.watched_job = message["id"]
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
             elif message["type"] in ("unload", "standby"):

@@ -65,7 +65,7 @@ class Placement:
     keeps_loaders: bool = False  # ComfyUI takes the results of a job, so it needs no model of the cluster.
     is_direct: bool = False  # That GPU runs the user's own loaders.
     mixes_numerics: bool = False  # GPUs that round differently may share a forward.
-    adoptable: frozenset[str] | None = None  # If it is set, ComfyUI may take the outputs of these nodes from that GPU.
+    adoptable: frozenset[str] = frozenset()  # With keeps_loaders, ComfyUI may take these nodes' results from that GPU.
 
     @property
     def engine(self) -> Engine:

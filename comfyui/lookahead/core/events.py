@@ -260,7 +260,7 @@ class AnswerReceived(Event):
 
 @dataclass(frozen=True)
 class ReplayNeeded(Event):
-    """A job has made a forward outside any whole call that has a result."""
+    """An agent's job has made a forward in a node that has no result."""
 
     job: int
     reason: str  # Completes "because of".
@@ -468,7 +468,7 @@ class ForwardDiffered(Event):
 
 @dataclass(frozen=True)
 class CallMissed(Event):
-    """A whole call with ComfyUI's own models has no key, or another one than in its job."""
+    """A node or a model call in ComfyUI has no key, or another one than in its job."""
 
     reason: str  # Completes "because of".
     has_other_data: bool = False  # Its input tensors differ, so a replay would probably miss too.

@@ -39,16 +39,18 @@ class Notes:
 
     def report_miss(self, job: Job, reason: str) -> None:
         """reason completes "because of". It is empty if the difference is unknown."""
-        if reason:
-            self.report(Reason.MISSED_BY_CAUSE(cause=reason))
+        suspects = _name_suspects(job)
+        if not reason:
+            self.report(Reason.MISSED_BY_SUSPECT(gpu=job.gpu, nodes=suspects or "a node"))
+        elif suspects and not job.has_unknown_work:  # The cause would name only one of ComfyUI's own nodes.
+            self.report(Reason.MISSED_BY_CAUSE_AND_SUSPECT(cause=reason, nodes=suspects))
         else:
-            self.report(Reason.MISSED_BY_SUSPECT(gpu=job.gpu, nodes=_name_suspects(job)))
+            self.report(Reason.MISSED_BY_CAUSE(cause=reason))
 
 
 def _name_suspects(job: Job) -> str:
     """Only nodes of other packs, and those that read a file, can compute something else at their turn."""
     classes = job.plan.classes
-    suspects = [node for node in job.list_nodes() if not classes[node].is_pure and node not in job.plan.moves]
+    suspects = [node for node in job.list_nodes() if not classes[node].is_pure and node not in job.own_plan.moves]
     suspects.sort(key=lambda node: not classes[node].may_change)
-    names = " or ".join(graph.describe_node(job.cut.prompt, node) for node in suspects[:MAX_SUSPECTS])
-    return names or "a node"
+    return " or ".join(graph.describe_node(job.cut.prompt, node) for node in suspects[:MAX_SUSPECTS])

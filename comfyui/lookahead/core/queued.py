@@ -142,7 +142,7 @@ class Running:
     has_had_chosen_job: bool = False
     has_given_up_gpu: bool = False  # ComfyUI computes it instead of the GPU of its route or of Run on.
     chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.
-    miss_reason: str = ""  # It completes "because of", if a job with node outputs has differed from this prompt.
+    miss_reason: str = ""  # It completes "because of", if its job has differed from this prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.

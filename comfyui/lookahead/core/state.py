@@ -69,7 +69,6 @@ class State:
         self.is_instant = False  # The page has queued the latest prompt by itself, in the mode Run (Instant).
         self.has_same_weights = True  # The next prompt keeps the LoRAs and ControlNets of a recorded model.
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
-        self.unkeyed_files: set[str] = set()  # The Plan.files of the cached models that an unknown node has received.
         self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
         self.held: dict[str, Held] = {}  # By the digest of the node. It is replaced, and never changed.
 
@@ -209,12 +208,6 @@ class State:
         replay_seconds = self.forecast.replay_seconds(plan)
         return bool(replay_seconds) and self.forecast.seconds(plan, HERE) - replay_seconds < schedule.MIN_SAVED_SECONDS
 
-    def needs_key_probe(self, item: Queued) -> bool:
-        """Returns whether ComfyUI should test that the calls of a prompt, which it computes itself, have keys."""
-        is_new = self.running is not None and self.running.is_new_workflow
-        has_calls = not (item.plan.needs_outputs and item.plan.agent_obstacle)
-        return is_new and has_calls and self.is_eligible(item) and not self.replays.find_reason(item.plan)
-
     def has_inputs(self, item: Queued) -> bool:
         """Returns False while ComfyUI has yet to compute data that a job needs, or would compute a second time."""
         running = self.running
@@ -286,24 +279,22 @@ class State:
         return filters.check_child(self, plan, gpu) is None
 
     def find_output_plan(self, plan: Plan, gpu: str) -> Plan | None:
-        """Returns the plan of a GPU's job if that job returns node outputs, because whole calls do not suffice."""
-        lacks_keys = not plan.files.isdisjoint(self.unkeyed_files) or self.replays.find_reason(plan)
+        """Returns the plan of a GPU's job, or None if that job has only the nodes that an agent's job would have."""
         listed = self.household.find(gpu)
         if listed is None or plan.output_plan is None:
             return None
-        if listed.accepts_guests and filters.check_guests_nodes(plan.output_plan, listed):
-            return None
-        # Without its owner's consent, a guest runs no pack's costly node, so whole calls suffice if it has them.
-        is_needed = plan.needs_outputs and (not listed.accepts_guests or listed.allows_all_nodes)
-        is_needed |= listed.accepts_guests and bool(filters.check_guests_calls(self, plan, listed))
-        return plan.output_plan if (is_needed or lacks_keys) and self.is_direct(plan, gpu) else None
+        if listed.accepts_guests:  # Without its owner's consent, a guest runs no pack's costly node in either job.
+            is_needed = listed.allows_all_nodes or filters.check_guests_calls(plan, listed)
+            if not is_needed or filters.check_guests_nodes(plan.output_plan, listed):
+                return None
+        return plan.output_plan if self.is_direct(plan, gpu) else None
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
         plan = self.find_output_plan(item.plan, gpu)
         return plan.cut(list_held(plan, held).__contains__) if plan else item.cut(held)
 
     def needs_early_inputs(self, plan: Plan) -> bool:
-        """Returns whether ComfyUI must compute data for some GPU's job. A job with node outputs needs none."""
+        """Returns whether ComfyUI must compute data for some GPU's job. The job of an output_plan needs none."""
         others = self.household.others
         return bool(plan.inputs) and not (others and all(self.find_output_plan(plan, gpu) for gpu in others))
 

@@ -30,11 +30,10 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     """
     state.held = {}
     state.own_models = Loaded()
-    state.unkeyed_files = set()
     state.workflows.reset()
     state.origins.cached = {}
     state.routing.loaded = {}
-    state.backoffs.clear(Attempt.WHOLE_CALLS, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
+    state.backoffs.clear(Attempt.ADOPTION, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
     if (state.deferred_free is not None or state.latest is None) and not event.has_replaced_files:
         return
     state.epoch += 1
@@ -82,8 +81,6 @@ def _set_latest(state: State, item: Queued) -> None:
         state.workflows.leave()
     else:
         state.workflows.select(item.plan)
-    if item.plan.unknown_node:
-        state.unkeyed_files |= item.plan.files
     state.latest = item
 
 
@@ -129,7 +126,7 @@ def _continue_if_loading(state: State, job: Job) -> None:
     if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
         return
     is_overdue = stalls.has_stalled(state, job)
-    needs_timing = job.returns_outputs and not state.forecast.is_measured(job.plan, job.gpu)  # It may have one step.
+    needs_timing = job.has_unknown_work and not state.forecast.is_measured(job.plan, job.gpu)  # It may have one step.
     if is_overdue or needs_timing or job.pace.change is Change.FILES:
         job.purpose = Purpose.WARM_UP
     if is_overdue:
@@ -183,13 +180,12 @@ def decide_after_miss(state: State, running: Running, event: events.ForwardDiffe
 
 def note_missed_call(state: State, running: Running, event: events.CallMissed) -> None:
     plan = running.item.plan
-    if running.job is not None and running.job.returns_outputs:
-        running.miss_reason = event.reason
+    running.miss_reason = event.reason
     if event.has_other_data and not state.replays.count_wrong_inputs(plan):
         return
     if running.job is not None and running.job.is_guest:
         jobs.distrust_guest(state, running.job, event.reason)
-    elif running.job is not None and running.job.returns_outputs:
+    elif running.job is not None and running.job.is_direct:
         jobs.fail_direct(state, running.job, f"of {event.reason}")
     else:
         jobs.require_replay(state, plan, event.reason)

@@ -71,8 +71,8 @@ class Hooks:
         self._observer = observer
         self._make_check_turn = make_check_turn
         self._substituter = Substituter()
-        self._keys: Keys  # It is set by install.
-        self._tracer = Tracer(files.identify, lambda: self._prompt)
+        self._keys: Keys  # These two are set by install.
+        self._tracer: Tracer
         self._turn: Turn | None = None
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
@@ -84,6 +84,7 @@ class Hooks:
 
     def install(self) -> None:
         self._keys = interception.install(files.identify)
+        self._tracer = Tracer(files.identify, lambda: self._prompt, self._keys)
         self._tracer.install()
         executor = execution.PromptExecutor
         queue_updated = self._server.queue_updated

@@ -21,7 +21,7 @@ from ..calls import previews
 from ..core import events
 from ..core.workers.job import Job
 from ..driver.dispatcher import Dispatcher
-from ..driver.job_data.call_results import CallResults, JobCall
+from ..driver.job_data.node_results import JobNode, NodeResults
 from .replay import Replay
 
 log = logging.getLogger("distorch")
@@ -40,15 +40,15 @@ class Difference(Miss):
 
 
 class JobReader:
-    """The base class of the two kinds of adoption."""
+    """The base class of OutputAdoption."""
 
-    def __init__(self, dispatcher: Dispatcher, replay: Replay, calls: CallResults, keeps_loaders: bool) -> None:
+    def __init__(self, dispatcher: Dispatcher, replay: Replay, results: NodeResults, keeps_loaders: bool) -> None:
         assert replay.job is not None
         self.reason = ""  # Why ComfyUI's own models have taken over.
         self._dispatcher = dispatcher
         self._replay = replay
         self._job: Job = replay.job
-        self._calls = calls
+        self._results = results
         self._keeps_loaders = keeps_loaders
 
     @contextlib.contextmanager
@@ -63,16 +63,10 @@ class JobReader:
             log.exception("distorch: cannot use the result of %s", self._job.gpu)
             self._give_up(Miss(f"the result of {self._job.gpu} cannot be read ({error!r})"))
 
-    def _has_ended(self, node: str, number: int) -> bool:
-        of_job = self._calls.find_call(node, number)
-        return of_job is not None and of_job.end is not None
-
-    def _wait(
-        self, node: str, is_ready: Callable[[], bool], previewed: tuple[int, previews.Callback] | None = None
-    ) -> None:
+    def _wait(self, node: str, is_ready: Callable[[], bool], previewed: previews.Callback | None = None) -> None:
         """Shows the job's progress meanwhile. Raises Miss if the job is not worth waiting for.
 
-        previewed has the number of a sampling, and the callback that gets the job's steps.
+        previewed is the callback that gets the job's steps.
         """
         if is_ready():
             return
@@ -85,10 +79,10 @@ class JobReader:
             with self._replay.timing_wait():
                 while not is_ready() and self._replay.wait_briefly():
                     comfy.model_management.throw_exception_if_processing_interrupted()
-                    done, total = self._calls.read_progress(node)
+                    done, total = self._results.read_progress(node)
                     shown = shown if shown <= done else 0  # A detailer samples once for each face.
                     if previewed is not None and not is_first:  # The callback also moves the bar.
-                        shown = self._show_preview(node, *previewed, shown, total)
+                        shown = self._show_preview(node, previewed, shown, total)
                     elif shown < done < total:  # The sampler's callback reports the last step.
                         comfy.utils.ProgressBar(total).update_absolute(done)
                         shown = done
@@ -98,9 +92,9 @@ class JobReader:
         if not is_ready():
             raise Miss(self._explain_absence())
 
-    def _show_preview(self, node: str, number: int, callback: previews.Callback, shown: int, total: int) -> int:
+    def _show_preview(self, node: str, callback: previews.Callback, shown: int, total: int) -> int:
         """Returns the number of steps that the node shows now."""
-        data = self._calls.take_step(node, number)
+        data = self._results.take_step(node)
         try:
             return previews.show(callback, data, shown, total) if data else shown
         except comfy.model_management.InterruptProcessingException:
@@ -124,15 +118,15 @@ class JobReader:
             self._dispatcher.post(miss.event)
         self._replay.abandon(is_wrong=isinstance(miss, Difference) and miss.event.has_other_data)
 
-    def _report_sampling(self, node: str, number: int, report: dict[str, Any]) -> None:
+    def _report_sampling(self, node: str, report: dict[str, Any]) -> None:
         """Shows the lines that the sampler would have shown with the cluster's model."""
         try:
-            if of_job := self._calls.find_call(node, number):
+            if of_job := self._results.find_node(node):
                 self._show_outcome(of_job, report)
         except Exception:
             log.exception("distorch: cannot show where this prompt was sampled")
 
-    def _show_outcome(self, of_job: JobCall, report: dict[str, Any]) -> None:
+    def _show_outcome(self, of_job: JobNode, report: dict[str, Any]) -> None:
         end = of_job.end or of_job.begin
         outcome = Outcome()
         outcome.record({"shares": json.dumps([{"node_name": self._job.gpu, "share": 1.0}])}, end - of_job.begin)

@@ -8,19 +8,23 @@ from __future__ import annotations
 import functools
 import logging
 import os
+from collections.abc import Container
 from typing import Any
 
 from ... import late
 from ...forwards import call_cache
 from ...prompts import graph
 from ..calls import previews
+from ..calls import results as call_results
 from ..calls.description import NoKey
 from ..core import events
+from ..core.actions import Placement
 from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
-from ..outputs import absent, description, file_stamps, lineage, results, tracer
+from ..outputs import absent, description, file_stamps, lineage, replaced_code, results, tracer
 from . import local
+from .call_answers import CallAnswers
 from .fallback import Call
 from .job_reader import Difference, JobReader, Miss
 from .replay import Replay
@@ -29,15 +33,25 @@ log = logging.getLogger("distorch")
 
 
 class OutputAdoption(JobReader):
-    """After a miss, ComfyUI runs the remaining nodes itself."""
+    """After a miss, ComfyUI runs the remaining nodes itself, either with its own models or as a replay."""
 
-    def __init__(self, dispatcher: Dispatcher, node_tracer: tracer.Tracer, replay: Replay, data: JobData) -> None:
-        assert data.calls is not None
-        super().__init__(dispatcher, replay, data.calls, keeps_loaders=True)
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        node_tracer: tracer.Tracer,
+        replay: Replay,
+        data: JobData,
+        placement: Placement,
+        takes_proxies: bool = True,
+    ) -> None:
+        """takes_proxies is False if a fallback may have to build the objects again with ComfyUI's own models."""
+        assert data.results is not None
+        super().__init__(dispatcher, replay, data.results, placement.keeps_loaders)
+        self._takes_proxies = takes_proxies
         self._adoptable = data.adoptable
         self._tracer = node_tracer
         self._plan = self._job.own_plan
-        self._nodes = set(self._job.cut.prompt) - set(self._job.cut.sent)
+        self._nodes = set(self._job.cut.prompt).difference(self._job.cut.sent) & placement.on_cluster
         self._samplers: dict[absent.SkippedNode, str] = {}  # The name of each adopted one.
         self._stateful: list[absent.SkippedNode] = []  # See results.Result.leaves_state.
         self._keys: dict[str, lineage.Key] = {}  # The child's key of each adopted node.
@@ -49,26 +63,53 @@ class OutputAdoption(JobReader):
         untouched = self._note_received(inputs)
         if (node in self._adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
             taken = None  # The data of a node that ComfyUI runs too.
+            handler = None
             with self._missing_on_error():  # Another PC may send any values.
-                if found := self._find(node, type(instance), inputs, untouched):
-                    key, result = found
+                key, result = self._find(node, type(instance), inputs, untouched) or ([], None)
+                if result is not None and not key:
+                    answers = CallAnswers(self._tracer.call_keys, self._results.read, result["calls"], self._job.gpu)
+                    handler = functools.partial(self._answer, node, answers, result["report"])
+                elif result is not None and (self._takes_proxies or None not in result["outputs"]):
                     self._keys[node] = key
                     self._unreceived[node] = list(result["outputs"])
                     if not result["is_repeated"]:
                         return self._adopt(node, call, instance, inputs, key, result)
                     taken = self._unreceived[node]
+            if handler is not None:
+                with call_cache.handling(handler):
+                    return await call(instance, inputs)
             if taken is not None:
                 own, *rest = await call(instance, inputs)
                 return [ours if theirs is None else theirs for ours, theirs in zip(own, taken)], *rest
         samplers = [self._samplers[each.node] for each in proxies if each.node in self._samplers]
         if samplers and not self._replay.has_missed:
             self._give_up(Difference(f"{samplers[0]}, whose objects {type(instance).__name__} needs in ComfyUI"))
-        if self.reason and node in self._plan.loaders:
-            late.show(f"computed with ComfyUI's own model: {self.reason}")
+        self._show_miss(node)
         if node in self._plan.samplers:
             while self._stateful:
                 await self._stateful.pop(0).run_once()
         return await call(instance, inputs)
+
+    def _show_miss(self, node: str) -> None:
+        if self.reason and node in self._plan.loaders:
+            late.show(f"computed with ComfyUI's own model: {self.reason}")
+
+    def _answer(self, node: str, answers: CallAnswers, report: dict[str, Any], call: call_cache.Call) -> Any:
+        """Returns the value of one of a node's model calls."""
+        with self._missing_on_error():
+            if not self._replay.has_missed and (result := answers.find(call) or self._note_lost(node)):
+                value = call_results.unpack(call, result)
+                call_results.apply(call, result)
+                if node in self._job.plan.loaders:
+                    self._report_sampling(node, report)
+                return value
+        self._show_miss(node)
+        return call.run()
+
+    def _note_lost(self, node: str) -> Any:
+        """Returns None, or raises Miss. ComfyUI can repeat an encoding that an earlier job has sent."""
+        if node in self._plan.sampled:
+            raise Miss(f"a result of {self._job.gpu} is lost")
 
     def _note_received(self, inputs: Inputs) -> dict[str, list[Any]]:
         """Returns the outputs of the adopted nodes of which a node is the first receiver, by those nodes."""
@@ -80,23 +121,38 @@ class OutputAdoption(JobReader):
         self, node: str, cls: Any, inputs: Inputs, untouched: dict[str, list[Any]]
     ) -> tuple[lineage.Key, results.Result] | None:
         """Returns None for a node that the job has left to ComfyUI. Raises Miss if the job is of no further use."""
-        calls = self._calls
-        self._wait(node, lambda: calls.has_reached(node, 0))
-        if calls.is_left_out(node):
+        of_job = self._results
+        self._wait(node, lambda: of_job.has_reached(node))
+        if self._is_left_out(node):
             return None
         conditions: results.Conditions = self._read(results.name_conditions(node))
-        identified = self._identify_forwarded(node, inputs, conditions["forwarded"], untouched)
-        self._compare_conditions(node, cls, {**inputs, **identified}, conditions)
+        if conditions["key"]:
+            identified = self._identify_forwarded(node, inputs, conditions["forwarded"], untouched)
+            self._compare_conditions(node, cls, {**inputs, **identified}, conditions)
+        elif self._job.is_direct:
+            self._compare_code(conditions, [replaced_code.FP16_LABEL])
         callback = previews.make_callback(tracer.list_patchers(inputs)) if node in self._plan.samplers else None
-        previewed = (0, callback) if callback and previews.are_on() else None
-        self._wait(node, lambda: self._has_ended(node, 0) or calls.is_left_out(node), previewed)
-        if calls.is_left_out(node):
+        previewed = callback if previews.are_on() else None
+        self._wait(node, lambda: of_job.has_result(node) or of_job.is_left_out(node), previewed)
+        if self._is_left_out(node):
             return None
-        result: results.Result = self._read(results.name_result(node))
+        result: results.Result | None = of_job.read_result(node) or self._note_lost(node)
+        if result is None:
+            return None
+        if not conditions["key"] and not result["calls"]:
+            self._compare_code(conditions)
+            raise Miss(f"its job on {self._job.gpu} has no result for {self._name(node)}")
         self._compare_result(result)
         if callback and result["last_step"]:
             previews.show_last(callback, result["last_step"])
         return conditions["key"], result
+
+    def _is_left_out(self, node: str) -> bool:
+        """Raises Miss if the job has turned out to need a replay after its prompt had begun."""
+        is_left_out = self._results.is_left_out(node)
+        if is_left_out and (reason := self._job.replay_reason):
+            raise Miss(f"its job on {self._job.gpu} needs a replay, because of {reason}")
+        return is_left_out
 
     def _adopt(
         self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result
@@ -107,7 +163,7 @@ class OutputAdoption(JobReader):
         results.set_generators(result["generators_after"])
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
-            self._report_sampling(node, 0, {"deployment": "", "workload": {}, "steps": 0, "notices": []})
+            self._report_sampling(node, result["report"])
         outputs = [
             results.make_proxy(skipped, key, socket, inputs) if listed is None else listed
             for socket, listed in enumerate(result["outputs"])
@@ -118,7 +174,7 @@ class OutputAdoption(JobReader):
         return graph.describe_node(self._job.item.prompt, node)
 
     def _read(self, name: str) -> Any:
-        if (found := self._calls.read(name)) is None:
+        if (found := self._results.read(name)) is None:
             raise Miss(f"a result of {self._job.gpu} is lost")
         return found
 
@@ -132,9 +188,9 @@ class OutputAdoption(JobReader):
                 key = self._keys[source]
                 outputs = untouched[source]
             else:  # ComfyUI has that node's outputs from its cache.
-                self._wait(source, functools.partial(self._has_ended, source, 0))
+                self._wait(source, functools.partial(self._results.has_result, source))
                 key = self._read(results.name_conditions(source))["key"]
-                outputs = self._read(results.name_result(source))["outputs"]
+                outputs = (self._results.read_result(source) or self._note_lost(source))["outputs"]
             for name, socket in ((name, link[1]) for name, link in forwarded.items() if link[0] == source):
                 if inputs[name] is not outputs[socket] and not description.is_same_data(inputs[name], outputs[socket]):
                     cause = f"{self._name(node)}, which had other inputs on {self._job.gpu}"
@@ -143,18 +199,30 @@ class OutputAdoption(JobReader):
         return identified
 
     def _compare_conditions(self, node: str, cls: Any, inputs: Inputs, of_child: results.Conditions) -> None:
+        """With an agent, any difference other than the node's own data may stem from the cluster's models.
+
+        A replay avoids such a difference, so it does not count as a wrong job.
+        """
+        is_direct = self._job.is_direct
         try:
-            own = results.read_conditions(self._tracer, node, cls, inputs)
+            own = results.read_conditions(self._tracer, node, cls, inputs, {})
         except NoKey as error:
             raise Difference(str(error)) from None
         if source := lineage.find_difference(own["key"], of_child["key"]):
-            cause = "other inputs" if source == cls.__name__ else f"another result of {source}"
-            raise Difference(f"{self._name(node)}, which had {cause} on {self._job.gpu}", has_other_data=True)
+            is_own = source == cls.__name__
+            cause = "other inputs" if is_own else f"another result of {source}"
+            raise Difference(f"{self._name(node)}, which had {cause} on {self._job.gpu}", is_direct or is_own)
         if source := results.find_difference(own["changes"], of_child["changes"]):
             advice = 'press "Free model and node cache" to undo that'
-            raise Difference(f"{source}, which has changed a loaded model; {advice}", has_other_data=True)
-        if label := results.find_difference(own["code"], of_child["code"]):
-            raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
+            raise Difference(f"{source}, which has changed a loaded model; {advice}", is_direct)
+        self._compare_code(of_child)
+
+    def _compare_code(self, of_child: results.Conditions, labels: Container[str] | None = None) -> None:
+        """Compares the replaced functions with some labels, or all of them."""
+        both = (self._tracer.code.describe(), of_child["code"])
+        chosen = ({label: code[label] for label in code if labels is None or label in labels} for code in both)
+        if label := results.find_difference(*chosen):
+            raise Difference(f"{label}, which differs between ComfyUI and the child process", self._job.is_direct)
 
     def _compare_result(self, result: results.Result) -> None:
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.

@@ -123,7 +123,6 @@ class SharedSampling:
             self._key = self._keys.compute(call)
             self._rounded = results.read_rounded(call)
         except NoKey as error:
-            self._dispatcher.post(events.CallMissed(str(error)))
             return Reason.NEEDS_REPLAY(cause=error)
         except Exception as error:  # Another pack's guider may have any attributes.
             log.debug("distorch: cannot share this sampling", exc_info=True)

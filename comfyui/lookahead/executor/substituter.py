@@ -27,8 +27,8 @@ class Substituter:
         self._keys: dict[str, list[Any]] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
         self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
-    def substitute(self, item: Queued, placement: Placement) -> Substitution:
-        plan = item.plan if placement.adoptable is None else item.plan.output_plan or item.plan
+    def substitute(self, item: Queued, plan: Plan, placement: Placement) -> Substitution:
+        """plan is that of the prompt's job, if it has one."""
         return substitution.substitute(item.prompt, plan, placement, self._cached, self._generation)
 
     def has_models(self, plan: Plan) -> bool:

@@ -5,7 +5,7 @@
 
 A sampler and the nodes after it keep the keys that they have in ComfyUI's cache with the user's prompt. So they run
 exactly when they would in ComfyUI alone, whichever PC computed them before. Models and encoded texts exist in both forms.
-If ComfyUI keeps its loaders and takes the results of whole calls, only the data from these calls exists in both forms.
+If ComfyUI keeps its loaders and adopts nodes, only the outputs of those nodes exist in both forms.
 ComfyUI drops an output when a prompt lacks its key, so each prompt has unconnected nodes with the other form's keys.
 """
 
@@ -42,9 +42,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     """
     nodes = dict(prompt)
     replacements = {} if placement.keeps_loaders else plan.moves
-    computing = plan.computing if placement.keeps_loaders else frozenset()
-    if placement.adoptable is not None:
-        computing = placement.adoptable - plan.sampled
+    computing = placement.adoptable - plan.sampled
     if placement.keeps_loaders and placement.is_forced:
         computing = computing.union(plan.loaders)
     holders = {source for source, _ in plan.objects}
@@ -57,7 +55,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         is_on_cluster = node in placement.on_cluster or node in plan.remote_loaders
         if not sources and not (is_on_cluster and (node in replacements or node in computing)):
             continue
-        if placement.adoptable is not None and not is_on_cluster and not placement.is_forced:
+        if placement.keeps_loaders and not is_on_cluster and not placement.is_forced:
             continue  # A node that shows an adopted output must neither compute it again, nor run once for each GPU.
         local = {name: [_name_copy(source), socket] for name, (source, socket) in sources.items() if _name_copy(source) in copied}
         remaining = sources if is_on_cluster else {name: link for name, link in sources.items() if name not in local}
@@ -75,7 +73,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
             moved.add(node)
         if node not in plan.sampled or placement.is_forced or node in moved and node in holders:
             separate.add(node)
-        if placement.adoptable is None and local.keys() == sources.keys() and _may_run_twice(plan, node, cached):
+        if not placement.keeps_loaders and local.keys() == sources.keys() and _may_run_twice(plan, node, cached):
             copied[_name_copy(node)] = graph.with_inputs(prompt[node], local)
     if plan.mode is Mode.SHARED:  # ComfyUI may drop the models that no node uses
         copied = {node: copied[node] for node in ancestors({**nodes, **copied}, plan.digests) if node in copied}

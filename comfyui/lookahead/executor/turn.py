@@ -22,7 +22,7 @@ from ...endpoint import state as endpoint_state
 from ...forwards import call_cache, replicas
 from ...gain import wording
 from ...prompts import graph
-from ...prompts.plan import INPUT_NODE, Mode
+from ...prompts.plan import Mode
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
 from ..core import actions, events
@@ -42,8 +42,7 @@ from ..driver.planning import files
 from ..outputs.tracer import Tracer
 from ..reasons import Reason
 from ..view import route_view
-from . import adoption, counting, local
-from .adoption import Adoption
+from . import counting, local
 from .fallback import Call, Fallback
 from .local import Evaluator, Unavailable
 from .output_adoption import OutputAdoption
@@ -85,10 +84,9 @@ class Turn(progress.ProgressHandler):
         self._plan = running.item.plan
         self._substitution: Substitution | None = None
         self._fallback: Fallback | None = None
-        self._adoption: Adoption | OutputAdoption | None = None
+        self._adoption: OutputAdoption | None = None
         self._rescue = Rescue(dispatcher, running, cache)
         self._counter: counting.Counter | None = None
-        self._probe: call_cache.Handler | None = None
         self._shared: dict[str, SharedSampling] = {}  # by sampler
         self._stepped_node = ""  # the latest one that has reported a step
         self._is_cancelled = False  # before ComfyUI has begun it
@@ -115,10 +113,11 @@ class Turn(progress.ProgressHandler):
         data, placed = self._ask_placement(must_stay)
         placement = placed.placement
         route = self._running.route
-        if placement is not None and data is not None and data.job.returns_outputs:
+        if placement is not None and data is not None and placement.keeps_loaders:
             placement = _adopt_outputs(placement, data)
         if placement is not None:
-            self._substitution = self._substituter.substitute(self._item, placement)
+            plan = self._plan if data is None else data.job.own_plan
+            self._substitution = self._substituter.substitute(self._item, plan, placement)
             has_fallback = not placement.keeps_loaders and not route.is_required
             self._fallback = Fallback(self._item, self._substitution, self._cache) if has_fallback else None
         elif self._plan.moves:
@@ -133,17 +132,15 @@ class Turn(progress.ProgressHandler):
         if data is not None or gpu:
             self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference(), not route.is_required)
             self._running.replay.install()
-            if data is not None and data.calls is not None and data.job.returns_outputs:
-                self._adoption = OutputAdoption(self._dispatcher, self._tracer, self._running.replay, data)
-            elif data is not None and data.calls is not None:
-                self._adoption = Adoption(self._dispatcher, self._keys, self._running.replay, data.calls, keeps_loaders)
+            if data is not None and data.results is not None and placement is not None:
+                replay = self._running.replay
+                takes_proxies = self._fallback is None
+                self._adoption = OutputAdoption(self._dispatcher, self._tracer, replay, data, placement, takes_proxies)
         else:
             self._dispatcher.post(events.TurnPlaced())
             for node, partner in placed.partners:
                 self._shared[node] = SharedSampling(self._dispatcher, self._keys, node, partner)
                 self._running.partners.add(partner.gpu)
-            if self._dispatcher.query(lambda state: state.needs_key_probe(self._item)):
-                self._probe = adoption.make_probe(self._dispatcher, self._keys)
         return prompt
 
     def finish(self) -> None:
@@ -213,7 +210,7 @@ class Turn(progress.ProgressHandler):
             job_obstacle=job_obstacle,
             household=household,
             must_stay=must_stay,
-            has_changed_model=self._keys.may_have_changed_model(),
+            has_changed_model=self._keys.tracker.may_have_changed_model(),
             has_ram=self._has_ram_for_models(),
         )
         placed = self._dispatcher.ask(question, actions.Placed)
@@ -264,7 +261,7 @@ class Turn(progress.ProgressHandler):
                 result = await self._rescue.run(node, compute, call, instance, inputs)
         if self._plan.moves and node in self._plan.loaders:
             with logging_errors():
-                if self._plan.needs_outputs and self._stepped_node != node and self._running.replay is None:
+                if self._plan.has_unknown_work and self._stepped_node != node and self._running.replay is None:
                     self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
                 self._dispatcher.post(self._describe_sampling(node))
                 self._stamp_workflow()
@@ -309,24 +306,18 @@ class Turn(progress.ProgressHandler):
         else:  # An opened image has brought its own ids.
             extra.pop(origins.STAMP_KEY, None)
 
-    def _choose_call_handler(self, node: str) -> call_cache.Handler | None:
-        """A job's result may only enter a node whose cache key is that of a sampler, or belongs to the job's GPU."""
-        found = self._substitution
-        if node in self._shared and self._rescue.route is None:
-            return self._shared[node].handle
-        if not isinstance(self._adoption, Adoption) or found is None:
-            is_in_job = self._plan.child_prompt.get(node, {}).get("class_type", INPUT_NODE) != INPUT_NODE
-            return self._probe if is_in_job else None
-        may_adopt = node in found.placement.on_cluster and (node in found.separate or node in self._plan.sampled)
-        has_left_cluster = self._fallback is not None and bool(self._fallback.reason)
-        return self._adoption.make_handler(node) if may_adopt and not has_left_cluster else None
+    async def _adopt_or_call(self, node: str, call: Call, instance: Any, inputs: Inputs, **options: Any) -> Any:
+        """Takes the arguments of call. Only a fallback passes options."""
+        if self._adoption is None or self._fallback is not None and self._fallback.reason:
+            return await call(instance, inputs, **options)
+        return await self._adoption.run(node, call, instance, inputs)
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        if isinstance(self._adoption, OutputAdoption):
-            return await self._adoption.run(node, call, instance, inputs)
+        call = functools.partial(self._adopt_or_call, node, call)
         name = self._item.prompt.get(node, {}).get("class_type", "")
         counted = self._counter.counting(name) if self._counter else contextlib.nullcontext()
-        with call_cache.handling(self._choose_call_handler(node)), counted:
+        is_shared = node in self._shared and self._rescue.route is None
+        with call_cache.handling(self._shared[node].handle if is_shared else None), counted:
             if self._fallback is None:
                 return await call(instance, inputs)
             job = self._running.replay.job if self._running.replay else None
@@ -432,10 +423,10 @@ class Turn(progress.ProgressHandler):
 
 
 def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
-    """Returns the placement for a job with node outputs. Its nodes before the first sampler have usually run by now."""
-    assert data.calls is not None
+    """Returns the placement for a prompt that keeps its loaders. The job's nodes before the first sampler have usually run by now."""
+    assert data.results is not None
     nodes = placement.on_cluster & data.adoptable
-    adoptable = frozenset(node for node in nodes if not data.calls.is_left_out(node))
+    adoptable = frozenset(node for node in nodes if not data.results.is_left_out(node))
     return dataclasses.replace(placement, adoptable=adoptable)
 
 

@@ -21,9 +21,10 @@ import torch
 from comfy_execution.graph import DynamicPrompt
 
 from ...host import provenance
-from ..calls import model_state, reviews
-from ..calls.description import MEMORY_MARK
-from .lineage import Key, Lineage, Sample, find_difference
+from ..calls import model_state, pack_code
+from ..calls.description import COMPILE_WRAPPER, IGNORED_OPTIONS, MEMORY_MARK
+from ..calls.digests import digest_tensor
+from .lineage import Digest, Key, Lineage, Sample, find_difference
 
 MAX_ITEMS = 500_000
 MAX_SCHEDULE_VALUES = 1024  # A vector of this length may be a schedule, which a GPU rounds differently from a CPU.
@@ -32,18 +33,14 @@ MAX_KEPT_BYTES = 4 << 20  # ComfyUI's cache must be able to free a larger tensor
 OPEN_ORIGINS = (provenance.PACK, provenance.COMFYUI, provenance.COMFYUI_NODES)  # Their objects' attributes count.
 DEVICE_TYPES = (torch.dtype, torch.device)  # ComfyUI chooses these for each GPU.
 # A tokeniser has thousands of objects, and a VAE computes its size when it is first loaded.
-IGNORED_PATHS = (model_state.TOKENISER, (model_state.HOLDER, "size"))
+# The cluster's model has a note instead of the wrapper for torch.compile, whose settings are in the model's options.
+IGNORED_PATHS = (model_state.TOKENISER, (model_state.HOLDER, "size"), COMPILE_WRAPPER, IGNORED_OPTIONS)
 SEQUENCES = (list, tuple, collections.deque)
-
-
-def is_readable(tensor: torch.Tensor) -> bool:
-    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
-    return is_plain and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested or tensor.is_complex())
 
 
 def sample(tensor: torch.Tensor) -> list[float]:
     """Returns some values from all over a tensor. It copies only those."""
-    if not is_readable(tensor) or not tensor.numel():
+    if not model_state.is_readable(tensor) or not tensor.numel():
         return []
     positions = np.linspace(0, tensor.numel() - 1, min(SAMPLE_VALUES, tensor.numel()), dtype=np.int64)
     indexes = tuple(map(torch.from_numpy, np.unravel_index(positions, tuple(tensor.shape) or (1,))))
@@ -54,11 +51,51 @@ def has_weights(module: torch.nn.Module) -> bool:
     return next(torch.nn.Module.parameters(module), None) is not None
 
 
+class ReceivedModels:
+    """The attributes that a node's models had before it ran. ComfyUI's loaders and the cluster's set other ones."""
+
+    def __init__(self) -> None:
+        self._states: dict[tuple[int, bool], dict[model_state.Path, Any]] = {}  # See _name.
+        self._values: list[Any] = []  # It keeps the ids in those valid.
+
+    def add(self, model: Any) -> None:
+        """Of several clones, the last one counts."""
+        state = model_state.read_state(model)
+        self._values.append([list(value) if type(value) is list else value for value in state.values()])
+        self._states[self._name(model)] = {path: model_state.identify(value) for path, value in state.items()}
+
+    def list_changes(self, model: Any) -> dict[model_state.Path, Any] | None:
+        """Returns the attributes that the node may have set, or None for a model that it has not received."""
+        if (before := self._states.get(self._name(model))) is None:
+            return None
+        state = model_state.read_state(model)
+        changes: dict[model_state.Path, Any] = dict.fromkeys(before.keys() - state.keys(), "removed")
+        for path, value in state.items():
+            if path not in before or before[path] != model_state.identify(value) or _has_container(value):
+                changes[path] = [value]
+        return changes
+
+    @staticmethod
+    def _name(model: Any) -> tuple[int, bool]:
+        return id(model_state.find_patcher(model).model), model_state.is_patcher(model)
+
+
+def _has_container(value: Any) -> bool:
+    """Returns whether a node could change a value without changing model_state.identify."""
+    if type(value) in (list, tuple):
+        return any(map(_has_container, value))
+    return isinstance(value, (*SEQUENCES, dict, set))
+
+
 class Describer:
     """Adds values to a lineage. Its methods may raise any error, because a value may be any object."""
 
     def __init__(
-        self, lineage: Lineage, inherited: Mapping[int, str] | None = None, ignored: Container[int] = ()
+        self,
+        lineage: Lineage,
+        inherited: Mapping[int, str] | None = None,
+        ignored: Container[int] = (),
+        received: ReceivedModels | None = None,
     ) -> None:
         """inherited names the input that has brought an object, by the object's id. The ids in ignored never count.
 
@@ -70,6 +107,7 @@ class Describer:
         self._items = lineage.items
         self._inherited = inherited or {}
         self._ignored = ignored
+        self._received = received
         self._enclosing: set[int] = set()
         self._seen: dict[int, Any] = {}  # It keeps the objects alive, so that no id repeats.
         self._is_exact = False
@@ -143,7 +181,7 @@ class Describer:
             self._add_model(value)
         else:
             self._seen[id(value)] = value
-            self.has_pack_code |= reviews.is_of_pack(value if kind is types.FunctionType else kind)
+            self.has_pack_code |= pack_code.is_of_pack(value if kind is types.FunctionType else kind)
             self._add_all(kind.__name__, self._list_members(value))
 
     def _add_array(self, array: Any) -> None:
@@ -153,7 +191,7 @@ class Describer:
 
     def _add_tensor(self, tensor: torch.Tensor) -> None:
         self._items.append(tuple(tensor.shape))
-        if type(tensor) is not torch.Tensor or not is_readable(tensor) and not tensor.is_complex():
+        if type(tensor) is not torch.Tensor or not model_state.is_readable(tensor) and not tensor.is_complex():
             return  # It is a weight of a model, whose loader describes it.
         if tensor.dim() <= 1 and tensor.numel() <= MAX_SCHEDULE_VALUES and tensor.is_floating_point():
             numbers = tensor.detach().cpu().double().flatten().tolist()
@@ -172,10 +210,12 @@ class Describer:
 
     def _add_model(self, model: Any) -> None:
         patcher = model_state.find_patcher(model)
-        state = model_state.read_state(model)
+        changes = self._received.list_changes(model) if self._received else None
+        state = model_state.read_state(model) if changes is None else changes
+        name = type(patcher.model).__name__ if changes is None else self._inherited.get(id(model))
         # The lineage of an inherited model has its files, whose paths differ on another PC.
         files = None if id(patcher.model) in self._inherited else _list_loaded_files(patcher)
-        self._add_all("model", [type(patcher.model).__name__, files, self._inherited.get(id(patcher.model))])
+        self._add_all("model", [name, files, self._inherited.get(id(patcher.model))])
         if not files and id(patcher.model) not in self._inherited:
             self.models.append(patcher.model)
         self._seen[id(patcher.model)] = patcher.model
@@ -208,7 +248,7 @@ class Describer:
         if issubclass(kind, torch.nn.Module):
             return self._list_module(value)
         is_open = (
-            kind is types.SimpleNamespace or provenance.find_origin(value) in OPEN_ORIGINS or reviews.is_of_pack(kind)
+            kind is types.SimpleNamespace or provenance.find_origin(value) in OPEN_ORIGINS or pack_code.is_of_pack(kind)
         )
         return [_read_attributes(value)] if is_open and kind is not DynamicPrompt else []
 
@@ -244,9 +284,9 @@ def describe_state(value: Any) -> str:
     return ascii(lineage.items)
 
 
-def describe_data(value: Any) -> str:
+def describe_data(value: Any, digest: Digest = digest_tensor) -> str:
     """Returns a text that changes with each value of each tensor."""
-    return repr(_make_data_key(value))
+    return repr(_make_data_key(value, digest))
 
 
 def is_same_data(own: Any, of_child: Any) -> bool:
@@ -254,10 +294,10 @@ def is_same_data(own: Any, of_child: Any) -> bool:
     return not find_difference(_make_data_key(own), _make_data_key(of_child))
 
 
-def _make_data_key(value: Any) -> Key:
+def _make_data_key(value: Any, digest: Digest = digest_tensor) -> Key:
     lineage = Lineage("data")
     Describer(lineage).add_data(value)
-    return lineage.make_key()
+    return lineage.make_key(digest)
 
 
 def _make_sort_key(value: Any) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypedDict
 
 import torch
@@ -33,6 +33,7 @@ class Part(TypedDict):
 
 
 Key = list[Part]  # Each part follows those of its sources.
+Digest = Callable[[torch.Tensor], str]  # It returns what digest_tensor returns.
 
 
 class Sample(NamedTuple):
@@ -57,28 +58,28 @@ class Lineage:
         self.obstacle = ""  # Why it has no description. It completes "because of".
         self._part: Part | None = None
 
-    def make_key(self) -> Key:
+    def make_key(self, digest: Digest = digest_tensor) -> Key:
         """Raises NoKey. Equal parts appear once, because one process may have run a node twice."""
         ordered: dict[Lineage, Part] = {}
-        self._collect(ordered)
+        self._collect(ordered, digest)
         return list(
             {repr([part["digest"], part["tensors"], part["numbers"]]): part for part in ordered.values()}.values()
         )
 
-    def _collect(self, ordered: dict[Lineage, Part]) -> None:
+    def _collect(self, ordered: dict[Lineage, Part], digest: Digest) -> None:
         if self.obstacle:
             raise NoKey(self.obstacle)
         for source in self.sources:
             if source not in ordered:
-                source._collect(ordered)
+                source._collect(ordered, digest)
         if self._part is None:
-            self._part = self._make_part([ordered[source]["digest"] for source in self.sources])
+            self._part = self._make_part([ordered[source]["digest"] for source in self.sources], digest)
             self.kept = []
         ordered[self] = self._part
 
-    def _make_part(self, source_digests: list[str]) -> Part:
+    def _make_part(self, source_digests: list[str], digest: Digest) -> Part:
         described = [self.name, source_digests, self.items]
-        tensors = ["" if (tensor := reference()) is None else digest_tensor(tensor) for reference in self.tensors]
+        tensors = ["" if (tensor := reference()) is None else digest(tensor) for reference in self.tensors]
         numbers = list(self.numbers)
         limits = [MAX_ROUNDING * abs(number) for number in numbers]
         samples = [(values, MAX_WEIGHT_ROUNDING) for values in self.weights]
@@ -87,8 +88,8 @@ class Lineage:
         for values, limit in samples:
             numbers += values
             limits += [limit * max(map(abs, values), default=0.0)] * len(values)
-        digest = hashlib.sha256(ascii(described).encode()).hexdigest()
-        return {"name": self.name, "digest": digest, "tensors": tensors, "numbers": numbers, "limits": limits}
+        of_items = hashlib.sha256(ascii(described).encode()).hexdigest()
+        return {"name": self.name, "digest": of_items, "tensors": tensors, "numbers": numbers, "limits": limits}
 
 
 class Traced(list[Any]):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ...host import provenance
-from ..calls import model_state, reviews
+from ..calls import model_state, pack_code
 from ..calls.description import MEMORY_MARK
 
 HELPERS = ("latent_format", "model_config")  # These objects of a model are no modules, but clones share them too.
@@ -85,7 +85,7 @@ def _describe(value: Any, is_setting: bool) -> str:
     if isinstance(value, (type, torch.nn.Module)):
         return (value if isinstance(value, type) else type(value)).__qualname__
     if callable(value):
-        layers = filter(reviews.is_of_pack, provenance.unwrap(value))
+        layers = filter(pack_code.is_of_pack, provenance.unwrap(value))
         return " ".join(getattr(layer, "__qualname__", type(layer).__qualname__) for layer in layers)
     items = value if type(value) in (list, tuple) else [value]
     is_plain = value is not None and len(items) > 0 and all(type(item) in model_state.SCALARS for item in items)

@@ -17,11 +17,12 @@ import torch
 
 from ...host import provenance
 from ...prompts import graph
-from ..calls import model_state, reviews
+from ..calls import model_state, pack_code
 
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
 # These choose devices or read files. Packs that a child never imports replace them too.
 IGNORED = ("comfy.model_management.", "torch.load")
+FP16_LABEL = "PyTorch's fp16 accumulation"
 CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
 
 
@@ -40,7 +41,7 @@ class ReplacedCode:
     def describe(self) -> dict[str, str]:
         """Returns a digest of each replacement, by the name of the replaced function or setting."""
         found = dict.fromkeys(provenance.find_global_hooks(), "")
-        found["PyTorch's fp16 accumulation"] = repr(has_fp16_accumulation())
+        found[FP16_LABEL] = repr(has_fp16_accumulation())
         for name, module in list(sys.modules.items()):
             if name in ("nodes", "torch") or name.startswith(SEARCHED_MODULES):
                 search = self._search(name, getattr(module, "__dict__", {}))
@@ -83,7 +84,8 @@ def set_fp16_accumulation(is_on: bool) -> None:
 def _describe(code: Any) -> str:
     """Returns the names and the plain values of the packs' layers of a function, or "" if it has none."""
     described = []
-    for layer in provenance.unwrap(code.__func__ if isinstance(code, (staticmethod, classmethod)) else code):
+    function = code.__func__ if isinstance(code, (staticmethod, classmethod)) else code
+    for layer in provenance.unwrap(pack_code.remove_wrappers(function)):
         if not _is_of_pack(layer):
             continue
         if not isinstance(layer, types.FunctionType):
@@ -102,4 +104,4 @@ def _is_of_pack(code: Any) -> bool:
     """A dataclass compiles its methods from a string, and ComfyUI's cache registers a callback during each prompt."""
     module = code.__globals__.get("__name__", "") if isinstance(code, types.FunctionType) else ""
     is_own = provenance.find_file(code).startswith("<") or module.startswith(("comfy_api.", "comfy_execution."))
-    return not is_own and reviews.is_of_pack(code)
+    return not is_own and pack_code.is_of_pack(code)

@@ -24,7 +24,7 @@ Generators = dict[str, Any]  # The states of the global random generators, by na
 class Conditions(TypedDict):
     """All that decides a node's outputs. A child sends it before they exist, so that no prompt awaits a wrong job."""
 
-    key: lineage.Key
+    key: lineage.Key  # It is empty if the result has the node's model calls instead of its outputs.
     forwarded: dict[str, Link]  # By input: the earlier result of this job whose data it has. See identify_forwarded.
     changes: dict[str, str]  # See Tracer.describe_changes.
     code: dict[str, str]  # See ReplacedCode.describe.
@@ -38,14 +38,12 @@ class Result(TypedDict):
     generators_after: Generators  # Those that it has used.
     leaves_state: bool  # It has changed an object or replaced a function, which a later node may notice.
     last_step: list[Any]  # The index, the denoised latent and the step count of its last sampling, if it has one.
+    calls: list[str]  # The names of the results of its model calls, if its conditions have no key.
+    report: dict[str, Any]  # For the line below a sampler.
 
 
 def name_conditions(node: str) -> str:
     return f"conditions {node}"
-
-
-def name_result(node: str) -> str:
-    return f"result {node}"
 
 
 def identify_forwarded(listed: list[Any], producers_key: lineage.Key, socket: int) -> Traced:
@@ -65,13 +63,15 @@ def make_proxy(node: absent.SkippedNode | None, key: lineage.Key, socket: int, i
     return lineage.trace([proxy], lineage.of_adopted(key, socket))
 
 
-def read_conditions(node_tracer: tracer.Tracer, node: str, cls: Any, inputs: Inputs) -> Conditions:
-    """It raises NoKey, or any error for an object that cannot be searched."""
+def read_conditions(
+    node_tracer: tracer.Tracer, node: str, cls: Any, inputs: Inputs, code: dict[str, str]
+) -> Conditions:
+    """code is the result of ReplacedCode.describe. It raises NoKey, or any error for an object that cannot be searched."""
     return {
-        "key": node_tracer.describe_inputs(node, cls, inputs).make_key(),
+        "key": node_tracer.describe_inputs(node, cls, inputs).make_key(node_tracer.call_keys.digests.compute),
         "forwarded": {},
         "changes": node_tracer.describe_changes(tracer.list_patchers(inputs)),
-        "code": node_tracer.code.describe(),
+        "code": code,
     }
 
 

@@ -20,12 +20,13 @@ from typing import Any, NamedTuple
 import execution
 import torch
 
-from ...host import provenance, values
-from ...prompts import graph
-from ..calls import model_state, reviews, tracking
+from ...host import values
+from ...prompts import graph, settings
+from ..calls import model_state, pack_code, tracking
+from ..calls.keys import Keys
 from ..core.queued import Inputs, Outputs
 from . import absent, description, lineage, model_changes
-from .description import Describer
+from .description import Describer, ReceivedModels
 from .lineage import Lineage, Traced
 from .model_changes import Change, Place, Snapshot
 from .replaced_code import ReplacedCode
@@ -41,14 +42,18 @@ class _Received(NamedTuple):
     objects: list[Any]  # It keeps their ids valid.
     inputs: dict[int, str]  # By their ids: the first input that holds each one.
     snapshots: dict[torch.nn.Module, Snapshot]
+    models: ReceivedModels
 
 
 class Tracer:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, stamp_files: Callable[[graph.Node], Any], read_prompt: Callable[[], graph.Prompt]) -> None:
+    def __init__(
+        self, stamp_files: Callable[[graph.Node], Any], read_prompt: Callable[[], graph.Prompt], call_keys: Keys
+    ) -> None:
         """read_prompt returns the running prompt, in whose nodes ComfyUI stores the results of IS_CHANGED."""
         self.code = ReplacedCode()
+        self.call_keys = call_keys
         self._read_prompt = read_prompt
         self._stamp_files = stamp_files
         self._changes: weakref.WeakKeyDictionary[torch.nn.Module, dict[Place, Change]] = weakref.WeakKeyDictionary()
@@ -80,7 +85,10 @@ class Tracer:
         """Describes a node's inputs, the files that they name, and the result of its IS_CHANGED."""
         described = Lineage(cls.__name__)
         data = {}
+        is_replaceable = self.call_keys.tracker.is_replaceable_loader(cls)  # The cluster's loader may run in its place.
         for name, listed in sorted(list_visible(cls, inputs).items()):
+            if is_replaceable and settings.places_memory(name):
+                continue
             if isinstance(listed, Traced):
                 described.items.append(name)
                 described.sources.append(listed.lineage)
@@ -90,7 +98,7 @@ class Tracer:
             else:
                 described.obstacle = f"the input {name} of {cls.__name__}, which cannot be compared"
         Describer(described).add_data([data, self._stamp_files({"inputs": data})])
-        if (fingerprint := self._read_prompt().get(node, {}).get("is_changed")) is not None:
+        if (fingerprint := self._read_prompt().get(node, {}).get("is_changed")) is not None and not is_replaceable:
             described.sources.append(Lineage(f"{cls.__name__}.IS_CHANGED"))  # A miss then names that method.
             Describer(described.sources[-1]).add_data(fingerprint)
         return described
@@ -105,14 +113,16 @@ class Tracer:
 
     def _receive(self, instance: Any, inputs: Inputs) -> _Received | None:
         """Returns None if the inputs cannot be searched."""
-        received = _Received([], {}, {})
+        received = _Received([], {}, {}, ReceivedModels())
         try:
-            if not may_run_pack_code(type(instance), inputs):
+            if not may_run_pack_code(tracking.find_class(instance), inputs):
                 return received
             for name in sorted(inputs, reverse=True):
                 for index, value in enumerate(inputs[name]) if isinstance(inputs[name], Traced) else ():
                     objects = _list_received(value, received.snapshots)
                     received.objects.extend(objects)
+                    for model in filter(_find_patcher, objects):
+                        received.models.add(model)
                     received.inputs.update(dict.fromkeys(map(id, objects), f"{name} {index}"))
         except Exception as error:  # Another pack's value may be any object, and must not fail its node.
             log.debug("distorch: cannot search the inputs of %s: %r", type(instance).__name__, error)
@@ -123,10 +133,11 @@ class Tracer:
         """Replaces the lists of objects in outputs. After an error, those lists have no lineage and so no key."""
         if received is None:
             return
+        cls = tracking.find_class(instance)
         try:
-            self._note_changes(type(instance), outputs, received)
+            self._note_changes(cls, outputs, received)
             sockets = [socket for socket, listed in enumerate(outputs) if not values.is_data(listed)]
-            given = self.describe_inputs(node, type(instance), inputs) if sockets else None
+            given = self.describe_inputs(node, cls, inputs) if sockets else None
             for socket in sockets:
                 assert given is not None
                 made = self._describe_output(instance, inputs, outputs[socket], given, received)
@@ -138,7 +149,7 @@ class Tracer:
     def _describe_output(
         self, instance: Any, inputs: Inputs, listed: list[Any], given: Lineage, received: _Received
     ) -> Lineage:
-        cls: Any = type(instance)
+        cls = tracking.find_class(instance)
         inherited = received.inputs
         if is_lazy(cls):  # Its other inputs have values only if ComfyUI's cache happens to hold them.
             chosen = (
@@ -148,9 +159,10 @@ class Tracer:
                 given = source
                 inherited = dict.fromkeys(inherited, "")
         made = Lineage(cls.__name__, [given])
-        if not has_only_own_code(cls):
+        is_listed_loader = pack_code.is_of_pack(cls) and self.call_keys.tracker.is_replaceable_loader(cls)
+        if not has_only_own_code(cls) and not is_listed_loader:
             hidden = (value for name in _list_hidden(cls) for value in inputs.get(name, ()))
-            describer = Describer(made, inherited, {id(instance), *map(id, hidden)})
+            describer = Describer(made, inherited, {id(instance), *map(id, hidden)}, received.models)
             describer.add_outputs(listed)
             made.has_pack_code |= describer.has_pack_code
             made.weights = [sample for model in describer.models for sample in self._sample_weights(model)]
@@ -211,7 +223,7 @@ def has_only_own_code(cls: Any) -> bool:
 
     That includes Select Device, which copies a model in ComfyUI and passes it on in a child with one GPU.
     """
-    return reviews.is_known_node("", getattr(cls, tracking.USERS_CLASS, cls), reviews.TRAINING_FILES)
+    return pack_code.is_own_node(cls, pack_code.TRAINING_FILES)
 
 
 def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:
@@ -222,11 +234,7 @@ def may_run_pack_code(cls: Any, inputs: Inputs) -> bool:
 
 
 def _find_patcher(value: Any) -> Any:
-    """The patchers of the cluster's models refuse most reads."""
-    patcher = None if issubclass(type(value), model_state.LEAF_TYPES) else model_state.find_patcher(value)
-    if patcher is not None and provenance.find_origin(patcher) == provenance.DISTORCH:
-        raise TypeError("it is a model of the cluster")
-    return patcher
+    return None if issubclass(type(value), model_state.LEAF_TYPES) else model_state.find_patcher(value)
 
 
 @functools.lru_cache(1 << 12)

@@ -16,8 +16,8 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
-# guest's results would no longer be ComfyUI's. Other changes at most give a call another key, so it is not adopted.
-PROTOCOL_VERSION = 1
+# guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
+PROTOCOL_VERSION = 2
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.
@@ -28,17 +28,16 @@ MAX_INPUTS = 256
 MAX_INPUT_BYTES = 2 << 30
 MAX_NAME_CHARACTERS = 1024
 MAX_DEPTH = 16  # It limits the nesting of a node's inputs.
-MAX_REPORTS = 100_000  # It limits a job's calls and the parts of its results together.
+MAX_REPORTS = 100_000  # It limits a job's nodes and the parts of its results together.
 MAX_TEXT_CHARACTERS = 1 << 16  # It limits an error or a traceback.
 # The fields of each message that the sender accepts about its job. A list has names of nodes.
 REPORTS: dict[str, dict[str, type]] = {
     "active": {"passed": list},
     "progress": {"node": str, "value": float, "total": float},
-    "step": {"node": str, "number": int},
-    "call": {"node": str, "number": int, "key": str, "data_key": str, "has_ended": bool},
+    "step": {"node": str},
+    "node": {"node": str, "result": str},
     "part": {"name": str, "size": int, "number": int, "is_last": bool, "is_reusable": bool},
     "rows": {"call": int},
-    "replay": {"reason": str},
     "discarded": {"reason": str},
     "repeated": {"other_cause": str},
     "computed": {},
@@ -104,7 +103,8 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
     for node in prompt.values():
         _check_node(node, prompt, classes)
     _read(job, "epoch", str)
-    for field in ("caches_calls", "has_fp16_accumulation", "serves_rows", "warms_up"):
+    _read(job, "code", str)
+    for field in ("has_fp16_accumulation", "serves_rows", "warms_up"):
         _read(job, field, bool)
     for digest in _read_names(job, "inputs", MAX_INPUTS):
         _check_digest(digest)

@@ -13,7 +13,7 @@ from ...prompts.graph import Prompt
 KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
 BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
 WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
-UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the whole call's result instead.
+UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the node's result instead.
 RANDOM_FUNCTIONS = ("rand", "randn")  # These are functions of torch.
 
 
@@ -72,10 +72,10 @@ class JobRequest(TypedDict):
     final: dict[str, str]  # The nodes whose outputs the job does not need, each with a name for its kind of work.
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
-    caches_calls: bool  # Whether it sends the results of whole calls.
     serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
-    adoptable: list[str] | None  # If it is set, it sends the outputs of the costly ones among these nodes instead.
+    adoptable: list[str] | None  # It sends the results of the costly ones. With None, it observes no node.
+    code: str  # A digest of the functions that ComfyUI's packs have replaced. See ReplacedCode.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
     skipped_loaders: list[str]  # Those among adoptable that ComfyUI must not run. See job_data/sole_copies.py.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
@@ -102,7 +102,7 @@ class Hello(TypedDict):
 
 class GuestFile(TypedDict):
     digest: str  # It identifies the file's content.
-    identity: str  # It stands for the sender's file in the keys of calls.
+    identity: str  # It stands for the sender's file in the keys of nodes.
 
 
 class GuestJob(TypedDict):
@@ -117,10 +117,10 @@ class GuestJob(TypedDict):
     sampled: list[str]
     final: list[str]
     returned: dict[str, list[int]]
-    caches_calls: bool
     serves_rows: bool
     warms_up: bool
     adoptable: list[str] | None
+    code: str
     exported: dict[str, list[int]]
     has_fp16_accumulation: bool
     files: dict[str, GuestFile]  # By the names in its nodes.
@@ -228,7 +228,7 @@ class Active(TypedDict):
 
     type: Literal["active"]
     id: int
-    passed: list[str]  # Further nodes that have ended or are cached, so that they make no more calls.
+    passed: list[str]  # Further nodes that have ended or are cached, and that have no result.
 
 
 class Progress(TypedDict):
@@ -245,7 +245,6 @@ class Step(TypedDict):
     type: Literal["step"]
     id: int
     node: str
-    number: int  # See CallState.
 
 
 class Memory(TypedDict):
@@ -288,40 +287,29 @@ class RowsAnswer(TypedDict):
     call: int
 
 
-class CallState(TypedDict):
-    """A whole call has begun or ended. An adoptable node counts as one call, which ends only if it has a result."""
+class NodeState(TypedDict):
+    """An adoptable node has begun, or has ended with a result."""
 
-    type: Literal["call"]
+    type: Literal["node"]
     id: int
     node: str
-    number: int  # Among the calls of that node.
-    key: str  # Empty if it has no result.
-    data_key: str  # See keys.Key.
-    has_ended: bool
+    result: str  # The name of its result, which an earlier job may have sent. It is empty at the node's start.
 
 
 class ResultPart(TypedDict):
-    """Its payload is the next part of a call's result, in the format of values.py."""
+    """Its payload is the next part of a result, in the format of values.py."""
 
     type: Literal["part"]
     id: int
-    name: str  # See name_result.
+    name: str
     size: int  # Of all its parts together, in bytes.
     number: int
     is_last: bool
     is_reusable: bool  # The child may keep this result for later jobs, and then does not send it again.
 
 
-def name_result(key: str, node: str, number: int, is_reusable: bool) -> str:
-    """Returns the name under which a result is stored.
-
-    It includes the node, because two samplings have the same key if only their sigmas or random numbers differ.
-    """
-    return key if is_reusable else f"{key} {number} {node}"
-
-
 class ReplayNeeded(TypedDict):
-    """A forward of the job belongs to no call with a result."""
+    """A forward of the job belongs to no node with a result."""
 
     type: Literal["replay"]
     id: int
@@ -372,6 +360,6 @@ class End(TypedDict):
 
 
 AboutJob = Union[
-    Active, Progress, Step, Memory, CallState, ResultPart, ReplayNeeded, Discarded, CheckResult, Computed, End
+    Active, Progress, Step, Memory, NodeState, ResultPart, ReplayNeeded, Discarded, CheckResult, Computed, End
 ]
 FromChild = Union[Importing, Ready, StartFailed, Unloaded, Abort, Draw, RowsAnswer, Request, AboutJob]

@@ -108,7 +108,7 @@ class Compilers(unittest.TestCase):
         self.assertNotEqual(child.returncode, 0)
         self.assertIn("ptxas", child.stderr)
 
-    def test_inductor_compiles_in_a_whole_call(self):
+    def test_inductor_compiles_in_a_model_call(self):
         self.assertEqual(self.run_child(INDUCTOR)["values"], [1, 3, 5])
         self.assertTrue(list(self.cache.glob("inductor/*/*.so")))
 

@@ -8,7 +8,7 @@ import unittest
 from comfyui.lookahead.child.fp16_accumulation import Fp16Accumulation
 from comfyui.lookahead.outputs.replaced_code import has_fp16_accumulation, set_fp16_accumulation
 
-WHOLE_CALLS = {"adoptable": None, "has_fp16_accumulation": False}
+UNOBSERVED_JOB = {"adoptable": None, "has_fp16_accumulation": False}
 
 
 def make_output_job(is_on):
@@ -23,7 +23,7 @@ class Jobs(unittest.TestCase):
         for initial in (False, True):
             set_fp16_accumulation(initial)
             accumulation = Fp16Accumulation()
-            for job, expected in ((make_output_job(not initial), not initial), (WHOLE_CALLS, initial)):
+            for job, expected in ((make_output_job(not initial), not initial), (UNOBSERVED_JOB, initial)):
                 self.assertTrue(accumulation.is_cache_stale(job))
                 accumulation.apply(job)
                 self.assertEqual((has_fp16_accumulation(), accumulation.is_cache_stale(job)), (expected, False))
@@ -32,5 +32,5 @@ class Jobs(unittest.TestCase):
         set_fp16_accumulation(False)
         accumulation = Fp16Accumulation()
         set_fp16_accumulation(True)
-        for job in (WHOLE_CALLS, make_output_job(False), make_output_job(True)):
+        for job in (UNOBSERVED_JOB, make_output_job(False), make_output_job(True)):
             self.assertFalse(accumulation.is_cache_stale(job))

@@ -48,7 +48,7 @@ JOB = {
     "sampled": ["sampler"],
     "final": [],
     "returned": {"sampler": [0]},
-    "caches_calls": True,
+    "code": "cd",
     "serves_rows": False,
     "warms_up": False,
     "adoptable": ["sampler"],
@@ -282,7 +282,7 @@ class Gate(unittest.TestCase):
             pass
 
         wrapper.__code__ = wrapper.__code__.replace(co_filename="/elsewhere/pack.py")
-        for cls, reason in ((nodes.UNETLoader, "changed by a node pack"), (nodes.KSampler, "unreviewed code")):
+        for cls, reason in ((nodes.UNETLoader, "changed by a node pack"), (nodes.KSampler, "another pack's code")):
             with mock.patch.object(cls, "run", wrapper):
                 self.assertRaisesRegex(guest.Refused, reason, self.admit)
 
@@ -292,7 +292,7 @@ class Gate(unittest.TestCase):
         self.assertRaisesRegex(guest.Refused, "SaveImage is not accepted", self.admit, **with_node(node("SaveImage")))
         foreign = types.FunctionType(nodes.SeededPatch.run.__code__.replace(co_filename="/elsewhere/pack.py"), {})
         with mock.patch.object(nodes.SeededPatch, "run", foreign):
-            self.assertRaisesRegex(guest.Refused, "unreviewed code", self.admit, **patched)
+            self.assertRaisesRegex(guest.Refused, "another pack's code", self.admit, **patched)
         self.open_gate(follows_rule=False)
         self.assertRaisesRegex(guest.Refused, "SeededPatch is not accepted", self.admit, **patched)
 
@@ -343,7 +343,21 @@ class Gate(unittest.TestCase):
         for name in ("Paid", "SaveImage"):
             self.assertRaisesRegex(guest.Refused, f"{name} is not accepted", self.admit, **with_node(node(name)))
         with mock.patch.object(nodes.KSampler, "run", foreign):
-            self.assertRaisesRegex(guest.Refused, "unreviewed code", self.admit)
+            self.assertRaisesRegex(guest.Refused, "another pack's code", self.admit)
+
+    def test_a_listed_class_of_a_pack_needs_only_that_packs_code(self):
+        def install(code_folder):
+            file = os.path.join("/custom_nodes", code_folder, "nodes.py")
+            run = types.FunctionType(nodes.SeededPatch.run.__code__.replace(co_filename=file), {})
+            members = {"RELATIVE_PYTHON_MODULE": "custom_nodes.rgthree-comfy", "run": run}
+            return mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, {name: type("Stack", (nodes.SeededPatch,), members)})
+
+        name = "Lora Loader Stack (rgthree)"
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, custom_nodes=(["/custom_nodes"], set())))
+        with install("rgthree-comfy"):
+            self.assertIn("extra", self.admit(**with_node(node(name)))["prompt"])
+        with install("other"):
+            self.assertRaisesRegex(guest.Refused, "another pack's code", self.admit, **with_node(node(name)))
 
     def test_no_loader_reaches_the_pickle_reader(self):
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
@@ -380,7 +394,7 @@ class Reports(unittest.TestCase):
             ({**self.STEP, "id": 2},),
             ({**self.STEP, "total": float("nan")},),
             ({"type": "request", "id": 1},),
-            ({"type": "replay", "id": 1, "reason": "x" * 2000},),
+            ({"type": "discarded", "id": 1, "reason": "x" * 2000},),
             (self.END, self.STEP),
             (self.END, self.DRAW),
             (self.DRAW, self.DRAW),

@@ -18,6 +18,7 @@ import comfy.samplers
 import comfy.sd
 import comfy.utils
 import folder_paths
+import latent_preview
 import script
 import torch
 
@@ -222,18 +223,18 @@ class KSampler(Node):
         times = torch.linspace(denoise, 0, steps + 1)
         shift = math.exp(model.model.model_sampling.shift)
         sigmas = shift * times / (1 + (shift - 1) * times)
-        bar = comfy.utils.ProgressBar(steps)
-
-        def report(step, denoised):
-            script.record("preview", seed=seed, step=step, mean=float(denoised.mean()))
-            bar.update_absolute(step + 1)
-
+        report = latent_preview.prepare_callback(model, steps)
         script.pass_gate(seed, 0)
         guider = comfy.samplers.CFGGuider(model)
         guider.inner_set_conds({"positive": positive, "negative": negative})
         guider.cfg = cfg
         samples = guider.sample(noise, latent, comfy.samplers.sampler_object(sampler_name), sigmas, None, report, seed=seed)
-        return ({**latent_image, "samples": samples},)
+        return ({**latent_image, **make_latent(samples)},)
+
+
+def make_latent(samples):
+    """Stands for the functions around a model call that packs replace, such as comfy.sample.sample."""
+    return {"samples": samples}
 
 
 class SaveImage(Node):

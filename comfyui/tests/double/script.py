@@ -6,6 +6,7 @@
 It uses files, because a confined child can only read them, or write them in its temporary folder.
 """
 
+import concurrent.futures
 import json
 import os
 import threading
@@ -70,8 +71,16 @@ def pass_gate(seed, step):
 
 
 def _read_gate(name):
+    """Reads it on another thread, because a child would count the file as an input of the running node."""
+    if GATES_VARIABLE not in os.environ:
+        return ""
+    with concurrent.futures.ThreadPoolExecutor(1) as thread:
+        return thread.submit(_read_file, name).result()
+
+
+def _read_file(name):
     try:
         with open(os.path.join(os.environ[GATES_VARIABLE], name), encoding="utf-8") as file:
             return file.read()
-    except (KeyError, FileNotFoundError):
+    except FileNotFoundError:
         return ""

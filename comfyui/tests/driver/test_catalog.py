@@ -63,7 +63,7 @@ class Classes(unittest.TestCase):
             plan = plan_without(feature)
             self.assertIn("cannot be replaced for an agent", plan.agent_obstacle)
             self.assertEqual((bool(plan.targets), plan.direct_obstacle, plan.guest_obstacle), (True, "", ""))
-        self.assertIsNone(plan_without(boundary.Feature.WHOLE_CALLS).output_plan)
+        self.assertIsNone(plan_without(boundary.Feature.NODE_OUTPUTS).output_plan)
 
     def test_only_known_and_listed_nodes_run_early_in_comfyui(self):
         def list_pure(**options):

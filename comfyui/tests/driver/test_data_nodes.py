@@ -52,7 +52,7 @@ class OwnLoaders(unittest.TestCase):
         """Its own would be rounded differently, so the sampling's key would differ."""
         loader = node("unCLIPCheckpointLoader", ckpt_name="large.safetensors")
         seen = node("CLIPVisionEncode", clip_vision=["model", 3])
-        self.assertIn("seen", plan_of(unchanged(model=loader, seen=seen, sampler=sampler(image=["seen", 0]))).computing)
+        self.assertIn("seen", plan_of(unchanged(model=loader, seen=seen, sampler=sampler(image=["seen", 0]))).adoptable)
 
     def test_comfyui_sends_the_output_of_a_large_audio_encoder(self):
         encoder = node("AudioEncoderLoader", audio_encoder_name="large.safetensors")

@@ -1,16 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The key of a whole call changes with each part of that call, and is missing where it could overlook a change."""
+"""The key of a model call changes with each part of that call, and is missing where it could overlook a change."""
 
 import copy
 import functools
 import gc
-import hashlib
-import importlib.util
-import os
-import pathlib
-import tempfile
+import inspect
 import types
 import unittest
 import weakref
@@ -29,8 +25,9 @@ from rig.workflows import DEMO
 
 from comfyui import wire
 from comfyui.forwards import call_cache
-from comfyui.lookahead.calls import keys, results, reviews, surroundings, tracking
+from comfyui.lookahead.calls import keys, pack_code, results, surroundings, tracking
 from comfyui.lookahead.calls.description import NoKey
+from comfyui.lookahead.child.direct_calls import describe_traced_options
 
 WEIGHT = "diffusion_model.img_in.weight"
 
@@ -99,6 +96,14 @@ class Process:
             outputs.append([[output]])
         return output
 
+    def find_obstacle(self):
+        """Returns why its sampling has no key, or ""."""
+        try:
+            self.keys.compute(self.sampling)
+        except NoKey as error:
+            return str(error)
+        return ""
+
     @property
     def sampling(self):
         return call_cache.Call(keys.SAMPLING, comfy.samplers.CFGGuider.sample, (self.guider,), self.arguments)
@@ -146,8 +151,14 @@ OTHER_CHANGES = {
 }
 
 
-def give_to_unknown_node(make_input):
-    return lambda p: p.run(UnknownNode, anything=make_input(p))
+def give_to_unknown_node(make_input, change=lambda p: p.loaded.model.table.add_(1)):
+    """Returns a function that runs a pack's node, which writes into a weight unless another change is given."""
+
+    def run(process):
+        process.loaded.model.register_buffer("table", torch.zeros(2))
+        process.run(UnknownNode, lambda: change(process), anything=make_input(process))
+
+    return run
 
 
 def change_module_in_known_node(process):
@@ -166,6 +177,11 @@ OBSTACLES = {
     "pipe": (give_to_unknown_node(lambda p: {"pipe": (1, [p.loaded.clone()])}), "the node UnknownNode"),
     "guider": (give_to_unknown_node(lambda p: p.guider), "the node UnknownNode"),
     "closure with the model": (give_to_unknown_node(lambda p: make_scaling(p.model)), "the node UnknownNode"),
+    "write into a LoRA": (give_to_unknown_node(lambda p: p.model, lambda p: p.difference.add_(1)), "UnknownNode"),
+    "pack's attribute": (
+        give_to_unknown_node(lambda p: p.model, lambda p: setattr(p.model.model.model_sampling, "shift", 9.0)),
+        "the node UnknownNode",
+    ),
     "hook beside the model": (lambda p: p.run(nodes.KSampler, model=p.model, hook=UnknownNode()), "the node KSampler"),
     "module's attribute": (change_module_in_known_node, "the node ModelComputeDtype"),
     "latent format's attribute": (change_latent_format_in_known_node, "the node ModelComputeDtype"),
@@ -206,7 +222,7 @@ class CompiledModels(unittest.TestCase):
         found = [self.compute(), self.compute(), self.compute(backend="aot_eager"), plain.keys.compute(plain.sampling)]
         self.assertEqual(found[0], found[1])
         self.assertEqual(len({key.whole for key in found}), 3)
-        self.assertEqual(found[-1].traced_options, "")
+        self.assertEqual(describe_traced_options(plain.guider), "")
 
     def test_the_clusters_model_has_the_same_key_without_the_wrapper(self):
         def ignore(process):
@@ -216,11 +232,20 @@ class CompiledModels(unittest.TestCase):
         self.assertEqual(self.compute(ignore).whole, self.compute().whole)
 
     def test_only_options_and_patches_discard_graphs(self):
-        expected = self.compute().traced_options
-        changes = {**DATA_CHANGES, **OTHER_CHANGES}
+        process = Process()
+        compile_model(process)
+
+        def set_closure(factor):
+            return lambda p: set_option(p, patch=move_to("/custom_nodes/other/nodes.py", lambda: factor))
+
+        set_closure(1.0)(process)
+        changes = {**DATA_CHANGES, **OTHER_CHANGES, "closure": set_closure(0.9)}
         for name in ("model option", "block patch", "closure", "wrapper", "guider's own options", "seed", "text", "steps", "LoRA's strength"):
             with self.subTest(name):
-                self.assertEqual(self.compute(changes[name]).traced_options == expected, name in ("seed", "text", "steps", "LoRA's strength"))
+                before = describe_traced_options(process.guider)
+                changes[name](process)
+                is_same = describe_traced_options(process.guider) == before
+                self.assertEqual(is_same, name in ("seed", "text", "steps", "LoRA's strength"))
 
     def test_another_models_module_has_no_key(self):
         self.assertRaisesRegex(NoKey, "of another model", self.compute, target=Process().model.model.diffusion_model)
@@ -310,12 +335,18 @@ class Keys(unittest.TestCase):
             with self.subTest(name):
                 process = Process()
                 change(process)
-                self.assertIn(reason, process.keys.find_obstacle(process.sampling))
-                self.assertRaises(NoKey, process.keys.compute, process.sampling)
+                self.assertIn(reason, process.find_obstacle())
+
+    def test_a_packs_node_that_only_patches_a_clone_ends_no_key(self):
+        def add_lora(process):
+            process.model.clone().add_patches({WEIGHT: ("diff", (process.difference,))}, 1.0)
+
+        self.assertEqual(self.compute(give_to_unknown_node(lambda p: p.model, add_lora)), self.expected)
 
     def test_an_unknown_node_ends_only_the_keys_of_the_models_that_it_gets(self):
         process = Process()
-        process.run(UnknownNode, vae=process.vae, text=process.text)
+        change = functools.partial(setattr, process.vae.first_stage_model, "padding_mode", "circular")
+        process.run(UnknownNode, change, vae=process.vae, text=process.text)
         self.assertEqual(process.keys.compute(process.sampling), self.expected)
         self.assertRaises(NoKey, process.keys.compute, process.decoding)
 
@@ -324,7 +355,7 @@ class Keys(unittest.TestCase):
         with process.tracker.following(nodes.UNETLoader, {"unet_name": ["a.safetensors", "b.safetensors"]}) as outputs:
             outputs.append([[comfy.local_flux.load(read_weights()) for _ in range(2)]])
         process.guider.model_patcher = outputs[0][0][1]
-        self.assertIn("the loader of", process.keys.find_obstacle(process.sampling))
+        self.assertIn("the loader of", process.find_obstacle())
 
     def test_a_wildcard_output_without_a_hash_ends_no_key(self):
         process = Process()
@@ -377,7 +408,7 @@ class Keys(unittest.TestCase):
             with self.subTest(name):
                 replacement = UnknownNode() if name == "torch" else make_foreign()
                 with mock.patch.object(owner, name, replacement):
-                    self.assertIn(name, process.keys.find_obstacle(process.sampling))
+                    self.assertIn(name, process.find_obstacle())
                 self.assertEqual(process.keys.compute(process.sampling), self.expected)
 
     def test_code_that_the_call_cannot_reach_does_not_count(self):
@@ -449,6 +480,13 @@ class Results(unittest.TestCase):
             results.apply(call, result)
         self.assertEqual(gpu.state, 1)
 
+    def test_a_sampling_that_changes_its_key_or_returns_objects_cannot_be_skipped(self):
+        for value, later_key, cause in ((1, "", ""), (1, "other", "keeps state"), (object(), "", "not plain data")):
+            call, result = self.capture(lambda _, value=value: value)
+            call_keys = mock.Mock(**{"compute.return_value": keys.Key("", later_key)})
+            obstacle = results.find_obstacle(call_keys, call, result)
+            self.assertEqual((bool(obstacle), cause in obstacle), (bool(cause), True))
+
     def test_a_call_that_draws_nothing_leaves_the_generator_alone(self):
         call, result = self.capture(lambda _: 1)
         torch.manual_seed(2)
@@ -469,59 +507,44 @@ class Results(unittest.TestCase):
         self.assertTrue(results.leaves_other_state(call, result), "denoised_output would differ")
 
 
-class Reviews(unittest.TestCase):
-    SOURCE = b"class Stack:\n    FUNCTION = 'run'\n    def run(self):\n        pass\n"
-    HELPER = b"STRENGTH = 1\n"
+class PackCode(unittest.TestCase):
+    def wrap(self, original, body):
+        """Returns a pack's wrapper with the parameters of a function. In its body, {call} calls that function."""
+        signature = inspect.signature(original)
+        call = f"original({', '.join(signature.parameters)})"
+        lines = "".join(f"\n        {line}" for line in body.format(call=call).split("; "))
+        source = f"def wrap(original, cls):\n    def forward{signature}:{lines}\n    return forward"
+        names = {"__name__": "other"}
+        exec(compile(source, "/custom_nodes/other/nodes.py", "exec"), names)
+        return functools.wraps(original)(names["wrap"](original, types.SimpleNamespace()))
 
-    def install(self, source=SOURCE, helper=HELPER, age=3600):
-        """Returns the node class of a pack in a folder with any name."""
-        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "py"
-        folder.mkdir()
-        for name, content in (("stack.py", source), ("helper.py", helper)):
-            (folder / name).write_bytes(content)
-            os.utime(folder / name, (reviews.START_TIME - age,) * 2)
-        spec = importlib.util.spec_from_file_location("stack", folder / "stack.py")
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-        return module.Stack
+    def test_only_a_wrapper_that_passes_everything_on_does_not_count(self):
+        def original(self, x, options=None):
+            return x
 
-    def setUp(self):
-        files = {"py/stack.py": self.SOURCE, "py/helper.py": self.HELPER}
-        digests = tuple((name, hashlib.sha256(content).hexdigest()) for name, content in files.items())
-        self.listed = reviews.read()
-        review = reviews.Review(frozenset({"Stack"}), frozenset(), frozenset({"run"}), frozenset(), frozenset({"Helper"}), digests)
-        self.enterContext(mock.patch.object(reviews, "read", lambda: [review]))
+        for body, is_removed in {
+            "return {call}": True,
+            "cls.options = options; return {call}": True,
+            "return 2 * {call}": False,
+            "x = x[:1]; return {call}": False,
+            "self.options = options; return {call}": False,
+            "options.clear(); return {call}": False,
+            "return original(self, options, x)": False,
+            "return cls(self, x, options)": False,
+        }.items():
+            self.assertEqual(pack_code.remove_wrappers(self.wrap(original, body)) is original, is_removed, body)
+        other_default = self.wrap(original, "return {call}")
+        other_default.__defaults__ = (1,)
+        self.assertIs(pack_code.remove_wrappers(other_default), other_default)
 
-    def test_a_review_holds_for_its_source_with_any_line_ends(self):
-        self.assertTrue(reviews.is_known_node("Stack", self.install()))
-        self.assertTrue(reviews.is_known_node("Stack", self.install(self.SOURCE.replace(b"\n", b"\r\n"))))
+    def test_such_a_wrapper_of_a_models_code_keeps_its_key(self):
+        original = comfy.latent_formats.Flux.process_out
+        for body, has_key in (("cls.model = self; return {call}", True), ("return 2 * {call}", False)):
+            with mock.patch.object(comfy.latent_formats.Flux, "process_out", self.wrap(original, body)):
+                self.assertEqual(not Process().find_obstacle(), has_key)
 
-    def test_it_holds_for_no_other_source_node_or_function(self):
-        self.assertFalse(reviews.is_known_node("Other", self.install()))
-        self.assertFalse(reviews.is_known_node("Stack", self.install(self.SOURCE + b"#")))
-        self.assertFalse(reviews.is_known_node("Stack", self.install(helper=b"STRENGTH = 2\n")))
-        self.assertFalse(reviews.is_known_node("Stack", self.install(age=-1)), "the process may run older code")
-        wrapped = self.install()
-        wrapped.run = functools.wraps(wrapped.run)(make_foreign())
-        self.assertFalse(reviews.is_known_node("Stack", wrapped))
-        with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Helper=UnknownNode):
-            self.assertFalse(reviews.is_known_node("Stack", self.install()))
-
-    def test_a_reviewed_wrapper_of_a_models_code_keeps_its_key(self):
-        original = comfy.local_flux.Transformer.forward
-        for source, has_key in ((self.SOURCE, True), (self.SOURCE + b"#", False)):
-            with mock.patch.object(comfy.local_flux.Transformer, "forward", functools.wraps(original)(self.install(source).run)):
-                process = Process()
-                self.assertEqual(not process.keys.find_obstacle(process.sampling), has_key)
-
-    def test_comfyuis_node_is_known_until_a_pack_wraps_or_extends_it(self):
-        self.assertTrue(reviews.is_known_node("KSampler", nodes.KSampler))
-        self.assertFalse(reviews.is_known_node("Derived", make_foreign_class("Derived", nodes.KSampler)))
+    def test_comfyuis_node_is_its_own_until_a_pack_wraps_or_extends_it(self):
+        self.assertTrue(pack_code.is_own_node(nodes.KSampler))
+        self.assertFalse(pack_code.is_own_node(make_foreign_class("Derived", nodes.KSampler)))
         with mock.patch.object(nodes.KSampler, "run", functools.wraps(nodes.KSampler.run)(make_foreign())):
-            self.assertFalse(reviews.is_known_node("KSampler", nodes.KSampler))
-
-    def test_each_listed_review_has_a_subject_and_digests(self):
-        for review in self.listed:
-            self.assertTrue((review.nodes or review.wrappers) and review.files)
-            for _, digest in review.files:
-                self.assertRegex(digest, "^[0-9a-f]{64}$")
+            self.assertFalse(pack_code.is_own_node(nodes.KSampler))

@@ -12,10 +12,9 @@ import unittest
 from unittest import mock
 
 from comfyui.lookahead.child import fresh_cache
-from comfyui.lookahead.driver.job_data.call_results import CallResults
-from comfyui.lookahead.executor.output_adoption import OutputAdoption
-from comfyui.lookahead.outputs import absent, file_stamps, results
-from executor.test_output_adoption import CONDITIONS, RESULT
+from comfyui.lookahead.driver.job_data.node_results import NodeResults
+from comfyui.lookahead.outputs import absent, file_stamps
+from executor.test_output_adoption import CONDITIONS, RESULT, make_adoption
 
 
 class FileStamps(unittest.TestCase):
@@ -37,7 +36,7 @@ class FileStamps(unittest.TestCase):
 
 class PassedNodes(unittest.TestCase):
     def test_a_later_report_adds_to_the_earlier_ones(self):
-        calls = CallResults(mock.Mock())
+        calls = NodeResults(mock.Mock())
         calls.note_passed(["loader"])
         calls.note_passed(["text"])
         self.assertEqual([calls.is_left_out(node) for node in ("loader", "text", "sampler")], [True, True, False])
@@ -67,14 +66,7 @@ class RepeatedNode(unittest.TestCase):
         child.setstate(random.getstate())
         drawn = child.random()
         result = {**RESULT, "outputs": [None], "generators_after": {"python": child.getstate()}}
-        job = mock.Mock(is_guest=False, gpu="attic")
-        job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-        job.own_plan.configure_mock(samplers=(), loaders={})
-        job.plan.loaders = {}
-        sent = {results.name_conditions("upscale"): CONDITIONS, results.name_result("upscale"): result}
-        calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)
-        data = mock.Mock(calls=calls, adoptable={"upscale"})
-        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), data)
+        adoption = make_adoption(CONDITIONS, result, is_guest=False)
         call = mock.AsyncMock(side_effect=lambda *_: ([[random.random()]], {}, False, False))
         with mock.patch.object(adoption, "_compare_conditions"):
             (proxy,) = asyncio.run(adoption.run("upscale", call, object(), {}))[0]

@@ -25,7 +25,7 @@ def assert_only_outputs(test, found, reason):
     test.assertIn(reason, found.agent_obstacle)
     test.assertIn("may not run for another PC", found.output_plan.guest_obstacle)
     test.assertEqual(found.guest_obstacle, found.output_plan.guest_obstacle)
-    test.assertTrue(found.needs_outputs and found.output_plan.targets)
+    test.assertTrue(found.has_unknown_work and found.output_plan.targets)
     test.assertEqual({move.node for move in found.moves.values()}, {None})
 
 

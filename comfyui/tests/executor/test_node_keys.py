@@ -18,6 +18,7 @@ import execution
 import torch
 from comfy_execution import caching
 
+from comfyui.lookahead.calls import keys, tracking
 from comfyui.lookahead.calls.description import NoKey
 from comfyui.lookahead.outputs import absent, description, lineage, model_changes, results, tracer
 from executor.test_call_keys import move_to
@@ -59,7 +60,7 @@ class Traced(unittest.TestCase):
     def setUp(self):
         self.stamps = []
         self.node = {}  # The running one, as it is in the prompt.
-        self.tracer = tracer.Tracer(lambda node: list(self.stamps), lambda: {"": self.node})
+        self.tracer = tracer.Tracer(lambda node: list(self.stamps), lambda: {"": self.node}, keys.Keys(tracking.Tracker(None)))
         self.enterContext(mock.patch.object(execution, "get_output_data", call_node))
         self.enterContext(mock.patch.object(model_changes, "is_watched", lambda patcher: True))
         self.tracer.install()
@@ -96,6 +97,15 @@ class Keys(Traced):
         sigmas = torch.tensor([14.6, 0.03, 0.0])
         self.assertEqual(self.compare([sigmas], [sigmas.nextafter(2 * sigmas)]), "")
         self.assertEqual(self.compare([sigmas], [torch.tensor([14.6, 0.03001, 0.0])]), "sample")
+
+    def test_a_patch_counts_only_by_its_own_changes(self):
+        """The cluster's loader gives a model other options than ComfyUI's."""
+        own, of_cluster = self.run_node(load), self.run_node(load)
+        of_cluster[0].model_options["dtype"] = "f32"
+        patched = [self.run_patch(lambda model: model.model_options.update(eta=1), each) for each in (own, of_cluster)]
+        self.assertEqual(self.compare(*patched), "")
+        cleared = self.run_patch(lambda model: model.model_options.pop("dtype"), of_cluster)
+        self.assertEqual(self.compare(cleared, self.run_patch(lambda _: None, of_cluster)), "patch")
 
     def test_hidden_inputs_do_not_count(self):
         self.assertEqual(self.make_key(seed=[1], prompt=[{"a": 1}]), self.make_key(seed=[1], prompt=[object()]))

@@ -7,6 +7,7 @@ import asyncio
 import unittest
 from unittest import mock
 
+from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
 from comfyui.lookahead.outputs import file_stamps, results
 
@@ -19,20 +20,28 @@ RESULT = {
     "generators_after": {},
     "leaves_state": False,
     "last_step": [],
+    "calls": [],
+    "report": {},
 }
+
+
+def make_adoption(conditions, result, is_guest):
+    """Returns the adoption of a job whose node "upscale" has ended."""
+    job = mock.Mock(is_guest=is_guest, gpu="attic")
+    job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
+    job.own_plan.configure_mock(samplers=(), loaders={})
+    job.plan.loaders = {}
+    read = {results.name_conditions("upscale"): conditions}.get
+    sent = mock.Mock(read=read, read_result={"upscale": result}.get, is_left_out=lambda _: False)
+    data = mock.Mock(results=sent, adoptable={"upscale"})
+    placement = Placement("attic", (), frozenset({"upscale"}), keeps_loaders=True)
+    return OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), data, placement)
 
 
 class GuestsResult(unittest.TestCase):
     def run_node(self, conditions=CONDITIONS, **changes):
         """Returns the outputs that ComfyUI uses. The keys of both PCs match."""
-        job = mock.Mock(is_guest=True, gpu="attic")
-        job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-        job.own_plan.configure_mock(samplers=(), loaders={})
-        job.plan.loaders = {}
-        sent = {results.name_conditions("upscale"): conditions, results.name_result("upscale"): {**RESULT, **changes}}
-        calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)
-        data = mock.Mock(calls=calls, adoptable={"upscale"})
-        adoption = OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), data)
+        adoption = make_adoption(conditions, {**RESULT, **changes}, is_guest=True)
         call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
         with mock.patch.object(adoption, "_compare_conditions"):
             return asyncio.run(adoption.run("upscale", call, object(), {}))[0]

@@ -21,10 +21,8 @@ CLASSES = {
     "Filter": NodeClass(("IMAGE", "MASK", "INT")),
     "PureFilter": NodeClass(("IMAGE",), is_pure=True),
     "ShowingFilter": NodeClass(("IMAGE",), is_output=True),
-    "ShowingSampler": NodeClass(("LATENT",), is_output=True),
     "Writer": NodeClass(("STRING",)),
     "Solver": NodeClass(("SAMPLER",)),
-    "ReviewedPatch": NodeClass(("MODEL",), leaves_models_unchanged=True),
     "WrapperLoader": NodeClass(("WRAPPERMODEL",)),
     "WrapperObject": NodeClass(("WRAPPERVALUE",)),
     "WrapperLatent": NodeClass(("LATENT",)),
@@ -244,53 +242,62 @@ class Obstacles(unittest.TestCase):
 
 
 class Need(unittest.TestCase):
-    def test_packs_code_or_computation_needs_outputs(self):
+    def test_packs_code_or_computation_is_unknown_work(self):
         for changes in (
             starting_with("Solver"),
-            starting_with("OtherStack", model=MODEL),
+            starting_with("OtherStack", model=MODEL, image=IMAGE, weight=1.0),
             starting_with("PureFilter", image=IMAGE, vae=VAE),
         ):
-            self.assertTrue(plan_all(**changes).needs_outputs, changes)
+            self.assertTrue(plan_all(**changes).has_unknown_work, changes)
 
-    def test_node_that_may_hide_a_model_needs_outputs(self):
+    def test_node_that_may_hide_a_model_is_unknown_work(self):
         for changes in (
             starting_with("Filter", image=IMAGE),
             starting_with("Writer", image=IMAGE),
             starting_with("Writer", model_name="qwen"),
         ):
-            self.assertTrue(plan_all(**changes).needs_outputs, changes)
+            self.assertTrue(plan_all(**changes).has_unknown_work, changes)
 
-    def test_whole_calls_suffice_for_known_and_cheap_nodes(self):
+    def test_listed_loaders_patches_and_cheap_nodes_are_no_unknown_work(self):
         for changes in (
             {},
             {"model": node("UNETLoaderDisTorch2MultiGPU", unet_name="large.safetensors", weight_dtype="default")},
-            starting_with("ReviewedPatch", model=MODEL),
+            starting_with("OtherStack", model=MODEL),
             starting_with("PureFilter", image=IMAGE),
             starting_with("Filter", 2, image=IMAGE),
             starting_with("Writer", text="a"),
         ):
             found = plan_all(**changes)
-            self.assertEqual((found.needs_outputs, set(found.output_plan.targets)), (False, PLAIN_TARGETS), changes)
+            self.assertEqual((found.has_unknown_work, set(found.output_plan.targets)), (False, PLAIN_TARGETS), changes)
 
     def test_wrappers_loader_is_never_adopted(self):
         self.assertEqual(plan_outputs(**with_wrapper()).adoptable & {"model", "sampler"}, {"sampler"})
 
-    def test_possibly_hidden_model_gives_up_no_whole_call(self):
-        encoding = starting_with("CLIPVisionEncode", clip_vision=["vision", 0], image=["crop", 0])
-        encoding.update(vision=node("CLIPVisionLoader"), crop=node("Filter", image=IMAGE))
-        sharing = {**starting_with("Filter", image=IMAGE), **ending_with("Filter", image=DECODED, vae=VAE)}
-        for found in (plan_outputs(**encoding), plan_outputs(**sharing, show=node("Save", vae=VAE))):
-            self.assertEqual((set(found.targets), found.needs_outputs), (PLAIN_TARGETS, False))
-
-    def test_obstacle_of_a_direct_job_with_whole_calls_needs_outputs(self):
+    def test_input_that_the_agents_job_lacks_is_unknown_work(self):
         found = plan_all(**starting_with("TextGenerate", clip=["clip", 0]))
         self.assertIn("generates text", found.direct_obstacle)
-        self.assertEqual((found.needs_outputs, found.output_plan.needs_outputs), (True, False))
+        self.assertEqual((found.has_unknown_work, found.output_plan.has_unknown_work), (True, False))
 
-    def test_target_outside_the_job_with_whole_calls_needs_outputs(self):
+    def test_target_outside_the_agents_job_is_unknown_work(self):
         found = plan_all(**ending_with("TextGenerate", clip=["clip", 0], image=DECODED))
-        self.assertEqual((found.direct_obstacle, found.output_plan.needs_outputs), ("", False))
-        self.assertTrue(found.needs_outputs)
+        self.assertEqual((found.direct_obstacle, found.output_plan.has_unknown_work), ("", False))
+        self.assertTrue(found.has_unknown_work)
+
+
+class AgentsJob(unittest.TestCase):
+    def test_nodes_that_compute_with_its_models_are_adoptable(self):
+        found = plan_all(**starting_with("OtherStack", model=MODEL), **ending_with("Filter", image=DECODED, vae=VAE))
+        self.assertEqual((found.adoptable, found.replay_obstacle), ({*PLAIN_TARGETS, "last"}, ""))
+
+    def test_sampler_that_shows_its_result_is_replayed(self):
+        found = plan_all(sampler={**sampler(), "class_type": "ShowingSampler"})
+        self.assertEqual(found.adoptable, {"text", "decode"})
+        self.assertEqual(found.replay_obstacle, "node sampler (ShowingSampler), which shows or saves its result")
+
+    def test_packs_costly_node_is_replayed_if_comfyui_needs_its_model(self):
+        found = plan_all(show=node("Save", vae=VAE), **ending_with("Filter", image=DECODED, vae=VAE))
+        self.assertEqual(found.adoptable, PLAIN_TARGETS)
+        self.assertEqual(found.replay_obstacle, "node last (Filter), which shares a model with node show (Save)")
 
 
 class BothPlans(unittest.TestCase):
@@ -304,7 +311,7 @@ class BothPlans(unittest.TestCase):
         reason = "node sampler (WrapperLatent) runs only with ComfyUI's own code"
         self.assertEqual((found.agent_obstacle, found.obstacle), (reason, ""))
         self.assertEqual(found.guest_obstacle, "node model (WrapperLoader) may not run for another PC")
-        self.assertEqual((found.targets, found.needs_outputs), (found.output_plan.targets, True))
+        self.assertEqual((found.targets, found.has_unknown_work), (found.output_plan.targets, True))
 
     def test_guest_may_upscale_but_loads_no_pickled_model(self):
         upscale = ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=IMAGE)

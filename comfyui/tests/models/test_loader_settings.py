@@ -136,7 +136,7 @@ class Patches(unittest.TestCase):
         loader = node("UNETLoader", unet_name=file, weight_dtype=weight_dtype)
         prompt = unchanged(model=loader, patch=node(name, model=["model", 0]), sampler=sampler(model=["patch", 0]))
         with (
-            mock.patch.dict(prompts.CLASSES, {name: NodeClass(("MODEL",), is_pure=True, leaves_models_unchanged=True)}),
+            mock.patch.dict(prompts.CLASSES, {name: NodeClass(("MODEL",), is_pure=True)}),
             mock.patch.object(prompts.CATALOG, "describe_host", lambda: host),
         ):
             return plan_of(prompt)
@@ -153,16 +153,16 @@ class Patches(unittest.TestCase):
     def test_only_a_local_job_with_node_outputs_merges_with_a_replaced_method(self):
         host = moves.Host(find_wrapper=lambda code: "a pack" if code == moves.MERGE_METHOD else "")
         merging = self.plan("LoraLoaderModelOnly", "default", host, "large.ckpt")
-        self.assertTrue(merging.needs_outputs and merging.agent_obstacle and merging.guest_obstacle)
+        self.assertTrue(merging.has_unknown_work and merging.agent_obstacle and merging.guest_obstacle)
         self.assertEqual(merging.child_prompt, merging.output_plan.child_prompt)
         other = self.plan("ModelSamplingFlux", "default", host, "large.ckpt")
-        self.assertEqual((other.targets, other.needs_outputs), (("sampler", "decode"), False))
+        self.assertEqual((other.targets, other.has_unknown_work), (("sampler", "decode"), False))
 
     def test_replaced_method_of_the_patcher_counts_only_with_a_lora(self):
         host = moves.Host(find_wrapper=lambda name: "fast-merge" if name == moves.MERGE_METHOD else "")
         merging = self.plan("LoraLoaderModelOnly", "default", host)
         self.assertIn("through code of fast-merge", merging.agent_obstacle)
-        self.assertEqual((merging.guest_obstacle, merging.needs_outputs), (merging.agent_obstacle, True))
+        self.assertEqual((merging.guest_obstacle, merging.has_unknown_work), (merging.agent_obstacle, True))
         other = self.plan("ModelSamplingFlux", "default", host)
         self.assertEqual((other.targets, other.agent_obstacle), (("sampler", "decode"), ""))
 

@@ -236,6 +236,17 @@ class DirectQueue(unittest.TestCase):
         self.assert_like_fresh(prompt, result)
         self.assertIn("node large (RepeatingSampler) returns 8.0 GiB", self.rig.read_status()["note"])
 
+    def test_another_strength_in_a_packs_lora_loader_reloads_no_model(self):
+        def serve(strength):
+            stack = node("LoraStack", model=["model", 0], lora_name=LORA, strength_model=strength)
+            prompt = make_prompt(stack=stack, sampler=make_sampler(model=["stack", 0]))
+            result = self.run_chosen(prompt)
+            self.assert_from_second_gpu(result)
+            self.assert_like_fresh(prompt, result)
+            return sum(event["kind"] == "load" for event in self.comfyui.read_child_events())
+
+        self.assertEqual(serve(0.5), serve(1.0))
+
     def test_a_child_reloads_a_model_that_an_earlier_job_has_changed(self):
         for shift in (0.5, 0.25):
             patch = node("ShiftInPlace", model=["model", 0], shift=shift)

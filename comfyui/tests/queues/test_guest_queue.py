@@ -103,11 +103,8 @@ class GuestQueue(GuestScene):
 
 
 class GuestOutputs(GuestScene):
-    """A pack's node has received ComfyUI's model, so the calls of its workflows have no keys."""
-
     def setUp(self):
         self.comfyui.request("/distorch/retry", {})
-        self.comfyui.run(make_guest_prompt(sampler=make_sampler("SamplerWithModel", model=["lora", 0])))
         super().setUp()
 
     def run_chosen(self, prompt):

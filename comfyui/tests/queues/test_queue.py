@@ -25,6 +25,16 @@ def list_texts(events):
     return [event["text"] for event in events if event["kind"] == "encoding"]
 
 
+def assert_replacement_runs(scene):
+    """Only ComfyUI's process has the replacement, as if the child lacked a pack."""
+    scene.comfyui.request("/probe/replace-function", {"factor": 2})
+    scene.addCleanup(scene.comfyui.request, "/probe/replace-function", {"factor": 0})
+    prompts = make_prompts(2)
+    served = scene.rig.run_queue(prompts)[1]
+    scene.assert_served(served)
+    scene.assertLess(measure_error(served.values, 2 * scene.rig.alone.run(prompts[1]).values), MAX_ROUNDING)
+
+
 class Queue(Scene):
     def test_the_other_pc_samples_the_waiting_prompts(self):
         prompts = make_prompts(4)
@@ -71,6 +81,9 @@ class Queue(Scene):
         self.assert_served(result)
         self.assert_like_alone([prompt], [result])
 
+    def test_comfyuis_replaced_function_runs_around_the_guests_sampling(self):
+        assert_replacement_runs(self)
+
     def test_a_waiting_prompt_shows_its_jobs_previews(self):
         previews.assert_live(self, self.rig, make_prompt())
 
@@ -87,7 +100,7 @@ class Agent(Scene):
         self.assert_local(self.comfyui.run(prompt, distorch_run_on=OTHER_PC))
         self.assertRegex(self.read_log(), "ComfyUI computes this prompt itself, because .* stores its weights in fp8")
 
-    def test_a_sampling_without_a_key_is_replayed_while_its_job_is_under_way(self):
+    def test_a_sampler_that_shows_its_result_is_replayed_while_its_job_is_under_way(self):
         prompt = make_replayed_prompt()
         prompt_id, gate = self.rig.begin_replay(prompt, 2)
         self.comfyui.open_gate(gate)
@@ -95,14 +108,30 @@ class Agent(Scene):
         self.assert_replayed(result)
         self.assert_like_alone([prompt], [result])
 
+    def test_a_packs_sampler_and_patches_are_adopted(self):
+        stack = node("LoraStack", model=["model", 0], lora_name=LORA, strength_model=0.7)
+        patch = node("SeededPatch", model=["stack", 0])
+        prompt = make_prompt(stack=stack, patch=patch, sampler=make_sampler("SamplerWithModel", model=["patch", 0]))
+        self.reload_models_afterwards()
+        self.assert_served(self.run_and_compare([make_prompt(), prompt])[1])
+
+    def test_a_sampler_that_turns_out_to_show_something_is_replayed(self):
+        self.reload_models_afterwards()
+        prompts = [make_prompt(), make_prompt(sampler=make_sampler("MessagingSampler"))]
+        self.assert_replayed(self.run_and_compare(prompts)[1])
+        self.assertIn("(MessagingSampler), which shows or saves its result", self.read_log())
+
+    def test_comfyuis_replaced_function_runs_around_the_jobs_sampling(self):
+        assert_replacement_runs(self)
+
     def test_neither_form_of_a_model_is_loaded_again(self):
-        for make in (make_prompt, make_replayed_prompt):
+        for make, name in ((make_prompt, "KSampler"), (make_replayed_prompt, "ShowingSampler")):
             self.rig.run_queue([make(), make()])
             for result in self.rig.run_queue([make(), make(), make()]):
-                self.assertEqual(result.classes, ["KSampler", "SaveLatent"])
+                self.assertEqual(result.classes, [name, "SaveLatent"])
 
     def test_a_served_sampler_does_not_pass_the_clusters_model_on(self):
-        prompts = [make_prompt(sampler=make_sampler("SamplerWithModel")) for _ in range(2)]
+        prompts = [make_prompt(sampler=make_sampler("ShowingSamplerWithModel")) for _ in range(2)]
         self.reload_models_afterwards()
         self.assert_replayed(self.rig.run_queue(prompts)[1])
         connected = add_second_sampler(prompts[1], "sampler", model=["sampler", 1])

@@ -38,7 +38,7 @@ class WrongJobs(Scene):
     def test_the_answers_of_a_replaced_model_are_not_used(self):
         """Only the job has read the old file, so ComfyUI's cache gives no hint of the replacement.
 
-        A forward's digest does not either, unlike the key of a whole call.
+        A forward's digest does not either, unlike the key of a node.
         """
         prompt = make_replayed_prompt()
         before = self.rig.alone.run(prompt)
@@ -69,7 +69,7 @@ class WrongJobs(Scene):
                 result = run_queue(make)
                 self.assert_counts(result, local_steps, STEPS - local_steps)
                 self.assertEqual(result.own_forwards, STEPS - local_steps)
-                self.assertRegex(self.rig.read_status()["note"], "differed from its job on attic.*FickleText")
+                self.assertRegex(self.rig.read_status()["note"], "was sampled again.* on attic.*FickleText")
             self.assert_local(run_queue(make))
 
     def test_a_patch_that_differs_from_the_jobs_is_not_taken(self):
@@ -79,7 +79,7 @@ class WrongJobs(Scene):
         prompts = [make_prompt(number=number, lora=lora, sampler=make_sampler(model=["lora", 0])) for _ in range(2)]
         _, first, second = self.run_and_compare([make_prompt(), *prompts])
         self.assert_local(first)
-        self.assertIn("a call that differed from its job on attic", first.text)
+        self.assertIn("another result of LoraLoaderModelOnly on attic", first.text)
         self.assertEqual(second.own_forwards, STEPS, "its replay has missed too")
 
 
@@ -256,7 +256,7 @@ class LostAgentJobs(LostJobs, Scene):
     def test_a_model_that_was_built_after_a_fallback_is_not_taken_for_the_clusters(self):
         first = make_prompt()
         patch = node("FlakyPatch", model=["model", 0], seed=find_seed(first))
-        patched = [make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])) for _ in range(2)]
+        patched = [make_replayed_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])) for _ in range(2)]
         self.reload_models_afterwards()
         _, returned, following = self.rig.run_queue([first, *patched])
         self.assert_local(returned)

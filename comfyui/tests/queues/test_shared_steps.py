@@ -85,6 +85,12 @@ class DirectChild(Partner, unittest.TestCase):
         self.assertEqual(self.list_gpus(result), 2 * ["this GPU", self.rig.helper], self.comfyui.read_log())
         self.assert_like_alone(prompt, result)
 
+    def test_a_packs_lora_loader_is_shared(self):
+        prompt = make_guided_prompt(lora=node("LoraStack", model=["model", 0], lora_name=LORA, strength_model=0.6))
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.assert_like_alone(prompt, result)
+
     def test_a_sampling_without_a_key_stays_in_comfyui(self):
         prompt = make_guided_prompt("patch", patch=node("SeededPatch", model=["lora", 0]))
         result = self.comfyui.run(prompt)

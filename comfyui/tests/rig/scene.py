@@ -71,7 +71,7 @@ class Scene(unittest.TestCase):
         self.assert_counts(result, steps, 0)
 
     def assert_served(self, result):
-        """Asserts that ComfyUI has taken each whole sampling from the other PC."""
+        """Asserts that ComfyUI has taken each sampler's result from the other PC."""
         self.assert_replayed(result, 0)
 
     def assert_replayed(self, result, steps=STEPS):
@@ -81,7 +81,7 @@ class Scene(unittest.TestCase):
         self.assertRegex(result.text, rf"(?m)^Made on {OTHER_PC} in [\d.]+ m?s, before its turn$")
 
     def reload_models_afterwards(self):
-        """Is needed after a node of another pack has received the model, which has no keys from then on."""
+        """Is needed after a node of another pack has received the model, and may have changed it."""
         self.restores_models = True
 
     def assert_like_alone(self, prompts, results, **extra_data):

@@ -68,9 +68,9 @@ def make_prompt(**nodes):
 
 
 def make_replayed_prompt(**nodes):
-    """Returns a workflow whose sampling has no key, so that ComfyUI replays its steps with the cluster's model."""
-    exact = make_prompt()["model"]
-    return make_prompt(exact=exact, model=node("SeededPatch", model=["exact", 0]), **nodes)
+    """Returns a workflow whose sampler is an output node, so that ComfyUI replays its steps with the cluster's model."""
+    prompt = make_prompt(**nodes)
+    return {**prompt, "sampler": {**prompt["sampler"], "class_type": "ShowingSampler"}}
 
 
 def find_seed(prompt):

@@ -45,7 +45,7 @@ from comfyui.ui import sidebar
 PACK = pathlib.Path(comfyui.__file__).parent
 SWITCH = ("checking", "gain", "lookahead", "prompts", "setup", "sharing.py")
 # A mismatch of the first three turns the switch off. The switch works without the others, and the tab names them.
-FEATURES_OF_SWITCH = (Feature.PACK, Feature.MODELS, Feature.LOOKAHEAD, Feature.WHOLE_CALLS, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
+FEATURES_OF_SWITCH = (Feature.PACK, Feature.MODELS, Feature.LOOKAHEAD, Feature.NODE_OUTPUTS, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
 
 
 def read_sources():

@@ -42,7 +42,7 @@ EXCEPTIONS = {
         "__init__.py:NODE_DISPLAY_NAME_MAPPINGS",
     ),
     "the recorder uses only its order or identity": ("recording/recorder.py:_positions", "recording/recorder.py:OUTSIDE"),
-    "it is the time of ComfyUI's start": ("lookahead/calls/reviews.py:START_TIME",),
+    "it is the time of ComfyUI's start": ("lookahead/driver/planning/sources.py:START_TIME",),
     "a child sets it once, at its start": ("lookahead/child/worker.py:sharing.Sharing.is_enabled",),
 }
 # The calls that may make a constant. The result of any other call counts as state.

@@ -160,7 +160,7 @@ class Ownership(SecondGPU):
         self.assert_released()
         self.assertEqual(self.list_children(), ["second", ""])
         self.assertFalse(self.job.is_direct)
-        self.assertIn("because of node stack (OtherStack)", self.read_engine())
+        self.assertIn("because of node detailer (OtherDetailer)", self.read_engine())
 
     def test_a_mixed_queue_does_not_restart_the_child_for_each_prompt(self):
         self.warm_up()
@@ -171,7 +171,7 @@ class Ownership(SecondGPU):
             self.step(there=True)
             self.end_job()
         self.assertEqual(self.list_children(), ["second"])
-        self.assertEqual({job.plan.unknown_node for job in self.list_sent()}, {""})
+        self.assertEqual({job.plan.replay_obstacle for job in self.list_sent()}, {""})
 
     def test_single_prompts_of_two_workflows_restart_no_child(self):
         self.warm_up()

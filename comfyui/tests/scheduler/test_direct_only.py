@@ -71,7 +71,7 @@ class DirectOnly(Script):
     def test_the_agent_never_takes_over(self):
         self.household = Household((SECOND,))
         self.run_queue()
-        self.report(events.ReplayNeeded(self.job.id, "weight hooks"))
+        self.report(events.JobEnded(self.job.id, Failure("memory", "it ran out of memory", "")))
         self.run_queue()
         self.assertEqual([job.is_direct for job in self.list_prompt_jobs()], [True])
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Scripts for the choice between a job with node outputs and one with whole calls."""
+"""Scripts for the choice between a job with all costly nodes and one with the nodes of an agent's job."""
 
 import dataclasses
 
@@ -44,31 +44,32 @@ class OutputJobs(Script):
             self.make_ready()
         return [job for job in self.list_sent() if job.purpose.is_for_prompt]
 
-    def test_a_plain_workflow_keeps_its_whole_calls_until_one_has_no_key(self):
-        (job,) = self.run_queue()
-        self.assertFalse(job.returns_outputs)
-        self.report(events.ReplayNeeded(job.id, "weight hooks"))
-        self.report(events.JobEnded(job.id))
-        self.assertTrue(self.await_jobs()[-1].returns_outputs)
+    def test_an_agents_replay_leaves_a_direct_childs_jobs_alone(self):
+        self.household = Household((make_gpu("attic", accepts_guests=False), SECOND))
+        jobs = {job.is_direct: job for job in self.run_queue()}
+        self.report(events.ReplayNeeded(jobs[False].id, "a patch"))
+        self.assertEqual([jobs[False].replay_reason, jobs[True].replay_reason], ["a patch", ""])
+        self.assertFalse(jobs[True].is_done)
+        self.assertTrue(self.state.is_direct(jobs[True].plan, NAME))
 
     def test_only_this_pcs_child_runs_a_packs_costly_node(self):
         self.household = Household((make_gpu("attic", accepts_guests=True), SECOND))
-        kinds = {(job.gpu, job.is_direct, job.returns_outputs) for job in self.run_queue(**DETAILER)}
+        kinds = {(job.gpu, job.is_direct, job.has_output_plan) for job in self.run_queue(**DETAILER)}
         self.assertEqual(kinds, {(NAME, True, True), ("attic", False, False)})
 
     def test_a_packs_costly_node_gets_only_a_guest_with_its_owners_consent(self):
         gpus = make_gpu("attic", confines_guests=True), make_gpu("cellar", allows_all_nodes=True)
         self.household = Household(gpus)
         jobs = self.run_queue(**{**DETAILER, "detailer": {**DETAILER["detailer"], "class_type": "AllowedDetailer"}})
-        kinds = {(job.gpu, job.is_guest, job.returns_outputs) for job in jobs}
+        kinds = {(job.gpu, job.is_guest, job.has_output_plan) for job in jobs}
         self.assertEqual(kinds, {("attic", False, False), ("cellar", True, True)})
 
-    def test_a_pickle_after_the_sampler_sends_no_guest_a_job_with_node_outputs(self):
+    def test_a_pickle_after_the_sampler_sends_no_guest_that_node(self):
         self.household = Household((make_gpu("attic", allows_all_nodes=True),))
         detailer = node("AllowedDetailer", model=["model", 0], image=["decode", 0], detector="face.pt")
         (job,) = self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)})
         self.assertIn("loads face.pt, which is no safetensors", job.plan.output_plan.guest_obstacle)
-        self.assertFalse(job.returns_outputs)
+        self.assertFalse(job.has_output_plan)
 
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))
@@ -85,27 +86,16 @@ class OutputJobs(Script):
         self.configure(allows_direct_jobs=False)
         self.assertEqual(self.run_queue(), [])
 
-    def test_a_guest_keeps_its_whole_calls_until_one_has_no_key_in_comfyui(self):
+    def test_a_guest_without_consent_leaves_a_packs_later_node_to_comfyui(self):
         self.household = Household((make_gpu("attic", accepts_guests=True),))
-        (job,) = self.run_queue()
-        self.assertEqual((job.is_guest, job.returns_outputs), (True, False))
-        self.report(events.CallMissed("weight hooks"))
-        self.report(events.JobEnded(job.id))
-        job = self.await_jobs()[-1]
-        self.assertEqual((job.is_guest, job.returns_outputs), (True, True))
+        interpolator = node("OtherDetailer", image=["decode", 0], ckpt_name="rife.safetensors")
+        (job,) = self.run_queue(**{**DETAILER, "detailer": interpolator})
+        self.assertEqual((job.is_guest, job.own_plan.adoptable), (True, {"text", "sampler", "decode"}))
+        self.assertNotIn("detailer", job.cut.prompt)
 
     def test_the_child_generates_its_own_text(self):
         (job,) = self.run_queue(**GENERATED_TEXT)
         self.assertEqual(job.cut.prompt["words"], GENERATED_TEXT["words"])
-
-    def test_a_model_that_an_unknown_node_has_received_needs_node_outputs_until_it_is_loaded_again(self):
-        self.tick()
-        self.begin(self.prompt(8, **DETAILER))
-        self.end()
-        self.begin(self.prompt(9))
-        self.assertIsNotNone(self.state.find_output_plan(self.state.latest.plan, NAME))
-        self.report(events.CacheEmptied(False))
-        self.assertIsNone(self.state.find_output_plan(self.state.latest.plan, NAME))
 
     def test_a_packs_node_that_fails_is_left_out_of_later_plans(self):
         (job,) = self.run_queue(**DETAILER)

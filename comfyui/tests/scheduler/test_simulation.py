@@ -120,7 +120,7 @@ class Faults(unittest.TestCase):
         run(world, "first", [MODEL] * 6)
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
         world.draw_fault = lambda *names: "other text" if "other text" in names else ""
-        world.run_queue([Prompt(f"replayed{number}", MODEL, has_unknown_node=True) for number in range(12)])
+        world.run_queue([Prompt(f"replayed{number}", MODEL, has_showing_sampler=True) for number in range(12)])
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
         run(world, "shared", [MODEL])
         world.rest()

@@ -299,7 +299,7 @@ class NodeOutputs(Script):
         self.wait(0)
         self.wait(10)
         self.report_nodes(events.StepMade)
-        self.assertTrue(self.job.returns_outputs)
+        self.assertTrue(self.job.has_unknown_work)
 
     def test_a_job_with_one_step_is_measured_although_it_misses_its_turn(self):
         self.begin_queue()

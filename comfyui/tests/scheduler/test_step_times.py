@@ -29,7 +29,7 @@ def time_steps(*reports):
 
 def has_stalled(known, now, plan, gpu, pace):
     state = types.SimpleNamespace(now=now, forecast=known)
-    return stalls.has_stalled(state, types.SimpleNamespace(plan=plan, gpu=gpu, pace=pace, returns_outputs=False))
+    return stalls.has_stalled(state, types.SimpleNamespace(plan=plan, gpu=gpu, pace=pace, has_unknown_work=False))
 
 
 class Timer(unittest.TestCase):

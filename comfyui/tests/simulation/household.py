@@ -46,7 +46,7 @@ class Prompt(NamedTuple):
     lora_strength: float = 0.0
     megapixels: float = 1.0
     has_generated_text: bool = False  # Only ComfyUI can compute that text.
-    has_unknown_node: bool = False  # It may change the model, so only a replay of an agent's steps can serve it.
+    has_showing_sampler: bool = False  # Its sampler shows its result, so only a replay of an agent's steps can serve it.
     run_on: str = ""
 
 
@@ -214,7 +214,7 @@ def draw_faulty(seed, variant="default"):
         household.gpus[1].slowdown = household.gpus[0].slowdown
     draws = random.Random(f"prompts {seed}")
     for queue in household.queues:
-        changes = [{}, {"has_generated_text": True}, {"has_unknown_node": True}]
+        changes = [{}, {"has_generated_text": True}, {"has_showing_sampler": True}]
         changes.append({"run_on": draws.choice(household.gpus[1:]).name})
         (change,) = draws.choices(changes, weights=[8, 2, 2, 1])
         queue[:] = [prompt._replace(**change) for prompt in queue]

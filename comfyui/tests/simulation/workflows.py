@@ -39,9 +39,8 @@ def make_nodes(prompt):
     if prompt.lora_strength:
         inputs = {"lora_name": "style.safetensors", "strength_model": prompt.lora_strength}
         nodes["lora"] = prompts.node("LoraLoaderModelOnly", model=["model", 0], **inputs)
-    if prompt.has_unknown_node:
-        nodes["stack"] = prompts.node("OtherStack", model=nodes[SAMPLER]["inputs"]["model"], clip=["clip", 0])
-        nodes[SAMPLER]["inputs"]["model"] = ["stack", 0]
+    if prompt.has_showing_sampler:
+        nodes[SAMPLER]["class_type"] = "ShowingSampler"
     if prompt.has_generated_text:
         nodes["generated"] = prompts.node("TextGenerate", text=seed)
         nodes["text"]["inputs"]["text"] = ["generated", 0]

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from ....prompts.plan import Mode, Plan
 from ...reasons import Clause, Reason
 from ..queued import Queued
-from ..retries import backoffs
+from ..retries import backoffs, replays
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE
 from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, name_place
@@ -29,23 +29,24 @@ if TYPE_CHECKING:
 # The following functions state which workflows each backend accepts.
 
 
-def _check_whole_calls(state: State, plan: Plan) -> Clause | None:
-    if cause := state.replays.find_reason(plan):
+def _check_users_loaders(plan: Plan) -> Clause | None:
+    """Filters a direct job that has the nodes of the agent's job."""
+    if cause := replays.find_planned_reason(plan):
         return Reason.NEEDS_REPLAY(cause=cause)
     return Reason.REFUSED_BY_CHILD(obstacle_for_child=plan.direct_obstacle) if plan.direct_obstacle else None
 
 
-def _check_local_child(state: State, plan: Plan) -> Clause | None:
-    return None if plan.output_plan is not None else _check_whole_calls(state, plan)
+def _check_local_child(plan: Plan) -> Clause | None:
+    return None if plan.output_plan is not None else _check_users_loaders(plan)
 
 
-def _check_guest(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+def _check_guest(plan: Plan, gpu: GPU) -> Clause | None:
     has_outputs = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
-    return None if has_outputs else check_guests_calls(state, plan, gpu)
+    return None if has_outputs else check_guests_calls(plan, gpu)
 
 
-def check_guests_calls(state: State, plan: Plan, gpu: GPU) -> Clause | None:
-    return _check_whole_calls(state, plan) or check_guests_nodes(plan, gpu)
+def check_guests_calls(plan: Plan, gpu: GPU) -> Clause | None:
+    return _check_users_loaders(plan) or check_guests_nodes(plan, gpu)
 
 
 def check_guests_nodes(plan: Plan, gpu: GPU) -> Clause | None:
@@ -122,7 +123,7 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
     if plan is not None:
-        rejection = _check_guest(state, plan, listed) if listed.accepts_guests else _check_local_child(state, plan)
+        rejection = _check_guest(plan, listed) if listed.accepts_guests else _check_local_child(plan)
         if rejection:
             return rejection
     failure = state.explain_direct_backoff(plan, gpu)
@@ -146,8 +147,12 @@ def check_gpu(state: State, plan: Plan, gpu: str) -> Clause | None:
 
 def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
-    rejection = check_child(state, plan, gpu) or check_gpu(state, plan, gpu) or _check_whole_calls(state, plan)
-    return rejection or (Reason.NEEDS_NODE_OUTPUTS() if state.find_output_plan(plan, gpu) else None)
+    rejection = check_child(state, plan, gpu) or check_gpu(state, plan, gpu) or _check_users_loaders(plan)
+    if rejection or not state.find_output_plan(plan, gpu):
+        return rejection
+    listed = state.household.find(gpu)
+    is_refused = listed is not None and listed.accepts_guests and check_guests_nodes(plan, listed)
+    return Reason.NEEDS_NODE_OUTPUTS() if plan.has_unknown_work or is_refused else None
 
 
 def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Clause | None:

@@ -78,7 +78,7 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
         placement = dataclasses.replace(place_on_agent(plan, chosen.name, household), is_forced=True)
         if job is None:
             return placement
-        nodes = _place_job(job).on_cluster if job.returns_outputs else placement.on_cluster
+        nodes = _place_job(job).on_cluster
         return dataclasses.replace(placement, on_cluster=nodes, keeps_loaders=True, is_direct=True)
     if run_on and route.is_required:  # The cluster waits for that PC.
         return place_on_agent(plan, run_on, state.household)

@@ -36,8 +36,8 @@ class Attempt(enum.Enum):
     TRIAL = enum.auto()  # A GPU that seems slower than its estimate is measured again.
     LARGER_CAP = enum.auto()  # A job starts again with twice the memory on ComfyUI's GPU.
     PREDICTION = enum.auto()  # A workflow gets jobs although earlier ones have differed from their prompts.
-    EQUAL_INPUTS = enum.auto()  # ComfyUI expects a whole call to have the input tensors of its job.
-    WHOLE_CALLS = enum.auto()  # ComfyUI takes a workflow's whole calls. It replays forwards during the backoff.
+    EQUAL_INPUTS = enum.auto()  # ComfyUI expects a node to have the input tensors that it had in its job.
+    ADOPTION = enum.auto()  # ComfyUI adopts the nodes of an agent's jobs. It replays forwards during the backoff.
     SPEEDUP = enum.auto()  # A workflow leaves ComfyUI although that has made it slower.
     SHARING = enum.auto()  # All GPUs share a workflow's images with the route As before.
     ENCODER = enum.auto()  # An agent loads a text encoder.
@@ -71,7 +71,7 @@ POLICIES = {
     Attempt.LARGER_CAP: Policy(3, 3),
     Attempt.PREDICTION: Policy(2, 2, MINUTE, HOUR),  # One miss may come from a replaced file.
     Attempt.EQUAL_INPUTS: Policy(2, 2),
-    Attempt.WHOLE_CALLS: Policy(1, 1),
+    Attempt.ADOPTION: Policy(1, 1),
     Attempt.SPEEDUP: Policy(3, 3),
     Attempt.SHARING: Policy(1, 1),
     Attempt.ENCODER: Policy(1, 1),
@@ -95,7 +95,7 @@ ABOUT_WORKFLOWS = frozenset(
         Attempt.PACK,
         Attempt.PREDICTION,
         Attempt.EQUAL_INPUTS,
-        Attempt.WHOLE_CALLS,
+        Attempt.ADOPTION,
         Attempt.SPEEDUP,
         Attempt.SHARING,
         Attempt.ENCODER,

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Decides which workflows need a replay of single forwards, because ComfyUI cannot find their whole calls."""
+"""Decides which workflows need a replay of single forwards, because ComfyUI cannot adopt their nodes."""
 
 from __future__ import annotations
 
@@ -11,35 +11,38 @@ from ..actions import Outbox, Topic
 from .backoffs import Attempt, Backoffs, Scope
 
 
+def find_planned_reason(plan: Plan) -> str:
+    """Returns why no child's job for a plan can do without a replay, or "". It completes "because of"."""
+    if plan.mode is not Mode.OTHER_PCS:
+        return Reason.REPLAY_FOR_LOADERS()
+    if plan.remote_files:
+        return Reason.REPLAY_FOR_FILE(name=min(plan.remote_files))
+    return plan.replay_obstacle
+
+
 class Replays:
     def __init__(self, outbox: Outbox, table: Backoffs) -> None:
         self._outbox = outbox
         self._backoffs = table
 
     def find_reason(self, plan: Plan) -> str:
-        """Returns why a job would be replayed, or "" if ComfyUI can keep its loaders. It completes "because of"."""
-        if plan.mode is not Mode.OTHER_PCS:
-            return Reason.REPLAY_FOR_LOADERS()
-        if plan.remote_files:
-            return Reason.REPLAY_FOR_FILE(name=min(plan.remote_files))
-        if plan.unknown_node:
-            return Reason.REPLAY_FOR_NODE(node=plan.unknown_node)
-        return self._backoffs.explain(Scope(Attempt.WHOLE_CALLS, work=plan.structure))
+        """Returns why an agent's job is replayed, or "" if ComfyUI can keep its loaders. It completes "because of"."""
+        return find_planned_reason(plan) or self._backoffs.explain(Scope(Attempt.ADOPTION, work=plan.structure))
 
     def require(self, plan: Plan, reason: str) -> None:
-        scope = Scope(Attempt.WHOLE_CALLS, work=plan.structure)
+        scope = Scope(Attempt.ADOPTION, work=plan.structure)
         if self._backoffs.is_suspended(scope):
             return
         self._backoffs.count(scope, reason)
-        effect = "stay in ComfyUI" if plan.agent_obstacle else "from other GPUs take more of ComfyUI's time"
+        effect = "from other GPUs take more of ComfyUI's time"
         self._outbox.log(f"this workflow's prompts {effect}, because of {reason}", Topic.SETBACK)
 
     def count_wrong_inputs(self, plan: Plan) -> bool:
-        """Records that a call had other input tensors than in its job. Returns True for the second time in a row.
+        """Records that a node had other input tensors than in its job. Returns True for the second time in a row.
 
         A repeated miss suggests that ComfyUI's own model rounds a node's output differently, which a replay avoids.
         """
-        return self._backoffs.count(Scope(Attempt.EQUAL_INPUTS, work=plan.kind), "a call had other inputs")
+        return self._backoffs.count(Scope(Attempt.EQUAL_INPUTS, work=plan.kind), "a node had other inputs")
 
     def count_hit(self, plan: Plan) -> None:
         self._backoffs.forget(Scope(Attempt.EQUAL_INPUTS, work=plan.kind))

@@ -81,7 +81,7 @@ def _find_local_seconds(state: State, plan: Plan) -> float:
 
 
 def has_stalled(state: State, job: Job, grace: Grace = Grace.AHEAD) -> bool:
-    if grace is Grace.AHEAD and job.returns_outputs and job.pace.done and job.pace.is_between_samplers:
+    if grace is Grace.AHEAD and job.has_unknown_work and job.pace.done and job.pace.is_between_samplers:
         grace = Grace.FASTER  # A pack's node may be silent, and its time may depend on the image.
     return state.now - job.pace.last_report > find_limit(state, job.plan, job.gpu, job.pace, grace)
 

@@ -158,10 +158,7 @@ def note_answer(state: State, event: events.AnswerReceived) -> None:
 
 
 def require_replay(state: State, event: events.ReplayNeeded) -> None:
-    job = _note_progress(state, event.job)
-    if job is not None and job.is_guest:
-        jobs.distrust_guest(state, job, event.reason)
-    elif job is not None:
+    if job := _note_progress(state, event.job):
         jobs.require_replay(state, job.plan, event.reason)
 
 

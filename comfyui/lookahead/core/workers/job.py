@@ -73,8 +73,8 @@ class Job:
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
     is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
     is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
-    returns_outputs: bool = False  # It is direct, and ComfyUI takes node outputs from it instead of whole calls.
-    is_only_user: bool = False  # It returns outputs, and ComfyUI neither has its models nor plans to compute with them.
+    has_output_plan: bool = False  # It is direct, and follows Plan.output_plan.
+    is_only_user: bool = False  # It has that plan, and ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
@@ -95,8 +95,12 @@ class Job:
     @property
     def own_plan(self) -> Plan:
         """The plan from which its cut was made."""
-        planned = self.plan.output_plan if self.returns_outputs else None
-        return self.plan if planned is None else planned.for_guest if self.is_guest else planned
+        planned = self.has_output_plan and self.plan.output_plan or self.plan
+        return planned.for_guest if self.is_guest else planned
+
+    @property
+    def has_unknown_work(self) -> bool:
+        return self.has_output_plan and self.plan.has_unknown_work
 
     @property
     def is_done(self) -> bool:

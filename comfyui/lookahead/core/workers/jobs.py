@@ -32,11 +32,11 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     job.is_direct = gpu in state.pool.direct_gpus
     job.is_guest = gpu in state.pool.guest_gpus
     job.device = chosen.device if chosen else ""
-    job.returns_outputs = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
-    if job.returns_outputs and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
+    job.has_output_plan = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
+    if job.has_output_plan and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
         job.is_only_user = purpose.is_awaited or state.find_pin(item).pin is not None
     if job.is_direct:
-        job.cut = cut if job.returns_outputs else cut.with_loaders(item.plan.users_loaders)
+        job.cut = cut if job.has_output_plan else cut.with_loaders(item.plan.users_loaders)
     else:
         job.replay_reason = state.replays.find_reason(item.plan)
     return job
@@ -83,12 +83,11 @@ def drop_kind(state: State, kind: str, reason: str) -> None:
 
 
 def require_replay(state: State, plan: Plan, reason: str) -> None:
-    """Has ComfyUI replay the present and later jobs of a workflow with the cluster's loaders."""
+    """Has ComfyUI replay a workflow's present and later jobs on agents with the cluster's loaders."""
     state.replays.require(plan, reason)
     for job in [job for job in state.jobs.values() if job.plan.structure == plan.structure]:
-        job.replay_reason = job.replay_reason or reason
-        if job.is_direct and not job.returns_outputs:  # It has no answers to single forwards.
-            _withdraw(state, job, f"its calls have no keys, because of {reason}")
+        if not job.is_direct:
+            job.replay_reason = job.replay_reason or reason
 
 
 def _withdraw(state: State, job: Job, reason: str) -> None:
@@ -129,18 +128,18 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
 
 
 def distrust_guest(state: State, job: Job, reason: str) -> None:
-    """Leaves a workflow to the agent, because a guest's calls have no keys or other ones. That PC may be the cause."""
+    """Leaves a workflow to the agent, because a guest's nodes have other keys. That PC may be the cause."""
     for other in list(state.jobs.values()):
         if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
             fail_direct(state, other, f"of {reason}")
 
 
 def _has_failed_in_pack(job: Job) -> bool:
-    """Returns whether a job with node outputs has failed in a pack's node, which a plan without that node avoids."""
+    """Returns whether an output_plan's job has failed in a pack's node, which a plan without that node avoids."""
     kind = job.plan.classes.get(job.failed_node)
     is_node_failure = job.failure is not None and job.failure.stage == failures.NODE
     is_local = not job.is_guest or job.has_failed_here  # Another PC may only lack a file or a library.
-    return job.returns_outputs and is_node_failure and is_local and kind is not None and not kind.is_builtin
+    return job.has_output_plan and is_node_failure and is_local and kind is not None and not kind.is_builtin
 
 
 def could_agent_succeed(job: Job) -> bool:

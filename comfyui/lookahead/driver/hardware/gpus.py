@@ -30,7 +30,7 @@ GUEST_OBSTACLES = {
     "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
 }
 OLD_AGENT = "distorch is too old for ComfyUI's own code there or on the coordinator. An update makes it faster"
-NO_WHOLE_CALLS = "this ComfyUI is too new or too old for whole calls"
+NO_NODE_OUTPUTS = "this ComfyUI is too new or too old for node outputs"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
 OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
 CONDITIONS = {
@@ -201,7 +201,7 @@ def _find_direct_obstacle(gpu: Traits, own: Sequence[Traits]) -> str:
     """own has the agents' entries for ComfyUI's GPU. Only CUDA selects a GPU by the UUID that PyTorch reports."""
     if not own or any(each.kind != "cuda" or not each.uuid for each in (gpu, *own)):
         return NOT_NVIDIA
-    return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
+    return "" if boundary.is_on(boundary.Feature.NODE_OUTPUTS) else NO_NODE_OUTPUTS
 
 
 def _find_guest_obstacle(node: Node, name: str, own: Traits | None) -> str:
@@ -215,7 +215,7 @@ def _find_guest_obstacle(node: Node, name: str, own: Traits | None) -> str:
         return NOT_NVIDIA
     if node.get("direct_jobs") != "accepted":
         return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), OLD_AGENT)
-    return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
+    return "" if boundary.is_on(boundary.Feature.NODE_OUTPUTS) else NO_NODE_OUTPUTS
 
 
 def list_node_names(answer: Answer) -> tuple[str, ...]:

@@ -85,7 +85,11 @@ class RecentParts:
                 del self._bodies[next(iter(self._bodies))]
 
     def find(self, name: tuple[str, ...]) -> bytes | None:
-        return self._bodies.get(name)
+        """Returns an answer, which then is the last one to be evicted."""
+        with self._lock:
+            if (body := self._bodies.pop(name, None)) is not None:
+                self._bodies[name] = body
+            return body
 
 
 class Answers:
@@ -126,6 +130,10 @@ class Answers:
             self.size += len(body)
         if branch is None and is_shared:
             self._recent.add((*self._revisions, key), body)
+
+    def refresh(self, key: str) -> None:
+        """Delays the eviction of an earlier job's answer, because this job needs it too."""
+        self._recent.find((*self._revisions, key))
 
     def reserve_ram(self, size: int) -> bool:
         """Counts a result that the caller keeps in RAM. Returns False if it does not fit there, or raises Full."""

@@ -22,6 +22,7 @@ from ...core.actions import PrepareJob
 from ...core.gpus import GPU
 from ...core.timing.pace import Change
 from ...core.workers.job import Job, Purpose
+from ...outputs.replaced_code import ReplacedCode
 from ...protocol import payload
 from ...protocol.messages import JobRequest
 from ..checks import Checks
@@ -30,7 +31,7 @@ from ..planning import files
 from ..processes import job_errors
 from . import readiness_job, requests
 from .answers import Answers, RecentParts
-from .call_results import CallResults
+from .node_results import NodeResults
 from .row_exchange import RowExchange
 from .sole_copies import SoleCopies
 
@@ -41,18 +42,20 @@ class JobData:
 
     job: Job
     answers: Answers = dataclasses.field(default_factory=Answers)
-    calls: CallResults | None = None  # It is set if the job sends the results of whole calls.
+    results: NodeResults | None = None  # It is set if the job sends the results of nodes.
     rows: RowExchange = dataclasses.field(default_factory=RowExchange)  # Only a job that shares steps uses it.
     revisions: dict[str, str] = dataclasses.field(default_factory=dict)  # Of the cluster's files, before its start.
     request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
     payloads: requests.Payloads = dataclasses.field(default_factory=dict)
     child: int = 0  # The core's id of the child to which it was sent.
     skipped_loaders: frozenset[str] = frozenset()  # See SoleCopies.choose.
+    is_replayed: bool = False  # Its request expects a replay.
 
     @property
     def adoptable(self) -> frozenset[str]:
-        """The nodes whose outputs a job with node outputs may send."""
-        return self.job.own_plan.adoptable | self.skipped_loaders
+        """The nodes whose results the job may send. A replay decodes from the answer to the decoder's forward."""
+        plan = self.job.own_plan
+        return (plan.adoptable | self.skipped_loaders) - (plan.sampled - plan.samplers if self.is_replayed else set())
 
 
 class Preparer:
@@ -63,6 +66,7 @@ class Preparer:
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
+        self._code = ReplacedCode()
         self._parts = RecentParts()
         self._payloads = payload.Cache()
 
@@ -127,21 +131,22 @@ class Preparer:
         if job.purpose is not Purpose.CHECK:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
             data.skipped_loaders = self.sole_copies.choose(job)
-            if job.returns_outputs:
-                request["adoptable"] = sorted(data.adoptable)
-                request["skipped_loaders"] = sorted(data.skipped_loaders)
+            data.is_replayed = request["expects_replay"]
             # Another GPU rounds an encoding differently, although its key is the same.
             scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
             data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())
-            data.calls = CallResults(data.answers) if request["caches_calls"] else None
+            if job.plan.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt:
+                request["adoptable"] = sorted(data.adoptable)
+                request["skipped_loaders"] = sorted(data.skipped_loaders)
+                request["code"] = graph.digest(self._code.describe())
+                data.results = NodeResults(data.answers)
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed
         else:
             return events.JobNotPrepared(job.id, "")
         # RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others.
         revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
-        # A cached node of a job with whole calls has no outputs to send, and the reverse.
-        request["epoch"] = " ".join([str(action.epoch), *revisions, *["outputs"] * job.returns_outputs])
+        request["epoch"] = " ".join([str(action.epoch), *revisions])
         data.request = request
         return events.JobPrepared(job.id)
 

@@ -19,7 +19,7 @@ from ...protocol.messages import JobRequest
 from ..hardware import memory
 
 SHARED_KEYS = ("extra_pnginfo",)  # Nodes read these keys of extra_data. The others may hold a user's credentials.
-# No node gets this input. Two of the user's loaders may have one replacement, but their models' calls have other keys.
+# No node gets this input. Two of the user's loaders may have one replacement, but their models have other keys.
 USERS_LOADER_INPUT = "distorch_users_loader"
 
 Payloads = dict[str, bytes]  # By the digests of their content.
@@ -28,6 +28,7 @@ Payloads = dict[str, bytes]  # By the digests of their content.
 def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobRequest:
     """Returns a request that only runs some nodes. The sender sets its epoch, its inputs and its limits."""
     item = job.item
+    is_observed = item.plan.mode is Mode.OTHER_PCS and job.purpose not in (Purpose.LOADERS, Purpose.READINESS)
     # The copies matter, because ComfyUI's execution thread may add keys to the nodes meanwhile.
     original = {node: value.copy() for node, value in (item.prompt or prompt).items()}
     for value in original.values():
@@ -48,14 +49,14 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "final": {},
         "saving": [],
         "unexpandable": [],
-        "caches_calls": False,
         "serves_rows": job.purpose is Purpose.ROWS,
         "warms_up": job.pace.change is not Change.NONE,
-        "adoptable": None,
+        "adoptable": [] if is_observed else None,
+        "code": "",
         "exported": {},
         "skipped_loaders": [],
         "gpu_model": "",
-        "has_fp16_accumulation": False,
+        "has_fp16_accumulation": replaced_code.has_fp16_accumulation(),
         "expects_replay": True,
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
@@ -88,12 +89,10 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["final"] = {node: f"{planned.kind} {node}" for node in unused if planned.classes[node].is_pure}
     request["saving"] = [node for node in prompt if planned.classes[node].is_output and node not in model_users]
     request["unexpandable"] = model_users if planned.moves else []
-    request["caches_calls"] = planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt or request["serves_rows"]
-    request["expects_replay"] = bool(job.replay_reason)
-    if job.returns_outputs:
+    if planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt:
+        request["expects_replay"] = bool(job.replay_reason)
         request["exported"] = _list_exported(job)
         request["gpu_model"] = memory.identify_gpu_model()
-        request["has_fp16_accumulation"] = replaced_code.has_fp16_accumulation()
     return request, payloads
 
 

@@ -37,7 +37,7 @@ class SoleCopies:
         """
         if job.pace.change is Change.FILES:
             self._loaders.pop(job.gpu, None)
-        if job.is_guest or not job.returns_outputs:  # A guest has the RAM of another PC.
+        if job.is_guest or not job.has_output_plan:  # A guest has the RAM of another PC.
             return frozenset()
         loaders = {node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())}
         is_loading = bool(loaders) and job.pace.change is Change.FILES

@@ -16,9 +16,10 @@ import nodes
 
 from .... import boundary
 from ....endpoint import state as endpoint_state
+from ....host import provenance
 from ....prompts.moves import Host
 from ....prompts.plan import NodeClass
-from ...calls import reviews
+from ...calls import pack_code
 from ...core.options import LIST_FILE, Imports, Permissions
 from ...protocol import guest, messages
 from . import data_nodes, files, guest_schemas, loader_host
@@ -67,6 +68,16 @@ def find_class_pack(cls: type) -> str:
     return name if parent == "custom_nodes" else name_pack(find_pack(_find_source(cls)))
 
 
+def has_only_its_packs_code(cls: type) -> bool:
+    """Returns whether ComfyUI has registered a class for a pack, and no other pack has replaced its function.
+
+    ComfyUI registers no pack's class under a name of its own nodes.
+    """
+    parent, _, name = str(vars(cls).get("RELATIVE_PYTHON_MODULE", "")).partition(".")
+    packs = {name_pack(find_pack(provenance.find_file(code))) for code in pack_code.list_node_code(cls)}
+    return parent == "custom_nodes" and packs == {name}
+
+
 @functools.cache
 def _read_reviewed() -> dict[str, frozenset[str]]:
     """Returns the node classes that write or connect from native code, by each name of a reviewed pack."""
@@ -107,7 +118,7 @@ class Catalog:
             flags=loader_host.read_flags(),
             find_wrapper=find_wrapper,
             find_holders=endpoint_state.remote_files.watch_holders,
-            can_adopt_outputs=boundary.is_on(boundary.Feature.WHOLE_CALLS),
+            can_adopt_outputs=boundary.is_on(boundary.Feature.NODE_OUTPUTS),
             can_replace_loaders=boundary.is_on(boundary.Feature.MODELS) and boundary.is_on(boundary.Feature.RECORDING),
         )
 
@@ -124,7 +135,6 @@ class Catalog:
                 outputs=tuple(str(kind) if isinstance(kind, str) else "COMBO" for kind in cls.RETURN_TYPES),
                 obstacle=self._find_obstacle(name, cls),
                 is_pure=self._is_pure(name, cls),
-                leaves_models_unchanged=reviews.is_known_node(name, cls),
                 is_for_guests=name in guest.read_node_classes(),
                 is_for_confined_guests=passes_guest_rule(name, cls),
                 is_for_consenting_guests=needs_consent(name, cls, self._own_pack),
@@ -192,7 +202,7 @@ def passes_guest_rule(name: str, cls: Any) -> bool:
 
     It may do more than that, so only a guest that confines native reads follows this rule.
     """
-    if find_class_pack(cls) or reviews.is_of_pack(cls) or _has_fingerprint(cls):
+    if find_class_pack(cls) or pack_code.is_of_pack(cls) or _has_fingerprint(cls):
         return False
     if _is_never_pure(name, cls) and name not in guest_schemas.ACCEPTED_OUTPUT_NODES:
         return False

@@ -16,13 +16,13 @@ import comfy.model_management
 import folder_paths
 import nodes
 
-from ...calls import reviews
 from ...protocol import guest, messages
 from ...reasons import Reason
 from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
 COMFYUI_PATHS = ("comfy", "comfy_api", "comfy_execution", "comfy_extras", "execution.py", "node_helpers.py", "nodes.py")
+START_TIME = time.time()  # ComfyUI imports this file together with the other packs.
 UPDATED = "updated"  # It takes the place of a digest if a file is newer than the code that this process runs.
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
@@ -81,7 +81,7 @@ def _digest(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> str:
     digest = hashlib.sha256()
     for name, path in sorted((os.path.relpath(file, root).replace(os.sep, "/"), file) for file in files):
         with open(path, "rb") as file:
-            if reviews.START_TIME < os.fstat(file.fileno()).st_mtime < time.time():
+            if START_TIME < os.fstat(file.fileno()).st_mtime < time.time():
                 return UPDATED
             digest.update(name.encode() + hashlib.sha256(file.read().replace(b"\r\n", b"\n")).digest())
     return digest.hexdigest()

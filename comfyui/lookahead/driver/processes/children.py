@@ -142,18 +142,18 @@ class Children:
 
     def note_job_message(self, message: messages.AboutJob, body: bytes) -> None:
         """Handles a report of a child, or of a guest child on another PC."""
-        if message["type"] == "active" or message["type"] == "call" or message["type"] == "part":
+        if message["type"] == "active" or message["type"] == "node" or message["type"] == "part":
             self._note_activity(message, body)
         elif message["type"] == "step":
-            if (data := self._jobs.get(message["id"])) and data.calls is not None:
-                data.calls.note_step(message, body)
+            if (data := self._jobs.get(message["id"])) and data.results is not None:
+                data.results.note_step(message, body)
         elif message["type"] == "replay":
             self._post(events.ReplayNeeded(message["id"], message["reason"]))
         elif message["type"] == "discarded":
             self._post(events.ResultDiscarded(message["id"], message["reason"]))
         elif message["type"] == "progress":
-            if (data := self._jobs.get(message["id"])) and data.calls is not None:
-                data.calls.note_progress(message)
+            if (data := self._jobs.get(message["id"])) and data.results is not None:
+                data.results.note_progress(message)
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
         elif message["type"] == "computed":
             self._post(events.JobComputed(message["id"]))
@@ -173,19 +173,19 @@ class Children:
         causes = [failures.describe_import(pack, reason, message["tracebacks"][pack]) for pack, reason in reasons]
         self._post(events.ChildReady(child_id, catalog.read_imports(message), causes))
 
-    def _note_activity(self, message: messages.Active | messages.CallState | messages.ResultPart, body: bytes) -> None:
-        """Records a job's progress or a part of a result, and wakes a prompt that waits for a call."""
+    def _note_activity(self, message: messages.Active | messages.NodeState | messages.ResultPart, body: bytes) -> None:
+        """Records a job's progress or a part of a result, and wakes a prompt that waits for a node."""
         data = self._jobs.get(message["id"])
         event: events.Event = events.JobActive(message["id"])
-        if data is None or data.calls is None:
+        if data is None or data.results is None:
             pass
         elif message["type"] == "active":
-            data.calls.note_passed(message["passed"])
-        elif message["type"] == "call":
-            data.calls.note_call(message)
+            data.results.note_passed(message["passed"])
+        elif message["type"] == "node":
+            data.results.note_node(message)
         else:
             try:
-                data.calls.add_part(message, body)
+                data.results.add_part(message, body)
                 event = events.AnswerReceived(message["id"], data.answers.size)
             except OSError as error:
                 event = events.AnswerReceived(message["id"], data.answers.size, storage_error=str(error))

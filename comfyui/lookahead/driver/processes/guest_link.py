@@ -32,7 +32,7 @@ INTERRUPTIONS = {
     "replaced": LOST,
     "stalled": LOST,
 }
-DELIVERY_REPORTS = ("part", "call", "end")  # Only these may follow a job's "computed".
+DELIVERY_REPORTS = ("part", "node", "end")  # Only these may follow a job's "computed".
 
 
 @dataclasses.dataclass

@@ -38,7 +38,6 @@ def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
         "returned": {node: sorted(plan.shareable[node]) for node in nodes},
         "sampled": [],
         "final": {},
-        "caches_calls": False,
         "adoptable": None,
     }
 
@@ -114,10 +113,10 @@ def make_job(
         "sampled": [node for node in request["sampled"] if node in prompt],
         "final": [node for node in request["final"] if node in prompt],
         "returned": request["returned"],
-        "caches_calls": request["caches_calls"],
         "serves_rows": request["serves_rows"],
         "warms_up": request["warms_up"],
         "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
+        "code": request["code"],
         "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},
         "has_fp16_accumulation": request["has_fp16_accumulation"],
         "files": describe(""),

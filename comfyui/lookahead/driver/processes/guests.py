@@ -25,7 +25,7 @@ from ...core.retries import failures
 from ...protocol import guest, messages, payload
 from ...protocol.messages import JobRequest
 from ..hardware import claims
-from ..job_data.call_results import CallResults
+from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
 from ..planning import sources
@@ -260,8 +260,8 @@ class Guests:
             return {}
         if child is None:
             raise _Ended
-        results = run.data.calls or CallResults(run.data.answers)
-        run.data.calls = results
+        results = run.data.results or NodeResults(run.data.answers)
+        run.data.results = results
         end: concurrent.futures.Future[messages.End] = concurrent.futures.Future()
         self._children.data_ends[request["id"]] = end
         child.send_job(request, run.payloads)

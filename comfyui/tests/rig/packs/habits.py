@@ -165,6 +165,29 @@ class SamplerWithModel(nodes.KSampler):
         return (*super().run(model, **inputs), model)
 
 
+class ShowingSampler(nodes.KSampler):
+    OUTPUT_NODE = True
+
+
+class ShowingSamplerWithModel(SamplerWithModel):
+    OUTPUT_NODE = True
+
+
+class MessagingSampler(nodes.KSampler):
+    """Shows something, which only running it reveals."""
+
+    def run(self, **inputs):
+        server.PromptServer.instance.send_sync("habits.sampled", {})
+        return super().run(**inputs)
+
+
+class LoraStack(nodes.LoraLoaderModelOnly):
+    """Only patches a clone, as the LoRA loaders of most packs do."""
+
+    def run(self, **inputs):
+        return super().run(**inputs)
+
+
 class ShiftInPlace(nodes.Node):
     """Changes the cached model for later prompts too, in a way that no snapshot shows."""
 

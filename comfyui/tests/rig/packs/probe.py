@@ -6,6 +6,7 @@
 import functools
 import gc
 import importlib
+import inspect
 import math
 import os
 import sys
@@ -61,14 +62,14 @@ def record_forwards():
 
 
 def record_hashes():
-    lineage = load("lookahead.outputs.lineage")
-    digest_tensor = lineage.digest_tensor
+    digests = load("lookahead.calls.digests")
+    digest_tensor = digests.digest_tensor
 
     def record_and_digest(tensor):
         script.record("hash", shape=list(tensor.shape))
         return digest_tensor(tensor)
 
-    replace(lineage, "digest_tensor", record_and_digest)
+    replace(digests, "digest_tensor", record_and_digest)
 
 
 def change_noise():
@@ -240,6 +241,15 @@ def install(routes):
     async def set_fp16_accumulation(request):
         """Changes this process's setting, as some packs' loaders do."""
         torch.backends.cuda.matmul.allow_fp16_accumulation = (await request.json())["is_on"]
+        return web.json_response({})
+
+    @routes.post("/probe/replace-function")
+    async def replace_function(request):
+        """Scales each sampled latent in this process alone, outside the model's call. A factor of 0 undoes that."""
+        factor = (await request.json())["factor"]
+        original = inspect.unwrap(nodes.make_latent)
+        scaling = functools.wraps(original)(lambda samples: original(factor * samples))
+        nodes.make_latent = scaling if factor else original
         return web.json_response({})
 
     @routes.post("/probe/fail-check")

@@ -12,7 +12,8 @@ import torch
 
 from comfyui.forwards import call_cache
 from comfyui.lookahead.calls import results
-from comfyui.lookahead.executor.adoption import Adoption
+from comfyui.lookahead.executor.call_answers import CallAnswers
+from comfyui.lookahead.executor.job_reader import Difference
 from executor.test_call_keys import Process
 
 
@@ -21,20 +22,20 @@ class Comparison(unittest.TestCase):
         self.enterContext(mock.patch.object(call_cache.Call, "run", lambda _: torch.ones(1)))
         self.child = Process()
         self.comfyui = Process()
-        self.key = self.child.keys.compute(self.child.sampling)
-        self.value, self.result = results.capture(self.child.sampling, self.key)
-        self.result["report"] = {"deployment": "", "workload": {}, "steps": 2, "notices": []}
+        _, self.result = results.capture(self.child.sampling, self.child.keys.compute(self.child.sampling))
+        self.answers = CallAnswers(self.comfyui.keys, {"first": self.result}.get, ["first"], "attic")
 
     def find_refusal(self):
-        """Makes ComfyUI's call. Returns why ComfyUI has computed it itself, or "" if it has taken the job's result."""
-        made = mock.Mock(key=self.key.whole, data_key=self.key.data, begin=0.0, end=1.0)
-        calls = mock.Mock(**{"find_call.return_value": made, "read.return_value": self.result})
-        replay = mock.Mock(has_missed=False, **{"job.gpu": "attic", "job.plan.sampled": {"sampler"}})
-        adoption = Adoption(mock.Mock(), self.comfyui.keys, replay, calls, keeps_loaders=True)
-        with mock.patch.object(Adoption, "_report_sampling"):
-            value = adoption.make_handler("sampler")(self.comfyui.sampling)
-        self.assertEqual(value is self.value, not adoption.reason)
-        return adoption.reason
+        """Makes ComfyUI's call. Returns why it cannot take the job's result, or "" if it has taken that."""
+        try:
+            self.assertIs(self.answers.find(self.comfyui.sampling), self.result)
+        except Difference as difference:
+            return str(difference)
+        return ""
+
+    def test_a_result_answers_only_one_call(self):
+        self.find_refusal()
+        self.assertIn("a call that its job on attic has not made", self.find_refusal())
 
     def test_result_of_an_equal_call_is_taken(self):
         self.assertEqual(self.find_refusal(), "")

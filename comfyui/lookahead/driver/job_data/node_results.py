@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The whole calls or the node outputs of one job. They are stored in parts, beside the answers to its forwards."""
+"""The results of one job's nodes. They are stored in parts, beside the answers to its forwards."""
 
 from __future__ import annotations
 
@@ -16,40 +16,40 @@ from ...protocol import messages
 from .answers import Answers
 
 
-class JobCall(NamedTuple):
-    key: str  # Empty if it has no result.
-    data_key: str
+class JobNode(NamedTuple):
+    result: str  # The name of its result. It is empty until that has arrived.
     begin: float  # By time.perf_counter.
     end: float | None
 
 
-class CallResults:
+class NodeResults:
     """The child's thread adds to it, and ComfyUI's execution thread reads it."""
 
     def __init__(self, answers: Answers) -> None:
         self._answers = answers
-        self._calls: dict[tuple[str, int], JobCall] = {}  # By node and number.
+        self._nodes: dict[str, JobNode] = {}
         self._passed: set[str] = set()
         self._progress: dict[str, tuple[int, int]] = {}  # By node.
         self._sizes: dict[str, list[int]] = {}  # Of the parts of each result, by its name.
         self._complete: set[str] = set()
         self._readers: dict[str, values.Reader] = {}  # By name. They have the large results that fit into RAM.
-        # It has the latest step that ComfyUI has not shown, with the node and the number of its call.
-        self._steps: collections.deque[tuple[str, int, bytes]] = collections.deque(maxlen=1)
+        # It has the latest step that ComfyUI has not shown, with its node.
+        self._steps: collections.deque[tuple[str, bytes]] = collections.deque(maxlen=1)
 
-    def note_call(self, message: messages.CallState) -> None:
+    def note_node(self, message: messages.NodeState) -> None:
         now = time.perf_counter()
-        place = (message["node"], message["number"])
-        begin = self._calls[place].begin if place in self._calls else now
-        self._calls[place] = JobCall(message["key"], message["data_key"], begin, now if message["has_ended"] else None)
+        node = message["node"]
+        begin = self._nodes[node].begin if node in self._nodes else now
+        self._nodes[node] = JobNode(message["result"], begin, now if message["result"] else None)
+        self._answers.refresh(_name_part(message["result"], 0))
 
     def note_step(self, message: messages.Step, body: bytes) -> None:
-        self._steps.append((message["node"], message["number"], body))
+        self._steps.append((message["node"], body))
 
-    def take_step(self, node: str, number: int) -> bytes:
-        """Returns the payload of a call's latest step once, and otherwise b""."""
-        if self._steps and (step := self._steps.pop())[:2] == (node, number):
-            return step[2]
+    def take_step(self, node: str) -> bytes:
+        """Returns the payload of a node's latest step once, and otherwise b""."""
+        if self._steps and (step := self._steps.pop())[0] == node:
+            return step[1]
         return b""
 
     def note_progress(self, message: messages.Progress) -> None:
@@ -60,8 +60,8 @@ class CallResults:
         return self._progress.get(node, (0, 0))
 
     def is_left_out(self, node: str) -> bool:
-        """Returns whether a job with node outputs has passed a node without sending them."""
-        return node in self._passed and ((call := self.find_call(node, 0)) is None or call.end is None)
+        """Returns whether the job has passed a node without sending its result."""
+        return node in self._passed and not self.has_result(node)
 
     def note_passed(self, nodes: list[str]) -> None:
         self._passed.update(nodes)
@@ -83,17 +83,24 @@ class CallResults:
         if message["is_last"]:
             self._complete.add(name)
 
-    def find_call(self, node: str, number: int) -> JobCall | None:
-        return self._calls.get((node, number))
+    def find_node(self, node: str) -> JobNode | None:
+        return self._nodes.get(node)
 
     def count_seconds(self, node: str) -> float:
-        """Returns the duration of a node's finished calls."""
-        calls = (call for (owner, _), call in list(self._calls.items()) if owner == node)
-        return sum(call.end - call.begin for call in calls if call.end is not None)
+        """Returns the duration of a node that has a result, and otherwise 0."""
+        found = self._nodes.get(node)
+        return 0.0 if found is None or found.end is None else found.end - found.begin
 
-    def has_reached(self, node: str, number: int) -> bool:
-        """Returns whether the job has begun a call of a node, or will never make it."""
-        return (node, number) in self._calls or node in self._passed
+    def has_reached(self, node: str) -> bool:
+        """Returns whether the job has begun an adoptable node, or has passed any node."""
+        return node in self._nodes or node in self._passed
+
+    def has_result(self, node: str) -> bool:
+        return node in self._nodes and self._nodes[node].end is not None
+
+    def read_result(self, node: str) -> Any:
+        """Returns the result of a node for which has_result holds, or None if it is lost."""
+        return self.read(self._nodes[node].result)
 
     def read(self, name: str) -> Any:
         """Returns a result of this job or a reusable one of an earlier job, or None.
