@@ -142,13 +142,14 @@ class Running:
     has_had_chosen_job: bool = False
     has_given_up_gpu: bool = False  # ComfyUI computes it instead of the GPU of its route or of Run on.
     chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.
-    miss_reason: str = ""  # It completes "because of", if a job with node outputs has differed from this prompt.
+    miss_reason: str = ""  # It completes "because of", if its job has differed from this prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
     is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
     has_declined_job: bool = False
     has_divided_steps: bool = False  # Its times are not those of ComfyUI alone.
+    helping_partner: str = ""  # The GPU that has computed some of those steps.
     sharing_began: float = 0.0  # Of the running sampler.
     partner_job: Job | None = None  # It computes rows of the running sampler's steps.
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further rows itself.
