@@ -31,6 +31,8 @@ from .replay import Replay
 
 log = logging.getLogger("distorch")
 
+ONLY_CALLS = "distorch: ComfyUI runs %s and takes only its model calls, because the process on %s has other node packs"
+
 
 class OutputAdoption(JobReader):
     """After a miss, ComfyUI runs the remaining nodes itself, either with its own models or as a replay."""
@@ -101,6 +103,7 @@ class OutputAdoption(JobReader):
                 value = call_results.unpack(call, result)
                 call_results.apply(call, result)
                 if node in self._job.plan.loaders:
+                    log.info(ONLY_CALLS, self._name(node), self._job.gpu)
                     self._report_sampling(node, report)
                 return value
         self._show_miss(node)

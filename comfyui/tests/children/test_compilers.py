@@ -16,7 +16,7 @@ import sources
 
 from children.test_child_process import is_running, poll
 
-# Confines itself as a child does, and then runs a program in a whole call.
+# Confines itself as a child does, and then runs a program in a model call.
 CHILD = """
 import json, runpy, sys, types
 pack, scratch, kernel_cache, program = sys.argv[1:]

@@ -21,7 +21,7 @@ def classes(nodes):
 
 
 def assert_only_outputs(test, found, reason):
-    """Asserts that no agent, guest or job with whole calls takes a plan, and that it replaces no loader."""
+    """Asserts that only the job of its output_plan takes a plan, and that it replaces no loader."""
     test.assertIn(reason, found.agent_obstacle)
     test.assertIn("may not run for another PC", found.output_plan.guest_obstacle)
     test.assertEqual(found.guest_obstacle, found.output_plan.guest_obstacle)

@@ -9,20 +9,18 @@ The second run has new seeds. With --new-inputs, it also has new texts, images, 
 FOLDER is the target into which the templates' package was installed, or has one folder of workflows for each author.
 public_workflows.txt lists the workflows of the published figure.
 The last line is the share: of the templates' runs, or of the workflows. Two lines before it is the share of those
-that use whole calls, as far as a plan can tell. It assumes that each reviewed node has the reviewed source.
+whose jobs need no replay, as far as a plan can tell.
 
 For the templates, it first prints the shares of the runs that a child in ComfyUI's PC and a guest may compute.
 For public workflows, it first prints the shares whose costly nodes all run in a direct job in ComfyUI's PC, and the
 cause for each other workflow. costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
 It also prints the shares for a guest whose owner allows all installed nodes.
-To measure an older commit, copy both files into its checkout.
 """
 
 import asyncio
 import configparser
 import copy
 import dataclasses
-import functools
 import importlib
 import json
 import pathlib
@@ -40,11 +38,6 @@ from bench_forward import import_comfyui  # noqa: E402
 
 # A file whose size the workflow does not state counts as too large for a child, unless it is of such a kind.
 SMALL_FILES = re.compile(r"vae|ae\.|yolo|bbox|segm|sam_vit_b|upscal|esrgan|\dx[-_]|rife|film", re.IGNORECASE)
-# These nodes of ComfyUI leave weights, hooks, state or a generator in a sampling, or call a model directly.
-UNKEYED_CLASSES = re.compile(
-    "ModelMerge|CLIPMerge|Hook|Bypass|ModelPatch|APG|SelfAttentionGuidance|TomePatch|HyperTile|EasyCache|LazyCache"
-    "|SDPose|GLIGEN|Hypernetwork|ContextWindows|PerpNeg$"
-)
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
 OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE", "GUIDER"}  # Those that the sample's costly nodes return or reach.
@@ -82,36 +75,19 @@ def measure(node, sizes):
     return sum(sizes.get(name) or (SMALL_BYTES if SMALL_FILES.search(name) else LARGE_BYTES) for name in names)
 
 
-def classify(classify_installed, described, name):
-    """A class that make_class has made has no code, so its name decides whether it may receive a model."""
-    kind = classify_installed(name)
-    if name in OWN_CLASSES:
-        return kind
-    is_reviewed = any(name in review.nodes for review in catalog.reviews.read())
-    return dataclasses.replace(kind, leaves_models_unchanged=is_reviewed or described[name]["is_builtin"])
-
-
 def read_workflow(workflow):
     """Returns a workflow as a prompt, and a catalog with its classes."""
     found = saved_workflows.to_prompt(workflow, OBJECT_INFO)
     CLASSES.update({name: make_class(name, d) for name, d in found.classes.items() if name not in OWN_CLASSES})
     known = catalog.Catalog(catalog.Permissions(), catalog.Imports())
     known.measure_models = lambda node: measure(node, found.model_bytes)
-    known.classify = functools.partial(classify, known.classify, found.classes)
     return found, known
 
 
 def find_replay_cause(workflow):
-    """Returns the node because of which a workflow's jobs cannot return whole calls, or ""."""
+    """Returns the node because of which ComfyUI replays an agent's jobs, or ""."""
     found, known = read_workflow(workflow)
-    plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS)
-    has_only_outputs = getattr(plan, "needs_outputs", False) and plan.agent_obstacle
-    return find_unkeyed_node(found.prompt, plan) or (plan.agent_obstacle if has_only_outputs else "")
-
-
-def find_unkeyed_node(prompt, plan):
-    unkeyed = (node for node, value in plan.child_prompt.items() if UNKEYED_CLASSES.search(value["class_type"]))
-    return plan.unknown_node or next((graph.describe_node(prompt, node) for node in unkeyed), "")
+    return planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS).replay_obstacle
 
 
 def reads_input(node, known):
@@ -169,7 +145,7 @@ def holds_objects(prompt, job, node, socket):
 
 
 def explain_repetition(prompt, job, node):
-    """Returns why ComfyUI repeats a costly node of a job with node outputs, or "". It follows OutputRecorder."""
+    """Returns why ComfyUI repeats a costly node of a job, or "". It follows OutputRecorder."""
     if node not in job.adoptable:
         return "is not adoptable"
     users = list_receivers(prompt, job, node)
@@ -207,13 +183,11 @@ def list_direct_causes(found, plan, is_guest=False):
     """Yields why costly nodes run outside a direct job. It chooses the job as State.find_output_plan does."""
     enabled = graph.drop_disabled_branches(found.prompt)
     prompt = {node: enabled[node] for node in graph.ancestors(enabled, found.outputs)}
-    unkeyed = find_unkeyed_node(found.prompt, plan)
-    has_outputs = getattr(plan, "output_plan", None) and (plan.needs_outputs or unkeyed)  # Older plans lack that field.
-    job = plan.output_plan if has_outputs else plan
+    job = plan.output_plan or plan
     if not job.targets:
         yield f"no job: {job.obstacle or 'no sampler has a diffusion model that can move'}"
         return
-    if not has_outputs and (cause := plan.direct_obstacle or unkeyed):
+    if job is plan and (cause := plan.direct_obstacle or plan.replay_obstacle):
         yield f"only an agent's job: {cause}"
         return
     if is_guest and job.guest_obstacle:
@@ -225,10 +199,8 @@ def list_direct_causes(found, plan, is_guest=False):
             cause = "shows or saves something"
         elif not is_in_job(prompt, job, node):
             cause = "is not in the job" + (f" ({job.obstacle})" if job.obstacle else "")
-        elif has_outputs:
-            cause = explain_repetition(prompt, job, node)
         else:
-            cause = "" if has_label(value, "calls") else "computes outside whole calls"
+            cause = explain_repetition(prompt, job, node)
         if cause:
             yield f"{graph.describe_node(prompt, node)} {cause}"
 
@@ -247,11 +219,10 @@ def print_direct_shares(workflows):
         enabled = graph.drop_disabled_branches(found.prompt)
         has_effect = any(has_label(enabled[node], "side_effects") for node in graph.ancestors(enabled, found.outputs))
         served.setdefault(name_medium(found), []).append((not causes, has_effect))
-        if hasattr(plan, "consent_node"):  # Older plans lack that field.
-            cause = next(list_direct_causes(found, plan, is_guest=True), "")
-            on_guests.setdefault(name_medium(found), []).append(not cause)
-            if cause and not causes:
-                print(f"guest {name_medium(found)} {name}: {cause}")
+        cause = next(list_direct_causes(found, plan, is_guest=True), "")
+        on_guests.setdefault(name_medium(found), []).append(not cause)
+        if cause and not causes:
+            print(f"guest {name_medium(found)} {name}: {cause}")
         for cause in causes:
             print(f"direct {name_medium(found)} {name}: {cause}")
     for medium, listed in sorted(served.items()):
@@ -272,7 +243,7 @@ def find_child_obstacles(workflow, follows_rule):
     plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS)
     if not plan.targets:
         return (plan.obstacle or "no job",) * 2
-    for_calls = plan.direct_obstacle or plan.unknown_node
+    for_calls = plan.direct_obstacle or plan.replay_obstacle
     if plan.output_plan is None:
         return for_calls, for_calls or plan.guest_obstacle
     return "", (plan.guest_obstacle or for_calls) and plan.output_plan.guest_obstacle
@@ -320,8 +291,8 @@ if __name__ == "__main__":
             print(f"{weight} {name}: {obstacle}")
     for name, weight, cause in replays:
         if cause:
-            print(f"{weight} {name}: no whole calls because of {cause}")
-    print(f"{sum(not cause for *_, cause in replays)} of {len(replays)} use whole calls")
+            print(f"{weight} {name}: replayed because of {cause}")
+    print(f"{sum(not cause for *_, cause in replays)} of {len(replays)} need no replay")
     print(sum(weight for _, weight, cause in replays if not cause) / sum(weight for _, weight, _ in replays))
     print(f"{sum(not obstacle for *_, obstacle in results)} of {len(results)} workflows")
     print(sum(weight for _, weight, obstacle in results if not obstacle) / sum(weight for _, weight, _ in results))

@@ -14,7 +14,7 @@ from report import row
 from world import HERE, World
 
 MIN_SHARE = 0.95
-MIN_WHOLE_SHARE = 0.9
+MIN_ADOPTED_SHARE = 0.9
 
 
 class Templates(unittest.TestCase):
@@ -26,9 +26,9 @@ class Templates(unittest.TestCase):
         object_info.write_text(json.dumps(self.world.comfy.get("/object_info")), encoding="utf-8")
         command = [sys.executable, HERE / "coverage_of_workflows.py", self.world.checkout, object_info, folder]
         printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-        *_, whole_count, whole_share, count, share = printed.splitlines()
+        *_, adopted_count, adopted_share, count, share = printed.splitlines()
         row(f"runs of templates with every sampler ahead ({count})", f"{float(share):.1%}", f"≥ {MIN_SHARE:.0%}", float(share) >= MIN_SHARE)
-        whole = float(share) * float(whole_share)
-        row(f"runs of templates with whole calls ({whole_count})", f"{whole:.1%}", f"≥ {MIN_WHOLE_SHARE:.0%}", whole >= MIN_WHOLE_SHARE)
+        adopted = float(share) * float(adopted_share)
+        row(f"runs of templates without a replay ({adopted_count})", f"{adopted:.1%}", f"≥ {MIN_ADOPTED_SHARE:.0%}", adopted >= MIN_ADOPTED_SHARE)
         self.assertGreaterEqual(float(share), MIN_SHARE, printed)
-        self.assertGreaterEqual(whole, MIN_WHOLE_SHARE, printed)
+        self.assertGreaterEqual(adopted, MIN_ADOPTED_SHARE, printed)

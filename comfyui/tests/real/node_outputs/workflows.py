@@ -115,7 +115,6 @@ class Edit:
             "ScaleLatents": {"scale": self.strength},
             "LoraLoaderModelOnly": lora,
         }
-        g.patch("PassModel")  # Without a pack's node, the job would return whole calls.
         for name in self.patches:
             if name == "Adapt":
                 g.adapt(self.strength / 10)

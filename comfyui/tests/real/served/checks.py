@@ -22,7 +22,7 @@ MIN_EFFECT = 30 * LIMIT  # of a replaced file on the result
 RELOADED = "load this workflow's models again"
 FLUX = Workflow(loras=(("lora", 1.0),), has_embedding=True, has_upscaler=True)
 XL = Workflow("checkpoints/xl", loras=(("lora", 1.0),), has_controlnet=True)
-WHOLE_WORKFLOWS = (
+ADOPTED_WORKFLOWS = (
     FLUX,
     Workflow(patches=("ModelSamplingFlux", "SkipLayerGuidanceDiT"), sampler="dpmpp_2m_sde", cfg=3.0),
     XL,
@@ -110,8 +110,8 @@ class ServedPrompts(unittest.TestCase):
         self.assertEqual(failed, [], "these seeds failed")
         self.assertTrue(is_enough, "too few seeds were served")
 
-    def test_whole_calls_use_no_model_in_comfyui(self):
-        for workflow in (*WHOLE_WORKFLOWS, *VISION_WORKFLOWS):
+    def test_adopted_nodes_use_no_model_in_comfyui(self):
+        for workflow in (*ADOPTED_WORKFLOWS, *VISION_WORKFLOWS):
             with self.subTest(workflow):
                 repeated = self.home.run_on_attic(workflow)
                 prepared = self.home.run_prepared(workflow)

@@ -63,7 +63,9 @@ class Result:
 class Household:
     """Runs prompts that a function builds. It takes a Graph, and returns the links of a latent and an image."""
 
-    def __init__(self, checkout, distorch, folder, other_packs=()):
+    def __init__(self, checkout, distorch, folder, other_packs=(), has_guest=False):
+        """With has_guest, attic starts guest children from the same ComfyUI."""
+        self._has_guest = has_guest
         self._folder = folder
         self._numbers = itertools.count()
         self._versions = {}  # of the installed files
@@ -115,6 +117,11 @@ class Household:
         (self._folder / "attic-models").mkdir()
         self.cluster.models = str(self._folder / "attic-models")
         self.cluster.env = {**self.cluster.env, **patches.TORCH}
+        if self._has_guest:
+            program = self.comfy.base / "custom_nodes/distorch/lookahead/child/program.py"
+            command = [sys.executable, "-B", str(program), "--guest", str(self.comfy.base / "user/distorch-guest.json")]
+            self.cluster.env["DISTORCH_AGENT_DIRECT_JOBS_COMMAND"] = json.dumps(command)
+            self.cluster.env["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "comfyui"
         self.cluster.agent("attic", "2GB")
         self.comfy.post("/settings", {"distorch.route": "automatic", "distorch.shareSingleImages": False})
         self._configure(is_on=True)
@@ -163,9 +170,12 @@ class Household:
         return g
 
     def _run(self, g, log_start=None, **extra):
+        log_start = self.comfy.process.log.stat().st_size if log_start is None else log_start
+        return self._finish(g, self.comfy.queue(g, **extra), log_start, bool(extra))
+
+    def _finish(self, g, run, log_start, is_chosen=False):
         log = self.comfy.process.log
-        log_start = log.stat().st_size if log_start is None else log_start
-        run = self.comfy.finish(self.comfy.queue(g, **extra))
+        run = self.comfy.finish(run)
         assert run.status == "success", f"the prompt fails: {run.error}"
         with open(log, "rb") as file:
             file.seek(log_start)
@@ -173,7 +183,7 @@ class Household:
         assert "sampling ahead failed" not in text, text
         shown = "\n".join(run.texts)
         is_served = bool(re.search("Made on attic in", shown)) and "own model" not in shown
-        if extra and not is_served:  # A sentence is logged only once in a queue.
+        if is_chosen and not is_served:  # A sentence is logged only once in a queue.
             text += self._read_status()["note"]
         return Result(load_file(self.comfy.base / "output" / str(g.tag)), g, run.outputs, is_served, text)
 
@@ -196,6 +206,20 @@ class Household:
         finally:
             self.comfy.post("/distorch/next", {})
             self._configure(is_on=False)
+
+    def run_queue(self, builds):
+        """Returns the results of some prompts that are queued at once. Each has the log of the whole queue."""
+        prompts = list(map(self.make_prompt, builds))
+        log_start = self.comfy.process.log.stat().st_size
+        self._configure(is_on=True)
+        try:
+            runs = [self.comfy.queue(g) for g in prompts]
+            return [self._finish(g, run, log_start) for g, run in zip(prompts, runs)]
+        finally:
+            self._configure(is_on=False)
+
+    def read_engine(self):
+        return self._read_status()["gpus"][0]["engine"]
 
     def _wait_for_job(self):
         def is_done():

@@ -157,7 +157,7 @@ class LaptopPrompts(unittest.TestCase):
                     home.comfy.post("/settings", {"distorch.useOtherPCs": True})
                 self.assertTrue(result.is_served, result.log)
                 self.assertLess(result.measure_distance(expected), LIMIT)
-                self.assertEqual(bool(result.used_models), not local)  # Whole calls use no model.
+                self.assertEqual(bool(result.used_models), not local)  # An adopted node uses no model.
 
     def test_6_a_prompt_waits_for_the_pc_after_a_restart(self):
         home = self.home

@@ -61,7 +61,7 @@ class SmallVideo(comfy.supported_models.SVD_img2vid):
 
 
 def log_use(load):
-    """Logs each call that uses a model, whether ComfyUI's own or the cluster's. A whole call from a job uses none."""
+    """Logs each call that uses a model, whether ComfyUI's own or the cluster's. An adopted node uses none."""
 
     @functools.wraps(load)
     def log_and_load(patchers, *args, **kwargs):
