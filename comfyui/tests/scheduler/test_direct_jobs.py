@@ -423,8 +423,7 @@ class Guests(Script):
 
     def test_a_missing_key_there_does_not_make_the_workflow_a_replay(self):
         self.start(self.prompts(3))
-        self.report(events.ReplayNeeded(self.job.id, "the replaced comfy.lora.calculate_weight"))
-        self.end_job()
+        self.end_job(Failure("node", "node sampler (KSampler) cannot be compared with ComfyUI's", ""))
         self.assertEqual((self.job.is_direct, self.job.replay_reason), (False, ""))
 
     def test_another_comfyui_is_tried_again_when_its_pc_returns(self):
