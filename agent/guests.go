@@ -174,3 +174,19 @@ func (s *guestService) CheckFiles(ctx context.Context, req *pb.CheckFilesRequest
 	}
 	return &pb.CheckFilesResponse{States: s.agent.files.Check(ctx, req.GetFiles())}, nil
 }
+
+// ListOfferedFiles lists this node's model files for a client that has its owner's consent.
+func (s *guestService) ListOfferedFiles(
+	ctx context.Context, req *pb.ListOfferedFilesRequest,
+) (*pb.ListOfferedFilesResponse, error) {
+	if _, err := authorize(ctx, identity.RoleCoordinator, "list offered model files"); err != nil {
+		return nil, err
+	}
+	err := s.agent.guests.CheckConsent(req.GetClient())
+	if refusal, ok := errors.AsType[*guest.Error](err); ok {
+		return &pb.ListOfferedFilesResponse{Refusal: string(refusal.Code), Message: validUTF8(refusal.Message)}, nil
+	} else if err != nil {
+		return nil, err
+	}
+	return &pb.ListOfferedFilesResponse{Files: s.agent.files.ListOffered(req.GetNames())}, nil
+}

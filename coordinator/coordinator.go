@@ -70,6 +70,10 @@ type Config struct {
 	IdentifyFiles func(ctx context.Context, address, node string, req *pb.IdentifyFilesRequest) (*pb.IdentifyFilesResponse, error)
 	// CheckFiles asks an agent which files its guest children would find.
 	CheckFiles func(ctx context.Context, address, node string, req *pb.CheckFilesRequest) (*pb.CheckFilesResponse, error)
+	// ListOfferedFiles asks an agent which of its model files a client's direct jobs may name.
+	ListOfferedFiles func(
+		ctx context.Context, address, node string, req *pb.ListOfferedFilesRequest,
+	) (*pb.ListOfferedFilesResponse, error)
 	// ReportChildren tells an agent about the children that a client has started on its PC.
 	ReportChildren func(ctx context.Context, address, node string, req *pb.ReportChildrenRequest) (*pb.ReportChildrenResponse, error)
 	// Hash has an agent hash its whole file of a model, and reports the progress.

@@ -42,6 +42,7 @@ type index struct {
 	listed   map[string]file     // the files that are listed without a request, by path
 	frequent map[string][]file   // by nameKey: the listed files of names with more than maxNamesakes files
 	own      []file              // the files in distorch's own folders, which no limit applies to
+	named    []namedFolder       // see Listing.NamedFiles
 }
 
 // nameKey returns the key of files that are listed together: those that compete for a name, and the
@@ -77,6 +78,7 @@ func newIndex(w *walk, roots []Folder) *index {
 			x.own = append(x.own, c.files...)
 			continue
 		}
+		x.addNamedFolder(names, c)
 		if !w.oversized[dir] {
 			for _, f := range c.files {
 				x.listed[f.path] = f

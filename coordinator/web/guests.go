@@ -30,6 +30,7 @@ func (s *Server) guestRoutes() []route {
 		{method: "GET", pattern: "/v1/nodes/{name}/child", scope: coordinator.ScopeRun, serve: s.openGuest},
 		{method: "GET", pattern: "/v1/nodes/{name}/standby-child", scope: coordinator.ScopeRun, serve: s.openStandbyGuest},
 		{method: "POST", pattern: "/v1/nodes/{name}/files", scope: coordinator.ScopeDeploy, serve: s.provideFiles},
+		{method: "POST", pattern: "/v1/nodes/{name}/offered-files", scope: coordinator.ScopeRun, serve: s.listOfferedFiles},
 		{method: "PUT", pattern: "/v1/client/children", scope: coordinator.ScopeRun, serve: s.reportChildren},
 	}
 }
@@ -67,6 +68,42 @@ func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) 
 		return err
 	}
 	writeJSON(w, http.StatusOK, provision)
+	return nil
+}
+
+// offerLister is the optional part of Control that lists the files which a node's guest children may load.
+type offerLister interface {
+	ListOfferedFiles(ctx context.Context, node string, names []string) ([]*pb.OfferedFile, error)
+}
+
+var _ offerLister = (*coordinator.Coordinator)(nil)
+
+// listOfferedFiles responds with the files in a node's model folders.
+func (s *Server) listOfferedFiles(w http.ResponseWriter, r *http.Request, _ Client) error {
+	lister, ok := s.cfg.Control.(offerLister)
+	if !ok {
+		return noRoute(r)
+	}
+	var b struct {
+		Names []string `json:"names"`
+	}
+	if err := s.readJSON(w, r, "the names of files", &b); err != nil {
+		return err
+	}
+	offered, err := lister.ListOfferedFiles(r.Context(), r.PathValue("name"), b.Names)
+	if err != nil {
+		return err
+	}
+	type file struct {
+		Folder string `json:"folder"`
+		Name   string `json:"name"`
+		ID     string `json:"id,omitempty"`
+	}
+	files := make([]file, len(offered))
+	for i, f := range offered {
+		files[i] = file{f.GetFolder(), f.GetName(), f.GetId()}
+	}
+	writeJSON(w, http.StatusOK, map[string]any{"files": files})
 	return nil
 }
 

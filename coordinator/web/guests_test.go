@@ -71,6 +71,10 @@ func (c *cluster) ProvideFiles(ctx context.Context, node string, files []*pb.Loc
 	return guestCluster{}.ProvideFiles(ctx, node, files)
 }
 
+func (*cluster) ListOfferedFiles(_ context.Context, node string, _ []string) ([]*pb.OfferedFile, error) {
+	return []*pb.OfferedFile{{Folder: "vae", Name: "a.pt"}, {Folder: "vae", Name: "b.pt", Id: "b"}}, refuseByName(node)
+}
+
 func (*cluster) ReportChildren(_ context.Context, isWorking map[string]bool) error {
 	for uuid := range isWorking {
 		return refuseByName(uuid)
@@ -125,6 +129,13 @@ func (r *rig) guestAnswers() {
 		{"POST", "file_unavailable/files", files, 409},
 		{"POST", "a/files", strings.Repeat(" ", maxJSONBody+1), 413},
 		{"POST", "unavailable/files", files, 503},
+		{"POST", "a/offered-files", `{"names":["b.pt"]}`, 200},
+		{"POST", "a/offered-files", `{"names":1}`, 400},
+		{"POST", "not_allowed/offered-files", "{}", 403},
+		{"POST", "gone/offered-files", "{}", 404},
+		{"POST", "old_agent/offered-files", "{}", 409},
+		{"POST", "a/offered-files", strings.Repeat(" ", maxJSONBody+1), 413},
+		{"POST", "unavailable/offered-files", "{}", 503},
 	} {
 		if a := r.do("all", c.method, "/v1/nodes/"+c.path, []byte(c.body)); a.status != c.want {
 			r.Errorf("%s %s: %d %s, want %d", c.method, c.path, a.status, a.body, c.want)

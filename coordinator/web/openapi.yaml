@@ -461,6 +461,52 @@ paths:
         "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
         "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/nodes/{name}/offered-files:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: List the files in a node's model folders that this client's direct jobs may name. Scope run.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                names:
+                  description: If there are any, only these files are listed, each with its id.
+                  type: array
+                  maxItems: 256
+                  items: {type: string}
+      responses:
+        "200":
+          description: At most 20,000 files.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [files]
+                additionalProperties: false
+                properties:
+                  files:
+                    type: array
+                    items:
+                      type: object
+                      required: [folder, name]
+                      additionalProperties: false
+                      properties:
+                        folder: {type: string, description: "the kind of folder, such as loras"}
+                        name: {type: string, description: "the path below that folder, with slashes"}
+                        id: {type: string, description: of this version of the file}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/nodes/{name}:
     parameters:
       - {$ref: "#/components/parameters/Name"}

@@ -246,6 +246,7 @@ func (r *rig) slowAnswers(t *testing.T) {
 	for _, c := range [][2]string{
 		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath}, {"POST", recordedPath},
 		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"}, {"PUT", "/v1/client/machine"}, {"POST", "/v1/quality"},
+		{"POST", "/v1/nodes/a/offered-files"},
 		{"POST", "/v1/nodes/a/copies"}, {"POST", "/v1/nodes/a/files"}, {"POST", promptForecastPath}, {"PUT", "/v1/client/children"},
 	} {
 		stalled[c] = slow.begin(c[0], c[1], 100, []byte("some"))

@@ -121,8 +121,8 @@ func NewHost(cfg Config) *Host {
 	return &Host{cfg: cfg, children: map[string]*session{}, paused: map[string]bool{}, vacated: make(chan struct{})}
 }
 
-// checkConsent returns an *Error unless the client may send jobs.
-func (h *Host) checkConsent(client string) error {
+// CheckConsent returns an *Error unless the client may send jobs.
+func (h *Host) CheckConsent(client string) error {
 	switch {
 	case len(h.cfg.Command) == 0:
 		return &Error{NoComfyUI, fmt.Sprintf("%s has no ComfyUI for direct jobs; share it from its ComfyUI's distorch "+

@@ -50,7 +50,7 @@ type session struct {
 
 // Serve runs a child until it exits, is stopped, or ctx ends. It returns an *Error if it refuses the stream.
 func (h *Host) Serve(ctx context.Context, stream Stream) error {
-	if err := h.checkConsent(stream.Client); err != nil {
+	if err := h.CheckConsent(stream.Client); err != nil {
 		return err
 	}
 	running, stop := context.WithCancelCause(ctx)

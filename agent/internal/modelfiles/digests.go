@@ -200,9 +200,10 @@ type Pins struct {
 // NewPins returns a set without files.
 func (m *Manager) NewPins() *Pins { return &Pins{manager: m, models: map[string]bool{}} }
 
-// Find returns the absolute paths of the digests whose files are here, and unchanged since they were hashed.
+// Find returns the absolute paths of the digests whose files are here, and unchanged since they were hashed. A
+// digest may also be an id from ListOffered.
 func (p *Pins) Find(digests []string) map[string]string {
-	paths := map[string]string{}
+	paths := p.manager.findOffered(digests)
 	hashes := &p.manager.hashes
 	for _, digest := range digests {
 		for _, s := range hashes.selectFiles(func(s *fileState) bool { return digest != "" && s.sums == digest }) {

@@ -522,6 +522,179 @@ func (x *CheckFilesResponse) GetStates() []CheckFilesResponse_State {
 	return nil
 }
 
+type ListOfferedFilesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"` // name, as the coordinator has authenticated it
+	Names         []string               `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`   // if there are any, only these files are listed, each with its id
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOfferedFilesRequest) Reset() {
+	*x = ListOfferedFilesRequest{}
+	mi := &file_distorch_v1_guests_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOfferedFilesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOfferedFilesRequest) ProtoMessage() {}
+
+func (x *ListOfferedFilesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_guests_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOfferedFilesRequest.ProtoReflect.Descriptor instead.
+func (*ListOfferedFilesRequest) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ListOfferedFilesRequest) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *ListOfferedFilesRequest) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+// OfferedFile is a file in one of a node's model folders, which that node's guest children may load. It never travels.
+type OfferedFile struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Folder        string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"` // the kind of folder
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`     // the path below that folder, with slashes
+	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`         // of this version of the file; a guest child asks for it as for a digest
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OfferedFile) Reset() {
+	*x = OfferedFile{}
+	mi := &file_distorch_v1_guests_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OfferedFile) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OfferedFile) ProtoMessage() {}
+
+func (x *OfferedFile) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_guests_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OfferedFile.ProtoReflect.Descriptor instead.
+func (*OfferedFile) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *OfferedFile) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *OfferedFile) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *OfferedFile) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+type ListOfferedFilesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Files         []*OfferedFile         `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
+	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"` // not_allowed or no_comfyui
+	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"` // of the refusal
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOfferedFilesResponse) Reset() {
+	*x = ListOfferedFilesResponse{}
+	mi := &file_distorch_v1_guests_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOfferedFilesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOfferedFilesResponse) ProtoMessage() {}
+
+func (x *ListOfferedFilesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_guests_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOfferedFilesResponse.ProtoReflect.Descriptor instead.
+func (*ListOfferedFilesResponse) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListOfferedFilesResponse) GetFiles() []*OfferedFile {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
+
+func (x *ListOfferedFilesResponse) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
+}
+
+func (x *ListOfferedFilesResponse) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
 type ReportChildrenRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Children      map[string]*Child      `protobuf:"bytes,1,rep,name=children,proto3" json:"children,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by device name
@@ -531,7 +704,7 @@ type ReportChildrenRequest struct {
 
 func (x *ReportChildrenRequest) Reset() {
 	*x = ReportChildrenRequest{}
-	mi := &file_distorch_v1_guests_proto_msgTypes[8]
+	mi := &file_distorch_v1_guests_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -543,7 +716,7 @@ func (x *ReportChildrenRequest) String() string {
 func (*ReportChildrenRequest) ProtoMessage() {}
 
 func (x *ReportChildrenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_guests_proto_msgTypes[8]
+	mi := &file_distorch_v1_guests_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -556,7 +729,7 @@ func (x *ReportChildrenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportChildrenRequest.ProtoReflect.Descriptor instead.
 func (*ReportChildrenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{8}
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReportChildrenRequest) GetChildren() map[string]*Child {
@@ -574,7 +747,7 @@ type ReportChildrenResponse struct {
 
 func (x *ReportChildrenResponse) Reset() {
 	*x = ReportChildrenResponse{}
-	mi := &file_distorch_v1_guests_proto_msgTypes[9]
+	mi := &file_distorch_v1_guests_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -586,7 +759,7 @@ func (x *ReportChildrenResponse) String() string {
 func (*ReportChildrenResponse) ProtoMessage() {}
 
 func (x *ReportChildrenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_guests_proto_msgTypes[9]
+	mi := &file_distorch_v1_guests_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -599,7 +772,7 @@ func (x *ReportChildrenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportChildrenResponse.ProtoReflect.Descriptor instead.
 func (*ReportChildrenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{9}
+	return file_distorch_v1_guests_proto_rawDescGZIP(), []int{12}
 }
 
 var File_distorch_v1_guests_proto protoreflect.FileDescriptor
@@ -640,18 +813,30 @@ const file_distorch_v1_guests_proto_rawDesc = "" +
 	"\aMISSING\x10\x00\x12\v\n" +
 	"\aHASHING\x10\x01\x12\v\n" +
 	"\aPRESENT\x10\x02\x12\v\n" +
-	"\aDIFFERS\x10\x03\"\xb6\x01\n" +
+	"\aDIFFERS\x10\x03\"G\n" +
+	"\x17ListOfferedFilesRequest\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\tR\x06client\x12\x14\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\"I\n" +
+	"\vOfferedFile\x12\x16\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\tR\x02id\"~\n" +
+	"\x18ListOfferedFilesResponse\x12.\n" +
+	"\x05files\x18\x01 \x03(\v2\x18.distorch.v1.OfferedFileR\x05files\x12\x18\n" +
+	"\arefusal\x18\x02 \x01(\tR\arefusal\x12\x18\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\xb6\x01\n" +
 	"\x15ReportChildrenRequest\x12L\n" +
 	"\bchildren\x18\x01 \x03(\v20.distorch.v1.ReportChildrenRequest.ChildrenEntryR\bchildren\x1aO\n" +
 	"\rChildrenEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
 	"\x05value\x18\x02 \x01(\v2\x12.distorch.v1.ChildR\x05value:\x028\x01\"\x18\n" +
-	"\x16ReportChildrenResponse2\xed\x01\n" +
+	"\x16ReportChildrenResponse2\xce\x02\n" +
 	"\x06Guests\x12<\n" +
 	"\x03Run\x12\x17.distorch.v1.GuestInput\x1a\x18.distorch.v1.GuestOutput(\x010\x01\x12V\n" +
 	"\rIdentifyFiles\x12!.distorch.v1.IdentifyFilesRequest\x1a\".distorch.v1.IdentifyFilesResponse\x12M\n" +
 	"\n" +
-	"CheckFiles\x12\x1e.distorch.v1.CheckFilesRequest\x1a\x1f.distorch.v1.CheckFilesResponse2j\n" +
+	"CheckFiles\x12\x1e.distorch.v1.CheckFilesRequest\x1a\x1f.distorch.v1.CheckFilesResponse\x12_\n" +
+	"\x10ListOfferedFiles\x12$.distorch.v1.ListOfferedFilesRequest\x1a%.distorch.v1.ListOfferedFilesResponse2j\n" +
 	"\rLocalChildren\x12Y\n" +
 	"\x0eReportChildren\x12\".distorch.v1.ReportChildrenRequest\x1a#.distorch.v1.ReportChildrenResponseB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
@@ -668,42 +853,48 @@ func file_distorch_v1_guests_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_guests_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_guests_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_distorch_v1_guests_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_distorch_v1_guests_proto_goTypes = []any{
-	(CheckFilesResponse_State)(0),  // 0: distorch.v1.CheckFilesResponse.State
-	(*GuestInput)(nil),             // 1: distorch.v1.GuestInput
-	(*GuestOutput)(nil),            // 2: distorch.v1.GuestOutput
-	(*LocalFile)(nil),              // 3: distorch.v1.LocalFile
-	(*IdentifyFilesRequest)(nil),   // 4: distorch.v1.IdentifyFilesRequest
-	(*IdentifiedFile)(nil),         // 5: distorch.v1.IdentifiedFile
-	(*IdentifyFilesResponse)(nil),  // 6: distorch.v1.IdentifyFilesResponse
-	(*CheckFilesRequest)(nil),      // 7: distorch.v1.CheckFilesRequest
-	(*CheckFilesResponse)(nil),     // 8: distorch.v1.CheckFilesResponse
-	(*ReportChildrenRequest)(nil),  // 9: distorch.v1.ReportChildrenRequest
-	(*ReportChildrenResponse)(nil), // 10: distorch.v1.ReportChildrenResponse
-	nil,                            // 11: distorch.v1.ReportChildrenRequest.ChildrenEntry
-	(*Child)(nil),                  // 12: distorch.v1.Child
+	(CheckFilesResponse_State)(0),    // 0: distorch.v1.CheckFilesResponse.State
+	(*GuestInput)(nil),               // 1: distorch.v1.GuestInput
+	(*GuestOutput)(nil),              // 2: distorch.v1.GuestOutput
+	(*LocalFile)(nil),                // 3: distorch.v1.LocalFile
+	(*IdentifyFilesRequest)(nil),     // 4: distorch.v1.IdentifyFilesRequest
+	(*IdentifiedFile)(nil),           // 5: distorch.v1.IdentifiedFile
+	(*IdentifyFilesResponse)(nil),    // 6: distorch.v1.IdentifyFilesResponse
+	(*CheckFilesRequest)(nil),        // 7: distorch.v1.CheckFilesRequest
+	(*CheckFilesResponse)(nil),       // 8: distorch.v1.CheckFilesResponse
+	(*ListOfferedFilesRequest)(nil),  // 9: distorch.v1.ListOfferedFilesRequest
+	(*OfferedFile)(nil),              // 10: distorch.v1.OfferedFile
+	(*ListOfferedFilesResponse)(nil), // 11: distorch.v1.ListOfferedFilesResponse
+	(*ReportChildrenRequest)(nil),    // 12: distorch.v1.ReportChildrenRequest
+	(*ReportChildrenResponse)(nil),   // 13: distorch.v1.ReportChildrenResponse
+	nil,                              // 14: distorch.v1.ReportChildrenRequest.ChildrenEntry
+	(*Child)(nil),                    // 15: distorch.v1.Child
 }
 var file_distorch_v1_guests_proto_depIdxs = []int32{
 	3,  // 0: distorch.v1.IdentifyFilesRequest.files:type_name -> distorch.v1.LocalFile
 	5,  // 1: distorch.v1.IdentifyFilesResponse.files:type_name -> distorch.v1.IdentifiedFile
 	5,  // 2: distorch.v1.CheckFilesRequest.files:type_name -> distorch.v1.IdentifiedFile
 	0,  // 3: distorch.v1.CheckFilesResponse.states:type_name -> distorch.v1.CheckFilesResponse.State
-	11, // 4: distorch.v1.ReportChildrenRequest.children:type_name -> distorch.v1.ReportChildrenRequest.ChildrenEntry
-	12, // 5: distorch.v1.ReportChildrenRequest.ChildrenEntry.value:type_name -> distorch.v1.Child
-	1,  // 6: distorch.v1.Guests.Run:input_type -> distorch.v1.GuestInput
-	4,  // 7: distorch.v1.Guests.IdentifyFiles:input_type -> distorch.v1.IdentifyFilesRequest
-	7,  // 8: distorch.v1.Guests.CheckFiles:input_type -> distorch.v1.CheckFilesRequest
-	9,  // 9: distorch.v1.LocalChildren.ReportChildren:input_type -> distorch.v1.ReportChildrenRequest
-	2,  // 10: distorch.v1.Guests.Run:output_type -> distorch.v1.GuestOutput
-	6,  // 11: distorch.v1.Guests.IdentifyFiles:output_type -> distorch.v1.IdentifyFilesResponse
-	8,  // 12: distorch.v1.Guests.CheckFiles:output_type -> distorch.v1.CheckFilesResponse
-	10, // 13: distorch.v1.LocalChildren.ReportChildren:output_type -> distorch.v1.ReportChildrenResponse
-	10, // [10:14] is the sub-list for method output_type
-	6,  // [6:10] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	10, // 4: distorch.v1.ListOfferedFilesResponse.files:type_name -> distorch.v1.OfferedFile
+	14, // 5: distorch.v1.ReportChildrenRequest.children:type_name -> distorch.v1.ReportChildrenRequest.ChildrenEntry
+	15, // 6: distorch.v1.ReportChildrenRequest.ChildrenEntry.value:type_name -> distorch.v1.Child
+	1,  // 7: distorch.v1.Guests.Run:input_type -> distorch.v1.GuestInput
+	4,  // 8: distorch.v1.Guests.IdentifyFiles:input_type -> distorch.v1.IdentifyFilesRequest
+	7,  // 9: distorch.v1.Guests.CheckFiles:input_type -> distorch.v1.CheckFilesRequest
+	9,  // 10: distorch.v1.Guests.ListOfferedFiles:input_type -> distorch.v1.ListOfferedFilesRequest
+	12, // 11: distorch.v1.LocalChildren.ReportChildren:input_type -> distorch.v1.ReportChildrenRequest
+	2,  // 12: distorch.v1.Guests.Run:output_type -> distorch.v1.GuestOutput
+	6,  // 13: distorch.v1.Guests.IdentifyFiles:output_type -> distorch.v1.IdentifyFilesResponse
+	8,  // 14: distorch.v1.Guests.CheckFiles:output_type -> distorch.v1.CheckFilesResponse
+	11, // 15: distorch.v1.Guests.ListOfferedFiles:output_type -> distorch.v1.ListOfferedFilesResponse
+	13, // 16: distorch.v1.LocalChildren.ReportChildren:output_type -> distorch.v1.ReportChildrenResponse
+	12, // [12:17] is the sub-list for method output_type
+	7,  // [7:12] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_guests_proto_init() }
@@ -718,7 +909,7 @@ func file_distorch_v1_guests_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_guests_proto_rawDesc), len(file_distorch_v1_guests_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -24,9 +24,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Guests_Run_FullMethodName           = "/distorch.v1.Guests/Run"
-	Guests_IdentifyFiles_FullMethodName = "/distorch.v1.Guests/IdentifyFiles"
-	Guests_CheckFiles_FullMethodName    = "/distorch.v1.Guests/CheckFiles"
+	Guests_Run_FullMethodName              = "/distorch.v1.Guests/Run"
+	Guests_IdentifyFiles_FullMethodName    = "/distorch.v1.Guests/IdentifyFiles"
+	Guests_CheckFiles_FullMethodName       = "/distorch.v1.Guests/CheckFiles"
+	Guests_ListOfferedFiles_FullMethodName = "/distorch.v1.Guests/ListOfferedFiles"
 )
 
 // GuestsClient is the client API for Guests service.
@@ -41,6 +42,8 @@ type GuestsClient interface {
 	IdentifyFiles(ctx context.Context, in *IdentifyFilesRequest, opts ...grpc.CallOption) (*IdentifyFilesResponse, error)
 	// CheckFiles reports which files a guest child would find on this node.
 	CheckFiles(ctx context.Context, in *CheckFilesRequest, opts ...grpc.CallOption) (*CheckFilesResponse, error)
+	// ListOfferedFiles lists the node's model files for a client that may send direct jobs.
+	ListOfferedFiles(ctx context.Context, in *ListOfferedFilesRequest, opts ...grpc.CallOption) (*ListOfferedFilesResponse, error)
 }
 
 type guestsClient struct {
@@ -84,6 +87,16 @@ func (c *guestsClient) CheckFiles(ctx context.Context, in *CheckFilesRequest, op
 	return out, nil
 }
 
+func (c *guestsClient) ListOfferedFiles(ctx context.Context, in *ListOfferedFilesRequest, opts ...grpc.CallOption) (*ListOfferedFilesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListOfferedFilesResponse)
+	err := c.cc.Invoke(ctx, Guests_ListOfferedFiles_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // GuestsServer is the server API for Guests service.
 // All implementations must embed UnimplementedGuestsServer
 // for forward compatibility.
@@ -96,6 +109,8 @@ type GuestsServer interface {
 	IdentifyFiles(context.Context, *IdentifyFilesRequest) (*IdentifyFilesResponse, error)
 	// CheckFiles reports which files a guest child would find on this node.
 	CheckFiles(context.Context, *CheckFilesRequest) (*CheckFilesResponse, error)
+	// ListOfferedFiles lists the node's model files for a client that may send direct jobs.
+	ListOfferedFiles(context.Context, *ListOfferedFilesRequest) (*ListOfferedFilesResponse, error)
 	mustEmbedUnimplementedGuestsServer()
 }
 
@@ -114,6 +129,9 @@ func (UnimplementedGuestsServer) IdentifyFiles(context.Context, *IdentifyFilesRe
 }
 func (UnimplementedGuestsServer) CheckFiles(context.Context, *CheckFilesRequest) (*CheckFilesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CheckFiles not implemented")
+}
+func (UnimplementedGuestsServer) ListOfferedFiles(context.Context, *ListOfferedFilesRequest) (*ListOfferedFilesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListOfferedFiles not implemented")
 }
 func (UnimplementedGuestsServer) mustEmbedUnimplementedGuestsServer() {}
 func (UnimplementedGuestsServer) testEmbeddedByValue()                {}
@@ -179,6 +197,24 @@ func _Guests_CheckFiles_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Guests_ListOfferedFiles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListOfferedFilesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(GuestsServer).ListOfferedFiles(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Guests_ListOfferedFiles_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(GuestsServer).ListOfferedFiles(ctx, req.(*ListOfferedFilesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Guests_ServiceDesc is the grpc.ServiceDesc for Guests service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -193,6 +229,10 @@ var Guests_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CheckFiles",
 			Handler:    _Guests_CheckFiles_Handler,
+		},
+		{
+			MethodName: "ListOfferedFiles",
+			Handler:    _Guests_ListOfferedFiles_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
