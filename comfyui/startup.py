@@ -14,7 +14,7 @@ from .checking import state as checking_state
 from .checking import store, workflow_results
 from .deferred import loops
 from .deferred import state as deferred_state
-from .endpoint import machine, outage, remote_files, revisions
+from .endpoint import machine, offered_files, outage, remote_files, revisions
 from .endpoint import state as endpoint_state
 from .forwards import forward_cache, replicas
 from .forwards import state as forwards_state
@@ -64,6 +64,7 @@ def _create_state(server: Any) -> None:
     endpoint_state.machine = machine.Machine()
     endpoint_state.nodes_with_text = set()
     forwards_state.replicas = replicas.Directory()
+    endpoint_state.offered_files = offered_files.OfferedFiles()
     endpoint_state.remote_files = remote_files.RemoteFiles()
     endpoint_state.revisions = revisions.Revisions()
     endpoint_state.waiter = outage.Waiter()

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The two calls of direct jobs on another PC: the stream to a guest child, and the supply of model files.
+"""The calls of direct jobs on another PC: the stream to a guest child, and the supply of model files.
 
 docs/reference/endpoint.md describes the frames and the error codes.
 """
@@ -150,6 +150,16 @@ def provide_files(client: Client, node: str, paths: Sequence[str]) -> Provision:
                 raise _refuse_file(path, "differs", problem)
             digests[path] = hashed["digest"]
     return Provision(digests, is_ready and len(digests) == len(unique))
+
+
+def list_offered_files(client: Client, node: str, names: Sequence[str] = ()) -> list[dict[str, str]]:
+    """Returns the folder and the name of each file in a node's model folders. It raises ClusterError.
+
+    With names, it returns only those files, each also with its id.
+    """
+    with _explain_old_coordinator():
+        answer = client.send("POST", _build_route(node, "offered-files"), {"names": list(names)}, PROVIDE_SECONDS)
+    return list(answer["files"])
 
 
 def _read_version(path: str) -> tuple[int, int]:

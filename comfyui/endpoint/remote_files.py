@@ -15,7 +15,7 @@ import re
 import threading
 import time
 import unicodedata
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import folder_paths
@@ -48,11 +48,12 @@ class Key(NamedTuple):
 
 
 Holders = dict[Key, tuple[str, ...]]  # The sorted names of the PCs that have each file.
+Row = tuple[Any, Any, Any]  # A folder, a name and the PCs, before they are validated.
 
 
-def is_safe_name(name: Any) -> bool:
+def is_safe_name(name: Any, endings: tuple[str, ...] = FILE_EXTENSIONS) -> bool:
     """Returns whether a name is the relative path of a model file, without markup or invisible characters."""
-    if not isinstance(name, str) or len(name) > MAX_NAME_BYTES or not name.lower().endswith(FILE_EXTENSIONS):
+    if not isinstance(name, str) or len(name) > MAX_NAME_BYTES or not name.lower().endswith(endings):
         return False
     if not name.isprintable() and any(unicodedata.category(each).startswith(("C", "Zl", "Zp")) for each in name):
         return False
@@ -60,11 +61,11 @@ def is_safe_name(name: Any) -> bool:
     return has_plain_parts and FORBIDDEN_CHARACTERS.isdisjoint(name) and len(name.encode()) <= MAX_NAME_BYTES
 
 
-def _make_holders(rows: Iterable[tuple[Any, Any, Any]]) -> Holders:
+def _make_holders(rows: Iterable[Row], is_valid: Callable[[Any, Any], bool]) -> Holders:
     """Returns the valid rows of folder, name and PCs. LoRAs are dropped first if there are too many."""
     pcs_by_key: dict[Key, set[str]] = {}
     for folder, name, pcs in rows:
-        if folder in moves.FOLDERS and is_safe_name(name) and name != DEMO and isinstance(pcs, (list, tuple)):
+        if is_valid(folder, name) and isinstance(pcs, (list, tuple)):
             if valid := {pc for pc in pcs if isinstance(pc, str) and PC_NAME.fullmatch(pc)}:
                 pcs_by_key.setdefault(Key(folder, name), set()).update(valid)
     keys = sorted(pcs_by_key, key=lambda key: (key.folder == moves.LORA_FOLDER, key))
@@ -76,12 +77,10 @@ def _is_local(key: Key) -> bool:
     return any(folder_paths.get_full_path(folder, key.name) for folder in folders)
 
 
-def _find_path() -> str:
-    return os.path.join(folder_paths.get_user_directory(), FILE)
-
-
 class RemoteFiles:
     """One thread calls load and refresh. Any thread may call the other methods, which never ask the cluster."""
+
+    FILE = FILE
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -89,6 +88,21 @@ class RemoteFiles:
         self._missing_since: dict[tuple[Key, str], float] = {}  # By file and PC.
         self._answers: set[tuple[Key, tuple[str, ...]]] = set()  # Of watch_holders, since the latest change.
         self._change_lock = threading.Lock()
+
+    @property
+    def _path(self) -> str:
+        return os.path.join(folder_paths.get_user_directory(), self.FILE)
+
+    def _is_valid(self, folder: Any, name: Any) -> bool:
+        return folder in moves.FOLDERS and is_safe_name(name) and name != DEMO
+
+    def _read_rows(self, client: Client, others: Sequence[dict[str, Any]]) -> list[Row]:
+        """others are the other PCs' nodes. An older coordinator names no holders, so any of them may have a file."""
+        pcs = [node["name"] for node in others]
+        return [
+            (file.get("folder"), file["name"], [pc for pc in pcs if pc in (file.get("holders", pcs) or ())])
+            for file in list_files(client)
+        ]
 
     def list_names(self, folder: str) -> list[str]:
         """Returns the sorted names in a kind of folder. ComfyUI may have some of these files too."""
@@ -120,27 +134,22 @@ class RemoteFiles:
     def load(self) -> None:
         """Reads the stored list. A missing or damaged file is ignored."""
         try:
-            with open(_find_path(), "rb") as file:
+            with open(self._path, "rb") as file:
                 content = json.loads(file.read(MAX_STORED_BYTES))
             if content["version"] == VERSION:
-                self._holders = _make_holders(content["files"])
+                self._holders = _make_holders(content["files"], self._is_valid)
         except FileNotFoundError:
             pass
         except (LookupError, OSError, RecursionError, TypeError, ValueError) as error:
-            log.warning("distorch: cannot read %s (%r), so the other PCs' files are listed again", _find_path(), error)
+            log.warning("distorch: cannot read %s (%r), so the other PCs' files are listed again", self._path, error)
 
     def refresh(self, client: Client) -> None:
         """Asks the cluster for its files, and stores a changed list. It raises ClusterError."""
         listed = client.get("/v1/nodes", LIST_TIMEOUT)
-        others = [node["name"] for node in listed["nodes"] if not endpoint_state.machine.is_local(node)]
-        # An older coordinator names no holders, so any other PC may have the file.
-        rows = [
-            (file.get("folder"), file["name"], [pc for pc in others if pc in (file.get("holders", others) or ())])
-            for file in list_files(client)
-        ]
-        offered = _make_holders(rows)
+        rows = self._read_rows(client, [node for node in listed["nodes"] if not endpoint_state.machine.is_local(node)])
+        offered = _make_holders(rows, self._is_valid)
         kept = self._keep_unlisted(offered, {node["name"] for node in listed.get("absent") or ()})
-        holders = _make_holders([*rows, *kept]) if kept else offered
+        holders = _make_holders([*rows, *kept], self._is_valid) if kept else offered
         if holders != self._holders:
             self._holders = holders
             self._store()
@@ -157,6 +166,6 @@ class RemoteFiles:
     def _store(self) -> None:
         rows = [[*key, pcs] for key, pcs in self._holders.items()]
         try:
-            private_file.write(_find_path(), json.dumps({"version": VERSION, "files": rows}, ensure_ascii=False))
+            private_file.write(self._path, json.dumps({"version": VERSION, "files": rows}, ensure_ascii=False))
         except OSError as error:
-            log.warning("distorch: cannot write %s (%s); make its folder writable", _find_path(), error)
+            log.warning("distorch: cannot write %s (%s); make its folder writable", self._path, error)

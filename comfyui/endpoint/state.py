@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ..cluster import Cluster
     from .machine import Machine
+    from .offered_files import OfferedFiles
     from .outage import Waiter
     from .remote_files import RemoteFiles
     from .revisions import Revisions
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 cluster: Cluster
 machine: Machine
 nodes_with_text: set[str]  # The ids of the nodes below which late.show has left a text.
+offered_files: OfferedFiles
 remote_files: RemoteFiles
 revisions: Revisions
 waiter: Waiter

@@ -71,6 +71,8 @@ class _Model(NamedTuple):
 
 
 class CallPlanner:
+    offered: frozenset[str] = frozenset()  # See guests.divide.
+
     def __init__(
         self,
         prompt: Prompt,
@@ -359,7 +361,9 @@ class CallPlanner:
         inputs = {node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs}
         users_loaders = {node: self.resolve_constants(node) for node in child_prompt if node in self.moves}
         shareable = self.find_shareable(child_prompt)
-        division = guests.divide({**child_prompt, **users_loaders}, targets, self.classes, users_loaders, shareable)
+        job = {**child_prompt, **users_loaders}
+        measure = self.catalog.measure_models
+        division = guests.divide(job, targets, self.classes, users_loaders, shareable, measure, self.offered)
         with_local_files = [node for node in users_loaders if self.moves[node].needs_local_file]
         return Plan(
             mode=self.mode,

@@ -10,14 +10,16 @@ differently. The job's remaining unlisted nodes need a guest that confines nativ
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from typing import NamedTuple
 
 from . import graph
-from .graph import Prompt
+from .graph import Node, Prompt
 from .plan import NodeClass
 
-LOCAL_ENDINGS = (".bin", ".ckpt", ".onnx", ".pkl", ".pt", ".pt2", ".pth")  # Such model files never travel.
+PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")  # This PC converts such a file, or the guest's PC has it.
+LOCAL_ENDINGS = (".onnx", ".pkl", ".pt2")  # No guest gets such a file.
+MAX_CONVERTED_BYTES = 1536 << 20  # A converted file travels as one of a job's inputs, and passes through the RAM.
 
 
 class Division(NamedTuple):
@@ -28,9 +30,18 @@ class Division(NamedTuple):
 
 
 def divide(
-    prompt: Prompt, targets: Collection[str], classes: Mapping[str, NodeClass], loaders: Container[str], with_data: Container[str]
+    prompt: Prompt,
+    targets: Collection[str],
+    classes: Mapping[str, NodeClass],
+    loaders: Container[str],
+    with_data: Container[str],
+    measure_models: Callable[[Node], int],
+    offered: Container[str],
 ) -> Division:
-    """prompt has each node after its ancestors. with_data are the nodes whose outputs can be sent."""
+    """prompt has each node after its ancestors. with_data are the nodes whose outputs can be sent.
+
+    offered has the names of the files that the guest finds on its own PC.
+    """
     after_models: set[str] = set()
     after_unlisted: set[str] = set()
     for node, value in prompt.items():
@@ -51,8 +62,18 @@ def divide(
     if refused:
         return Division(frozenset(), f"{name_first(refused)} may not run for another PC", "", "")
     for node in (node for node in needed if node not in candidates):
-        for value in prompt[node]["inputs"].values():
-            if isinstance(value, str) and value.lower().endswith(LOCAL_ENDINGS):
-                obstacle = f"{name_first([node])} loads {value}, which is no safetensors or GGUF file"
-                return Division(frozenset(), obstacle, "", "")
+        for name, file in prompt[node]["inputs"].items():
+            if isinstance(file, str) and file not in offered and file.lower().endswith(PICKLE_ENDINGS + LOCAL_ENDINGS):
+                size = measure_models({**prompt[node], "inputs": {name: file}})
+                if obstacle := _explain_format(file, size, classes[node]):
+                    return Division(frozenset(), f"{name_first([node])} loads {file}, which {obstacle}", "", "")
     return Division(frozenset(candidates.intersection(needed)), "", name_first(unlisted), name_first(beyond_rule))
+
+
+def _explain_format(file: str, size: int, kind: NodeClass) -> str:
+    """Returns why this PC cannot convert a file, or "". size is 0 for a LoRA, and outside ComfyUI's model folders."""
+    if file.lower().endswith(LOCAL_ENDINGS) or not size and not kind.is_builtin:
+        return "is no safetensors or GGUF file"
+    if size > MAX_CONVERTED_BYTES:
+        return f"is a pickle file of over {MAX_CONVERTED_BYTES >> 20} MiB. Convert it to safetensors"
+    return ""

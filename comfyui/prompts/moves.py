@@ -13,10 +13,13 @@ import functools
 import json
 import os
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import graph, settings
 from .graph import Node, Prompt
+
+if TYPE_CHECKING:
+    from .plan import MissingFile
 
 TABLE_FILE = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "web", "loaders.json")
 MODEL_LOADER = "DistorchLoadDiffusionModel"
@@ -76,6 +79,7 @@ class Host(NamedTuple):
     find_wrapper: Callable[[str], str] = lambda _: ""
     # Takes a kind of folder and a name. Returns the PCs that have the file if this ComfyUI lacks it, or ().
     find_holders: Callable[[str, str], tuple[str, ...]] = lambda folder, name: ()
+    find_missing: Callable[[Node], Collection[MissingFile]] = lambda _: ()
     can_adopt_outputs: bool = True  # It has the names that the keys of nodes need.
     can_replace_loaders: bool = True  # It has the names that the cluster's models need.
 
@@ -130,7 +134,7 @@ def offers_file(name: str, file: str) -> bool:
     reads_gguf = "GGUF" in name and not entry.get("converts_gguf")
     if file.lower().endswith(".gguf"):
         return reads_gguf
-    return not reads_gguf or entry["to"] != MODEL_LOADER
+    return not reads_gguf or entry.get("to") != MODEL_LOADER
 
 
 def find_remote_files(prompt: Prompt, node: str, host: Host) -> dict[str, tuple[str, ...]]:
@@ -154,6 +158,9 @@ def _make_move(prompt: Prompt, node: str, entry: dict[str, Any], host: Host) -> 
     kept = Move(name=file if isinstance(file, str) else "", is_wrapped=bool(foreign_code))
     if obstacle := _find_obstacle(values, entry):
         return dataclasses.replace(kept, obstacle=obstacle, needs_local_file=True)
+    for name in (values[each] for each in entry["files"]):  # guests.divide decides whether a guest can get such a file.
+        if not name.lower().endswith(EXTENSIONS) and entry["to"] not in UPLOADING_LOADERS:
+            return dataclasses.replace(kept, obstacle=f"loads {name}, which is no safetensors or GGUF file")
     if foreign_code:
         return dataclasses.replace(kept, obstacle=foreign_code)
     if not host.can_replace_loaders:
@@ -215,8 +222,6 @@ def _find_obstacle(values: dict[str, Any], entry: dict[str, Any]) -> str:
     if (extra := entry.get("extra_weights")) and values.get(extra) != entry["widgets"][extra]:
         return f"merges {values.get(extra)} into the model"
     for file in (values[name] for name in entry["files"]):
-        if not file.lower().endswith(EXTENSIONS) and entry["to"] not in UPLOADING_LOADERS:
-            return f"loads {file}, which is no safetensors or GGUF file"
         if entry.get("converts_gguf") and file.lower().endswith(".gguf"):
             return f"converts the tensors of {file} differently from the cluster"
     return ""

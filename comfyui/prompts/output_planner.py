@@ -36,11 +36,14 @@ CODE_TYPES = {"SAMPLER", "NOISE", *WEIGHT_TYPES}
 ENCODER_TYPES = {"CLIP", "VAE"}
 
 
-def make_plan(prompt: Prompt, outputs: list[str], catalog: Catalog, failing: Container[str]) -> Plan:
+def make_plan(
+    prompt: Prompt, outputs: list[str], catalog: Catalog, failing: Container[str], offered: Collection[str] = ()
+) -> Plan:
     """prompt has each node after its ancestors. Without a sampler, the costly nodes take the samplers' role."""
     planner = _OutputPlanner(prompt, outputs, catalog, failing, ())
     if not planner.samplers:
         planner = _OutputPlanner(prompt, outputs, catalog, failing, set(filter(planner.justifies_job, planner.order)))
+    planner.offered = frozenset(offered)
     planner.keep_shared_models()
     return planner.plan()
 

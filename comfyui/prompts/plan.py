@@ -51,6 +51,15 @@ class NodeClass:
     is_pure_for: Callable[[Node], bool] | None = None  # If it is set, is_pure holds only for the nodes that it accepts.
 
 
+class MissingFile(NamedTuple):
+    """A file that a prompt names, that ComfyUI lacks, and that a guest child can load on its own PC."""
+
+    name: str  # As the prompt has it.
+    is_embedding: bool
+    listed: tuple[tuple[str, str], ...]  # The kind of folder and the full name of each file that it may mean.
+    pcs: tuple[str, ...]
+
+
 class Cut(NamedTuple):
     """The nodes of one job."""
 
@@ -111,10 +120,17 @@ class Plan:
     adoptable: frozenset[str] = frozenset()  # In an output_plan: the nodes that may turn out to be costly.
     transforming: frozenset[str] = frozenset()  # In an output_plan: the nodes that make images or latents from tensors.
     skippable_loaders: frozenset[str] = frozenset()  # In an output_plan: see job_data/sole_copies.py.
+    missing_files: tuple[MissingFile, ...] = ()  # Only a guest on a PC that has them all can run its output_plan.
+    missing_loaders: frozenset[str] = frozenset()  # In an output_plan: the nodes that load those. ComfyUI skips them.
 
     @property
     def is_empty(self) -> bool:
         return not self.digests
+
+    @property
+    def needs_guest(self) -> bool:
+        """Whether neither ComfyUI nor an agent can compute it, because of its missing files."""
+        return bool(self.missing_files and self.agent_obstacle)
 
     @functools.cached_property
     def models(self) -> frozenset[str]:

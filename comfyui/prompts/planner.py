@@ -8,11 +8,11 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Container, Iterable
 
-from . import graph, moves, output_planner
+from . import graph, missing_files, moves, output_planner
 from .call_planner import MERGING_CLASSES, CallPlanner, Catalog
 from .graph import Prompt, ancestors
 from .moves import Move
-from .plan import Mode, Plan, find_cluster_node
+from .plan import MissingFile, Mode, Plan, find_cluster_node
 
 
 def make_plan(
@@ -55,13 +55,38 @@ def make_plan(
         direct = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
         if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.unknown_node:
             planned = direct
-    needs_cluster = remote or find_cluster_node(used)  # A direct child has only this PC's files, and no connection.
-    if needs_cluster or not host.can_adopt_outputs:
+    if find_cluster_node(used) or not host.can_adopt_outputs:  # A direct child has no connection.
         return planned
-    for_outputs = output_planner.make_plan(used, outputs, catalog, failing)
+    named = {node: missing for node, value in used.items() if (missing := host.find_missing(value))}
+    offered = {file.name for files in named.values() for file in files}
+    if any(not offered.issuperset(files) for files in remote.values()):  # Only an agent can read that file.
+        return planned
+    for_outputs = output_planner.make_plan(used, outputs, catalog, failing, offered)
     if reason := _explain_local_loader(for_outputs.child_prompt, replacements):
         for_outputs = dataclasses.replace(for_outputs, guest_obstacle=reason)
-    return _add_output_plan(planned, for_outputs, used)
+    loaders = missing_files.find_loaders(used, for_outputs, named) if named and for_outputs.targets else {}
+    if not loaders:
+        return planned if remote else _add_output_plan(planned, for_outputs, used)
+    # The agent reads the files of the loaders that it replaces. A further node may get such a name for its metadata.
+    replaced = {name for node in remote if node in replacements for name in remote[node]}
+    readable = {node: replaced.union(remote.get(node, ())) for node in loaders}
+    unreadable = [file for node in loaders for file in loaders[node] if file.name not in readable[node]]
+    return _add_missing_files(planned, missing_files.adapt(for_outputs, loaders), used, unreadable)
+
+
+def _add_missing_files(for_calls: Plan, for_guest: Plan, prompt: Prompt, unreadable: list[MissingFile]) -> Plan:
+    """Returns the plan of a prompt whose files a guest can load. unreadable has those that an agent cannot."""
+    if not for_guest.targets or for_calls.targets and not for_calls.remote_files and not unreadable:
+        return for_calls  # ComfyUI downloads a LoRA for its own loader, so it needs no other GPU.
+    if unreadable or not for_calls.targets:
+        file = min(unreadable or for_guest.missing_files)
+        reason = f"{file.name} is only on {' and '.join(file.pcs)}, where only ComfyUI's own code can load it"
+        for_calls = Plan(obstacle=reason if unreadable else for_calls.obstacle or reason)
+    planned = _add_output_plan(for_calls, for_guest, prompt)
+    if planned.output_plan is None:
+        return planned
+    remote_files = {**{file.name: file.pcs for file in for_guest.missing_files}, **planned.remote_files}
+    return dataclasses.replace(planned, missing_files=for_guest.missing_files, remote_files=remote_files)
 
 
 def _explain_local_loader(job: Prompt, found: dict[str, Move]) -> str:

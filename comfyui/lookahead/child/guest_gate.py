@@ -11,7 +11,7 @@ import queue
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import comfy.model_management
 import folder_paths
@@ -25,11 +25,13 @@ from ..driver.hardware import memory
 from ..driver.planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
+from .guest_pickles import Pickles
 
 if TYPE_CHECKING:
     from ...confinement import JobThread
 
 ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
+PICKLE_EMBEDDINGS = (".pt", *guest.PICKLE_EXTENSIONS)  # ComfyUI appends the first one to the name in a text.
 
 
 class Gate:
@@ -52,7 +54,8 @@ class Gate:
         self._changes = 0  # How often a name has meant another file than before.
         folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
         folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
-        torch.load = _refuse_pickle  # ComfyUI's loaders call it for any file that is not named safetensors.
+        self._pickles = Pickles()
+        torch.load = self._pickles.load
 
     @property
     def follows_rule(self) -> bool:
@@ -71,12 +74,13 @@ class Gate:
         """Returns whether a file is one of the running job's models."""
         return os.path.realpath(path) in map(os.path.realpath, self._paths.values())
 
-    def admit(self, job: dict[str, Any], own_classes: frozenset[str]) -> messages.JobRequest:
-        """Returns the request for a messages.GuestJob, or raises Refused."""
+    def admit(self, job: dict[str, Any], own_classes: frozenset[str], inputs: dict[str, bytes]) -> messages.JobRequest:
+        """Returns the request for a messages.GuestJob, or raises Refused. It takes the converted files from inputs."""
         guest.check_job(job, self._classes | own_classes)
         prompt = job["prompt"]
         _check_code(prompt, own_classes, self.allows_all_nodes)
         self._supply_files(job)
+        self._pickles.store(inputs)
         names = {node["class_type"] for node in prompt.values()}
         if not self.follows_rule and (unlisted := names - guest.read_node_classes() - own_classes):
             raise Refused(f"the node {min(unlisted)} needs limits on reads, which the system does not enforce there")
@@ -101,7 +105,7 @@ class Gate:
             "warms_up": job["warms_up"],
             "adoptable": job["adoptable"],
             "exported": job["exported"],
-            "skipped_loaders": [],
+            "skipped_loaders": job["skipped_loaders"],
             "gpu_model": "",
             "has_fp16_accumulation": job["has_fp16_accumulation"],
             "expects_replay": False,
@@ -113,6 +117,7 @@ class Gate:
     def _supply_files(self, job: dict[str, Any]) -> None:
         self._paths = {}
         self._identities = {}
+        self._pickles.begin_job()
         fields = (("", job["files"]), (files.EMBEDDING_FOLDER, job["embeddings"]))
         wanted = {files.Reference(folder, name): file for folder, listed in fields for name, file in listed.items()}
         named = files.list_references(value for node in job["prompt"].values() for value in node["inputs"].values())
@@ -121,10 +126,13 @@ class Gate:
         models = {reference.name: path for reference, path in paths.items() if not reference.folder}
         guest.check_companions(job["prompt"], models)
         self._job_thread.allow_models(list(paths.values()))
-        embeddings = {reference.name: path for reference, path in paths.items() if reference.folder}
+        embeddings = {each.name: (path, wanted[each]["digest"]) for each, path in paths.items() if each.folder}
         self._job_thread.run(functools.partial(self._copy_embeddings, embeddings))
+        for name, path in models.items():
+            self._pickles.allow(name, path, job["files"][name]["digest"])
         self._paths = models
-        self._identities = {reference: file["identity"] for reference, file in wanted.items()}
+        on_sender = ((each, file) for each, file in wanted.items() if not file["digest"].startswith(guest.OFFERED))
+        self._identities = {reference: file["identity"] for reference, file in on_sender}
 
     def _note_files(self, named: Mapping[files.Reference, messages.GuestFile | None]) -> None:
         has_changed = any(self._files.get(reference, file) != file for reference, file in named.items())
@@ -134,22 +142,27 @@ class Gate:
         self._files.update(named)
 
     def _find_files(self, wanted: Mapping[files.Reference, messages.GuestFile]) -> dict[files.Reference, str]:
-        self._send_control({"type": "find", "digests": sorted({file["digest"] for file in wanted.values()})})
-        found = self._answers.get(timeout=ANSWER_SECONDS)
+        digests = {file["digest"] for file in wanted.values()}
+        converted = {each: self._pickles.make_placeholder(each) for each in digests if each.startswith(guest.CONVERTED)}
+        self._send_control({"type": "find", "digests": sorted(digests - converted.keys())})
+        found = {**self._answers.get(timeout=ANSWER_SECONDS), **converted}
         for reference, file in wanted.items():
-            if not found.get(file["digest"], "").lower().endswith(guest.FILE_EXTENSIONS):
+            if not found.get(file["digest"], "").lower().endswith(guest.list_extensions(file["digest"])):
                 raise Refused(f"it has no verified copy of {reference.name}")
         return {reference: found[file["digest"]] for reference, file in wanted.items()}
 
-    def _copy_embeddings(self, paths: Mapping[str, str]) -> None:
-        """ComfyUI searches a folder for the names in a text. Windows allows links only to administrators."""
+    def _copy_embeddings(self, embeddings: Mapping[str, tuple[str, str]]) -> None:
+        """Takes each one's path and digest. ComfyUI searches a folder, and Windows allows only administrators links."""
         shutil.rmtree(self._embeddings_folder, ignore_errors=True)
-        for name, path in paths.items():
+        for name, (path, digest) in embeddings.items():
             guest.check_embedding_file(name, path)
-            ending = "" if name.lower().endswith(guest.EMBEDDING_EXTENSION) else guest.EMBEDDING_EXTENSION
+            is_pickle = path.lower().endswith(guest.PICKLE_EXTENSIONS)
+            endings = PICKLE_EMBEDDINGS if is_pickle else (guest.EMBEDDING_EXTENSION,)
+            ending = "" if name.lower().endswith(endings) else endings[0]
             target = os.path.join(self._embeddings_folder, name + ending)
             os.makedirs(os.path.dirname(target), exist_ok=True)
             shutil.copyfile(path, target)
+            self._pickles.allow(name, target, digest)
 
     def report_usage(self, is_working: bool, is_on_standby: bool = False) -> None:
         """Tells the agent which load and memory of the GPU are not those of the owner's programs."""
@@ -158,10 +171,6 @@ class Gate:
         self._send_control(
             {"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes, "is_on_standby": is_on_standby}
         )
-
-
-def _refuse_pickle(*args: Any, **kwargs: Any) -> NoReturn:
-    raise Refused("a job may not load a pickle file")
 
 
 def _check_code(prompt: graph.Prompt, own_classes: frozenset[str], allows_packs: bool) -> None:

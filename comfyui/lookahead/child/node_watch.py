@@ -36,6 +36,7 @@ MIN_COSTLY_SECONDS = 2.0  # Of CPU time. Runtimes such as ONNX allocate nothing 
 class Activity:
     has_used_gpu: bool = False
     is_costly: bool = False
+    may_list: bool = False  # Its class is known to list a model folder only to find the files that it names.
     has_seeded: bool = False  # It has called torch.manual_seed.
     has_sent_message: bool = False  # To ComfyUI's page.
     read: file_stamps.Stamps = dataclasses.field(default_factory=dict)
@@ -74,9 +75,9 @@ class NodeWatch:
         return vars(self._running).get("activity")
 
     @contextlib.contextmanager
-    def watching(self, texts: Iterable[str]) -> Iterator[Activity]:
+    def watching(self, texts: Iterable[str], may_list: bool = False) -> Iterator[Activity]:
         """texts are the node's inputs that may be paths, which native code would open unseen."""
-        activity = self._running.activity = Activity()
+        activity = self._running.activity = Activity(may_list=may_list)
         for text in filter(LOCAL_PATH.fullmatch, texts):
             path = os.path.join(folder_paths.get_input_directory(), text)
             activity.named.update({path: stamp} if (stamp := file_stamps.stamp(path)) else {})
@@ -124,7 +125,7 @@ class NodeWatch:
             return path
 
         def get_filename_list(folder_name: str) -> Any:
-            if (activity := self._activity) and self._find_caller() == provenance.PACK:
+            if (activity := self._activity) and not activity.may_list and self._find_caller() == provenance.PACK:
                 self._note_unverified(activity, f"the folder {folder_name}")
             return list_names(folder_name)
 

@@ -29,7 +29,7 @@ from ..driver.hardware import memory
 from ..driver.job_data import answers
 from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
-from ..protocol import messages
+from ..protocol import guest, messages
 from .call_recorder import Report, send_in_parts
 from .direct_calls import DirectCalls, TiledFallback, check_finite
 from .fresh_cache import Entry, FreshCache, describe_objects
@@ -194,11 +194,15 @@ class OutputRecorder:
 
     async def _compute(self, run: _Run, compute: Callable[[], Awaitable[Any]]) -> Any:
         job = self._job
-        guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
+        has_own_files = self._is_guest and bool(job["skipped_loaders"])  # The image is then this PC's own.
+        has_same_gpu = job["gpu_model"] == memory.identify_gpu_model() != ""
+        guard = self._direct.running(has_same_noise=has_own_files or has_same_gpu)
         may_name_paths = run.conditions is not None and not self._is_guest  # Another PC cannot name this one's files.
         texts = [each for listed in run.inputs.values() for each in listed if may_name_paths and isinstance(each, str)]
+        is_listed = job["prompt"].get(run.node, {}).get("class_type") in guest.read_node_classes()
+        watching = self.watch.watching(texts, may_list=is_listed)
         try:
-            with self.watch.watching(texts) as run.activity, guard if run.conditions else contextlib.nullcontext():
+            with watching as run.activity, guard if run.conditions else contextlib.nullcontext():
                 with call_cache.handling(lambda call: self._run_call(run, call)):
                     return await compute()
         except TiledFallback as error:

@@ -226,7 +226,7 @@ class Worker:
                     growth = memory.measure_own_ram() - ram_bytes
                     self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
                 continue
-            if (admitted := self._admit(job)) is not None:
+            if (admitted := self._admit(job, inputs)) is not None:
                 self._call(functools.partial(self._serve_job, admitted, inputs))
 
     def _call(self, function: Callable[[], None]) -> None:
@@ -259,10 +259,10 @@ class Worker:
         self._clean_up()
         self._report_usage(is_working=False)
 
-    def _admit(self, job: Any) -> messages.JobRequest | None:
+    def _admit(self, job: Any, inputs: dict[str, bytes]) -> messages.JobRequest | None:
         """Returns None for another PC's job that this one has refused."""
         try:
-            return job if self._gate is None else self._gate.admit(job, self._own_classes)
+            return job if self._gate is None else self._gate.admit(job, self._own_classes, inputs)
         except Exception as refusal:  # Another PC may send any values.
             failure = job_errors.describe_error(refusal, "")
             failure.update({"stage": failures.PREPARE, "summary": "that PC has refused the job", "error": str(refusal)})

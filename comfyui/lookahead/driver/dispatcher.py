@@ -156,7 +156,8 @@ class Dispatcher:
 
     def follow_files(self) -> None:
         """Outdates the plans if one of their files is no longer on the same PCs."""
-        endpoint_state.remote_files.report_changes(lambda: self.post(events.FilesChanged()))
+        for listed in (endpoint_state.remote_files, endpoint_state.offered_files):
+            listed.report_changes(lambda: self.post(events.FilesChanged()))
 
     def read_queue(self) -> None:
         """Gives the core the present queue, for a question that cannot wait for the planning thread."""

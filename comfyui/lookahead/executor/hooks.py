@@ -9,13 +9,14 @@ import contextlib
 import functools
 import logging
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Protocol
 
 import comfy.model_management
 import execution
 
 from ... import late
+from ...endpoint import state as endpoint_state
 from ...forwards import state as forwards_state
 from ...gain.queues import Queues
 from ...prompts import graph
@@ -29,10 +30,10 @@ from ..core.queued import Inputs, Outputs, Queued
 from ..core.timing.estimates import TOGETHER
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
-from ..driver.planning import files
+from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
 from ..driver.processes import guest_offer
-from ..outputs.tracer import Tracer
+from ..outputs.tracer import IS_ANNOUNCED, Tracer
 from ..view import route_view
 from . import cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
 from .handover import Handover
@@ -118,7 +119,10 @@ class Hooks:
                 with logging_errors():
                     self._handover.begin_node(instance)
                     output_adoption.reclaim_ram(self.dispatcher, instance, inputs)
-                missing_files.check(instance, inputs, self._turn.running if self._turn else None)
+                if IS_ANNOUNCED not in getattr(instance, "__dict__", ()):
+                    running = self._turn.running if self._turn else None
+                    missing_files.check(instance, inputs, running, self._explain_file)
+                    self._refuse_omission(type(instance), inputs)
                 if is_nested:
                     return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)
                 is_announced = True
@@ -128,7 +132,8 @@ class Hooks:
                 self._loaded.record(self._find_node(unique_id), input_data_all)
             if self._turn is None or self._turn.is_evaluating or self._depth:
                 return await call(obj, input_data_all)
-            self._refuse_omission(type(obj), input_data_all, self._turn.running.item)
+            supplied = list(map(offers.to_reference, self._turn.running.item.plan.missing_files))
+            self._refuse_omission(type(obj), input_data_all, supplied)  # A job may have omitted any other file.
             with self._observer.observing(self._turn.running, self._executor.caches.outputs, unique_id, input_data_all):
                 result = await self._turn.run_node(unique_id, call, obj, input_data_all)
             if not is_announced:
@@ -154,14 +159,18 @@ class Hooks:
         execution.get_output_data = get_output_data_in_turn
         self._server.queue_updated = queue_updated_and_wake
 
-    def _refuse_omission(self, cls: type, inputs: Inputs, item: Queued) -> None:
+    def _refuse_omission(self, cls: type, inputs: Inputs, supplied: Collection[files.Reference] = ()) -> None:
         """Raises FileNotFoundError. With the switch off, a missing file has the same effect as in ComfyUI alone."""
         error = ""
         with logging_errors():
             if self.dispatcher.query(lambda state: state.settings.uses_other_gpus):
-                error = omitted_files.describe_omission(cls, inputs, item.prompt)
+                prompt = self._turn.running.item.prompt if self._turn else self._prompt
+                error = omitted_files.describe_omission(cls, inputs, prompt, supplied, self._explain_file)
         if error:
             raise FileNotFoundError(error)
+
+    def _explain_file(self, name: str) -> str:
+        return self._turn.explain_unused_file(name) if self._turn else ""
 
     def _find_source(self, node: str) -> str:
         """Returns a node's id in the user's prompt. It differs for a copy with ComfyUI's loaders."""
@@ -196,6 +205,14 @@ class Hooks:
         if note := changes.describe():
             self.dispatcher.post(events.Noted(note))
         return not changes.unreadable
+
+    def _follow_offered_files(self, item: Queued) -> None:
+        """Empties ComfyUI's cache and ends all jobs if another PC's file has changed, because no key covers that."""
+        offers.follow_files(item.plan)
+        if endpoint_state.offered_files.take_replacement():
+            log.info("distorch: ComfyUI's cache is emptied, because a file has changed on another PC")
+            self._executor.reset()
+            self._follow_cache(self._executor, has_replaced_files=True)
 
     def _note_helpers(self, running: RunningPrompt) -> None:
         if running.item.plan.mode is Mode.SHARED or running.is_rescued:
@@ -240,6 +257,7 @@ class Hooks:
         times = self.queues.begin(prompt_id, prompt, execute_outputs)
         dispatcher.read_settings()
         entry = Entry(0, prompt_id, prompt, extra_data, execute_outputs)
+        self._follow_offered_files(dispatcher.find_item(entry))
         route = self._choose_route(dispatcher.find_item(entry))
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import nodes
@@ -18,8 +19,13 @@ from .running import RunningPrompt
 NOT_PLANNED = "this ComfyUI replaces no loaders, and the distorch tab shows why"
 
 
-def check(instance: Any, inputs: Inputs, running: RunningPrompt | None) -> None:
-    """Raises an error that names the file, its PCs and the reason, in place of the loader's FileNotFoundError."""
+def check(
+    instance: Any, inputs: Inputs, running: RunningPrompt | None, explain: Callable[[str], str] = lambda _: ""
+) -> None:
+    """Raises an error that names the file, its PCs and the reason, in place of the loader's FileNotFoundError.
+
+    explain is Turn.explain_unused_file.
+    """
     texts = [(name, value) for name, values in inputs.items() for value in values if isinstance(value, str)]
     if not any(endpoint_state.remote_files.find_holders_in_any_folder(value) for _, value in texts):
         return
@@ -29,7 +35,7 @@ def check(instance: Any, inputs: Inputs, running: RunningPrompt | None) -> None:
     folders = moves.find_folders(loader)
     for name, file in texts:
         if name in folders and (pcs := endpoint_state.remote_files.find_holders(folders[name], file)):
-            reason = _find_reason(running, file) if running else NOT_PLANNED
+            reason = explain(file) or (_find_reason(running, file) if running else NOT_PLANNED)
             raise FileNotFoundError(
                 f"{file} is only on {' and '.join(pcs)}, and cannot be used there because {reason}. "
                 f"Change that, or copy the file into this ComfyUI's folder models/{folders[name]}"

@@ -9,6 +9,7 @@ another image than there.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from typing import Any
 
 import nodes
@@ -18,32 +19,45 @@ from ...endpoint import state as endpoint_state
 from ...host import values
 from ...prompts import graph, moves
 from ..core.queued import Inputs
-from ..driver.planning import catalog, files
+from ..driver.planning import catalog, files, offers
 from ..driver.planning.files import Reference
 
 OWN_PREFIX = "Distorch"  # These node classes read the cluster's files.
 MODEL_TYPES = ("MODEL", "CLIP")
-TOGGLES = ("on", "active", "enabled")  # The entries of LoRA stacks have one of these keys.
 
 
-def describe_omission(cls: Any, inputs: Inputs, prompt: graph.Prompt) -> str:
-    """Returns the error for a node of a prompt, or "" if it may run. inputs has computed texts and LoRA stacks too."""
-    references = files.list_references(inputs.values(), _is_disabled)
+def describe_omission(
+    cls: Any,
+    inputs: Inputs,
+    prompt: graph.Prompt,
+    supplied: Collection[Reference] = (),
+    explain: Callable[[str], str] = lambda _: "",
+) -> str:
+    """Returns the error for a node of a prompt, or "" if it may run. inputs has computed texts and LoRA stacks too.
+
+    A job loads the supplied files. explain is Turn.explain_unused_file.
+    """
+    references = files.list_references(inputs.values(), files.is_disabled).difference(supplied)
     if not references:
         return ""
     name = next((name for name, known in nodes.NODE_CLASS_MAPPINGS.items() if known is cls), cls.__name__)
-    if _reads_other_pcs(name) or not _uses_model(cls, inputs):
+    if name.startswith(OWN_PREFIX) or not _reads_other_pcs(name) and not _uses_model(cls, inputs):
         return ""
     loaded = _list_loaded(prompt)
     # A node may get a model's name for its metadata. A LoRA can be applied twice, so its name always counts.
     passed_on = {reference for reference in loaded if not _is_remote_lora(reference)}
+    if _reads_other_pcs(name):  # missing_files.py and remote_loras.py handle the files that an agent can read.
+        find_agents = endpoint_state.remote_files.find_holders_in_any_folder
+        passed_on = {each for each in references if find_agents(each.name) or not _find_holder(each)}
     for reference in sorted(references - passed_on):
         is_ignored_tag = reference.folder == moves.LORA_FOLDER and not catalog.find_class_pack(cls)
         if is_ignored_tag or files.is_local(reference):
             continue
         if holder := _find_holder(reference):
             folder, pcs = holder
-            cause = f"{reference.name} is only on {' and '.join(pcs)}, and {name} cannot load another PC's file"
+            reason = explain(reference.name)
+            problem = f"cannot be used there because {reason}" if reason else f"{name} cannot load another PC's file"
+            cause = f"{reference.name} is only on {' and '.join(pcs)}, and {problem}"
         elif (folder := _find_unlisted_folder(reference, name)) and (lenders := _find_lenders(loaded)):
             cause = (
                 f"{reference.name} is not on this PC, so {name} would omit it. This workflow uses the models of "
@@ -55,10 +69,6 @@ def describe_omission(cls: Any, inputs: Inputs, prompt: graph.Prompt) -> str:
     return ""
 
 
-def _is_disabled(entry: dict[Any, Any]) -> bool:
-    return any(entry.get(key) is False for key in TOGGLES)
-
-
 def _uses_model(cls: Any, inputs: Inputs) -> bool:
     """Returns False for a node that only passes names on, or writes them into metadata."""
     returns_model = any(type(kind) is str and kind in MODEL_TYPES for kind in cls.RETURN_TYPES)
@@ -67,13 +77,24 @@ def _uses_model(cls: Any, inputs: Inputs) -> bool:
 
 def _find_holder(reference: Reference) -> tuple[str, tuple[str, ...]] | None:
     """Returns the kind of folder and the PCs of a listed file that ComfyUI lacks."""
-    remote = endpoint_state.remote_files
-    if reference.folder:
-        listed = (name for name in remote.list_names(reference.folder) if files.matches_tag(name, reference.name))
-        candidates = [(reference.folder, name) for name in listed]
-    else:
-        candidates = [(folder, reference.name) for folder in moves.FOLDERS]
-    return next(((folder, pcs) for folder, name in candidates if (pcs := remote.find_holders(folder, name))), None)
+    if missing := offers.find_missing(reference):
+        return missing.listed[0][0], missing.pcs
+    for remote in (endpoint_state.remote_files, endpoint_state.offered_files):
+        if reference.folder:
+            listed = (name for name in remote.list_names(reference.folder) if _resembles(name, reference))
+            candidates = [(reference.folder, name) for name in listed]
+        else:
+            candidates = [(folder, reference.name) for folder in moves.FOLDERS]
+        for folder, name in candidates:
+            if pcs := remote.find_holders(folder, name):
+                return folder, pcs
+    return None
+
+
+def _resembles(file: str, reference: Reference) -> bool:
+    """A reference to an embedding ends before some characters, but the name that ComfyUI looks for may not."""
+    is_longer = f"/{file}".partition(f"/{reference.name}")[2].startswith(tuple(",:()"))
+    return files.matches_tag(file, reference.name) or is_longer and reference.folder == files.EMBEDDING_FOLDER
 
 
 def _is_remote_lora(reference: Reference) -> bool:
@@ -99,8 +120,9 @@ def _list_loaded(prompt: graph.Prompt) -> set[Reference]:
 
 
 def _find_lenders(loaded: set[Reference]) -> list[str]:
-    """Returns the PCs whose files a prompt's loaders use. ComfyUI alone could not run such a prompt."""
-    return sorted({pc for reference in loaded if (holder := _find_holder(reference)) for pc in holder[1]})
+    """Returns the PCs whose files a prompt's loaders use, except those that list all kinds of files."""
+    pcs = {pc for reference in loaded if (holder := _find_holder(reference)) for pc in holder[1]}
+    return sorted(pcs - endpoint_state.offered_files.list_pcs())
 
 
 def _reads_other_pcs(class_name: str) -> bool:

@@ -104,7 +104,10 @@ class OutputAdoption(JobReader):
         skipped = absent.SkippedNode(functools.partial(_run_skipped, call, instance, inputs, results.read_generators()))
         if result["leaves_state"]:
             self._stateful.append(skipped)
-        results.set_generators(result["generators_after"])
+        states = result["generators_after"]
+        if self._plan.missing_files:  # The guest may have a kind of GPU that this PC lacks.
+            states = {name: states[name] for name in states.keys() & results.read_generators().keys()}
+        results.set_generators(states)
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
             self._report_sampling(node, 0, {"deployment": "", "workload": {}, "steps": 0, "notices": []})
@@ -153,7 +156,8 @@ class OutputAdoption(JobReader):
         if source := results.find_difference(own["changes"], of_child["changes"]):
             advice = 'press "Free model and node cache" to undo that'
             raise Difference(f"{source}, which has changed a loaded model; {advice}", has_other_data=True)
-        if label := results.find_difference(own["code"], of_child["code"]):
+        # With files that only the guest's PC has, the image is the one that its ComfyUI makes with its own packs.
+        if not self._plan.missing_files and (label := results.find_difference(own["code"], of_child["code"])):
             raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
 
     def _compare_result(self, result: results.Result) -> None:
@@ -161,7 +165,8 @@ class OutputAdoption(JobReader):
         if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
             raise Difference(f"{os.path.basename(path)}, which has changed on the disk", has_other_data=True)
         states = results.read_generators()
-        if any(states.get(name) != state for name, state in result["generators_before"].items()):
+        expected = {} if self._plan.missing_files else result["generators_before"]
+        if any(states.get(name) != state for name, state in expected.items()):
             raise Difference(f"a node that had other random numbers on {self._job.gpu}", has_other_data=True)
 
 

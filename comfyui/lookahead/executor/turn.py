@@ -28,7 +28,7 @@ from ..calls.keys import Keys
 from ..core import actions, events
 from ..core.actions import Placement
 from ..core.gpus import GPU
-from ..core.placement import origins, situations
+from ..core.placement import explanations, origins, situations
 from ..core.placement.routes import Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..core.timing.estimates import TOGETHER
@@ -161,6 +161,16 @@ class Turn(progress.ProgressHandler):
             self._fallback = None
             self._adoption = None
             self._dispatcher.post(events.Noted(Reason.COMFYUI_COMPUTES(cause=reason)))
+
+    def explain_unused_file(self, name: str) -> str:
+        """Returns a clause on why ComfyUI must load a file that a guest could, or "" if no guest could."""
+        plan = self._plan
+        file = next((file for file in plan.missing_files if file.name == name), None)
+        if file is None or not plan.needs_guest and self._adoption is None:
+            return ""
+        if self._adoption is not None:
+            return self._adoption.reason or plan.obstacle or "a node that needs it has to run in ComfyUI"
+        return self._dispatcher.query(lambda state: explanations.explain_unused_pcs(state, plan, file.pcs))
 
     def _describe_difference(self) -> str:
         """Continues a line that ends with the name of the GPU that computed in ComfyUI's place."""

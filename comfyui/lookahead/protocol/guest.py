@@ -17,9 +17,13 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a call another key, so it is not adopted.
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
+PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
+# A job may name a pickle file only if its digest has one of these prefixes. No such file travels.
+OFFERED = "offer:"  # The guest's own PC has it in a model folder.
+CONVERTED = "converted:"  # The sender has read it, and the job's input with this digest has its content as plain data.
 EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.
 MAX_EMBEDDING_BYTES = 16 << 20  # A guest copies each one for each job.
 MAX_NODES = 1000  # This limit and the next three apply to each job.
@@ -108,7 +112,8 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         _read(job, field, bool)
     for digest in _read_names(job, "inputs", MAX_INPUTS):
         _check_digest(digest)
-    named = [node for field in ("targets", "sampled", "final") for node in _read_names(job, field, MAX_NODES)]
+    fields = ("targets", "sampled", "final", "skipped_loaders")
+    named = [node for field in fields for node in _read_names(job, field, MAX_NODES)]
     if job.setdefault("adoptable", None) is not None:
         named += _read_names(job, "adoptable", MAX_NODES)
     for field in ("returned", "exported"):
@@ -118,7 +123,7 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         named += by_node
     if not prompt.keys() >= set(named):
         raise Refused("a job names a node that it lacks")
-    _check_files(_read(job, "files", dict), _read(job, "embeddings", dict))
+    _check_files(_read(job, "files", dict), _read(job, "embeddings", dict), job["inputs"])
 
 
 def check_embedding_name(name: str) -> None:
@@ -129,8 +134,8 @@ def check_embedding_name(name: str) -> None:
 
 
 def check_embedding_file(name: str, path: str) -> None:
-    if not path.lower().endswith(EMBEDDING_EXTENSION):
-        raise Refused(f"the embedding {name} is no safetensors file. Convert it")
+    if not path.lower().endswith((EMBEDDING_EXTENSION, *PICKLE_EXTENSIONS)):
+        raise Refused(f"the embedding {name} is no safetensors or PyTorch file. Convert it")
     if os.path.getsize(path) > MAX_EMBEDDING_BYTES:
         raise Refused(f"the embedding {name} has more than {MAX_EMBEDDING_BYTES >> 20} MiB")
 
@@ -190,17 +195,26 @@ def _check_depth(value: Any, depth: int) -> None:
             _check_depth(inner, depth - 1)
 
 
-def _check_files(files: dict[str, Any], embeddings: dict[str, Any]) -> None:
+def _check_files(files: dict[str, Any], embeddings: dict[str, Any], inputs: Container[str]) -> None:
     if len(files) + len(embeddings) > MAX_FILES:
         raise Refused(f"a job has more than {MAX_FILES} files")
-    for name in files:
-        if len(name) > MAX_NAME_CHARACTERS or not name.lower().endswith(FILE_EXTENSIONS):
-            raise Refused(f"{name[:MAX_NAME_CHARACTERS]} is no safetensors or GGUF file")
     for name in embeddings:
         check_embedding_name(name)
     for file in (*files.values(), *embeddings.values()):
         for field in ("digest", "identity"):
             _check_digest(file.get(field) if type(file) is dict else None)
+        if file["digest"].startswith(CONVERTED) and file["digest"] not in inputs:
+            raise Refused("a job lacks the content of a converted file")
+    for name, file in files.items():
+        if len(name) > MAX_NAME_CHARACTERS or not name.lower().endswith(list_extensions(file["digest"])):
+            raise Refused(f"{name[:MAX_NAME_CHARACTERS]} is no safetensors or GGUF file")
+
+
+def list_extensions(digest: str) -> tuple[str, ...]:
+    """Returns the endings that a file with a digest may have."""
+    if digest.startswith(CONVERTED):
+        return PICKLE_EXTENSIONS
+    return FILE_EXTENSIONS + PICKLE_EXTENSIONS if digest.startswith(OFFERED) else FILE_EXTENSIONS
 
 
 def _check_digest(value: Any) -> None:

@@ -101,7 +101,7 @@ class Hello(TypedDict):
 
 
 class GuestFile(TypedDict):
-    digest: str  # It identifies the file's content.
+    digest: str  # It identifies the file's content, or has one of the prefixes in guest.py.
     identity: str  # It stands for the sender's file in the keys of calls.
 
 
@@ -122,6 +122,7 @@ class GuestJob(TypedDict):
     warms_up: bool
     adoptable: list[str] | None
     exported: dict[str, list[int]]
+    skipped_loaders: list[str]
     has_fp16_accumulation: bool
     files: dict[str, GuestFile]  # By the names in its nodes.
     embeddings: dict[str, GuestFile]  # By the names in its texts.

@@ -29,7 +29,7 @@ from prompts import node, plan_of, sampler, unchanged
 from comfyui.lookahead.child import guest_gate, guest_setup
 from comfyui.lookahead.core.retries import failures
 from comfyui.lookahead.driver.planning import catalog, sources
-from comfyui.lookahead.driver.processes import guest_link, guest_requests
+from comfyui.lookahead.driver.processes import conversions, guest_link, guest_requests
 from comfyui.lookahead.protocol import channel, guest, messages
 from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE
@@ -53,6 +53,7 @@ JOB = {
     "warms_up": False,
     "adoptable": ["sampler"],
     "exported": {"sampler": [0]},
+    "skipped_loaders": [],
     "has_fp16_accumulation": False,
     "files": {"flux.safetensors": FILE},
     "embeddings": {},
@@ -92,6 +93,7 @@ class Messages(unittest.TestCase):
             (with_node(node("KSampler", model=["absent", 0])), "linked to an output"),
             (with_node(node("KSampler", seed=deep)), "nested too deeply"),
             ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),
+            ({**JOB, "files": {"a.pth": {**FILE, "digest": "converted:ab"}}}, "lacks the content"),
             ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
             *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
             ({**JOB, "targets": ["absent"]}, "names a node"),
@@ -245,8 +247,8 @@ class Gate(unittest.TestCase):
         self.job_thread = mock.Mock(is_confined=follows_rule, run=lambda function: function())
         self.gate = guest_gate.Gate(answer, self.job_thread, allows_all_nodes)
 
-    def admit(self, **changes):
-        return self.gate.admit({**JOB, **changes}, frozenset())
+    def admit(self, payloads=(), **changes):
+        return self.gate.admit({**JOB, **changes}, frozenset(), dict(payloads))
 
     def test_a_name_means_only_the_file_with_its_digest(self):
         self.admit()
@@ -318,7 +320,7 @@ class Gate(unittest.TestCase):
     def test_the_sender_lists_an_embedding_or_refuses_it_by_name(self):
         folder_paths.folder_names_and_paths["embeddings"] = [str(self.copies)], set()
         (self.copies / "sub").mkdir()
-        names = "sub/ink.safetensors inkwell.pt old.pt twice.safetensors sub/twice.safetensors a.safetensors a,b.pt"
+        names = "sub/ink.safetensors inkwell.pt odd twice.safetensors sub/twice.safetensors a.safetensors a,b.pt"
         paths = list(map(self.write, names.split()))
 
         def list_paths(text):
@@ -326,7 +328,7 @@ class Gate(unittest.TestCase):
 
         self.assertEqual(list_paths("(embedding:ink:1.2), embedding:absent"), paths[:1])
         self.assertEqual(list_paths("embedding: ink"), paths[:1])
-        for name, reason in (("old", "old.pt is no safetensors"), ("twice", "several files"), ("a,b", "names the file")):
+        for name, reason in (("odd", "odd is no safetensors"), ("twice", "several files"), ("a,b", "names the file")):
             self.assertRaisesRegex(guest.Refused, reason, list_paths, f"embedding:{name}")
 
     def test_a_packs_class_needs_the_consent_which_covers_no_change_of_comfyuis(self):
@@ -347,6 +349,41 @@ class Gate(unittest.TestCase):
 
     def test_no_loader_reaches_the_pickle_reader(self):
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, "/copies/1.gguf")
+
+    def test_only_the_running_job_loads_a_pickle_of_this_pc_and_only_safely(self):
+        torch.save({"a": 1}, path := self.write("own.pth"))
+        self.paths["offer:a"] = path
+        job = {"files": {"own.pth": {**FILE, "digest": "offer:a"}}}
+        self.admit(**job)
+        self.assertEqual(torch.load(path), {"a": 1})
+        torch.save({"a": pathlib.PurePosixPath()}, path)
+        self.assertRaisesRegex(Exception, "Weights only load failed", torch.load, path, weights_only=False)
+        self.admit()
+        self.assertRaisesRegex(guest.Refused, "pickle", torch.load, path)
+        with mock.patch.object(torch, "__version__", "2.5.1+cu124"):
+            self.assertRaisesRegex(guest.Refused, "too old to load own.pth", self.admit, **job)
+
+    def test_a_converted_file_is_plain_data_behind_an_empty_file(self):
+        content = {"params": {"weight": torch.rand(2)}, "epoch": 3}
+        torch.save(content, path := self.write("sent.pth"))
+        sender = conversions.Conversions()
+        ((digest, data),) = sender.convert([path, self.write("a.safetensors")]).values()
+        job = {"files": {"sent.pth": {**FILE, "digest": digest}}, "inputs": [digest]}
+        for payloads in ({}, {digest: pathlib.Path(path).read_bytes()}):
+            self.assertRaisesRegex(guest.Refused, "lacks the content", self.admit, payloads, **job)
+        self.admit({digest: data}, **job)
+        self.assertEqual(sender.convert([path], {digest}), {path: (digest, b"")})
+        self.admit(**job)
+        with open(folder_paths.get_full_path("upscale_models", "sent.pth"), "rb") as file:
+            torch.load(file).clear()
+            torch.testing.assert_close(torch.load(file), content, rtol=0, atol=0)
+            self.assertEqual(file.read(), b"")
+
+    def test_the_sender_names_a_pickle_that_it_cannot_convert(self):
+        torch.save({"a": pathlib.PurePosixPath()}, path := self.write("objects.pt"))
+        self.assertRaisesRegex(guest.Refused, "objects.pt is damaged, or holds", conversions.Conversions().convert, [path])
+        os.truncate(path, conversions.MAX_CONVERTED_BYTES + 1)
+        self.assertRaisesRegex(guest.Refused, "objects.pt is the largest", conversions.Conversions().convert, [path])
 
 
 class Reports(unittest.TestCase):
@@ -444,7 +481,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (1, "cca1dfd956e6"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (2, "868e11df3515"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

@@ -224,13 +224,18 @@ class DirectJobs(Case):
     def test_the_tab_says_what_would_make_another_pc_faster(self):
         for fields, own, text in (
             ({"direct_jobs": "accepted"}, FIRST, ""),
-            ({"direct_jobs": "accepted"}, None, "both GPUs are NVIDIA's"),
+            ({"direct_jobs": "not_allowed"}, None, "both GPUs are NVIDIA's"),
             ({"direct_jobs": "not_allowed"}, FIRST, 'press "Allow ComfyUI jobs"'),
             ({"direct_jobs": "no_comfyui"}, FIRST, "the same ComfyUI as here"),
             ({}, FIRST, "An update"),
         ):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)
             self.assertEqual((gpu.accepts_guests, text in gpu.direct_obstacle), (not text, True))
+
+    def test_a_comfyui_without_a_gpu_has_a_guest_only_for_missing_files(self):
+        for own, obstacle in ((FIRST, ""), (None, gpus.NOT_NVIDIA)):
+            (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), direct_jobs="accepted"), own=own)
+            self.assertEqual((gpu.accepts_guests, gpu.device_obstacle), (True, obstacle))
 
     def test_a_guest_is_confined_if_its_agent_says_so_and_no_self_test_has_failed(self):
         for fields, unconfined, expected in (

@@ -85,6 +85,7 @@ class LowRAM(unittest.TestCase):
 class Copies(unittest.TestCase):
     def test_a_guest_with_other_code_ends_the_wait_for_its_files(self):
         own = {"comfyui": "a", "distorch": "protocol 1", "classes": {}, "follows_rule": True, "allows_all_nodes": False}
+        own.update(device="cuda", version="0.33.0")
         link = mock.Mock(failure=None, sources={**own, "distorch": "the digest of an older pack"})
         run = mock.Mock(**{"action.job.gpu": "attic", "is_cancelled.wait.return_value": True})
         with (

@@ -166,7 +166,7 @@ class Moves(unittest.TestCase):
             self.assertEqual(found.child_prompt["model"], node("UNETLoader", unet_name=file))
             self.assertEqual("name" in found.child_prompt, file != "large.ckpt")
             self.assertIn(f"node model (UNETLoader) {text}", found.agent_obstacle)
-            self.assertEqual(found.guest_obstacle, found.agent_obstacle)
+            self.assertIn("is a pickle file of over" if file == "large.ckpt" else text, found.guest_obstacle)
 
     def test_agent_keeps_a_workflow_in_which_only_the_vae_stays(self):
         found = plan_of(unchanged(vae=node("VAELoader", vae_name="ae.pt")))

@@ -27,7 +27,7 @@ class GuestsResult(unittest.TestCase):
         """Returns the outputs that ComfyUI uses. The keys of both PCs match."""
         job = mock.Mock(is_guest=True, gpu="attic")
         job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-        job.own_plan.configure_mock(samplers=(), loaders={})
+        job.own_plan.configure_mock(samplers=(), loaders={}, missing_files=())
         job.plan.loaders = {}
         sent = {results.name_conditions("upscale"): conditions, results.name_result("upscale"): {**RESULT, **changes}}
         calls = mock.Mock(read=sent.get, is_left_out=lambda _: False)

@@ -52,6 +52,7 @@ from report import distance, row
 from safetensors.torch import load_file
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.laptop import LaptopPrompts
+from two_pcs.laptop import LaptopWithGuest
 from server import Rejected
 from world import BF16, DEMO, F32, MODEL, STEPS, Sampling, World
 
@@ -681,6 +682,7 @@ ORDER = {
     other_pcs.OtherPCs: 260,
     ServedPrompts: 200,
     LaptopPrompts: 120,
+    LaptopWithGuest: 70,
     automatic_check.AutomaticCheck: 180,
     workflow_check.WorkflowCheck: 90,
     templates.Templates: 30,
@@ -734,6 +736,7 @@ def run(a) -> int:
         if a.keep:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
+        LaptopWithGuest.options = argparse.Namespace(**vars(a), folder=folder)
         SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)

@@ -45,6 +45,8 @@ UNKEYED_CLASSES = re.compile(
     "ModelMerge|CLIPMerge|Hook|Bypass|ModelPatch|APG|SelfAttentionGuidance|TomePatch|HyperTile|EasyCache|LazyCache"
     "|SDPose|GLIGEN|Hypernetwork|ContextWindows|PerpNeg$"
 )
+PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")
+CONTROLNET_FILES, CONTROLNET_BYTES = re.compile(r"control_v11\w+\.pth"), 1_450_000_000  # ControlNet 1.1 in float32.
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
 OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE", "GUIDER"}  # Those that the sample's costly nodes return or reach.
@@ -64,6 +66,8 @@ def import_planner(checkout):
     sys.modules["pack"].__path__ = [str(HERE.parents[1])]
     remote_files = importlib.import_module("pack.endpoint.remote_files")
     importlib.import_module("pack.endpoint.state").remote_files = remote_files.RemoteFiles()
+    offered_files = importlib.import_module("pack.endpoint.offered_files")
+    importlib.import_module("pack.endpoint.state").offered_files = offered_files.OfferedFiles()
     names = ("lookahead.driver.planning.catalog", "lookahead.driver.planning.files", "prompts.graph", "prompts.planner")
     return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
@@ -79,7 +83,13 @@ def make_class(name, described):
 def measure(node, sizes):
     texts = [(name, value) for name, value in node["inputs"].items() if isinstance(value, str) and files.MODEL_FILE.fullmatch(value)]
     names = [pathlib.PureWindowsPath(value).name for name, value in texts if "lora" not in f"{name} {node['class_type']}".lower()]
-    return sum(sizes.get(name) or (SMALL_BYTES if SMALL_FILES.search(name) else LARGE_BYTES) for name in names)
+    return sum(sizes.get(name) or guess_size(node, name) for name in names)
+
+
+def guess_size(node, name):
+    if CONTROLNET_FILES.fullmatch(name):
+        return CONTROLNET_BYTES
+    return SMALL_BYTES if node["class_type"] == "UpscaleModelLoader" or SMALL_FILES.search(name) else LARGE_BYTES
 
 
 def classify(classify_installed, described, name):
@@ -218,6 +228,10 @@ def list_direct_causes(found, plan, is_guest=False):
         return
     if is_guest and job.guest_obstacle:
         yield job.guest_obstacle
+    for node in graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__) if is_guest else ():
+        is_packs = node not in job.guest_inputs and not job.classes[node].is_builtin
+        if is_packs and any(str(value).endswith(PICKLE_ENDINGS) for value in prompt[node]["inputs"].values()):
+            yield f"{graph.describe_node(prompt, node)} loads a pickle, which may hold more than plain data"
     for node, value in prompt.items():
         if not is_costly(value):
             continue

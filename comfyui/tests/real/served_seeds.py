@@ -10,6 +10,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite real-packs runs the workflows of the third-party packs in the folder --packs.
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
+--suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from node_outputs.chosen_devices import ChosenDevices
 from node_outputs.real_packs import RealPacks
 from node_outputs.shared_steps import SharedSteps
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
+from two_pcs.laptop import LaptopWithGuest
 
 SUITES = {
     "served": ServedPrompts,
@@ -31,6 +33,7 @@ SUITES = {
     "real-packs": RealPacks,
     "devices": ChosenDevices,
     "shared-steps": SharedSteps,
+    "laptop": LaptopWithGuest,
 }
 
 
@@ -42,6 +45,7 @@ def main():
     parser.add_argument("--keep", type=resolve, help="a new folder for state and logs (default: a temporary one)")
     parser.add_argument("--suite", choices=SUITES, default="served")
     parser.add_argument("--packs", type=resolve, help="a folder with the node packs of the suite real-packs")
+    parser.add_argument("--other-comfyui", type=resolve, help="the checkout of the second PC in the suite laptop")
     parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or else all)")
     options = parser.parse_args()
     case = SUITES[options.suite]

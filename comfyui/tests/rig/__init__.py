@@ -45,9 +45,10 @@ class Cluster(test_cluster.Cluster):
 
     names = THIS_PC, OTHER_PC
 
-    def __init__(self, models, guest_command, gates):
+    def __init__(self, models, guest_command, gates, other_models):
         """The other PC starts its guest children with a command. They stop at ComfyUI's gates."""
         self._gates = gates
+        self._other_models = other_models
         self._shared_models = models
         self._guest_command = list(map(str, guest_command))
         super().__init__()
@@ -59,6 +60,7 @@ class Cluster(test_cluster.Cluster):
             variables["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "tests"
             variables[script.GATES_VARIABLE] = str(self._gates)
             variables.update(RIG_IS_OTHER_PC="1", OMP_NUM_THREADS="1")
+            args = [f"{arg},{self._other_models}" if arg == self.models else arg for arg in args]
         with mock.patch.dict(os.environ, variables):
             return super().run(name, *args)
 
@@ -96,13 +98,15 @@ class Rig:
             self.folder = pathlib.Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="distorch-rig-")))
             self.root = self.folder / "ComfyUI"
             self.models = self.root / "models"
+            self.other_models = self.folder / "attic-models"  # Only the other PC has these.
+            self.other_models.mkdir()
             self.settings_file = self.folder / "user" / "user" / "default" / "comfy.settings.json"
             self._flags = flags
             self._install([*(TESTS / "rig" / "packs").glob("*.py"), *map(pathlib.Path, packs)])
             self.write_settings(settings)
             program = self.root / "custom_nodes" / "distorch" / "lookahead" / "child" / "program.py"
             command = [sys.executable, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
-            self.cluster = Cluster(self.models, command, self.folder / "user" / "gates")
+            self.cluster = Cluster(self.models, command, self.folder / "user" / "gates", self.other_models)
             self._stack.callback(self.cluster.close)
             variables = {"DISTORCH_CONNECTION": self.cluster.line, "DISTORCH_LOCAL_NODES": THIS_PC}
             variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""

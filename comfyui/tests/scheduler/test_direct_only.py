@@ -44,7 +44,7 @@ class DirectOnly(Script):
         self.assertEqual(jobs[0].cut.prompt["model"], LOADER)
         texts = {gpu["name"]: gpu["engine_text"] for gpu in self.read_tab()["gpus"]}
         self.assertIn("needs ComfyUI's own code", texts["attic"])
-        self.assertIn(REASON, texts["cellar"])
+        self.assertIn("large.ckpt, which is a pickle file of over", texts["cellar"])
 
     def test_without_such_a_gpu_the_tab_gives_the_loaders_reason(self):
         self.household = Household((make_gpu("attic"),))

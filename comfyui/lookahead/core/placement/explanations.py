@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ....prompts.plan import Mode, Plan
 from ...reasons import Reason
 from .. import options, records
@@ -107,3 +109,13 @@ def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
         state.has_slow_replay(plan) and Reason.SLOW_REPLAY(),
     )
     return next((reason for reason in checks if reason), Reason.SOONER_HERE())
+
+
+def explain_unused_pcs(state: State, plan: Plan, pcs: Sequence[str]) -> str:
+    """Returns a clause on why no guest on the only PCs with a file computes the running prompt."""
+    gpu = next(filter(None, map(state.household.resolve, pcs)), None)
+    if gpu is None:
+        return state.household.explain_absence(pcs[0])
+    failure = state.backoffs.find_cause(backoffs.identify_direct(plan, gpu.name))
+    reason = state.explain_agent(plan, gpu.name) or (failure.text if failure else "")
+    return reason or (state.running.local_reason if state.running else "") or Reason.JOB_WITHOUT_RESULT()

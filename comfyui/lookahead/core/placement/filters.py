@@ -36,12 +36,21 @@ def _check_whole_calls(state: State, plan: Plan) -> Clause | None:
 
 
 def _check_local_child(state: State, plan: Plan) -> Clause | None:
+    if plan.missing_files:
+        return _check_files(plan, "")
     return None if plan.output_plan is not None else _check_whole_calls(state, plan)
 
 
 def _check_guest(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+    if plan.missing_files and plan.output_plan is not None:
+        return _check_files(plan, gpu.node) or check_guests_nodes(plan.output_plan, gpu)
     has_outputs = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
     return None if has_outputs else check_guests_calls(state, plan, gpu)
+
+
+def _check_files(plan: Plan, pc: str) -> Clause | None:
+    absent = (file for file in plan.missing_files if pc not in file.pcs)
+    return next((Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs)) for file in absent), None)
 
 
 def check_guests_calls(state: State, plan: Plan, gpu: GPU) -> Clause | None:
@@ -117,6 +126,9 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
         return Reason.NOT_LISTED()
     if not listed.takes_direct_jobs:
         return Reason.NO_CHILD(inventory=listed.direct_obstacle)
+    subject = plan or state.latest and state.latest.plan
+    if listed.device_obstacle and not (subject and subject.missing_files):
+        return Reason.NO_CHILD(inventory=listed.device_obstacle)
     if not state.settings.samples_ahead:
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:

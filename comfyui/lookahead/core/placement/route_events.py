@@ -65,6 +65,8 @@ def choose(state: State, event: events.RouteAsked) -> None:
     if not situations.is_routed(state, item):
         state.outbox.add(RouteChosen(Route(is_required=bool(item.plan.remote_files))))
         return
+    for gpu in state.household.others if item.plan.needs_guest else ():  # A backoff could only fail this prompt.
+        state.backoffs.forget(backoffs.identify_direct(item.plan, gpu))
     subject = situations.find_subject(state, item)
     request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
     waiting = state.routing.count_waiting(state.now, event.queue_length)
@@ -91,6 +93,8 @@ def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: 
         routing.listing_end = min(routing.listing_end, state.now + LISTING_SECONDS)
         if state.now < routing.listing_end:
             return math.inf
+    if item.plan.needs_guest and route.gpu and route.gpu not in state.household.others:
+        return LISTING_SECONDS  # The prompt has waited for that PC, which the next list of GPUs has.
     if routing.is_before_first_prompt and not state.household.nodes and not state.household.others:
         return ESTIMATE_SECONDS  # The cluster may not have been asked yet. If it is off, later prompts do not wait.
     if request_age < (RESCUE_SECONDS if situation.need else 0.0 if situation.has_waited else ESTIMATE_SECONDS):

@@ -115,7 +115,8 @@ def _list_options(
     plan = route_times.unshare(item.plan)
     engines = {HERE: Engine.COMFYUI}
     for gpu in state.household.others:
-        engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and not estimates.exceeds_ram else Engine.AGENT
+        has_ram = not estimates.exceeds_ram or plan.missing_files
+        engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and has_ram else Engine.AGENT
     if state.household.others:
         engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else Engine.AGENT
     jobs = state.list_computing_jobs() if is_at_turn else []

@@ -97,10 +97,12 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
         else:
             listed = [_describe_pc(answer, node, choices, has_gpu)]
         for gpu in listed:
-            obstacle = _find_guest_obstacle(node, gpu.device, usage.own)
+            device_obstacle = _compare_devices(node, gpu.device, usage.own)
+            obstacle = _find_guest_obstacle(node, gpu.device, device_obstacle)
             is_confined = node.get("confines_guests") is True and gpu.name not in usage.unconfined_guests
             allows_all_nodes = node.get("allows_all_nodes") is True
             offer = dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle)
+            offer = dataclasses.replace(offer, device_obstacle=device_obstacle)
             gpus.append(dataclasses.replace(offer, confines_guests=is_confined, allows_all_nodes=allows_all_nodes))
     own_model = usage.own.model if usage.own else ""
     gpus = [dataclasses.replace(gpu, equals_own=bool(own_model) and gpu.model == own_model) for gpu in gpus]
@@ -204,15 +206,21 @@ def _find_direct_obstacle(gpu: Traits, own: Sequence[Traits]) -> str:
     return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS
 
 
-def _find_guest_obstacle(node: Node, name: str, own: Traits | None) -> str:
+def _compare_devices(node: Node, name: str, own: Traits | None) -> str:
     """A guest needs ComfyUI's kind of device, because the samplers of each kind draw other noise."""
     device = next(each for each in node["devices"] if each["name"] == name)
     if device not in list_accelerators(node):
         is_alike = own is None
     else:
         is_alike = own is not None and own.kind in ("cuda", "cpu") and device.get("kind") == "cuda"
-    if not is_alike:
-        return NOT_NVIDIA
+    return "" if is_alike else NOT_NVIDIA
+
+
+def _find_guest_obstacle(node: Node, name: str, device_obstacle: str) -> str:
+    """An NVIDIA GPU's guest serves any kind of ComfyUI that lacks the files, and so has no image of its own."""
+    is_cuda = any(each["name"] == name and each.get("kind") == "cuda" for each in list_accelerators(node))
+    if device_obstacle and not (is_cuda and node.get("direct_jobs") == "accepted"):
+        return device_obstacle
     if node.get("direct_jobs") != "accepted":
         return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), OLD_AGENT)
     return "" if boundary.is_on(boundary.Feature.WHOLE_CALLS) else NO_WHOLE_CALLS

@@ -21,7 +21,7 @@ from ....prompts.plan import NodeClass
 from ...calls import reviews
 from ...core.options import LIST_FILE, Imports, Permissions
 from ...protocol import guest, messages
-from . import data_nodes, files, guest_schemas, loader_host
+from . import data_nodes, files, guest_schemas, loader_host, offers
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
 REVIEWED_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_packs.json")
@@ -107,6 +107,7 @@ class Catalog:
             flags=loader_host.read_flags(),
             find_wrapper=find_wrapper,
             find_holders=endpoint_state.remote_files.watch_holders,
+            find_missing=offers.list_missing,
             can_adopt_outputs=boundary.is_on(boundary.Feature.WHOLE_CALLS),
             can_replace_loaders=boundary.is_on(boundary.Feature.MODELS) and boundary.is_on(boundary.Feature.RECORDING),
         )

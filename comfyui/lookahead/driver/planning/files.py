@@ -29,6 +29,7 @@ EMBEDDING_FOLDER = "embeddings"
 EMBEDDING_ENDINGS = ("", ".safetensors", ".pt", ".bin")  # ComfyUI appends these to the name in a text.
 # Of nested lists and dictionaries. It reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
 MAX_INPUT_DEPTH = 3
+TOGGLES = ("on", "active", "enabled")  # The entries of LoRA stacks have one of these keys.
 
 Stamps = dict[str, tuple[int, ...]]  # the size, times and inode of files, by path
 EntryFilter = Callable[[dict[Any, Any]], bool]  # It gets each dictionary in an input.
@@ -64,6 +65,10 @@ def list_references(values: Iterable[Any], is_skipped: EntryFilter | None = None
                 references.add(Reference(EMBEDDING_FOLDER, name))
         references.update(Reference(LORA_FOLDER, name) for name in LORA_TAG.findall(text))
     return references
+
+
+def is_disabled(entry: dict[Any, Any]) -> bool:
+    return any(entry.get(key) is False for key in TOGGLES)
 
 
 def stamp_reference(reference: Reference) -> Stamps:

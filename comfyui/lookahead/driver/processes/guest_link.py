@@ -60,7 +60,7 @@ class Link:
         self._stream = stream
         self._on_message = on_message
         self._on_close = on_close
-        self._inputs: frozenset[str] = frozenset()  # The digests of the data that it has kept from its latest job.
+        self.inputs: frozenset[str] = frozenset()  # The digests of the data that it has kept from its latest job.
         self._outbox: queue.SimpleQueue[tuple[Mapping[str, Any], bytes] | None] = queue.SimpleQueue()
         self._outbox.put((_make_hello(), b""))
         for function in (self._write, self._read):
@@ -72,9 +72,9 @@ class Link:
     def send_job(self, job: messages.GuestJob, inputs: Mapping[str, bytes]) -> None:
         """inputs are by the digests of their content."""
         self._jobs[job["id"]] = _OpenJob(job)
-        for digest in inputs.keys() - self._inputs:
+        for digest in inputs.keys() - self.inputs:
             self.send({"type": "input", "digest": digest}, inputs[digest])
-        self._inputs = frozenset(inputs)
+        self.inputs = frozenset(inputs)
         self._outbox.put(({**job, "inputs": sorted(inputs)}, b""))
 
     def close(self) -> None:
@@ -149,7 +149,7 @@ class Link:
         elif kind == "end":
             del self._jobs[message["id"]]
             if message["failure"] is not None:  # The guest has kept no data of a refused job.
-                self._inputs = frozenset()
+                self.inputs = frozenset()
 
 
 def _make_hello() -> messages.Hello:

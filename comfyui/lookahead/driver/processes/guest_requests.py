@@ -74,7 +74,7 @@ def list_files(prompt: Prompt) -> dict[files.Reference, LocalFile]:
 def _find_model(name: str) -> set[str]:
     kinds = list(folder_paths.folder_names_and_paths)
     paths = {os.path.abspath(path) for kind in kinds if (path := folder_paths.get_full_path(kind, name))}
-    if paths and not name.lower().endswith(guest.FILE_EXTENSIONS):
+    if paths and not name.lower().endswith(guest.FILE_EXTENSIONS + guest.PICKLE_EXTENSIONS):
         raise guest.Refused(f"{name} is no safetensors or GGUF file")
     return paths
 
@@ -95,13 +95,22 @@ def _find_in_text(reference: files.Reference) -> set[str]:
 
 
 def make_job(
-    request: JobRequest, prompt: Prompt, listed: Mapping[files.Reference, LocalFile], digests: Mapping[str, str]
+    request: JobRequest,
+    prompt: Prompt,
+    listed: Mapping[files.Reference, LocalFile],
+    digests: Mapping[str, str],
+    offered: Mapping[files.Reference, str],
 ) -> messages.GuestJob:
-    """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths."""
+    """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths.
+
+    offered has the ids of the files that only the guest's PC has.
+    """
+    known = {reference: (offer, offer) for reference, offer in offered.items()}
+    known.update({reference: (digests[file.path], file.identity) for reference, file in listed.items()})
 
     def describe(folder: str) -> dict[str, messages.GuestFile]:
-        found = ((reference.name, file) for reference, file in listed.items() if reference.folder == folder)
-        return {name: {"digest": digests[file.path], "identity": file.identity} for name, file in found}
+        found = ((reference.name, *file) for reference, file in known.items() if reference.folder == folder)
+        return {name: {"digest": digest, "identity": identity} for name, digest, identity in found}
 
     adoptable = request["adoptable"]
     return {
@@ -119,6 +128,7 @@ def make_job(
         "warms_up": request["warms_up"],
         "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
         "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},
+        "skipped_loaders": request["skipped_loaders"],
         "has_fp16_accumulation": request["has_fp16_accumulation"],
         "files": describe(""),
         "embeddings": describe(files.EMBEDDING_FOLDER),

@@ -28,9 +28,10 @@ from ..hardware import claims
 from ..job_data.call_results import CallResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
-from ..planning import sources
+from ..planning import offers, sources
 from . import guest_requests
 from .children import Children
+from .conversions import Conversions
 from .guest_link import LOST, LOW_RAM, Link
 from .relay import is_outage
 
@@ -84,6 +85,7 @@ class Guests:
         self._read_gpus = read_gpus
         self._post = post
         self._children = children
+        self._conversions = Conversions()
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
         self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
@@ -197,19 +199,25 @@ class Guests:
         outline = guest_requests.make_prompt(run.request, job.own_plan, {})
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
-        digests = self._provide_files(run, link, outline, sorted({file.path for file in listed.values()}))
+        paths = {file.path for file in listed.values()}
+        converted = self._conversions.convert(paths, link.inputs)
+        digests = {path: each.digest for path, each in converted.items()}
+        digests.update(self._provide_files(run, link, outline, sorted(paths - converted.keys())))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
             raise _Ended(failures.Failure("connection", "a model file was replaced meanwhile", ""))
         used = {node["inputs"].get("digest") for node in prompt.values() if isinstance(node["inputs"].get("digest"), str)}
         inputs = {digest: data for digest, data in run.payloads.items() if digest in used}
+        inputs.update(converted.values())
+        guest.check_inputs(list(map(len, inputs.values())))
+        offered = offers.identify(job.own_plan, find_node(job.gpu))
         with self._lock:
             if run.is_cancelled.is_set() or link.failure is not None:
                 raise _Ended(link.failure)
             run.link = link
             link.is_on_standby = False
-            link.send_job(guest_requests.make_job(run.request, prompt, listed, digests), inputs)
+            link.send_job(guest_requests.make_job(run.request, prompt, listed, digests, offered), inputs)
         run.payloads = {}
 
     def _wait(self, run: _Run, seconds: float) -> None:
@@ -295,8 +303,11 @@ class Guests:
         with self._lock:
             gpu = {run.action.job.gpu}
             self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu
-        if difference := sources.find_difference(own, link.sources, {node["class_type"] for node in prompt.values()}):
-            raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, link.sources)))
+        other = link.sources
+        if run.action.job.plan.missing_files:  # This PC has no image to compare with, so the guest's code counts.
+            other = {**other, "comfyui": own["comfyui"], "device": own["device"]}
+        if difference := sources.find_difference(own, other, {node["class_type"] for node in prompt.values()}):
+            raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, other)))
 
     def _make_link(self, gpu: str, stream: guest_routes.Stream) -> Link:
         return Link(stream, functools.partial(self._receive, gpu), functools.partial(self._note_close, gpu))

@@ -16,6 +16,9 @@ PROGRESS_BAR_HOOK = None
 
 def load_torch_file(ckpt, safe_load=False, device=None, return_metadata=False):
     assert os.path.isabs(ckpt) and os.path.isfile(ckpt), f"{ckpt} was opened as a local file"
+    if not ckpt.lower().endswith((".safetensors", ".sft", ".gguf")):
+        tensors = torch.load(ckpt, map_location="cpu", weights_only=True)
+        return (tensors, None) if return_metadata else tensors
     with open(ckpt, "rb") as file:
         header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
         data = file.read()

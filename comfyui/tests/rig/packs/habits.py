@@ -313,6 +313,28 @@ class ListingSampler(nodes.KSampler):
         return super().run(**inputs)
 
 
+class Joined(nodes.Node):
+    INPUTS = {"first": "STRING", "second": "STRING"}
+    RETURN_TYPES = ("STRING",)
+
+    def run(self, first, second):
+        return (first + second,)
+
+
+class LenientLora(nodes.Node):
+    """Silently skips a LoRA that its PC lacks."""
+
+    RETURN_TYPES = ("MODEL",)
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"model": ("MODEL",), "name": (["None", *folder_paths.get_filename_list("loras")],)}}
+
+    def run(self, model, name):
+        is_found = folder_paths.get_full_path("loras", name)
+        return nodes.LoraLoaderModelOnly().run(model, name, 0.8) if is_found else (model,)
+
+
 class SearchingSampler(nodes.KSampler):
     """Its result depends on a model that no input names."""
 

@@ -1,0 +1,74 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Takes the place of torch.load in a guest child. ComfyUI's loaders call that for any file that is no safetensors."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tempfile
+from typing import Any
+
+import torch
+
+from ...host import values
+from ..protocol import guest
+from ..protocol.guest import Refused
+
+MIN_TORCH_VERSION = (2, 6)  # Before that, a file can bypass weights_only.
+
+
+class Pickles:
+    """The pickle files of the running job. Only one thread at a time may use it."""
+
+    def __init__(self) -> None:
+        self._folder = tempfile.mkdtemp()
+        self._digests: dict[str, str] = {}  # By real path.
+        self._stored: dict[str, str] = {}  # The paths of the converted files' content, by their digests.
+
+    def make_placeholder(self, digest: str) -> str:
+        """Returns the path of a converted file. It is empty, so that no other reader gets the sender's bytes."""
+        path = os.path.join(self._folder, f"{digest.removeprefix(guest.CONVERTED)}.pt".replace(":", "-"))
+        with open(path, "wb"):
+            return path
+
+    def begin_job(self) -> None:
+        self._digests = {}
+
+    def allow(self, name: str, path: str, digest: str) -> None:
+        """Lets the job load a path, if that is a converted file or one of this PC's pickle files."""
+        if not path.lower().endswith(guest.PICKLE_EXTENSIONS):
+            return
+        version = tuple(map(int, torch.__version__.split(".")[:2]))
+        if not digest.startswith(guest.CONVERTED) and version < MIN_TORCH_VERSION:
+            raise Refused(f"its PyTorch is too old to load {name} safely. Update PyTorch there")
+        self._digests[os.path.realpath(path)] = digest
+
+    def store(self, inputs: dict[str, bytes]) -> None:
+        """Moves the converted files from a job's new inputs to the disk, and deletes those that the job does not name.
+
+        It raises Refused for a missing or damaged one, because ComfyUI would silently skip such an embedding.
+        """
+        wanted = {digest for digest in self._digests.values() if digest.startswith(guest.CONVERTED)}
+        for digest in self._stored.keys() - wanted:
+            os.remove(self._stored.pop(digest))
+        for digest in [digest for digest in inputs if digest.startswith(guest.CONVERTED)]:
+            data = inputs.pop(digest)
+            if digest in wanted - self._stored.keys() and digest == guest.CONVERTED + hashlib.sha256(data).hexdigest():
+                with tempfile.NamedTemporaryFile(dir=self._folder, delete=False) as file:
+                    file.write(data)
+                self._stored[digest] = file.name
+        if wanted - self._stored.keys():
+            raise Refused("a job lacks the content of a converted file")
+
+    def load(self, f: Any, map_location: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """f is a path or an open file. A converted file's tensors are on the CPU."""
+        path = f if isinstance(f, (str, os.PathLike)) else getattr(f, "name", None)
+        digest = self._digests.get(os.path.realpath(path), "") if isinstance(path, (str, os.PathLike)) else ""
+        if not digest:
+            raise Refused("a job may not load a pickle file that it does not name")
+        if digest.startswith(guest.CONVERTED):
+            with open(self._stored[digest], "rb") as file:
+                return values.read(file.readinto, os.fstat(file.fileno()).st_size, torch.device("cpu"))
+        return torch.serialization.load(f, map_location, weights_only=True, mmap=kwargs.get("mmap"))
