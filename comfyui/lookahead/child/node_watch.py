@@ -150,9 +150,7 @@ class NodeWatch:
             activity.written.add(path)
 
     def _note_unverified(self, activity: Activity, name: str) -> None:
-        """The choices that a node's class offers do not affect its result."""
-        if all(frame.f_code.co_name != "INPUT_TYPES" for frame, _ in traceback.walk_stack(None)):
-            self.unverified = activity.unverified = name
+        self.unverified = activity.unverified = name
 
     def _is_unverified(self, path: str) -> bool:
         if self._is_supplied is None or self._is_supplied(path) or path.startswith(SYSTEM_FOLDERS):

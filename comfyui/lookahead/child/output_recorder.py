@@ -145,6 +145,7 @@ class OutputRecorder:
             self.models.note_receiver(node)
         state = _describe_inputs(inputs) if run.conditions else ("", "")
         generators = results.read_generators() if run.conditions else {}
+        tracer.list_visible(cls, inputs)  # That caches the class's inputs, whose menus list folders, before the watch.
         with self._checking_models(run):
             returned = await self._compute(run, compute)
         suspected = run.activity.unsupplied or self.watch.unverified

@@ -308,6 +308,10 @@ class ListingSampler(nodes.KSampler):
         folder_paths.get_filename_list("loras")
         return super().INPUT_TYPES()
 
+
+class PickingSampler(ListingSampler):
+    """Its result may depend on the choices of its inputs, as that of a random LoRA picker does."""
+
     def run(self, **inputs):
         self.INPUT_TYPES()
         return super().run(**inputs)
