@@ -273,7 +273,8 @@ def find_file_origin(file: str) -> str:
         if _is_beside(path, sibling):
             return origin
     root = os.path.dirname(os.path.dirname(os.path.realpath(comfy.utils.__file__)))
-    if os.path.dirname(path) in (root, os.path.join(root, "comfy_extras"), os.path.join(root, "comfy_api", "torch_helpers")):
+    is_extra = path.startswith(os.path.join(root, "comfy_extras", ""))
+    if is_extra or os.path.dirname(path) in (root, os.path.join(root, "comfy_api", "torch_helpers")):
         return COMFYUI_NODES
     folders = set(path.split(os.sep))
     if folders & {"site-packages", "dist-packages"}:
