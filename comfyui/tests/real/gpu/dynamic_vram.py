@@ -8,6 +8,7 @@ Every weight fits, unless the PC has the setting weight_scale.
 """
 
 import collections
+import contextlib
 import ctypes
 import functools
 import importlib.machinery
@@ -19,6 +20,7 @@ import weakref
 
 MAP_NORESERVE = 0x4000
 ALIGNMENT = 512
+LOG_LEVELS = ("none", "critical", "error", "warning", "info", "debug", "verbose", "vverbose")
 
 Span = collections.namedtuple("Span", "owner address size")
 
@@ -82,6 +84,7 @@ class HostBuffer(Region):
         self.size = size
 
     __del__ = truncate
+    register = unregister = _succeed
 
     def read_file_slice(self, file, start, size, offset=0, device_ptr=0, **kwargs):
         self._memory.count_file_read(size)
@@ -113,7 +116,7 @@ class ModelVBAR(Region):
     prioritize = deprioritize = set_watermark = set_watermark_limit = _succeed
     _all = weakref.WeakSet()
 
-    def __init__(self, memory, size, *args):
+    def __init__(self, memory, size, *args, **kwargs):
         super().__init__(size)
         self._memory = memory
         self._resident = {}  # This has the size of each weight, by its address.
@@ -150,6 +153,22 @@ class ModelVBAR(Region):
     __del__ = free_memory
 
 
+class MallocGraph:
+    """Stands for the recorded allocations of a forward. The simulated allocator needs none, so no graph ever breaks."""
+
+    push = abort = pause = resume = _succeed
+    peak_used = virtual_bytes = physical_bytes = rogue_count = 0
+
+    def pop(self):
+        return False
+
+    def iterate(self, name=None):
+        return False
+
+    def use_stream(self, stream):
+        return contextlib.nullcontext()
+
+
 def install(memory):
     """Registers the package's modules. memory is a Memory of device_memory.py."""
 
@@ -161,7 +180,8 @@ def install(memory):
     library.set_simple_vram_headroom = _succeed
     modules = {
         "control": {
-            **dict.fromkeys(["init", "init_devices", "set_log_info", "set_log_debug", "analyze"], _succeed),
+            **dict.fromkeys(["init", "init_device", "init_devices", "set_simple_vram_headroom", "analyze"], _succeed),
+            **{f"set_log_{level}": _succeed for level in LOG_LEVELS},
             "lib": library,
         },
         "host_buffer": {
@@ -169,6 +189,8 @@ def install(memory):
             "cleanup_file_reader": _succeed,
             "read_file_to_device": read_file_to_device,
         },
+        "malloc_graph": {"MallocGraph": MallocGraph, "record": lambda *args, **kwargs: MallocGraph()},
+        "storage": {"fast_disk": lambda path: None},  # The real one has an answer only on Windows.
         "vram_buffer": {"VRAMBuffer": VRAMBuffer},
         "model_mmap": {"ModelMMAP": ModelMMAP},
         "model_vbar": {
