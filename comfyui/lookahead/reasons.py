@@ -42,7 +42,14 @@ class Reason(enum.Enum):
     REFUSED_BY_CHILD = "{obstacle_for_child}"
     REFUSED_BY_GUEST = "{obstacle_for_guest}"
     NO_CONSENT = '{node} runs for another PC only after "Allow all installed nodes" on that PC'
-    UNCONFINED_GUEST = "that PC runs {node} only on Linux with Landlock, and with the latest distorch"
+    UNCONFINED_GUEST = (
+        "that PC runs {node} only on Linux with Landlock and the latest distorch, "
+        'or after "Allow all installed nodes" there'
+    )
+    UNPROVEN_VERSION = (
+        "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow exactly. "
+        "It tries that while idle, after this GPU has made one"
+    )
     REFUSED_BY_AGENT = "{obstacle_for_agent}"
     REFUSED_BY_ALL = "{obstacle_for_all}"
     SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"

@@ -49,6 +49,7 @@ class Gate:
         self._files: dict[files.Reference, messages.GuestFile | None] = {}
         self._identities: dict[files.Reference, str] = {}  # These and the paths are of the running job.
         self._paths: dict[str, str] = {}  # By name, without the embeddings.
+        self._defaults: dict[str, dict[str, Any]] = {}  # Of the running job.
         self._embeddings_folder = tempfile.mkdtemp()
         folder_paths.folder_names_and_paths[files.EMBEDDING_FOLDER] = [self._embeddings_folder], set()
         self._changes = 0  # How often a name has meant another file than before.
@@ -70,6 +71,9 @@ class Gate:
         """Returns what files.identify returns on the sender's PC, whose files have the same content."""
         return sorted(filter(None, map(self._identities.get, files.list_references(node["inputs"].values()))))
 
+    def read_defaults(self, node: str) -> Mapping[str, Any]:
+        return self._defaults.get(node, {})
+
     def is_supplied(self, path: str) -> bool:
         """Returns whether a file is one of the running job's models."""
         return os.path.realpath(path) in map(os.path.realpath, self._paths.values())
@@ -81,6 +85,7 @@ class Gate:
         _check_code(prompt, own_classes, self.allows_all_nodes)
         self._supply_files(job)
         self._pickles.store(inputs)
+        self._defaults = job["defaults"]
         names = {node["class_type"] for node in prompt.values()}
         if not self.follows_rule and (unlisted := names - guest.read_node_classes() - own_classes):
             raise Refused(f"the node {min(unlisted)} needs limits on reads, which the system does not enforce there")

@@ -38,7 +38,7 @@ from ..driver.processes import job_errors
 from ..executor import user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
-from . import own_gpu, stand_ins
+from . import guest_defaults, own_gpu, stand_ins
 from .call_recorder import CallRecorder, send_in_parts
 from .direct_calls import DirectCalls
 from .fp16_accumulation import Fp16Accumulation
@@ -111,6 +111,8 @@ class Worker:
             own_gpu.install()
         else:
             remote_loras.install(is_child=True)
+        if self._gate is not None:
+            guest_defaults.install(self._gate.read_defaults)
         identify_files = self._gate.identify_files if self._gate else files.identify
         call_keys = interception.install(identify_files)
         direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None

@@ -18,6 +18,7 @@ from .placement.routes import Engine, Route
 from .placement.workflows import Demand, Models
 from .queued import Held, Queued
 from .retries.failures import Failure
+from .retries.versions import GuestVersion
 from .timing.estimates import Estimates, Subject, Work
 from .timing.times import StoredTimes
 from .workers.job import ClusterFault, Job
@@ -203,6 +204,20 @@ class GuestRefused(Event):
     gpu: str
     reason: str  # A clause.
     lacks_ram: bool = False  # Its PC is below the RAM reserve, which may pass soon.
+
+
+@dataclass(frozen=True)
+class GuestVersionRead(Event):
+    gpu: str
+    version: GuestVersion | None  # It is None if the guest has this PC's sources of ComfyUI.
+
+
+@dataclass(frozen=True)
+class ReferenceMade(Event):
+    """ComfyUI has computed a prompt that a guest with another version can repeat. See versions.Reference."""
+
+    item: Queued
+    digests: object
 
 
 @dataclass(frozen=True)

@@ -61,6 +61,7 @@ def retry(state: State, event: events.RetryRequested) -> None:
     state.switch.forget_idle_warm_ups()
     state.notes.clear()
     state.proofs.revoke_all()
+    state.versions.of_guests.clear()
     state.outbox.tick_soon()
 
 

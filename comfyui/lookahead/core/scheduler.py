@@ -15,7 +15,7 @@ from .queued import Running
 from .retries import recovery
 from .state import State
 from .timing import route_learning
-from .workers import child_events, idle_jobs, lifetimes, ownership, planning
+from .workers import child_events, idle_jobs, lifetimes, ownership, planning, version_jobs
 
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
@@ -39,6 +39,8 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ChildUnloaded: ownership.confirm_release,
     events.GuestUnloaded: ownership.confirm_guests_release,
     events.GuestRefused: child_events.refuse_guests,
+    events.GuestVersionRead: version_jobs.note_version,
+    events.ReferenceMade: version_jobs.keep_reference,
     events.GuestClosed: child_events.note_closed_guest,
     events.JobPrepared: child_events.send_job,
     events.JobNotPrepared: child_events.refuse_job,

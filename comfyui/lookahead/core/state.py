@@ -30,6 +30,7 @@ from .retries.backoffs import Attempt, Backoffs, Scope
 from .retries.caps import Caps
 from .retries.proofs import Proofs
 from .retries.replays import Replays
+from .retries.versions import Versions
 from .timing.forecast import HERE, Forecast
 from .timing.pace import Loaded
 from .workers.job import Job, Purpose
@@ -100,6 +101,7 @@ class State:
         self.origins = Origins()
         self.next_origins_save = 0.0
         self.proofs = Proofs()
+        self.versions = Versions()
         self.records = Records()
         self.replays = Replays(self.outbox, self.backoffs)
         self.routing = Routing()
@@ -296,6 +298,7 @@ class State:
         # Without its owner's consent, a guest runs no pack's costly node, so whole calls suffice if it has them.
         is_needed = plan.needs_outputs and (not listed.accepts_guests or listed.allows_all_nodes)
         is_needed |= listed.accepts_guests and bool(filters.check_guests_calls(self, plan, listed))
+        is_needed |= gpu in self.versions.of_guests  # The key of a whole call covers ComfyUI's version.
         return plan.output_plan if (is_needed or lacks_keys) and self.is_direct(plan, gpu) else None
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:

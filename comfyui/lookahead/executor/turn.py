@@ -33,7 +33,9 @@ from ..core.placement.routes import Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
+from ..core.workers import version_jobs
 from ..core.workers.job import Job
+from ..driver import version_proofs
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..driver.hardware import memory, survey
@@ -92,6 +94,7 @@ class Turn(progress.ProgressHandler):
         self._shared: dict[str, SharedSampling] = {}  # by sampler
         self._stepped_node = ""  # the latest one that has reported a step
         self._is_cancelled = False  # before ComfyUI has begun it
+        self._computed: set[str] = set()  # the nodes that have run at their turn
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
 
     @property
@@ -151,6 +154,17 @@ class Turn(progress.ProgressHandler):
         if self._counter is not None and self._rescue.route is None and (work := self._counter.describe()):
             log.debug("distorch: this prompt has made %s", work)
             self._dispatcher.post(events.WorkCounted(work))
+        self._offer_reference()
+
+    def _offer_reference(self) -> None:
+        """Describes ComfyUI's own results, if a guest with another version could prove itself by repeating them."""
+        planned = self._plan.output_plan
+        is_own = self._substitution is None and self._rescue.route is None and not self._shared
+        if planned is None or not is_own or not planned.loaders.keys() <= self._computed:
+            return
+        if self._dispatcher.query(lambda state: version_jobs.wants_reference(state, self._plan)):
+            digests = version_proofs.digest_outputs(planned, self._find_local)
+            self._dispatcher.post(events.ReferenceMade(self._item, digests))
 
     def drop_substitution(self, reason: str) -> None:
         """Is called if ComfyUI runs the user's prompt after all, although prepare has rewritten it."""
@@ -267,6 +281,7 @@ class Turn(progress.ProgressHandler):
         with self._running.times.timing(node, inputs, uses_model, is_precomputed=outputs is not None):
             if outputs is not None:
                 return outputs, {}, False, False
+            self._computed.add(node)
             compute = functools.partial(self._compute, node, call, instance, inputs)
             if not self._plan.moves or self._running.route.is_required:
                 result = await compute()

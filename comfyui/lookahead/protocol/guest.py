@@ -121,6 +121,10 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         if not all(type(listed) is list and all(type(each) is int for each in listed) for listed in by_node.values()):
             raise Refused(f"the field {field} is malformed")
         named += by_node
+    for node, defaults in _read(job, "defaults", dict).items():
+        if type(defaults) is not dict or not all(type(each) in (bool, int, float, str) for each in defaults.values()):
+            raise Refused("the field defaults is malformed")
+        named.append(node)
     if not prompt.keys() >= set(named):
         raise Refused("a job names a node that it lacks")
     _check_files(_read(job, "files", dict), _read(job, "embeddings", dict), job["inputs"])

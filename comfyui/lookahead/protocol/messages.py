@@ -126,6 +126,7 @@ class GuestJob(TypedDict):
     has_fp16_accumulation: bool
     files: dict[str, GuestFile]  # By the names in its nodes.
     embeddings: dict[str, GuestFile]  # By the names in its texts.
+    defaults: dict[str, dict[str, Any]]  # By node: the sender's values of the inputs that it omits.
 
 
 class Unload(TypedDict):
@@ -176,7 +177,7 @@ class Sources(TypedDict):
     """Identifies the code of a ComfyUI by digests."""
 
     comfyui: str
-    version: str  # Only for messages.
+    version: str  # Only for messages and the history.
     distorch: str  # It names guest.PROTOCOL_VERSION. An older pack sends the digest of its source.
     device: str  # The type of its GPU.
     classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.

@@ -136,4 +136,7 @@ def describe_history(state: State) -> dict[str, Any]:
             "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],
             "engine": Engine.COMFYUI.value if origin.key == HERE else origin.engine.value,
         }
+        version = state.versions.of_guests.get(origin.name)
+        if version is not None and origin.engine is Engine.COMFYUI and not is_shared:
+            samplers[node]["comfyui_version"] = version.number
     return {"samplers": samplers, "warning": running.route.warning}

@@ -3,6 +3,7 @@
 
 """What a guest child accepts from another PC, and how a job is divided between the two PCs."""
 
+import collections
 import contextlib
 import copy
 import dataclasses
@@ -26,7 +27,7 @@ import prompts
 import torch
 from prompts import node, plan_of, sampler, unchanged
 
-from comfyui.lookahead.child import guest_gate, guest_setup
+from comfyui.lookahead.child import guest_gate, guest_setup, program
 from comfyui.lookahead.core.retries import failures
 from comfyui.lookahead.driver.planning import catalog, sources
 from comfyui.lookahead.driver.processes import conversions, guest_link, guest_requests
@@ -57,6 +58,7 @@ JOB = {
     "has_fp16_accumulation": False,
     "files": {"flux.safetensors": FILE},
     "embeddings": {},
+    "defaults": {"sampler": {"denoise": 1.0}},
 }
 HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
 ESCAPING_NAMES = ("../a", "a/../../b", "/a", "a\\..\\..\\b", "C:a", "\\\\host\\a", "a/.. /b", "")
@@ -96,6 +98,7 @@ class Messages(unittest.TestCase):
             ({**JOB, "files": {"a.pth": {**FILE, "digest": "converted:ab"}}}, "lacks the content"),
             ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
             *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
+            ({**JOB, "defaults": {"sampler": {"model": ["loader", 0]}}}, "defaults is malformed"),
             ({**JOB, "targets": ["absent"]}, "names a node"),
             ({**JOB, "prompt": dict.fromkeys(map(str, range(guest.MAX_NODES + 1)), node("KSampler"))}, "more than"),
         ):
@@ -170,6 +173,20 @@ class Setup(unittest.TestCase):
         self.assertEqual((setup["allows_all_nodes"], setup["kernel_cache"]), (False, ""))
         host = {"gpu_uuid": "", "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
         self.assertEqual(guest_setup.build(offer, host, folder)["kernel_cache"], "/own")
+
+
+class Start(unittest.TestCase):
+    def test_a_gap_in_the_confinement_ends_the_rule_although_reads_are_limited(self):
+        setup = collections.defaultdict(str, packs={})
+        launch = mock.Mock(**{"import_packs.return_value": {}})
+        for name in ("asyncio", "importlib", "lower_priority"):
+            self.enterContext(mock.patch.object(program, name))
+        confine = self.enterContext(mock.patch.object(program, "load_confinement"))().confine
+        for confine.return_value in ([], ["write"], ["connection"], ["program"]):
+            job_thread = mock.Mock(is_confined=True)
+            with mock.patch.object(program, "make_job_thread", return_value=job_thread):
+                program.start_worker(setup, launch, lambda: None, mock.Mock(), is_guest=True)
+            self.assertEqual(job_thread.is_confined, not confine.return_value)
 
 
 class Rule(unittest.TestCase):
@@ -481,7 +498,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (2, "868e11df3515"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (2, "828a639ab1b0"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

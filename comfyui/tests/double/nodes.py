@@ -193,8 +193,9 @@ class ImageUpscaleWithModel(Node):
     INPUTS = {"upscale_model": "UPSCALE_MODEL", "image": "IMAGE"}
     RETURN_TYPES = ("IMAGE",)
 
-    def run(self, upscale_model, image):
+    def run(self, upscale_model, image, gain=1.0):
         script.record("upscale")
+        image = gain * image
         return (torch.nn.functional.pixel_shuffle(upscale_model(image.movedim(-1, 1)), 2).movedim(1, -1),)
 
 

@@ -257,6 +257,11 @@ class GuestWithUnverifiedReads(GuestScene):
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
             self.assertGreaterEqual(self.comfyui.read_log().count("may depend on settings.txt, which is not"), count)
 
+    def test_a_guest_stops_at_a_node_that_reads_its_own_menus(self):
+        prompt = make_guest_prompt(sampler=make_sampler("PickingSampler", model=["lora", 0]))
+        self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assertIn("may depend on the folder loras, which is not", self.comfyui.read_log())
+
     def test_a_guest_stops_at_a_search_for_a_model_that_the_job_does_not_name(self):
         prompt = make_guest_prompt(sampler=make_sampler("SearchingSampler", model=["lora", 0]))
         self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
@@ -301,13 +306,3 @@ class GuestChanges(GuestScene):
         self.restart_with(source, original + b"PROTOCOL_VERSION += 1\n")
         self.rig.run_queue([make_guest_prompt(), make_guest_prompt()])
         self.assertIn("too old or too new", self.read_engine())
-
-    def test_another_comfyui_leaves_the_jobs_to_the_agent(self):
-        source = self.rig.root / "comfy" / "samplers.py"
-        original = source.read_bytes()
-        self.addCleanup(self.restart_with, source, original.replace(b"\n", b"\r\n"))  # as Git writes it on Windows
-        self.restart_with(source, original + b"# A later commit.\n")
-        self.rig.run_queue([make_guest_prompt(), make_guest_prompt()])
-        self.assertIn("its ComfyUI differs", self.read_engine())
-        self.rig.warm_up(make_guest_prompt())
-        self.assertFalse(self.serve(make_guest_prompt()))

@@ -11,6 +11,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
+--suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 """
 
 import argparse
@@ -26,6 +27,7 @@ from node_outputs.real_packs import RealPacks
 from node_outputs.shared_steps import SharedSteps
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from two_pcs.laptop import LaptopWithGuest
+from two_pcs.versions import OtherRelease
 
 SUITES = {
     "served": ServedPrompts,
@@ -34,6 +36,7 @@ SUITES = {
     "devices": ChosenDevices,
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,
+    "versions": OtherRelease,
 }
 
 
@@ -45,7 +48,7 @@ def main():
     parser.add_argument("--keep", type=resolve, help="a new folder for state and logs (default: a temporary one)")
     parser.add_argument("--suite", choices=SUITES, default="served")
     parser.add_argument("--packs", type=resolve, help="a folder with the node packs of the suite real-packs")
-    parser.add_argument("--other-comfyui", type=resolve, help="the checkout of the second PC in the suite laptop")
+    parser.add_argument("--other-comfyui", type=resolve, help="the checkout of the second PC in two suites")
     parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or else all)")
     options = parser.parse_args()
     case = SUITES[options.suite]
@@ -53,6 +56,8 @@ def main():
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
     if case is RealPacks and not options.packs:
         parser.error("the suite real-packs needs --packs")
+    if case is OtherRelease and not options.other_comfyui:
+        parser.error("the suite versions needs --other-comfyui")
     names = unittest.defaultTestLoader.getTestCaseNames(case)
     chosen = [name for name in names if any(part in name for part in options.only)]
     if not chosen:

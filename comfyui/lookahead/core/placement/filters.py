@@ -138,7 +138,19 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
         if rejection:
             return rejection
     failure = state.explain_direct_backoff(plan, gpu)
-    return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
+    if failure:
+        return Reason.FAILED_DIRECT_JOBS(failure=failure)
+    return None if plan is None else _check_version(state, plan, listed)
+
+
+def _check_version(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+    """Filters a guest that has yet to prove its version of ComfyUI. One that cannot prove it fails its job instead."""
+    version = state.versions.of_guests.get(gpu.name)
+    if version is None or plan.missing_files or plan.version_key in version.proven:
+        return None
+    can_prove = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
+    has_equal_gpu = gpu.equals_own or gpu.device == "cpu"  # Such a guest serves only a ComfyUI without a GPU.
+    return Reason.UNPROVEN_VERSION(version=version.number) if can_prove and has_equal_gpu else None
 
 
 def check_backends(state: State, plan: Plan, place: str) -> Clause | None:

@@ -52,8 +52,12 @@ def is_tested_now(state: State, gpu: str) -> bool:
 
 
 def list_unproven(state: State) -> list[GPU]:
-    """Returns the GPUs whose readiness job is still to come, or is running."""
-    unproven = (gpu for gpu in list_gpus(state) if not state.proofs.is_proven(identify(state, gpu)))
+    """Returns the GPUs whose readiness job is still to come, or is running.
+
+    That job draws ComfyUI's noise, so a guest with another kind of device gets none.
+    """
+    testable = (gpu for gpu in list_gpus(state) if not (gpu.device_obstacle and gpu.name in state.pool.guest_gpus))
+    unproven = (gpu for gpu in testable if not state.proofs.is_proven(identify(state, gpu)))
     return [gpu for gpu in unproven if state.may_try(proofs.PLAN, gpu.name)]
 
 
@@ -104,6 +108,8 @@ def _start(state: State, item: Queued, gpu: str, purpose: Purpose, subject: obje
 def postpone(state: State, job: Job, event: events.JobNotPrepared) -> None:
     if job.purpose is Purpose.CHECK and event.error:
         state.outbox.add(FailCheck(job.subject, Reason.CHECK_NOT_PREPARED(error=event.error)))
+    elif job.purpose is Purpose.VERSION:
+        state.versions.reference = None
     elif job.purpose is Purpose.READINESS and event.is_gpu_full:
         state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), TOO_FULL)
     elif job.purpose is Purpose.READINESS:
@@ -118,6 +124,9 @@ def conclude(state: State, job: Job) -> None:
             state.outbox.add(FailCheck(job.subject, Reason.CHECK_FAILED(error=job.error)))
         elif not job.error:  # The driver ignores this if the check has had a result.
             state.outbox.add(FailCheck(job.subject, Reason.CHECK_WITHOUT_RESULT()))
+    elif job.purpose is Purpose.VERSION:
+        if job.error:  # The next prompt that ComfyUI computes allows another attempt.
+            state.versions.reference = None
     elif job.phase is Phase.FINISHED:
         state.outbox.log(f"{job.gpu} has passed its test job")
         _prove(state, job.gpu, job.subject)
@@ -179,7 +188,14 @@ def _find_check_obstacle(state: State, job: Job) -> str:
     return "" if any(gpu.name == job.gpu for gpu in list_gpus(state)) else "its GPU has left"
 
 
+def _find_version_obstacle(state: State, job: Job) -> str:
+    if job.is_done or job.gpu not in state.household.others:
+        return "its guest or its GPU has left"
+    return "" if _is_all_idle(state) else "a prompt needs the child"
+
+
 OBSTACLE_FINDERS = {
+    Purpose.VERSION: _find_version_obstacle,
     Purpose.READINESS: _find_readiness_obstacle,
     Purpose.CHECK: _find_check_obstacle,
     Purpose.PRELOAD: _find_preload_obstacle,

@@ -30,6 +30,7 @@ class Purpose(enum.Enum):
     LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
     READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
     CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
+    VERSION = enum.auto()  # A guest with another version of ComfyUI repeats a whole prompt.
 
     @property
     def is_awaited(self) -> bool:
@@ -39,7 +40,8 @@ class Purpose(enum.Enum):
     @property
     def is_for_prompt(self) -> bool:
         """Whether a prompt can use its answers. No forecast learns from the other jobs."""
-        return self not in (Purpose.ROWS, Purpose.PRELOAD, Purpose.LOADERS, Purpose.READINESS, Purpose.CHECK)
+        tests = (Purpose.READINESS, Purpose.CHECK, Purpose.VERSION)
+        return self not in (Purpose.ROWS, Purpose.PRELOAD, Purpose.LOADERS, *tests)
 
 
 class Phase(enum.Enum):

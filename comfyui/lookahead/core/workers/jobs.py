@@ -88,10 +88,10 @@ def require_replay(state: State, plan: Plan, reason: str) -> None:
     for job in [job for job in state.jobs.values() if job.plan.structure == plan.structure]:
         job.replay_reason = job.replay_reason or reason
         if job.is_direct and not job.returns_outputs:  # It has no answers to single forwards.
-            _withdraw(state, job, f"its calls have no keys, because of {reason}")
+            withdraw(state, job, f"its calls have no keys, because of {reason}")
 
 
-def _withdraw(state: State, job: Job, reason: str) -> None:
+def withdraw(state: State, job: Job, reason: str) -> None:
     """Ends a direct job so that a new child or the agent can take its prompt at once."""
     state.switch.forget_gpu(job.plan, job.gpu)
     if child := state.pool.find_own(job.gpu):
@@ -125,7 +125,7 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
     if job.phase is Phase.FINISHED_IN_PART:
         state.switch.forget_gpu(job.plan, job.gpu)
     else:
-        _withdraw(state, job, reason)
+        withdraw(state, job, reason)
 
 
 def distrust_guest(state: State, job: Job, reason: str) -> None:

@@ -21,7 +21,7 @@ from ..retries import stalls
 from ..state import State
 from ..timing import route_times
 from ..timing.pace import Loaded
-from . import jobs
+from . import jobs, version_jobs
 from .pool import Child
 from .worker import Stage, Trigger, Worker
 
@@ -187,6 +187,8 @@ def _belongs_to_child(state: State, gpu: GPU) -> bool:
         return is_direct
     if not state.is_direct(None, name):
         return False
+    if name in version_jobs.list_due(state):
+        return True
     owners = {state.is_direct(plan, name) for plan in _list_next_plans(state, name, child)}
     if owners:
         return is_direct if is_direct in owners else not is_direct

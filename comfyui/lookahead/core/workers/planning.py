@@ -18,7 +18,7 @@ from ..placement.routes import Engine
 from ..retries import backoffs, caps, stalls
 from ..state import State
 from ..timing.pace import Loaded
-from . import child_events, idle_jobs, jobs, lifetimes, ownership, preloads
+from . import child_events, idle_jobs, jobs, lifetimes, ownership, preloads, version_jobs
 from .job import Purpose
 from .worker import Stage
 
@@ -53,6 +53,7 @@ def plan(state: State, tick: events.Tick) -> None:
     early_copies = choices.list_early_copies(state)
     preloads.start_due(state)
     choices.start_jobs(state)
+    version_jobs.start_due(state)
     idle_jobs.start_due(state, tick.checks)
     _run_loaders(state)
     _free_unused_gpus(state)
@@ -129,6 +130,7 @@ def _count_children(state: State, tick: events.Tick) -> tuple[int, int]:
         or any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
         or any(map(state.needs_idle_warm_up, state.household.others))
         or idle_jobs.find_due_check(state, tick.checks) is not None
+        or bool(version_jobs.list_due(state))
     )
     is_early = is_before_first and state.running is None and tick.has_cache and not state.pool.has_started
     wanted = max(1, candidates.replica_count) if has_work else int(is_early)

@@ -91,6 +91,7 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["caches_calls"] = planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt or request["serves_rows"]
     request["expects_replay"] = bool(job.replay_reason)
     if job.returns_outputs:
+        request["caches_calls"] = True
         request["exported"] = _list_exported(job)
         request["gpu_model"] = memory.identify_gpu_model()
         request["has_fp16_accumulation"] = replaced_code.has_fp16_accumulation()

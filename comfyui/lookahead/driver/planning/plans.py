@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from ...core import queued
 from ...core.options import Imports, Permissions, PlanRules
 from ...core.queued import Queued
 from ...core.state import WINDOW
+from . import version_keys
 from .catalog import Catalog
 
 MAX_ITEMS = 2 * WINDOW
@@ -82,7 +84,8 @@ class Plans:
         catalog = self.find_catalog(rules)
 
         def make(mode: Mode) -> Plan:
-            return planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders, rules.failing_classes)
+            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders, rules.failing_classes)
+            return dataclasses.replace(made, version_key=version_keys.make_key(made.output_plan)) if made.output_plan else made
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import folder_paths
 
@@ -100,6 +100,7 @@ def make_job(
     listed: Mapping[files.Reference, LocalFile],
     digests: Mapping[str, str],
     offered: Mapping[files.Reference, str],
+    defaults: dict[str, dict[str, Any]],
 ) -> messages.GuestJob:
     """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths.
 
@@ -132,4 +133,5 @@ def make_job(
         "has_fp16_accumulation": request["has_fp16_accumulation"],
         "files": describe(""),
         "embeddings": describe(files.EMBEDDING_FOLDER),
+        "defaults": defaults,
     }

@@ -24,15 +24,17 @@ from ...core.gpus import GPU, find_node
 from ...core.retries import failures
 from ...protocol import guest, messages, payload
 from ...protocol.messages import JobRequest
+from ...core.workers.job import Purpose
 from ..hardware import claims
 from ..job_data.call_results import CallResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
-from ..planning import offers, sources
+from ..planning import offers, sources, version_keys
 from . import guest_requests
 from .children import Children
 from .conversions import Conversions
 from .guest_link import LOST, LOW_RAM, Link
+from .guest_versions import GuestVersions
 from .relay import is_outage
 
 log = logging.getLogger("distorch")
@@ -86,6 +88,7 @@ class Guests:
         self._post = post
         self._children = children
         self._conversions = Conversions()
+        self._versions = GuestVersions(post)
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
         self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
@@ -212,12 +215,13 @@ class Guests:
         inputs.update(converted.values())
         guest.check_inputs(list(map(len, inputs.values())))
         offered = offers.identify(job.own_plan, find_node(job.gpu))
+        defaults = version_keys.list_defaults(prompt) if self._versions.differs(job.gpu) and not offered else {}
         with self._lock:
             if run.is_cancelled.is_set() or link.failure is not None:
                 raise _Ended(link.failure)
             run.link = link
             link.is_on_standby = False
-            link.send_job(guest_requests.make_job(run.request, prompt, listed, digests, offered), inputs)
+            link.send_job(guest_requests.make_job(run.request, prompt, listed, digests, offered, defaults), inputs)
         run.payloads = {}
 
     def _wait(self, run: _Run, seconds: float) -> None:
@@ -303,11 +307,14 @@ class Guests:
         with self._lock:
             gpu = {run.action.job.gpu}
             self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu
-        other = link.sources
-        if run.action.job.plan.missing_files:  # This PC has no image to compare with, so the guest's code counts.
-            other = {**other, "comfyui": own["comfyui"], "device": own["device"]}
-        if difference := sources.find_difference(own, other, {node["class_type"] for node in prompt.values()}):
-            raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, other)))
+        job = run.action.job
+        other = link.sources.copy()
+        if job.plan.missing_files:  # This PC has no image to compare with, so the guest's noise counts.
+            other["device"] = own["device"]
+        alike: messages.Sources = {**other, "comfyui": own["comfyui"]}  # Another version may still serve other jobs.
+        compared = alike if self._versions.admits(job, own, other) else other
+        if difference := sources.find_difference(own, compared, {node["class_type"] for node in prompt.values()}):
+            raise _Ended(failures.Failure(failures.PREPARE, difference, ""), bool(sources.find_difference(own, alike)))
 
     def _make_link(self, gpu: str, stream: guest_routes.Stream) -> Link:
         return Link(stream, functools.partial(self._receive, gpu), functools.partial(self._note_close, gpu))
@@ -322,10 +329,19 @@ class Guests:
         if message["type"] == "rows":
             self._children.note_rows(message, body, link.send)
             return
+        if message["type"] == "end" and message["failure"] is None:
+            message["failure"] = self._judge_repeat(link, self._runs.get(message["id"]))
         self._children.note_job_message(message, body)
         if message["type"] == "end":
             with self._lock:
                 self._runs.pop(message["id"], None)
+
+    def _judge_repeat(self, link: Link, run: _Run | None) -> messages.JobFailure | None:
+        if run is None or run.action.job.purpose is not Purpose.VERSION or run.is_cancelled.is_set():
+            return None
+        assert link.sources is not None and run.data.calls is not None
+        own = sources.describe(True, link.sources["allows_all_nodes"])
+        return self._versions.judge(run.action.job, run.data.calls, own, link.sources)
 
     def _note_close(self, gpu: str, link: Link) -> None:
         with self._lock:

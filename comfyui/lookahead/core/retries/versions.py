@@ -1,0 +1,30 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What the core knows about the guests that have another version of ComfyUI."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from ..queued import Queued
+
+
+class GuestVersion(NamedTuple):
+    number: str  # Such as "0.29.0". It may equal ComfyUI's, because the sources decide.
+    proven: frozenset[str]  # Each Plan.version_key that it has proven.
+
+
+class Reference(NamedTuple):
+    """A prompt that ComfyUI has computed itself."""
+
+    item: Queued
+    digests: object  # Of its nodes' outputs. Only the driver reads them.
+
+
+@dataclasses.dataclass
+class Versions:
+    of_guests: dict[str, GuestVersion] = dataclasses.field(default_factory=dict)  # By GPU.
+    reference: Reference | None = None

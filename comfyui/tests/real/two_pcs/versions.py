@@ -1,0 +1,54 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Two equal GPUs whose PCs have different releases of ComfyUI. It needs a second checkout."""
+
+import argparse
+import shutil
+import unittest
+from typing import Any
+
+import numpy
+from node_outputs.workflows import Workflow
+
+from .home import Home
+from .laptop import upscale, write_pickles
+
+ON_ATTIC = {"distorch_run_on": "attic"}
+
+
+def render(g: Workflow, sampler: str = "euler_ancestral") -> Any:
+    g.load(f"{g.seed} foxes").patch("LoraLoaderModelOnly", lora_name="xl_lokr.safetensors", strength_model=0.8)
+    return upscale(g, g.render(sampler_name=sampler))
+
+
+class OtherRelease(unittest.TestCase):
+    options: argparse.Namespace  # It has comfyui, other_comfyui, distorch and folder.
+
+    def test_a_guest_serves_with_equal_pixels_after_its_repeat(self) -> None:
+        options = self.options
+        home = Home(options, "OtherRelease", (options.comfyui, options.other_comfyui), den_has_gpu=True)
+        self.addCleanup(home.stop)
+        den = home.den
+        den.write_models()
+        write_pickles(den.models)
+        shutil.copytree(den.models, home.attic.models, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.pth"))
+        home.start_agents()
+        home.wait("attic is ready", lambda: home.read_status()["readiness"]["state"] == "ready")
+        self.assertEqual([each["route"] for each in den.run(render, 1).samplers], ["here"])
+
+        def has_verdict() -> bool:
+            return any(text in den.comfy.process.log.read_bytes() for text in (b"exactly", b"no longer computes"))
+
+        home.wait("attic's repeat", has_verdict)
+        served = den.run(render, 2, **ON_ATTIC)
+        origin = {"route": "elsewhere", "gpus": ["attic"], "engine": "comfyui"}
+        expected = [{**origin, "comfyui_version": home.attic.comfy.version}]
+        self.assertEqual(served.samplers, expected, den.comfy.process.tail())
+        unproven = den.run(lambda g: render(g, "heun"), 3, **ON_ATTIC)
+        self.assertEqual((unproven.error, [each for each in unproven.samplers if "comfyui_version" in each]), ("", []))
+        den.comfy.post("/settings", {"distorch.route": "here"})
+        alone = den.run(render, 2)
+        self.assertEqual([each["route"] for each in alone.samplers], ["here"])
+        numpy.testing.assert_array_equal(served.values, alone.values)
+        print(f"{home.attic.comfy.version} serves {den.comfy.version} with equal pixels", end=" ")
