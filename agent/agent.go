@@ -272,6 +272,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	pb.RegisterFilesServer(a.node.Server(), &fileService{Path: a.files.LocalPath, Authorize: authorize})
 	pb.RegisterFileCacheServer(a.node.Server(), &cacheService{files: a.files})
 	pb.RegisterGuestsServer(a.node.Server(), &guestService{agent: a})
+	pb.RegisterOffersServer(a.node.Server(), &offerService{agent: a})
 	pb.RegisterLocalChildrenServer(a.node.Server(), &childService{agent: a})
 	if cfg.Support != nil {
 		pb.RegisterSupportServer(a.node.Server(), cfg.Support)

@@ -175,8 +175,14 @@ func (s *guestService) CheckFiles(ctx context.Context, req *pb.CheckFilesRequest
 	return &pb.CheckFilesResponse{States: s.agent.files.Check(ctx, req.GetFiles())}, nil
 }
 
+// offerService implements pb.OffersServer for coordinators.
+type offerService struct {
+	pb.UnimplementedOffersServer
+	agent *Agent
+}
+
 // ListOfferedFiles lists this node's model files for a client that has its owner's consent.
-func (s *guestService) ListOfferedFiles(
+func (s *offerService) ListOfferedFiles(
 	ctx context.Context, req *pb.ListOfferedFilesRequest,
 ) (*pb.ListOfferedFilesResponse, error) {
 	if _, err := authorize(ctx, identity.RoleCoordinator, "list offered model files"); err != nil {

@@ -271,7 +271,7 @@ app.registerExtension({
       defaultValue: true,
       sortOrder: 0,
       tooltip:
-        "Your other NVIDIA GPUs compute with ComfyUI's own models and kernels, where their PC has the same ComfyUI. If this is off, distorch's agent computes there.",
+        "Your other NVIDIA GPUs compute with ComfyUI's own models and kernels, where their PC's ComfyUI computes the same. If this is off, distorch's agent computes there.",
     },
     {
       id: ALLOWED_PACKS,

@@ -36,7 +36,7 @@ func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
 	c.DeleteCopies = unaryCall(n, pb.NewFileCacheClient, pb.FileCacheClient.Delete)
 	c.IdentifyFiles = unaryCall(n, pb.NewGuestsClient, pb.GuestsClient.IdentifyFiles)
 	c.CheckFiles = unaryCall(n, pb.NewGuestsClient, pb.GuestsClient.CheckFiles)
-	c.ListOfferedFiles = unaryCall(n, pb.NewGuestsClient, pb.GuestsClient.ListOfferedFiles)
+	c.ListOfferedFiles = unaryCall(n, pb.NewOffersClient, pb.OffersClient.ListOfferedFiles)
 	c.ReportChildren = unaryCall(n, pb.NewLocalChildrenClient, pb.LocalChildrenClient.ReportChildren)
 	c.RunGuest = func(ctx context.Context, address, id string) (pb.Guests_RunClient, error) {
 		conn, err := n.Host().Dial(address, transport.NodeID(id))

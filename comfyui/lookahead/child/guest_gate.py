@@ -148,7 +148,7 @@ class Gate:
 
     def _find_files(self, wanted: Mapping[files.Reference, messages.GuestFile]) -> dict[files.Reference, str]:
         digests = {file["digest"] for file in wanted.values()}
-        converted = {each: self._pickles.make_placeholder(each) for each in digests if each.startswith(guest.CONVERTED)}
+        converted = {each: self._pickles.make_empty_file(each) for each in digests if each.startswith(guest.CONVERTED)}
         self._send_control({"type": "find", "digests": sorted(digests - converted.keys())})
         found = {**self._answers.get(timeout=ANSWER_SECONDS), **converted}
         for reference, file in wanted.items():

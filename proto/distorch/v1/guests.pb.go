@@ -830,12 +830,13 @@ const file_distorch_v1_guests_proto_rawDesc = "" +
 	"\rChildrenEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
 	"\x05value\x18\x02 \x01(\v2\x12.distorch.v1.ChildR\x05value:\x028\x01\"\x18\n" +
-	"\x16ReportChildrenResponse2\xce\x02\n" +
+	"\x16ReportChildrenResponse2\xed\x01\n" +
 	"\x06Guests\x12<\n" +
 	"\x03Run\x12\x17.distorch.v1.GuestInput\x1a\x18.distorch.v1.GuestOutput(\x010\x01\x12V\n" +
 	"\rIdentifyFiles\x12!.distorch.v1.IdentifyFilesRequest\x1a\".distorch.v1.IdentifyFilesResponse\x12M\n" +
 	"\n" +
-	"CheckFiles\x12\x1e.distorch.v1.CheckFilesRequest\x1a\x1f.distorch.v1.CheckFilesResponse\x12_\n" +
+	"CheckFiles\x12\x1e.distorch.v1.CheckFilesRequest\x1a\x1f.distorch.v1.CheckFilesResponse2i\n" +
+	"\x06Offers\x12_\n" +
 	"\x10ListOfferedFiles\x12$.distorch.v1.ListOfferedFilesRequest\x1a%.distorch.v1.ListOfferedFilesResponse2j\n" +
 	"\rLocalChildren\x12Y\n" +
 	"\x0eReportChildren\x12\".distorch.v1.ReportChildrenRequest\x1a#.distorch.v1.ReportChildrenResponseB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
@@ -883,12 +884,12 @@ var file_distorch_v1_guests_proto_depIdxs = []int32{
 	1,  // 7: distorch.v1.Guests.Run:input_type -> distorch.v1.GuestInput
 	4,  // 8: distorch.v1.Guests.IdentifyFiles:input_type -> distorch.v1.IdentifyFilesRequest
 	7,  // 9: distorch.v1.Guests.CheckFiles:input_type -> distorch.v1.CheckFilesRequest
-	9,  // 10: distorch.v1.Guests.ListOfferedFiles:input_type -> distorch.v1.ListOfferedFilesRequest
+	9,  // 10: distorch.v1.Offers.ListOfferedFiles:input_type -> distorch.v1.ListOfferedFilesRequest
 	12, // 11: distorch.v1.LocalChildren.ReportChildren:input_type -> distorch.v1.ReportChildrenRequest
 	2,  // 12: distorch.v1.Guests.Run:output_type -> distorch.v1.GuestOutput
 	6,  // 13: distorch.v1.Guests.IdentifyFiles:output_type -> distorch.v1.IdentifyFilesResponse
 	8,  // 14: distorch.v1.Guests.CheckFiles:output_type -> distorch.v1.CheckFilesResponse
-	11, // 15: distorch.v1.Guests.ListOfferedFiles:output_type -> distorch.v1.ListOfferedFilesResponse
+	11, // 15: distorch.v1.Offers.ListOfferedFiles:output_type -> distorch.v1.ListOfferedFilesResponse
 	13, // 16: distorch.v1.LocalChildren.ReportChildren:output_type -> distorch.v1.ReportChildrenResponse
 	12, // [12:17] is the sub-list for method output_type
 	7,  // [7:12] is the sub-list for method input_type
@@ -911,7 +912,7 @@ func file_distorch_v1_guests_proto_init() {
 			NumEnums:      1,
 			NumMessages:   14,
 			NumExtensions: 0,
-			NumServices:   2,
+			NumServices:   3,
 		},
 		GoTypes:           file_distorch_v1_guests_proto_goTypes,
 		DependencyIndexes: file_distorch_v1_guests_proto_depIdxs,

@@ -24,10 +24,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Guests_Run_FullMethodName              = "/distorch.v1.Guests/Run"
-	Guests_IdentifyFiles_FullMethodName    = "/distorch.v1.Guests/IdentifyFiles"
-	Guests_CheckFiles_FullMethodName       = "/distorch.v1.Guests/CheckFiles"
-	Guests_ListOfferedFiles_FullMethodName = "/distorch.v1.Guests/ListOfferedFiles"
+	Guests_Run_FullMethodName           = "/distorch.v1.Guests/Run"
+	Guests_IdentifyFiles_FullMethodName = "/distorch.v1.Guests/IdentifyFiles"
+	Guests_CheckFiles_FullMethodName    = "/distorch.v1.Guests/CheckFiles"
 )
 
 // GuestsClient is the client API for Guests service.
@@ -42,8 +41,6 @@ type GuestsClient interface {
 	IdentifyFiles(ctx context.Context, in *IdentifyFilesRequest, opts ...grpc.CallOption) (*IdentifyFilesResponse, error)
 	// CheckFiles reports which files a guest child would find on this node.
 	CheckFiles(ctx context.Context, in *CheckFilesRequest, opts ...grpc.CallOption) (*CheckFilesResponse, error)
-	// ListOfferedFiles lists the node's model files for a client that may send direct jobs.
-	ListOfferedFiles(ctx context.Context, in *ListOfferedFilesRequest, opts ...grpc.CallOption) (*ListOfferedFilesResponse, error)
 }
 
 type guestsClient struct {
@@ -87,16 +84,6 @@ func (c *guestsClient) CheckFiles(ctx context.Context, in *CheckFilesRequest, op
 	return out, nil
 }
 
-func (c *guestsClient) ListOfferedFiles(ctx context.Context, in *ListOfferedFilesRequest, opts ...grpc.CallOption) (*ListOfferedFilesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ListOfferedFilesResponse)
-	err := c.cc.Invoke(ctx, Guests_ListOfferedFiles_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // GuestsServer is the server API for Guests service.
 // All implementations must embed UnimplementedGuestsServer
 // for forward compatibility.
@@ -109,8 +96,6 @@ type GuestsServer interface {
 	IdentifyFiles(context.Context, *IdentifyFilesRequest) (*IdentifyFilesResponse, error)
 	// CheckFiles reports which files a guest child would find on this node.
 	CheckFiles(context.Context, *CheckFilesRequest) (*CheckFilesResponse, error)
-	// ListOfferedFiles lists the node's model files for a client that may send direct jobs.
-	ListOfferedFiles(context.Context, *ListOfferedFilesRequest) (*ListOfferedFilesResponse, error)
 	mustEmbedUnimplementedGuestsServer()
 }
 
@@ -129,9 +114,6 @@ func (UnimplementedGuestsServer) IdentifyFiles(context.Context, *IdentifyFilesRe
 }
 func (UnimplementedGuestsServer) CheckFiles(context.Context, *CheckFilesRequest) (*CheckFilesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CheckFiles not implemented")
-}
-func (UnimplementedGuestsServer) ListOfferedFiles(context.Context, *ListOfferedFilesRequest) (*ListOfferedFilesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ListOfferedFiles not implemented")
 }
 func (UnimplementedGuestsServer) mustEmbedUnimplementedGuestsServer() {}
 func (UnimplementedGuestsServer) testEmbeddedByValue()                {}
@@ -197,24 +179,6 @@ func _Guests_CheckFiles_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Guests_ListOfferedFiles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ListOfferedFilesRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(GuestsServer).ListOfferedFiles(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Guests_ListOfferedFiles_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(GuestsServer).ListOfferedFiles(ctx, req.(*ListOfferedFilesRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Guests_ServiceDesc is the grpc.ServiceDesc for Guests service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -230,10 +194,6 @@ var Guests_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "CheckFiles",
 			Handler:    _Guests_CheckFiles_Handler,
 		},
-		{
-			MethodName: "ListOfferedFiles",
-			Handler:    _Guests_ListOfferedFiles_Handler,
-		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
@@ -243,6 +203,114 @@ var Guests_ServiceDesc = grpc.ServiceDesc{
 			ClientStreams: true,
 		},
 	},
+	Metadata: "distorch/v1/guests.proto",
+}
+
+const (
+	Offers_ListOfferedFiles_FullMethodName = "/distorch.v1.Offers/ListOfferedFiles"
+)
+
+// OffersClient is the client API for Offers service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Offers is served by every agent, to coordinators.
+type OffersClient interface {
+	// ListOfferedFiles lists the node's model files for a client that may send direct jobs.
+	ListOfferedFiles(ctx context.Context, in *ListOfferedFilesRequest, opts ...grpc.CallOption) (*ListOfferedFilesResponse, error)
+}
+
+type offersClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewOffersClient(cc grpc.ClientConnInterface) OffersClient {
+	return &offersClient{cc}
+}
+
+func (c *offersClient) ListOfferedFiles(ctx context.Context, in *ListOfferedFilesRequest, opts ...grpc.CallOption) (*ListOfferedFilesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListOfferedFilesResponse)
+	err := c.cc.Invoke(ctx, Offers_ListOfferedFiles_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// OffersServer is the server API for Offers service.
+// All implementations must embed UnimplementedOffersServer
+// for forward compatibility.
+//
+// Offers is served by every agent, to coordinators.
+type OffersServer interface {
+	// ListOfferedFiles lists the node's model files for a client that may send direct jobs.
+	ListOfferedFiles(context.Context, *ListOfferedFilesRequest) (*ListOfferedFilesResponse, error)
+	mustEmbedUnimplementedOffersServer()
+}
+
+// UnimplementedOffersServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedOffersServer struct{}
+
+func (UnimplementedOffersServer) ListOfferedFiles(context.Context, *ListOfferedFilesRequest) (*ListOfferedFilesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListOfferedFiles not implemented")
+}
+func (UnimplementedOffersServer) mustEmbedUnimplementedOffersServer() {}
+func (UnimplementedOffersServer) testEmbeddedByValue()                {}
+
+// UnsafeOffersServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to OffersServer will
+// result in compilation errors.
+type UnsafeOffersServer interface {
+	mustEmbedUnimplementedOffersServer()
+}
+
+func RegisterOffersServer(s grpc.ServiceRegistrar, srv OffersServer) {
+	// If the following call panics, it indicates UnimplementedOffersServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Offers_ServiceDesc, srv)
+}
+
+func _Offers_ListOfferedFiles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListOfferedFilesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OffersServer).ListOfferedFiles(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Offers_ListOfferedFiles_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OffersServer).ListOfferedFiles(ctx, req.(*ListOfferedFilesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Offers_ServiceDesc is the grpc.ServiceDesc for Offers service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Offers_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "distorch.v1.Offers",
+	HandlerType: (*OffersServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "ListOfferedFiles",
+			Handler:    _Offers_ListOfferedFiles_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
 	Metadata: "distorch/v1/guests.proto",
 }
 

@@ -22,9 +22,9 @@ from ...core import events
 from ...core.actions import SendJob
 from ...core.gpus import GPU, find_node
 from ...core.retries import failures
+from ...core.workers.job import Purpose
 from ...protocol import guest, messages, payload
 from ...protocol.messages import JobRequest
-from ...core.workers.job import Purpose
 from ..hardware import claims
 from ..job_data.call_results import CallResults
 from ..job_data.preparation import JobData
