@@ -18,8 +18,8 @@ from ...prompts import graph
 from ...prompts.plan import Plan
 from ..core.queued import Outputs
 from ..core.workers.job import Job
-from ..outputs import description, results
-from .job_data.call_results import CallResults
+from ..outputs import description
+from .job_data.node_results import NodeResults
 
 log = logging.getLogger("distorch")
 
@@ -40,21 +40,20 @@ def _digest(listed: list[object] | None) -> str:
     return graph.digest(description.describe_data(listed)) if listed is not None and values.is_data(listed) else ""
 
 
-def find_difference(job: Job, calls: CallResults) -> str:
+def find_difference(job: Job, sent: NodeResults) -> str:
     """Returns the first node whose data is not exactly ComfyUI's, or "". So each later node had ComfyUI's inputs."""
     expected = job.subject
     assert isinstance(expected, Mapping)
     for node in job.cut.prompt:  # Each node follows its ancestors.
-        call = calls.find_call(node, 0)
-        if call is None or call.end is None:
+        if not sent.has_result(node):
             if node in job.own_plan.loaders:
                 return node
             continue
         try:
-            digests = list(map(_digest, calls.read(results.name_result(node))["outputs"]))
+            digests = list(map(_digest, sent.read_result(node)["outputs"]))
         except Exception:  # Another PC may send any values.
             return node
-        if any(digests) and digests != expected.get(node):
+        if not digests or any(digests) and digests != expected.get(node):  # Results of model calls prove nothing.
             return node
     return ""
 

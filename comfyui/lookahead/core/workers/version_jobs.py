@@ -67,7 +67,7 @@ def start_due(state: State) -> None:
         assert item.plan.output_plan is not None
         cut = item.plan.output_plan.cut(lambda _: False)
         job = jobs.create(state, item, cut, gpu, Purpose.VERSION, "its version of ComfyUI is not proven for it")
-        job.returns_outputs = True
+        job.has_output_plan = True
         job.cut = cut
         job.subject = digests
         state.tests.append(job)

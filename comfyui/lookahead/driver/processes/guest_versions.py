@@ -16,7 +16,7 @@ from ...core.retries.versions import GuestVersion
 from ...core.workers.job import Job, Purpose
 from ...protocol.messages import JobFailure, Sources
 from .. import version_proofs
-from ..job_data.call_results import CallResults
+from ..job_data.node_results import NodeResults
 from ..planning import sources, version_keys
 
 log = logging.getLogger("distorch")
@@ -43,11 +43,11 @@ class GuestVersions:
             return False
         if job.purpose in WITHOUT_RESULTS or job.plan.missing_files:  # ComfyUI then has no image to compare with.
             return True
-        return job.returns_outputs and version_keys.make_key(job.own_plan) in version.proven  # Its files may be new.
+        return job.has_output_plan and version_keys.make_key(job.own_plan) in version.proven  # Its files may be new.
 
-    def judge(self, job: Job, calls: CallResults, own: Sources, other: Sources) -> JobFailure | None:
+    def judge(self, job: Job, sent: NodeResults, own: Sources, other: Sources) -> JobFailure | None:
         """Stores the proof of a finished repeat, or returns why there is none."""
-        if node := version_proofs.find_difference(job, calls):
+        if node := version_proofs.find_difference(job, sent):
             name = graph.describe_node(job.item.prompt, node)
             summary = f"{name} gives another result in its ComfyUI ({_read_number(other)}). Update both"
         elif version_keys.make_key(job.own_plan) != job.plan.version_key:

@@ -26,7 +26,7 @@ from ...core.workers.job import Purpose
 from ...protocol import guest, messages, payload
 from ...protocol.messages import JobRequest
 from ..hardware import claims
-from ..job_data.call_results import CallResults
+from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
 from ..planning import offers, sources, version_keys
@@ -272,8 +272,8 @@ class Guests:
             return {}
         if child is None:
             raise _Ended
-        results = run.data.calls or CallResults(run.data.answers)
-        run.data.calls = results
+        results = run.data.results or NodeResults(run.data.answers)
+        run.data.results = results
         end: concurrent.futures.Future[messages.End] = concurrent.futures.Future()
         self._children.data_ends[request["id"]] = end
         child.send_job(request, run.payloads)
@@ -339,9 +339,9 @@ class Guests:
     def _judge_repeat(self, link: Link, run: _Run | None) -> messages.JobFailure | None:
         if run is None or run.action.job.purpose is not Purpose.VERSION or run.is_cancelled.is_set():
             return None
-        assert link.sources is not None and run.data.calls is not None
+        assert link.sources is not None and run.data.results is not None
         own = sources.describe(True, link.sources["allows_all_nodes"])
-        return self._versions.judge(run.action.job, run.data.calls, own, link.sources)
+        return self._versions.judge(run.action.job, run.data.results, own, link.sources)
 
     def _note_close(self, gpu: str, link: Link) -> None:
         with self._lock:
