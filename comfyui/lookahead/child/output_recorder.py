@@ -31,7 +31,7 @@ from ..driver.hardware import memory
 from ..driver.job_data import answers
 from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
-from ..protocol import messages
+from ..protocol import guest, messages
 from . import result_parts, row_server
 from .direct_calls import DirectCalls, TiledFallback, check_finite, describe_traced_options
 from .forward_watch import Compute, ForwardWatch, MustStay
@@ -103,6 +103,11 @@ class OutputRecorder:
         self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
+    @property
+    def _has_own_files(self) -> bool:
+        """Whether the sender lacks some of the job's files. The image is then the one that this PC's ComfyUI makes."""
+        return self._is_guest and bool(self._job["skipped_loaders"])
+
     def begin_job(self, job: messages.JobRequest, cache: Any) -> list[str]:
         """Evicts the outdated entries of the cache, and sends the results of the others. Returns the nodes of those."""
         self._job = job
@@ -161,6 +166,7 @@ class OutputRecorder:
         name = self._job["prompt"].get(node, {}).get("class_type", "")  # It is empty for a node from an expansion.
         state = _describe_inputs(inputs) if run.conditions else ("", "")
         generators = results.read_generators() if run.conditions else {}
+        tracer.list_visible(cls, inputs)  # That caches the class's inputs, whose menus list folders, before the watch.
         returned = None
         try:
             with self._checking_models(run):
@@ -207,7 +213,8 @@ class OutputRecorder:
         If the packs of the two processes have replaced other functions, only ComfyUI can run its own replacements.
         """
         has_proxy = run.is_forced or any(map(_has_proxy, run.inputs.values()))
-        return not run.has_pack_code and not has_proxy and graph.digest(code) != self._job["code"]
+        has_other_code = not self._has_own_files and graph.digest(code) != self._job["code"]
+        return not run.has_pack_code and not has_proxy and has_other_code
 
     def _has_only_patched(self, run: _Run, modules: list[torch.nn.Module], returned: Any) -> bool:
         """Returns whether a pack's node has computed nothing, changed no model, and made no code, as a LoRA loader."""
@@ -254,11 +261,14 @@ class OutputRecorder:
         job = self._job
         guard: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
         if self._direct is not None and run.conditions is not None:
-            guard = self._direct.running(has_same_noise=job["gpu_model"] == memory.identify_gpu_model() != "")
+            has_same_gpu = job["gpu_model"] == memory.identify_gpu_model() != ""
+            guard = self._direct.running(has_same_noise=has_same_gpu or self._has_own_files)
         may_name_paths = run.conditions is not None and not self._is_guest  # Another PC cannot name this one's files.
         texts = [each for listed in run.inputs.values() for each in listed if may_name_paths and isinstance(each, str)]
+        is_listed = job["prompt"].get(run.node, {}).get("class_type") in guest.read_node_classes()
+        watching = self.watch.watching(texts, may_list=is_listed)
         try:
-            with self.watch.watching(texts) as run.activity, guard:
+            with watching as run.activity, guard:
                 with call_cache.handling(lambda call: self._run_call(run, call)):
                     returned = await compute()
                 run.activity.has_used_gpu |= self.forwards.last_request is not None

@@ -38,7 +38,7 @@ from ..driver.processes import job_errors
 from ..executor import user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
-from . import own_gpu, stand_ins
+from . import guest_defaults, own_gpu, stand_ins
 from .direct_calls import DirectCalls
 from .forward_watch import MustStay
 from .fp16_accumulation import Fp16Accumulation
@@ -112,6 +112,8 @@ class Worker:
             own_gpu.install()
         else:
             remote_loras.install(is_child=True)
+        if self._gate is not None:
+            guest_defaults.install(self._gate.read_defaults)
         identify_files = self._gate.identify_files if self._gate else files.identify
         call_keys = interception.install(identify_files)
         direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None
@@ -224,7 +226,7 @@ class Worker:
                     growth = memory.measure_own_ram() - ram_bytes
                     self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
                 continue
-            if (admitted := self._admit(job)) is not None:
+            if (admitted := self._admit(job, inputs)) is not None:
                 self._call(functools.partial(self._serve_job, admitted, inputs))
 
     def _call(self, function: Callable[[], None]) -> None:
@@ -262,10 +264,10 @@ class Worker:
         self._clean_up()
         self._report_usage(is_working=False)
 
-    def _admit(self, job: Any) -> messages.JobRequest | None:
+    def _admit(self, job: Any, inputs: dict[str, bytes]) -> messages.JobRequest | None:
         """Returns None for another PC's job that this one has refused."""
         try:
-            return job if self._gate is None else self._gate.admit(job, self._own_classes)
+            return job if self._gate is None else self._gate.admit(job, self._own_classes, inputs)
         except Exception as refusal:  # Another PC may send any values.
             failure = job_errors.describe_error(refusal, "")
             failure.update({"stage": failures.PREPARE, "summary": "that PC has refused the job", "error": str(refusal)})

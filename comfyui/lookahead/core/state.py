@@ -30,6 +30,7 @@ from .retries.backoffs import Attempt, Backoffs, Scope
 from .retries.caps import Caps
 from .retries.proofs import Proofs
 from .retries.replays import Replays
+from .retries.versions import Versions
 from .timing.forecast import HERE, Forecast
 from .timing.pace import Loaded
 from .workers.job import Job, Purpose
@@ -99,6 +100,7 @@ class State:
         self.origins = Origins()
         self.next_origins_save = 0.0
         self.proofs = Proofs()
+        self.versions = Versions()
         self.records = Records()
         self.replays = Replays(self.outbox, self.backoffs)
         self.routing = Routing()
@@ -284,7 +286,8 @@ class State:
         if listed is None or plan.output_plan is None:
             return None
         if listed.accepts_guests:  # Without its owner's consent, a guest runs no pack's costly node in either job.
-            is_needed = listed.allows_all_nodes or filters.check_guests_calls(plan, listed)
+            has_other_version = gpu in self.versions.of_guests  # Its proofs are about output plans.
+            is_needed = has_other_version or listed.allows_all_nodes or filters.check_guests_calls(plan, listed)
             if not is_needed or filters.check_guests_nodes(plan.output_plan, listed):
                 return None
         return plan.output_plan if self.is_direct(plan, gpu) else None

@@ -163,7 +163,10 @@ class OutputAdoption(JobReader):
         skipped = absent.SkippedNode(functools.partial(_run_skipped, call, instance, inputs, results.read_generators()))
         if result["leaves_state"]:
             self._stateful.append(skipped)
-        results.set_generators(result["generators_after"])
+        states = result["generators_after"]
+        if self._plan.missing_files:  # The guest may have a kind of GPU that this PC lacks.
+            states = {name: states[name] for name in states.keys() & results.read_generators().keys()}
+        results.set_generators(states)
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
             self._report_sampling(node, result["report"])
@@ -218,7 +221,8 @@ class OutputAdoption(JobReader):
         if source := results.find_difference(own["changes"], of_child["changes"]):
             advice = 'press "Free model and node cache" to undo that'
             raise Difference(f"{source}, which has changed a loaded model; {advice}", is_direct)
-        self._compare_code(of_child)
+        if not self._plan.missing_files:  # With those, the guest's ComfyUI and its packs decide the image.
+            self._compare_code(of_child)
 
     def _compare_code(self, of_child: results.Conditions, labels: Container[str] | None = None) -> None:
         """Compares the replaced functions with some labels, or all of them."""
@@ -232,7 +236,8 @@ class OutputAdoption(JobReader):
         if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
             raise Difference(f"{os.path.basename(path)}, which has changed on the disk", has_other_data=True)
         states = results.read_generators()
-        if any(states.get(name) != state for name, state in result["generators_before"].items()):
+        expected = {} if self._plan.missing_files else result["generators_before"]
+        if any(states.get(name) != state for name, state in expected.items()):
             raise Difference(f"a node that had other random numbers on {self._job.gpu}", has_other_data=True)
 
 

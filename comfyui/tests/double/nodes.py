@@ -133,8 +133,8 @@ class ShiftByEmbedding(Node):
     RETURN_TYPES = ("LATENT",)
 
     def run(self, model, latent, text):
-        name = text.removeprefix("embedding:") + ".safetensors"
-        paths = (os.path.join(folder, name) for folder in folder_paths.get_folder_paths("embeddings"))
+        names = [text.removeprefix("embedding:") + ending for ending in (".safetensors", ".pt")]
+        paths = (os.path.join(folder, name) for folder in folder_paths.get_folder_paths("embeddings") for name in names)
         shift = sum(comfy.utils.load_torch_file(path)["emb_params"].sum() for path in filter(os.path.isfile, paths))
         return ({**latent, "samples": latent["samples"] + shift},)
 
@@ -194,8 +194,9 @@ class ImageUpscaleWithModel(Node):
     INPUTS = {"upscale_model": "UPSCALE_MODEL", "image": "IMAGE"}
     RETURN_TYPES = ("IMAGE",)
 
-    def run(self, upscale_model, image):
+    def run(self, upscale_model, image, gain=1.0):
         script.record("upscale")
+        image = gain * image
         return (torch.nn.functional.pixel_shuffle(upscale_model(image.movedim(-1, 1)), 2).movedim(1, -1),)
 
 

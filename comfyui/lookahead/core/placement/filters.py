@@ -37,12 +37,21 @@ def _check_users_loaders(plan: Plan) -> Clause | None:
 
 
 def _check_local_child(plan: Plan) -> Clause | None:
+    if plan.missing_files:
+        return _check_files(plan, "")
     return None if plan.output_plan is not None else _check_users_loaders(plan)
 
 
 def _check_guest(plan: Plan, gpu: GPU) -> Clause | None:
+    if plan.missing_files and plan.output_plan is not None:
+        return _check_files(plan, gpu.node) or check_guests_nodes(plan.output_plan, gpu)
     has_outputs = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
     return None if has_outputs else check_guests_calls(plan, gpu)
+
+
+def _check_files(plan: Plan, pc: str) -> Clause | None:
+    absent = (file for file in plan.missing_files if pc not in file.pcs)
+    return next((Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs)) for file in absent), None)
 
 
 def check_guests_calls(plan: Plan, gpu: GPU) -> Clause | None:
@@ -118,6 +127,9 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
         return Reason.NOT_LISTED()
     if not listed.takes_direct_jobs:
         return Reason.NO_CHILD(inventory=listed.direct_obstacle)
+    subject = plan or state.latest and state.latest.plan
+    if listed.device_obstacle and not (subject and subject.missing_files):
+        return Reason.NO_CHILD(inventory=listed.device_obstacle)
     if not state.settings.samples_ahead:
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:
@@ -127,7 +139,19 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
         if rejection:
             return rejection
     failure = state.explain_direct_backoff(plan, gpu)
-    return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
+    if failure:
+        return Reason.FAILED_DIRECT_JOBS(failure=failure)
+    return None if plan is None else _check_version(state, plan, listed)
+
+
+def _check_version(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+    """Filters a guest that has yet to prove its version of ComfyUI. One that cannot prove it fails its job instead."""
+    version = state.versions.of_guests.get(gpu.name)
+    if version is None or plan.missing_files or plan.version_key in version.proven:
+        return None
+    can_prove = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
+    has_equal_gpu = gpu.equals_own or gpu.device == "cpu"  # Such a guest serves only a ComfyUI without a GPU.
+    return Reason.UNPROVEN_VERSION(version=version.number) if can_prove and has_equal_gpu else None
 
 
 def check_backends(state: State, plan: Plan, place: str) -> Clause | None:
@@ -148,6 +172,8 @@ def check_gpu(state: State, plan: Plan, gpu: str) -> Clause | None:
 def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
     rejection = check_child(state, plan, gpu) or check_gpu(state, plan, gpu) or _check_users_loaders(plan)
+    if not rejection and gpu in state.versions.of_guests:  # That key covers ComfyUI's version.
+        return Reason.OTHER_VERSION()
     if rejection or not state.find_output_plan(plan, gpu):
         return rejection
     listed = state.household.find(gpu)

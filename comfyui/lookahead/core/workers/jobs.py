@@ -90,7 +90,7 @@ def require_replay(state: State, plan: Plan, reason: str) -> None:
             job.replay_reason = job.replay_reason or reason
 
 
-def _withdraw(state: State, job: Job, reason: str) -> None:
+def withdraw(state: State, job: Job, reason: str) -> None:
     """Ends a direct job so that a new child or the agent can take its prompt at once."""
     state.switch.forget_gpu(job.plan, job.gpu)
     if child := state.pool.find_own(job.gpu):
@@ -124,7 +124,7 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
     if job.phase is Phase.FINISHED_IN_PART:
         state.switch.forget_gpu(job.plan, job.gpu)
     else:
-        _withdraw(state, job, reason)
+        withdraw(state, job, reason)
 
 
 def distrust_guest(state: State, job: Job, reason: str) -> None:

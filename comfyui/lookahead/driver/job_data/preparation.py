@@ -135,7 +135,7 @@ class Preparer:
             # Another GPU rounds an encoding differently, although its key is the same.
             scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
             data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())
-            if job.plan.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt:
+            if job.plan.mode is Mode.OTHER_PCS and job.purpose.has_results:
                 request["adoptable"] = sorted(data.adoptable)
                 request["skipped_loaders"] = sorted(data.skipped_loaders)
                 request["code"] = graph.digest(self._code.describe())

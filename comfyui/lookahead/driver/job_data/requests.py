@@ -89,7 +89,7 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
     request["final"] = {node: f"{planned.kind} {node}" for node in unused if planned.classes[node].is_pure}
     request["saving"] = [node for node in prompt if planned.classes[node].is_output and node not in model_users]
     request["unexpandable"] = model_users if planned.moves else []
-    if planned.mode is Mode.OTHER_PCS and job.purpose.is_for_prompt:
+    if planned.mode is Mode.OTHER_PCS and job.purpose.has_results:
         request["expects_replay"] = bool(job.replay_reason)
         request["exported"] = _list_exported(job)
         request["gpu_model"] = memory.identify_gpu_model()

@@ -331,9 +331,35 @@ class ListingSampler(nodes.KSampler):
         folder_paths.get_filename_list("loras")
         return super().INPUT_TYPES()
 
+
+class PickingSampler(ListingSampler):
+    """Its result may depend on the choices of its inputs, as that of a random LoRA picker does."""
+
     def run(self, **inputs):
         self.INPUT_TYPES()
         return super().run(**inputs)
+
+
+class Joined(nodes.Node):
+    INPUTS = {"first": "STRING", "second": "STRING"}
+    RETURN_TYPES = ("STRING",)
+
+    def run(self, first, second):
+        return (first + second,)
+
+
+class LenientLora(nodes.Node):
+    """Silently skips a LoRA that its PC lacks."""
+
+    RETURN_TYPES = ("MODEL",)
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"model": ("MODEL",), "name": (["None", *folder_paths.get_filename_list("loras")],)}}
+
+    def run(self, model, name):
+        is_found = folder_paths.get_full_path("loras", name)
+        return nodes.LoraLoaderModelOnly().run(model, name, 0.8) if is_found else (model,)
 
 
 class SearchingSampler(nodes.KSampler):
