@@ -128,8 +128,11 @@ class GPU:
             raise torch.cuda.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {needed >> 20} MiB.")
 
     def read_agent_seconds(self) -> float:
-        files = self.pc.folder.glob(f"busy-{self.index}-*")
-        return sum(float((file.read_bytes().split() or [b"0"])[0]) for file in files)
+        def read() -> float:
+            files = self.pc.folder.glob(f"busy-{self.index}-*")
+            return sum(float((file.read_bytes().split() or [b"0"])[0]) for file in files)
+
+        return tracing.READER.submit(read).result()
 
     def occupy(self, begin: float, seconds: float) -> None:
         """Sleeps until work that was issued at begin has ended. The work of several threads does not overlap.

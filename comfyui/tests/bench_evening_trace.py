@@ -84,19 +84,21 @@ def decode_trace(text: str) -> Trace:
     return Trace([pc_cost.Work(*work) for work in works], tree_unflatten(leaves, treespec_loads(structure)))
 
 
+# A guest confines and watches the reads of its jobs' thread. This thread starts before that, and stands for the GPU.
+READER = ThreadPoolExecutor(1)
+READER.submit(int).result()
+
+
 class TraceCache:
     """Keeps traces in RAM and in a folder, because tracing takes seconds that a real GPU does not need."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._traces: dict[str, Trace] = {}
-        # The thread of a guest's jobs cannot read the folder. The reader's thread starts before that limit applies.
-        self._reader = ThreadPoolExecutor(1)
-        self._reader.submit(folder.exists).result()
 
     def find(self, key: str) -> Trace | None:
         if key not in self._traces and self._locate(key).exists():
-            text = self._reader.submit(self._locate(key).read_text, encoding="utf-8").result()
+            text = READER.submit(self._locate(key).read_text, encoding="utf-8").result()
             self._traces[key] = decode_trace(text)
         return self._traces.get(key)
 
