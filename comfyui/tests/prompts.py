@@ -69,7 +69,11 @@ CLASSES = {
 CATALOG = types.SimpleNamespace(
     classify=CLASSES.__getitem__,
     describe_host=Host,
-    measure_models=lambda value: sum(2 << 30 if v.startswith("large") else 1 << 20 for v in value["inputs"].values() if str(v).endswith((".safetensors", ".ckpt"))),
+    measure_models=lambda value: sum(
+        2 << 30 if v.startswith("large") else 1 << 20
+        for v in value["inputs"].values()
+        if str(v).endswith((".safetensors", ".ckpt"))
+    ),
 )
 
 

@@ -412,9 +412,10 @@ class Gate(unittest.TestCase):
 
     def test_the_sender_names_a_pickle_that_it_cannot_convert(self):
         torch.save({"a": pathlib.PurePosixPath()}, path := self.write("objects.pt"))
-        self.assertRaisesRegex(guest.Refused, "objects.pt is damaged, or holds", conversions.Conversions().convert, [path])
+        convert = conversions.Conversions().convert
+        self.assertRaisesRegex(guest.Refused, "objects.pt is damaged, or holds", convert, [path])
         os.truncate(path, conversions.MAX_CONVERTED_BYTES + 1)
-        self.assertRaisesRegex(guest.Refused, "objects.pt is the largest", conversions.Conversions().convert, [path])
+        self.assertRaisesRegex(guest.Refused, "objects.pt is the largest", convert, [path])
 
 
 class Reports(unittest.TestCase):

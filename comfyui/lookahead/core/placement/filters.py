@@ -122,6 +122,15 @@ def follow_as_before(state: State, plan: Plan, has_waited: bool) -> Pin:
 
 def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
     """Filters the child that a GPU can have. A plan of None stands for any workflow."""
+    return _check_capability(state, plan, gpu) or (None if plan is None else _check_version(state, plan, gpu))
+
+
+def lacks_only_proof(state: State, plan: Plan, gpu: str) -> bool:
+    """Returns whether nothing but its version of ComfyUI keeps a guest from a plan."""
+    return not _check_capability(state, plan, gpu) and bool(_check_version(state, plan, gpu))
+
+
+def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | None:
     listed = state.household.find(gpu)
     if listed is None:
         return Reason.NOT_LISTED()
@@ -139,15 +148,14 @@ def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
         if rejection:
             return rejection
     failure = state.explain_direct_backoff(plan, gpu)
-    if failure:
-        return Reason.FAILED_DIRECT_JOBS(failure=failure)
-    return None if plan is None else _check_version(state, plan, listed)
+    return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
 
 
-def _check_version(state: State, plan: Plan, gpu: GPU) -> Clause | None:
+def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
     """Filters a guest that has yet to prove its version of ComfyUI. One that cannot prove it fails its job instead."""
-    version = state.versions.of_guests.get(gpu.name)
-    if version is None or plan.missing_files or plan.version_key in version.proven:
+    gpu = state.household.find(name)
+    version = state.versions.of_guests.get(name)
+    if gpu is None or version is None or plan.missing_files or plan.version_key in version.proven:
         return None
     can_prove = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
     has_equal_gpu = gpu.equals_own or gpu.device == "cpu"  # Such a guest serves only a ComfyUI without a GPU.

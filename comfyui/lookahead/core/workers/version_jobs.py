@@ -9,7 +9,6 @@ Such a job is one of State.tests, like the automatic check. Unlike that, it take
 from __future__ import annotations
 
 from ....prompts.plan import Plan
-from ...reasons import Reason
 from .. import events
 from ..placement import filters
 from ..retries.versions import Reference
@@ -25,7 +24,7 @@ def note_version(state: State, event: events.GuestVersionRead) -> None:
         return
     state.versions.of_guests[event.gpu] = event.version
     for job in state.list_active_jobs():
-        if job.is_guest and job.gpu == event.gpu and _is_unproven(state, job.plan, job.gpu):
+        if job.is_guest and job.gpu == event.gpu and filters.lacks_only_proof(state, job.plan, job.gpu):
             jobs.withdraw(state, job, "its guest has another version of ComfyUI")
     state.outbox.tick_soon()
 
@@ -33,17 +32,11 @@ def note_version(state: State, event: events.GuestVersionRead) -> None:
 def wants_reference(state: State, plan: Plan) -> bool:
     kept = state.versions.reference
     is_kept = kept is not None and kept.item.plan.version_key == plan.version_key
-    return not is_kept and any(_is_unproven(state, plan, gpu) for gpu in state.versions.of_guests)
+    return not is_kept and any(filters.lacks_only_proof(state, plan, gpu) for gpu in state.versions.of_guests)
 
 
 def keep_reference(state: State, event: events.ReferenceMade) -> None:
     state.versions.reference = Reference(event.item, event.digests)
-
-
-def _is_unproven(state: State, plan: Plan, gpu: str) -> bool:
-    """Returns whether nothing but its version keeps a guest from a plan."""
-    rejection = filters.check_child(state, plan, gpu)
-    return rejection is not None and rejection.reason is Reason.UNPROVEN_VERSION
 
 
 def list_due(state: State) -> list[str]:
@@ -54,7 +47,7 @@ def list_due(state: State) -> list[str]:
     if not state.is_comfyui_idle or state.list_active_jobs() or not state.settings.uses_other_gpus:
         return []
     known = (gpu for gpu in state.household.others if gpu in state.versions.of_guests)
-    return [gpu for gpu in known if _is_unproven(state, reference.item.plan, gpu)]
+    return [gpu for gpu in known if filters.lacks_only_proof(state, reference.item.plan, gpu)]
 
 
 def start_due(state: State) -> None:

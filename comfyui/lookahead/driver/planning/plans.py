@@ -84,8 +84,10 @@ class Plans:
         catalog = self.find_catalog(rules)
 
         def make(mode: Mode) -> Plan:
-            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.refused_loaders, rules.failing_classes)
-            return dataclasses.replace(made, version_key=version_keys.make_key(made.output_plan)) if made.output_plan else made
+            refused = rules.refused_loaders
+            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, refused, rules.failing_classes)
+            key = version_keys.make_key(made.output_plan) if made.output_plan else ""
+            return dataclasses.replace(made, version_key=key)
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)
