@@ -54,7 +54,7 @@ FAULTS = {
         f"{WRONG_JOBS}.test_the_answers_of_a_replaced_model_are_not_used",
     ),
     "no-fallback": Fault(
-        "executor/turn.py", "  if self._fallback is None:", "  if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
+        "executor/turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
     ),
     "ignored-node-inputs": Fault(
         "executor/output_adoption.py",

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Passes the samplings, encodings and decodings of ComfyUI's models to forwards/call_cache.py, in ComfyUI and in a child."""
+"""Passes the calls of ComfyUI's models to forwards/call_cache.py, in ComfyUI and in a child."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the nodes and model calls of a direct child, and rejects those that ComfyUI's own GPU would compute differently."""
+"""Runs the nodes of a direct child, and rejects those that ComfyUI's own GPU would compute differently."""
 
 from __future__ import annotations
 

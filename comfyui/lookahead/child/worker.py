@@ -135,7 +135,7 @@ class Worker:
         logging.disable(logging.INFO)  # the parent keeps only the last lines
 
     def _wrap_nodes(self, naming: Naming) -> None:
-        """Sets the memory cap for each node, records its result, shortens the final nodes, and keeps the cause of a failure."""
+        """Sets each node's memory cap, records its result, shortens the final nodes, and keeps a failure's cause."""
         original = execution.get_output_data
 
         async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:

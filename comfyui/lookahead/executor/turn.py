@@ -423,7 +423,7 @@ class Turn(progress.ProgressHandler):
 
 
 def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
-    """Returns the placement for a prompt that keeps its loaders. The job's nodes before the first sampler have usually run by now."""
+    """Returns the placement with the user's loaders. The job's nodes before the first sampler have usually run."""
     assert data.results is not None
     nodes = placement.on_cluster & data.adoptable
     adoptable = frozenset(node for node in nodes if not data.results.is_left_out(node))

@@ -66,7 +66,7 @@ def make_proxy(node: absent.SkippedNode | None, key: lineage.Key, socket: int, i
 def read_conditions(
     node_tracer: tracer.Tracer, node: str, cls: Any, inputs: Inputs, code: dict[str, str]
 ) -> Conditions:
-    """code is the result of ReplacedCode.describe. It raises NoKey, or any error for an object that cannot be searched."""
+    """code is from ReplacedCode.describe. It raises NoKey, or any error for an object that cannot be searched."""
     return {
         "key": node_tracer.describe_inputs(node, cls, inputs).make_key(node_tracer.call_keys.digests.compute),
         "forwarded": {},

@@ -68,7 +68,10 @@ class Transport(unittest.TestCase):
         self.results = NodeResults(self.answers)
 
     def send(self, value, name=NAME, is_reusable=False):
-        result_parts.send_in_parts(lambda part, body: self.results.add_part(part, bytes(body)), 1, name, value, is_reusable)
+        def receive(part, body):
+            self.results.add_part(part, bytes(body))
+
+        result_parts.send_in_parts(receive, 1, name, value, is_reusable)
 
     def test_a_large_result_travels_in_parts_and_is_verified(self):
         video = torch.rand(3, 5, 7, 11).movedim(1, -1)
@@ -139,7 +142,7 @@ class Forwards(unittest.TestCase):
         reasons = []
         is_stored = []
         watch = ForwardWatch(lambda message, _: reasons.append(message["reason"]))
-        job = {"id": 1, "expects_replay": expects_replay, "sampled": ["decode"], "adoptable": ["decode"], "original": {}}
+        job = dict(id=1, expects_replay=expects_replay, sampled=["decode"], adoptable=["decode"], original={})
 
         async def compute():
             is_stored.append(not watch.note_forward(mock.Mock(**{"of.routing.is_sampling": False})))
@@ -179,7 +182,8 @@ class CacheKeys(unittest.TestCase):
             sampler=sampler(model=["patch", 0]),
         )
         plan = plan_of(nodes)
-        placement = substitution.Placement("attic", (), frozenset(plan.child_prompt), keeps_loaders=True, adoptable=plan.adoptable)
+        in_job = frozenset(plan.child_prompt)
+        placement = substitution.Placement("attic", (), in_job, keeps_loaders=True, adoptable=plan.adoptable)
         built = substitution.substitute(nodes, plan, placement, (), 0)
         self.assertEqual((built.separate, built.moved), ({"text", "patch"}, set()))
         self.assertEqual({name for name in nodes if built.nodes[name] != nodes[name]}, {"text", "patch"})

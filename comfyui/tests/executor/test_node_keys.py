@@ -60,7 +60,8 @@ class Traced(unittest.TestCase):
     def setUp(self):
         self.stamps = []
         self.node = {}  # The running one, as it is in the prompt.
-        self.tracer = tracer.Tracer(lambda node: list(self.stamps), lambda: {"": self.node}, keys.Keys(tracking.Tracker(None)))
+        call_keys = keys.Keys(tracking.Tracker(None))
+        self.tracer = tracer.Tracer(lambda node: list(self.stamps), lambda: {"": self.node}, call_keys)
         self.enterContext(mock.patch.object(execution, "get_output_data", call_node))
         self.enterContext(mock.patch.object(model_changes, "is_watched", lambda patcher: True))
         self.tracer.install()

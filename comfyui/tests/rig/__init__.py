@@ -238,7 +238,7 @@ class Rig:
         return prompt_id, gate
 
     def begin_wait(self, prompt, steps, action=script.WAIT):
-        """Is like begin_job, but ComfyUI also waits for the result of the job's sampler. The held prompt is cancelled."""
+        """Is like begin_job, but ComfyUI also waits for the job's sampler. The held prompt is cancelled."""
         self.hold(workflows.make_prompt())
         prompt_id, gate = self.begin_job(prompt, steps, action)
         start = len(self.comfyui.read_events())

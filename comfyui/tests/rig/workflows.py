@@ -68,7 +68,7 @@ def make_prompt(**nodes):
 
 
 def make_replayed_prompt(**nodes):
-    """Returns a workflow whose sampler is an output node, so that ComfyUI replays its steps with the cluster's model."""
+    """Returns a workflow whose sampler is an output node, so that ComfyUI replays its steps."""
     prompt = make_prompt(**nodes)
     return {**prompt, "sampler": {**prompt["sampler"], "class_type": "ShowingSampler"}}
 

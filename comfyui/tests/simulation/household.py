@@ -46,7 +46,7 @@ class Prompt(NamedTuple):
     lora_strength: float = 0.0
     megapixels: float = 1.0
     has_generated_text: bool = False  # Only ComfyUI can compute that text.
-    has_showing_sampler: bool = False  # Its sampler shows its result, so only a replay of an agent's steps can serve it.
+    has_showing_sampler: bool = False  # Only a replay of an agent's steps can serve it.
     run_on: str = ""
 
 

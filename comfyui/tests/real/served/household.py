@@ -122,6 +122,7 @@ class Household:
             command = [sys.executable, "-B", str(program), "--guest", str(self.comfy.base / "user/distorch-guest.json")]
             self.cluster.env["DISTORCH_AGENT_DIRECT_JOBS_COMMAND"] = json.dumps(command)
             self.cluster.env["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "comfyui"
+            self.cluster.env["OMP_NUM_THREADS"] = "1"  # As in ComfyUI. Encoding a flat image amplifies any rounding.
         self.cluster.agent("attic", "2GB")
         self.comfy.post("/settings", {"distorch.route": "automatic", "distorch.shareSingleImages": False})
         self._configure(is_on=True)
