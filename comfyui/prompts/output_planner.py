@@ -108,11 +108,17 @@ class _OutputPlanner(CallPlanner):
         if kind.is_output:
             return False
         if not WEIGHT_TYPES.isdisjoint(self.list_used_types(node)):
-            return self.is_computing_patch(node) and self.may_skip_patch(node)
+            return self.is_encoding_patch(node) or self.is_computing_patch(node) and self.may_skip_patch(node)
         if self.is_loader(node) and not self.makes_data(node) and "load" in self.prompt[node]["class_type"].lower():
             return False  # ComfyUI caches an adoptable node once for each GPU, and would hold its model twice.
         may_load = not kind.is_builtin and (self.takes_tensor(node) or self.has_own_model(node))
         return may_load or bool(self.taken[node])
+
+    def is_encoding_patch(self, node: str) -> bool:
+        """Returns whether a node that returns a model also encodes a text, which another GPU rounds differently."""
+        taken = {self.type_of(*link) for link in links(self.prompt[node]).values()}
+        encodes = "CLIP" in taken and "CONDITIONING" in self.list_used_types(node) - taken
+        return encodes and not self.classes[node].is_lazy
 
     def is_computing_patch(self, node: str) -> bool:
         """Returns whether a pack's node may encode a tensor for a model that it returns, as an IPAdapter does.

@@ -22,6 +22,7 @@ CLASSES = {
     "PureFilter": NodeClass(("IMAGE",), is_pure=True),
     "ShowingFilter": NodeClass(("IMAGE",), is_output=True),
     "Writer": NodeClass(("STRING",)),
+    "WildcardEncode": NodeClass(("MODEL", "CONDITIONING")),
     "Solver": NodeClass(("SAMPLER",)),
     "WrapperLoader": NodeClass(("WRAPPERMODEL",)),
     "WrapperObject": NodeClass(("WRAPPERVALUE",)),
@@ -269,6 +270,11 @@ class Need(unittest.TestCase):
         ):
             found = plan_all(**changes)
             self.assertEqual((found.has_unknown_work, set(found.output_plan.targets)), (False, PLAIN_TARGETS), changes)
+
+    def test_patch_that_also_encodes_a_text_is_adoptable(self):
+        text = node("WildcardEncode", model=MODEL, clip=["clip", 0], wildcard="a fox")
+        found = plan_outputs(text=text, sampler=sampler(model=["text", 0], positive=["text", 1]))
+        self.assertEqual(found.adoptable, PLAIN_TARGETS)
 
     def test_wrappers_loader_is_never_adopted(self):
         self.assertEqual(plan_outputs(**with_wrapper()).adoptable & {"model", "sampler"}, {"sampler"})
