@@ -335,7 +335,8 @@ class CallPlanner:
 
     def explain_replayed(self, in_job: Collection[str], adoptable: Collection[str]) -> dict[str, str]:
         """Returns the costly nodes that ComfyUI must run too, each with a text that completes "because of"."""
-        causes = {node: "shows or saves its result" for node in sorted(adoptable) if self.classes[node].is_output}
+        of_packs = (node for node in sorted(adoptable) if not self.classes[node].is_builtin)
+        causes = {node: "shows or saves its result" for node in of_packs if self.classes[node].is_output}
         for node, user in self.list_sharing(in_job):
             if node in adoptable:
                 causes[node] = f"shares a model with {graph.describe_node(self.prompt, user)}"
