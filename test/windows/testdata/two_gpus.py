@@ -47,7 +47,7 @@ async def read_counts(_):
 
 
 class PackSampler(nodes.KSampler):
-    """No review knows it, so its job returns node outputs. It reads a file that no input names."""
+    """Stands for a pack's sampler. It reads a file that no input names."""
 
     def sample(self, seed, **inputs):
         counts["samplings"] += 1
