@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import nodes
 import torch
@@ -118,6 +118,13 @@ def _list_content_inputs(name: str) -> frozenset[str]:
     return frozenset(found)
 
 
+class _Place(NamedTuple):
+    patcher: int
+    name: str
+    dtype: torch.dtype
+    is_patched: bool  # It is the loaded form of a weight that has a backup.
+
+
 class WeightSamples:
     """The first values of some weights of ComfyUI's models, before a node runs."""
 
@@ -125,17 +132,19 @@ class WeightSamples:
         self._patchers = list(filter(model_changes.is_watched, patchers))
         self._before = self._read()
 
-    def have_changed(self) -> bool:
+    def have_changed(self, includes_patched: bool) -> bool:
+        """ComfyUI keeps a backup of each weight that it has patched or converted. Loading changes only the others."""
         after = self._read()
-        return any(after.get(place, values) != values for place, values in self._before.items())
+        compared = (item for item in self._before.items() if includes_patched or not item[0].is_patched)
+        return any(after.get(place, values) != values for place, values in compared)
 
-    def _read(self) -> dict[tuple[int, str, torch.dtype], str]:
-        """ComfyUI keeps a backup of each weight that it has patched or converted."""
+    def _read(self) -> dict[_Place, str]:
         samples = {}
         for number, patcher in enumerate(self._patchers):
             weights = sorted(patcher.model.named_parameters(), key=lambda pair: pair[0])
             for name, weight in weights[:: len(weights) // model_state.MAX_SAMPLED_WEIGHTS + 1]:
-                stored = patcher.backup[name].weight if name in patcher.backup else weight
-                if model_state.is_readable(stored) and stored.is_contiguous():
-                    samples[number, name, stored.dtype] = model_state.read_sample(stored)
+                forms = [patcher.backup[name].weight, weight] if name in patcher.backup else [weight]
+                for index, form in enumerate(forms):
+                    if model_state.is_readable(form) and form.is_contiguous():
+                        samples[_Place(number, name, form.dtype, index > 0)] = model_state.read_sample(form)
         return samples

@@ -29,7 +29,7 @@ from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
-from ..outputs import description, lineage, results, tracer
+from ..outputs import description, lineage, replaced_code, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
 from . import result_parts, row_server
@@ -41,6 +41,7 @@ from .node_watch import Activity, NodeWatch
 from .pipe_client import Withheld
 from .result_parts import Report, send_in_parts
 from .step_sender import StepSender
+from .weight_watch import WeightWatch
 
 
 @dataclasses.dataclass
@@ -167,12 +168,16 @@ class OutputRecorder:
         state = _describe_inputs(inputs) if run.conditions else ("", "")
         generators = results.read_generators() if run.conditions else {}
         tracer.list_visible(cls, inputs)  # That caches the class's inputs, whose menus list folders, before the watch.
+        is_receiver = has_model and not pack_code.is_own_node(cls)
+        may_only_patch = is_receiver and node not in self._job["sampled"] and run.conditions is None
+        weights = WeightWatch(modules) if may_only_patch else None
         returned = None
         try:
-            with self._checking_models(run):
+            with self._checking_models(run), weights or contextlib.nullcontext():
                 returned = await self._compute(run, compute)
         finally:
-            if has_model and not pack_code.is_own_node(cls) and not self._has_only_patched(run, modules, returned):
+            may_have_written = weights is None or weights.may_have_written
+            if is_receiver and (may_have_written or not self._has_only_patched(run, modules, returned)):
                 self.models.note_receiver(node)
         if run.call_obstacle:
             raise _make_key_error(run.call_obstacle)
@@ -197,7 +202,7 @@ class OutputRecorder:
 
     def _begin_adoptable(self, run: _Run, cls: Any) -> None:
         code = self._tracer.code.describe()
-        if self._sends_calls(run, code):
+        if self._sends_calls(run):
             run.calls = []
             run.conditions = {"key": [], "forwarded": {}, "changes": {}, "code": code}
         else:
@@ -207,13 +212,13 @@ class OutputRecorder:
                 raise _make_key_error(str(error)) from None
         self._send_conditions(run.node, run.conditions)
 
-    def _sends_calls(self, run: _Run, code: dict[str, str]) -> bool:
+    def _sends_calls(self, run: _Run) -> bool:
         """Returns whether ComfyUI runs a node itself, and takes only the results of its model calls.
 
         If the packs of the two processes have replaced other functions, only ComfyUI can run its own replacements.
         """
         has_proxy = run.is_forced or any(map(_has_proxy, run.inputs.values()))
-        has_other_code = not self._has_own_files and graph.digest(code) != self._job["code"]
+        has_other_code = not self._has_own_files and replaced_code.digest_imported() != self._job["code"]
         return not run.has_pack_code and not has_proxy and has_other_code
 
     def _has_only_patched(self, run: _Run, modules: list[torch.nn.Module], returned: Any) -> bool:
@@ -331,7 +336,7 @@ class OutputRecorder:
         finally:  # A cancelled node may not have undone a temporary change.
             after = {id(patcher.model): self._tracer.describe_changes([patcher]) for patcher in run.patchers}
             changed = {model for model in before if before[model] != after[model]}
-            has_written = weights.have_changed()
+            has_written = weights.have_changed(includes_patched=not run.activity.has_used_gpu)
             run.has_changed_modules = bool(changed)
             is_skipped = run.conditions is not None and run.activity.is_costly and not run.is_patch
             if has_written or changed and (is_skipped or not has_ended or not changed.isdisjoint(self._used_models)):

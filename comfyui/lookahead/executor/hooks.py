@@ -33,6 +33,7 @@ from ..driver.guard import logging_errors
 from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
 from ..driver.processes import guest_offer
+from ..outputs import replaced_code
 from ..outputs.tracer import IS_ANNOUNCED, Tracer
 from ..view import route_view
 from . import cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
@@ -295,6 +296,7 @@ class Hooks:
         running = None
         with logging_errors():
             late.clear_texts()
+            replaced_code.digest_imported()
             if executor.cache_type != execution.CacheType.NONE:
                 comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
                 self._evict_excluded(executor)

@@ -71,6 +71,15 @@ class ReplacedCode:
         return search
 
 
+@functools.cache
+def digest_imported() -> str:
+    """Identifies the replacements that packs have made at their import. Each process calls it before its first node.
+
+    A workflow's own nodes make theirs in both processes, but at different times.
+    """
+    return graph.digest({**ReplacedCode().describe(), FP16_LABEL: ""})
+
+
 def has_fp16_accumulation() -> bool:
     """Some loaders change this setting of PyTorch for the whole process."""
     return bool(getattr(torch.backends.cuda.matmul, "allow_fp16_accumulation", False))

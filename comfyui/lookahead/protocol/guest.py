@@ -166,6 +166,8 @@ def check_report(message: dict[str, Any], nodes: Container[str]) -> None:
             _check_number(message.get(field))
         elif len(str(_read(message, field, kind))) > MAX_NAME_CHARACTERS:
             raise Refused(f"the field {field} is too long")
+        elif kind is int and message[field] < 0 or field == "node" and message[field] not in nodes:
+            raise Refused(f"the field {field} is malformed")
     if message["type"] == "repeated" and message.setdefault("relative_error", None) is not None:
         _check_number(message["relative_error"])
     if message["type"] == "end" and (failure := message.setdefault("failure", None)) is not None:

@@ -448,6 +448,8 @@ class Reports(unittest.TestCase):
         for *good, bad in (
             ({**self.STEP, "id": 2},),
             ({**self.STEP, "total": float("nan")},),
+            ({**self.STEP, "node": "of no job"},),
+            ({"type": "rows", "id": 1, "call": -1},),
             ({"type": "request", "id": 1},),
             ({"type": "discarded", "id": 1, "reason": "x" * 2000},),
             (self.END, self.STEP),

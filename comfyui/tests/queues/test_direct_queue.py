@@ -247,6 +247,30 @@ class DirectQueue(unittest.TestCase):
 
         self.assertEqual(serve(0.5), serve(1.0))
 
+    def test_a_child_reloads_a_weight_that_the_job_of_a_deleted_prompt_has_changed(self):
+        writing = make_prompt(write=node("ScaleWeight", model=["model", 0]), sampler=make_sampler(model=["write", 0]))
+        prompt = make_prompt()
+        _, gate = self.rig.hold(make_prompt())
+        self.comfyui.request("/queue", {"delete": self.rig.queue_ahead([writing])})
+        self.rig.settle()
+        (prompt_id,) = self.rig.queue_ahead([prompt])
+        self.comfyui.open_gate(gate)
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assert_from_second_gpu(result)
+        self.assert_like_fresh(prompt, result)
+
+    def test_a_function_that_the_running_prompt_replaces_stops_no_job(self):
+        def make():
+            second = make_sampler(model=["patch", 0], latent_image=["sampler", 0], denoise=0.5)
+            save = node("SaveLatent", samples=["second", 0], filename_prefix="image")
+            patch = node("SeededPatch", model=["model", 0])
+            return make_prompt(patch=patch, sampler=make_sampler("ReplacingSampler"), second=second, save=save)
+
+        prompts = [make(), make()]
+        result = self.rig.run_queue(prompts)[1]
+        self.assert_from_second_gpu(result)
+        self.assert_like_fresh(prompts[1], result)
+
     def test_a_child_reloads_a_model_that_an_earlier_job_has_changed(self):
         for shift in (0.5, 0.25):
             patch = node("ShiftInPlace", model=["model", 0], shift=shift)

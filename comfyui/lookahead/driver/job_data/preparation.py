@@ -22,7 +22,7 @@ from ...core.actions import PrepareJob
 from ...core.gpus import GPU
 from ...core.timing.pace import Change
 from ...core.workers.job import Job, Purpose
-from ...outputs.replaced_code import ReplacedCode
+from ...outputs import replaced_code
 from ...protocol import payload
 from ...protocol.messages import JobRequest
 from ..checks import Checks
@@ -66,7 +66,6 @@ class Preparer:
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
-        self._code = ReplacedCode()
         self._parts = RecentParts()
         self._payloads = payload.Cache()
 
@@ -138,7 +137,7 @@ class Preparer:
             if job.plan.mode is Mode.OTHER_PCS and job.purpose.has_results:
                 request["adoptable"] = sorted(data.adoptable)
                 request["skipped_loaders"] = sorted(data.skipped_loaders)
-                request["code"] = graph.digest(self._code.describe())
+                request["code"] = replaced_code.digest_imported()
                 data.results = NodeResults(data.answers)
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed

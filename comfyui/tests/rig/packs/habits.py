@@ -188,6 +188,30 @@ class LoraStack(nodes.LoraLoaderModelOnly):
         return super().run(**inputs)
 
 
+class ScaleWeight(nodes.Node):
+    """Writes into a part of a weight that no sample covers."""
+
+    INPUTS = {"model": "MODEL"}
+    RETURN_TYPES = ("MODEL",)
+
+    def run(self, model):
+        weight = next(value for name, value in model.model.stored.items() if name.endswith("final_layer.linear.weight"))
+        weight.data[len(weight) // 2 :] *= 2
+        return (model,)
+
+
+class ReplacingSampler(nodes.KSampler):
+    """Replaces one of ComfyUI's functions while it samples."""
+
+    def run(self, **inputs):
+        original = nodes.make_latent
+        nodes.make_latent = lambda samples: original(samples * 1.0)
+        try:
+            return super().run(**inputs)
+        finally:
+            nodes.make_latent = original
+
+
 class ShiftInPlace(nodes.Node):
     """Changes the cached model for later prompts too, in a way that no snapshot shows."""
 
