@@ -25,6 +25,7 @@ from ..driver.hardware import memory
 from ..driver.planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
+from .guest_paths import Paths
 from .guest_pickles import Pickles
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class Gate:
         self._changes = 0  # How often a name has meant another file than before.
         folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
         folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
+        self._named_paths = Paths()
         self._pickles = Pickles()
         torch.load = self._pickles.load
 
@@ -131,6 +133,7 @@ class Gate:
         models = {reference.name: path for reference, path in paths.items() if not reference.folder}
         guest.check_companions(job["prompt"], models)
         self._job_thread.allow_models(list(paths.values()))
+        models = {name: self._named_paths.link_file(name, path) for name, path in models.items()}
         embeddings = {each.name: (path, wanted[each]["digest"]) for each, path in paths.items() if each.folder}
         self._job_thread.run(functools.partial(self._copy_embeddings, embeddings))
         for name, path in models.items():
@@ -147,14 +150,19 @@ class Gate:
         self._files.update(named)
 
     def _find_files(self, wanted: Mapping[files.Reference, messages.GuestFile]) -> dict[files.Reference, str]:
-        digests = {file["digest"] for file in wanted.values()}
-        converted = {each: self._pickles.make_empty_file(each) for each in digests if each.startswith(guest.CONVERTED)}
-        self._send_control({"type": "find", "digests": sorted(digests - converted.keys())})
-        found = {**self._answers.get(timeout=ANSWER_SECONDS), **converted}
+        digests = {file["digest"] for file in wanted.values() if not file["digest"].startswith(guest.CONVERTED)}
+        self._send_control({"type": "find", "digests": sorted(digests)})
+        found = self._answers.get(timeout=ANSWER_SECONDS)
+        paths = {}
         for reference, file in wanted.items():
-            if not found.get(file["digest"], "").lower().endswith(guest.list_extensions(file["digest"])):
+            if file["digest"] not in digests:  # _copy_embeddings gives an embedding its name.
+                name = "embedding.pt" if reference.folder else reference.name
+                paths[reference] = self._named_paths.make_empty_file(name, file["digest"])
+            elif found.get(file["digest"], "").lower().endswith(guest.list_extensions(file["digest"])):
+                paths[reference] = found[file["digest"]]
+            else:
                 raise Refused(f"it has no verified copy of {reference.name}")
-        return {reference: found[file["digest"]] for reference, file in wanted.items()}
+        return paths
 
     def _copy_embeddings(self, embeddings: Mapping[str, tuple[str, str]]) -> None:
         """Takes each one's path and digest. ComfyUI searches a folder, and Windows allows only administrators links."""

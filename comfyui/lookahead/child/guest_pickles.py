@@ -27,12 +27,6 @@ class Pickles:
         self._digests: dict[str, str] = {}  # By real path.
         self._stored: dict[str, str] = {}  # The paths of the converted files' content, by their digests.
 
-    def make_empty_file(self, digest: str) -> str:
-        """Returns the path of a converted file. It is empty, so that no other reader gets the sender's bytes."""
-        path = os.path.join(self._folder, f"{digest.removeprefix(guest.CONVERTED)}.pt".replace(":", "-"))
-        with open(path, "wb"):
-            return path
-
     def begin_job(self) -> None:
         self._digests = {}
 

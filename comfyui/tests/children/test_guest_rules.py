@@ -250,7 +250,9 @@ class Gate(unittest.TestCase):
         self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths))
         self.copies = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.enterContext(mock.patch.object(tempfile, "tempdir", str(self.copies)))
-        self.paths = {FILE["digest"]: self.write("1.safetensors"), "sha256:other": self.write("2.safetensors")}
+        self.paths = {FILE["digest"]: self.write("flux.safetensors")}
+        (self.copies / "other").mkdir()
+        self.paths["sha256:other"] = self.write("other/flux.safetensors")
         self.open_gate(follows_rule=True)
 
     def write(self, name):
@@ -273,6 +275,20 @@ class Gate(unittest.TestCase):
         self.assertEqual(folder_paths.get_full_path_or_raise("diffusion_models", "flux.safetensors"), path)
         self.job_thread.allow_models.assert_called_once_with([path])
         self.assertRaises(FileNotFoundError, folder_paths.get_full_path_or_raise, "loras", "/etc/passwd")
+
+    @unittest.skipIf(sys.platform == "win32", "a link needs a privilege")
+    def test_a_file_with_equal_content_gets_the_jobs_name(self):
+        self.admit(files={"sub\\a_shuffle.safetensors": FILE})
+        path = folder_paths.get_full_path("diffusion_models", "sub\\a_shuffle.safetensors")
+        self.assertEqual(os.path.basename(path), "a_shuffle.safetensors")
+        self.assertTrue(os.path.samefile(path, self.paths[FILE["digest"]]) and self.gate.is_supplied(path))
+
+    def test_a_name_that_cannot_be_given_is_refused(self):
+        for name in ("C:a.sft", "nul.sft", "COM1 .x.sft", "a\0.sft", "a" * 300 + ".sft"):
+            self.assertRaisesRegex(guest.Refused, "no valid name", self.admit, files={name: FILE})
+        with mock.patch.object(os, "symlink", side_effect=OSError):
+            self.admit()
+            self.assertRaisesRegex(guest.Refused, "has a.sft under another name", self.admit, files={"a.sft": FILE})
 
     def test_both_pcs_refuse_a_text_encoder_beside_an_mmproj_file(self):
         folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -406,6 +422,7 @@ class Gate(unittest.TestCase):
         self.assertEqual(sender.convert([path], {digest}), {path: (digest, b"")})
         self.admit(**job)
         with open(folder_paths.get_full_path("upscale_models", "sent.pth"), "rb") as file:
+            self.assertEqual(os.path.basename(file.name), "sent.pth")
             torch.load(file).clear()
             torch.testing.assert_close(torch.load(file), content, rtol=0, atol=0)
             self.assertEqual(file.read(), b"")

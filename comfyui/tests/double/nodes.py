@@ -187,6 +187,8 @@ class UpscaleModelLoader(Node):
         model = torch.nn.Conv2d(3, 12, 1, device="meta")
         path = folder_paths.get_full_path_or_raise("upscale_models", model_name)
         model.load_state_dict(comfy.utils.load_torch_file(path), assign=True)
+        if os.path.splitext(path)[0].endswith("_shuffle"):  # ComfyUI's ControlNets depend on their path like this.
+            model.bias.data = -model.bias.data
         return (model,)
 
 

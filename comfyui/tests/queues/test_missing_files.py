@@ -170,6 +170,14 @@ class ConvertedFiles(Scene):
             prompt = {**make_upscale("own.pth"), "photo": node("Photo", seed=seed)}
             self.assert_served(self.run_chosen(prompt), self.run_alone(prompt))
 
+    def test_each_file_keeps_its_name(self) -> None:
+        folder = self.rig.models / "upscale_models"
+        write_file(folder / "twin.safetensors", draw_upscaler())
+        shutil.copy(folder / "twin.safetensors", folder / "twin_shuffle.safetensors")
+        write_pickle(folder / "own_shuffle.pth", draw_upscaler())
+        for name in ("twin.safetensors", "twin_shuffle.safetensors", "own_shuffle.pth"):
+            self.assert_served(self.run_chosen(make_upscale(name)), self.run_alone(make_upscale(name)))
+
     def test_a_guest_gets_an_embedding(self) -> None:
         write_pickle(self.rig.models / "embeddings" / "own.pt", {"emb_params": torch.ones(2)})
         prompt = make_shifted("embedding:own")
