@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from ...confinement import JobThread
 
 ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
+LEGACY_FOLDERS = {"unet": "diffusion_models", "clip": "text_encoders"}  # ComfyUI still accepts these names.
 PICKLE_EMBEDDINGS = (".pt", *guest.PICKLE_EXTENSIONS)  # ComfyUI appends the first one to the name in a text.
 
 
@@ -46,16 +47,17 @@ class Gate:
         self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule, allows_all_nodes)
         self._send_control = send_control
         self._answers: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
-        # The child's cache may hold outputs of all these. None stands for an embedding that the sender lacks.
+        # The child's cache may hold outputs of all these. None stands for a file that a job has only named.
         self._files: dict[files.Reference, messages.GuestFile | None] = {}
         self._identities: dict[files.Reference, str] = {}  # These and the paths are of the running job.
         self._paths: dict[str, str] = {}  # By name, without the embeddings.
+        self._folders: dict[str, list[str]] = {}  # The kinds of folders of those names.
         self._defaults: dict[str, dict[str, Any]] = {}  # Of the running job.
         self._embeddings_folder = tempfile.mkdtemp()
         folder_paths.folder_names_and_paths[files.EMBEDDING_FOLDER] = [self._embeddings_folder], set()
         self._changes = 0  # How often a name has meant another file than before.
-        folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
-        folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
+        folder_paths.get_full_path = lambda folder_name, filename: self._list_folder(folder_name).get(filename)
+        folder_paths.get_filename_list = lambda folder_name: sorted(self._list_folder(folder_name))
         self._named_paths = Paths()
         self._pickles = Pickles()
         torch.load = self._pickles.load
@@ -121,6 +123,11 @@ class Gate:
             "copy_growth_bytes": None,
         }
 
+    def _list_folder(self, folder: str) -> dict[str, str]:
+        """Returns the paths of the running job's files in a kind of folder, by their names."""
+        kind = LEGACY_FOLDERS.get(folder, folder)
+        return {name: path for name, path in self._paths.items() if kind in self._folders[name]}
+
     def _supply_files(self, job: dict[str, Any]) -> None:
         self._paths = {}
         self._identities = {}
@@ -128,7 +135,7 @@ class Gate:
         fields = (("", job["files"]), (files.EMBEDDING_FOLDER, job["embeddings"]))
         wanted = {files.Reference(folder, name): file for folder, listed in fields for name, file in listed.items()}
         named = files.list_references(value for node in job["prompt"].values() for value in node["inputs"].values())
-        self._note_files({**{each: None for each in named if each.folder}, **wanted})
+        self._note_files({**dict.fromkeys(named), **wanted})
         paths = self._find_files(wanted)
         models = {reference.name: path for reference, path in paths.items() if not reference.folder}
         guest.check_companions(job["prompt"], models)
@@ -138,6 +145,7 @@ class Gate:
         self._job_thread.run(functools.partial(self._copy_embeddings, embeddings))
         for name, path in models.items():
             self._pickles.allow(name, path, job["files"][name]["digest"])
+        self._folders = {name: file["folders"] for name, file in job["files"].items()}
         self._paths = models
         on_sender = ((each, file) for each, file in wanted.items() if not file["digest"].startswith(guest.OFFERED))
         self._identities = {reference: file["identity"] for reference, file in on_sender}

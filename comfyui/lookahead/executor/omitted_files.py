@@ -19,7 +19,7 @@ from ...endpoint import state as endpoint_state
 from ...host import values
 from ...prompts import graph, moves
 from ..core.queued import Inputs
-from ..driver.planning import catalog, files, offers
+from ..driver.planning import catalog, files, menu_folders, offers
 from ..driver.planning.files import Reference
 
 OWN_PREFIX = "Distorch"  # These node classes read the cluster's files.
@@ -51,9 +51,17 @@ def describe_omission(
         passed_on = {each for each in references if find_agents(each.name) or not _find_holder(each)}
     for reference in sorted(references - passed_on):
         is_ignored_tag = reference.folder == moves.LORA_FOLDER and not catalog.find_class_pack(cls)
-        if is_ignored_tag or files.is_local(reference):
+        if is_ignored_tag:
             continue
-        if holder := _find_holder(reference):
+        if files.is_local(reference):
+            if not (holder := _find_hidden_file(reference, name, cls, inputs)):
+                continue
+            folder, pcs = holder
+            cause = (
+                f"{reference.name} in models/{folder} is only on {' and '.join(pcs)}, and {name} cannot load it "
+                f"because this PC has that name in models/{files.list_kinds(reference.name)[0]}"
+            )
+        elif holder := _find_holder(reference):
             folder, pcs = holder
             reason = explain(reference.name)
             problem = f"cannot be used there because {reason}" if reason else f"{name} cannot load another PC's file"
@@ -88,6 +96,26 @@ def _find_holder(reference: Reference) -> tuple[str, tuple[str, ...]] | None:
         for folder, name in candidates:
             if pcs := remote.find_holders(folder, name):
                 return folder, pcs
+    return None
+
+
+def _find_hidden_file(
+    reference: Reference, class_name: str, cls: Any, inputs: Inputs
+) -> tuple[str, tuple[str, ...]] | None:
+    """Returns the kind of folder and the PCs of a file that a node may mean, although another kind has its name here.
+
+    A job has only one file of each name, so no guest can load it.
+    """
+    lists = () if reference.folder else (endpoint_state.remote_files, endpoint_state.offered_files)
+    kinds = sorted({*moves.FOLDERS, *endpoint_state.offered_files.list_folders()})
+    found = {kind: pcs for each in lists for kind in kinds if (pcs := each.find_holders(kind, reference.name))}
+    if not found:
+        return None
+    menus = moves.find_folders(class_name) or menu_folders.find_all({class_name: cls}).get(class_name, {})
+    for name in (name for name, given in inputs.items() if reference in files.list_references([given])):
+        meant = menus.get(name, moves.LORA_FOLDER if "lora" in class_name.lower() else "")
+        if meant in found or not meant:
+            return (meant, found[meant]) if meant else min(found.items())
     return None
 
 

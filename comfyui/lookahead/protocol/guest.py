@@ -17,7 +17,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
@@ -207,6 +207,7 @@ def _check_files(files: dict[str, Any], embeddings: dict[str, Any], inputs: Cont
     for file in (*files.values(), *embeddings.values()):
         for field in ("digest", "identity"):
             _check_digest(file.get(field) if type(file) is dict else None)
+        _read_names(file, "folders", MAX_FILES)
         if file["digest"].startswith(CONVERTED) and file["digest"] not in inputs:
             raise Refused("a job lacks the content of a converted file")
     for name, file in files.items():

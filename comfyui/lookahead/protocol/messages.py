@@ -103,6 +103,7 @@ class Hello(TypedDict):
 class GuestFile(TypedDict):
     digest: str  # It identifies the file's content, or has one of the prefixes in guest.py.
     identity: str  # It stands for the sender's file in the keys of nodes.
+    folders: list[str]  # The kinds of model folders in which a node finds it.
 
 
 class GuestJob(TypedDict):

@@ -35,7 +35,7 @@ from comfyui.lookahead.protocol import channel, guest, messages
 from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE
 
-FILE = {"digest": "sha256:ab", "identity": "cd"}
+FILE = {"digest": "sha256:ab", "identity": "cd", "folders": ["diffusion_models"]}
 JOB = {
     "type": "job",
     "id": 1,
@@ -97,6 +97,7 @@ class Messages(unittest.TestCase):
             ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),
             ({**JOB, "files": {"a.pth": {**FILE, "digest": "converted:ab"}}}, "lacks the content"),
             ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
+            ({**JOB, "files": {"flux.gguf": {**FILE, "folders": "loras"}}}, "folders is missing or malformed"),
             *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
             ({**JOB, "defaults": {"sampler": {"model": ["loader", 0]}}}, "defaults is malformed"),
             ({**JOB, "targets": ["absent"]}, "names a node"),
@@ -283,6 +284,15 @@ class Gate(unittest.TestCase):
         self.assertEqual(os.path.basename(path), "a_shuffle.safetensors")
         self.assertTrue(os.path.samefile(path, self.paths[FILE["digest"]]) and self.gate.is_supplied(path))
 
+    def test_a_file_is_only_in_its_own_kinds_of_folders(self):
+        self.admit()
+        self.assertEqual(folder_paths.get_filename_list("unet"), ["flux.safetensors"])
+        self.assertEqual(folder_paths.get_filename_list("loras"), [])
+        self.assertIsNone(folder_paths.get_full_path("loras", "flux.safetensors"))
+
+    def test_a_file_that_a_job_has_lacked_empties_the_cache(self):
+        self.assertNotEqual(self.admit(files={})["epoch"], self.admit()["epoch"])
+
     def test_a_name_that_cannot_be_given_is_refused(self):
         for name in ("C:a.sft", "nul.sft", "COM1 .x.sft", "a\0.sft", "a" * 300 + ".sft"):
             self.assertRaisesRegex(guest.Refused, "no valid name", self.admit, files={name: FILE})
@@ -415,7 +425,7 @@ class Gate(unittest.TestCase):
         torch.save(content, path := self.write("sent.pth"))
         sender = conversions.Conversions()
         ((digest, data),) = sender.convert([path, self.write("a.safetensors")]).values()
-        job = {"files": {"sent.pth": {**FILE, "digest": digest}}, "inputs": [digest]}
+        job = {"files": {"sent.pth": {**FILE, "digest": digest, "folders": ["upscale_models"]}}, "inputs": [digest]}
         for payloads in ({}, {digest: pathlib.Path(path).read_bytes()}):
             self.assertRaisesRegex(guest.Refused, "lacks the content", self.admit, payloads, **job)
         self.admit({digest: data}, **job)

@@ -322,6 +322,16 @@ class Omissions(Laptop):
         for form in forms:
             self.assertEqual(self.describe("Stack", value=form), "")
 
+    def test_a_local_file_of_another_kind_hides_no_file(self):
+        file = "sub/style.safetensors"
+        self.write_local(f"embeddings/{file}")
+        for name in ("Power Lora Loader", "Stack"):
+            error = self.describe(name, value={"on": True, "lora": file})
+            self.assertRegex(error, f"^{file} in models/loras is only on attic, .* in models/embeddings. Copy")
+        self.refresh(f"vae/{file}")
+        self.write_local(f"loras/{file}")
+        self.assertEqual(self.describe("Power Lora Loader", value={"on": True, "lora": file}), "")
+
     def test_a_pickle_counts_only_as_a_lora(self):
         self.assertIn("old.pt is not on this PC", self.describe("Power Lora Loader", lora={"lora": "old.pt"}))
         self.assertEqual(self.describe("Interpolate", ("IMAGE",), model=object(), ckpt_name="rife47.pth"), "")

@@ -137,6 +137,16 @@ class OfferedFiles(Scene):
     def test_a_packs_node_needs_the_consent(self) -> None:
         self.assert_fails(make_lenient("theirs.safetensors"), "^theirs.safetensors is only .*Allow all installed nodes")
 
+    def test_a_menu_decides_which_kind_of_file_a_name_means(self) -> None:
+        for name in ("theirs.safetensors", "sharp.pth"):
+            write_file(namesake := self.rig.models / "embeddings" / name, {"emb_params": torch.ones(2)})
+            self.addCleanup(namesake.unlink)
+        write_lora(lora := self.rig.models / "loras" / "ink.safetensors", seed=4)
+        self.addCleanup(lora.unlink)
+        self.assert_fails(make_lenient("theirs.safetensors"), "^theirs.safetensors in models/loras is only on")
+        self.assert_fails(make_upscale("sharp.pth"), "^sharp.pth in models/upscale_models is only on")
+        self.assertIn("execution_success", self.comfyui.run(make_lenient("ink.safetensors")).messages)
+
     def test_a_name_that_no_job_has_is_not_omitted(self) -> None:
         prompt = make_shifted(["words", 0], words=node("Joined", first="embed", second="ding:ink"))
         self.assert_fails(prompt, f"^ink is only on {OTHER_PC}")

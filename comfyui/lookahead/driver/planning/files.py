@@ -101,6 +101,18 @@ def is_local(reference: Reference) -> bool:
     return bool(find_embeddings(reference.name))
 
 
+def list_kinds(name: str) -> list[str]:
+    """Returns the kinds of folders in which ComfyUI has a model file."""
+    return sorted(kind for kind in list(folder_paths.folder_names_and_paths) if any(_find_files(name, [kind])))
+
+
+def list_aliases(kinds: Iterable[str]) -> list[str]:
+    """Returns some kinds of folders, and those that a pack has registered for the same paths, such as unet_gguf."""
+    listed = dict(folder_paths.folder_names_and_paths)
+    paths = {path for kind in kinds if kind in listed for path in listed[kind][0]}
+    return sorted(kind for kind, entry in listed.items() if not paths.isdisjoint(entry[0]))
+
+
 def find_embeddings(name: str) -> set[str]:
     """Returns the file that ComfyUI would choose for a name in each folder. It searches the folders in any order."""
     folders = folder_paths.get_folder_paths(EMBEDDING_FOLDER)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import posixpath
+from typing import NamedTuple
 
 import comfy.model_management
 import folder_paths
@@ -24,6 +25,11 @@ from . import files
 from .files import EMBEDDING_FOLDER, Reference
 
 log = logging.getLogger("distorch")
+
+
+class Offer(NamedTuple):
+    id: str  # The guest finds the file by it.
+    folders: list[str]  # See messages.GuestFile.
 
 
 def list_missing(node: graph.Node) -> list[MissingFile]:
@@ -63,8 +69,8 @@ def to_reference(file: MissingFile) -> Reference:
     return Reference(EMBEDDING_FOLDER if file.is_embedding else "", file.name)
 
 
-def identify(plan: Plan, pc: str) -> dict[Reference, str]:
-    """Returns the ids by which a PC's guest finds a plan's missing files. It raises ClusterError or guest.Refused."""
+def identify(plan: Plan, pc: str) -> dict[Reference, Offer]:
+    """Returns a plan's missing files as a PC offers them now. It raises ClusterError or guest.Refused."""
     if not plan.missing_files:
         return {}
     keys = {Key(*key) for file in plan.missing_files for key in file.listed}
@@ -74,7 +80,8 @@ def identify(plan: Plan, pc: str) -> dict[Reference, str]:
         ids = {found[Key(*key)] for key in file.listed if key in found}
         if len(ids) != 1:
             raise guest.Refused(f"{pc} has {'several files' if ids else 'no file'} named {file.name}")
-        identified[to_reference(file)] = ids.pop()
+        kinds = [key[0] for key in file.listed if key in found]
+        identified[to_reference(file)] = Offer(ids.pop(), files.list_aliases(kinds))
     return identified
 
 

@@ -17,11 +17,13 @@ from ....prompts.plan import INPUT_NODE, Plan, make_stand_in
 from ...protocol import guest, messages
 from ...protocol.messages import JobRequest
 from ..planning import files
+from ..planning.offers import Offer
 
 
 class LocalFile(NamedTuple):
     path: str
     identity: str  # See files.identify_reference.
+    folders: list[str]  # See messages.GuestFile.
 
 
 def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
@@ -65,7 +67,8 @@ def list_files(prompt: Prompt) -> dict[files.Reference, LocalFile]:
         if len(set(map(os.path.realpath, paths))) > 1:
             raise guest.Refused(f"this PC has several files named {reference.name}")
         if paths:
-            listed[reference] = LocalFile(min(paths), files.identify_reference(reference))
+            folders = [reference.folder] if reference.folder else files.list_kinds(reference.name)
+            listed[reference] = LocalFile(min(paths), files.identify_reference(reference), folders)
     guest.check_companions(prompt, {reference.name: file.path for reference, file in listed.items()})
     return listed
 
@@ -98,19 +101,19 @@ def make_job(
     prompt: Prompt,
     listed: Mapping[files.Reference, LocalFile],
     digests: Mapping[str, str],
-    offered: Mapping[files.Reference, str],
+    offered: Mapping[files.Reference, Offer],
     defaults: dict[str, dict[str, Any]],
 ) -> messages.GuestJob:
     """Leaves out the user's workflow and the nodes that stay here. digests are those of the files, by their paths.
 
-    offered has the ids of the files that only the guest's PC has.
+    offered has the files that only the guest's PC has.
     """
-    known = {reference: (offer, offer) for reference, offer in offered.items()}
-    known.update({reference: (digests[file.path], file.identity) for reference, file in listed.items()})
+    known = {reference: (offer.id, offer.id, offer.folders) for reference, offer in offered.items()}
+    known.update({each: (digests[file.path], file.identity, file.folders) for each, file in listed.items()})
 
     def describe(folder: str) -> dict[str, messages.GuestFile]:
         found = ((reference.name, *file) for reference, file in known.items() if reference.folder == folder)
-        return {name: {"digest": digest, "identity": identity} for name, digest, identity in found}
+        return {name: {"digest": digest, "identity": stamp, "folders": kinds} for name, digest, stamp, kinds in found}
 
     adoptable = request["adoptable"]
     return {
