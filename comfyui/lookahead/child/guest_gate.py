@@ -134,7 +134,8 @@ class Gate:
         self._pickles.begin_job()
         fields = (("", job["files"]), (files.EMBEDDING_FOLDER, job["embeddings"]))
         wanted = {files.Reference(folder, name): file for folder, listed in fields for name, file in listed.items()}
-        named = files.list_references(value for node in job["prompt"].values() for value in node["inputs"].values())
+        given = (value for node in job["prompt"].values() for value in node["inputs"].values())
+        named = files.list_references(given, includes_prose=True)
         self._note_files({**dict.fromkeys(named), **wanted})
         paths = self._find_files(wanted)
         models = {reference.name: path for reference, path in paths.items() if not reference.folder}

@@ -37,7 +37,7 @@ def describe_omission(
 
     A job loads the supplied files. explain is Turn.explain_unused_file.
     """
-    references = files.list_references(inputs.values(), files.is_disabled).difference(supplied)
+    references = files.list_references(inputs.values(), files.is_disabled, includes_prose=True).difference(supplied)
     if not references:
         return ""
     name = next((name for name, known in nodes.NODE_CLASS_MAPPINGS.items() if known is cls), cls.__name__)
@@ -66,6 +66,8 @@ def describe_omission(
             reason = explain(reference.name)
             problem = f"cannot be used there because {reason}" if reason else f"{name} cannot load another PC's file"
             cause = f"{reference.name} is only on {' and '.join(pcs)}, and {problem}"
+        elif spelled := _find_other_case(reference):
+            return f"No PC has {reference.name}, but {spelled}. Write the name in that case, so that it is not omitted"
         elif (folder := _find_unlisted_folder(reference, name)) and (lenders := _find_lenders(loaded)):
             cause = (
                 f"{reference.name} is not on this PC, so {name} would omit it. This workflow uses the models of "
@@ -117,6 +119,19 @@ def _find_hidden_file(
         if meant in found or not meant:
             return (meant, found[meant]) if meant else min(found.items())
     return None
+
+
+def _find_other_case(reference: Reference) -> str:
+    """Returns a clause on a listed file whose name differs only in case, or "". Windows would load that file."""
+    wanted = Reference(reference.folder, reference.name.replace("\\", "/").lower())
+    kinds = {*moves.FOLDERS, *endpoint_state.offered_files.list_folders()}
+    for remote in (endpoint_state.remote_files, endpoint_state.offered_files):
+        for folder in [wanted.folder] if wanted.folder else sorted(kinds):
+            for name in remote.list_names(folder):
+                is_alike = _resembles(name.lower(), wanted) if wanted.folder else name.lower() == wanted.name
+                if is_alike and (pcs := remote.find_holders(folder, name)):
+                    return f"{name} is on {' and '.join(pcs)}"
+    return ""
 
 
 def _resembles(file: str, reference: Reference) -> bool:

@@ -133,7 +133,7 @@ class ShiftByEmbedding(Node):
     RETURN_TYPES = ("LATENT",)
 
     def run(self, model, latent, text):
-        names = [text.removeprefix("embedding:") + ending for ending in (".safetensors", ".pt")]
+        names = [text.removeprefix("embedding:").strip() + ending for ending in (".safetensors", ".pt")]
         paths = (os.path.join(folder, name) for folder in folder_paths.get_folder_paths("embeddings") for name in names)
         shift = sum(comfy.utils.load_torch_file(path)["emb_params"].sum() for path in filter(os.path.isfile, paths))
         return ({**latent, "samples": latent["samples"] + shift},)

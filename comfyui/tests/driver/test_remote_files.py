@@ -304,11 +304,16 @@ class Omissions(Laptop):
         self.write_local("embeddings/face2.pt")
         self.assertRegex(self.encode("a (embedding:face:1.2)"), "^face is not on this PC, .* attic, .* models/embeddings,")
         self.write_local("embeddings/people/face.pt")
-        for text in ("a (embedding:face:1.2)", "embedding:people/face.pt, a", "embedding:face<b>", "an embedding: a"):
+        for text in ("a (embedding:face:1.2)", "embedding:people/face.pt, a", "embedding:face<b>", "embedding: face"):
             self.assertEqual(self.encode(text), "", text)
         self.write_local("embeddings/style(v2).safetensors")
         self.assertEqual(self.encode(r"(embedding:style\(v2\):1.1)"), "")
         self.assertIn("pets/face is not on this PC", self.encode("embedding:pets/face"))
+        self.assertIn("hand is not on this PC", self.encode("embedding: hand"))
+
+    def test_a_name_that_differs_only_in_case_is_refused(self):
+        for form in ("Sub\\Style.safetensors", "<lora:STYLE:1>"):
+            self.assertIn("but sub/style.safetensors is on attic", self.describe("Stack", value=form))
 
     def test_a_prompt_with_local_models_omits_an_embedding_as_comfyui_alone_does(self):
         self.write_local(f"vae/{AE}")

@@ -120,6 +120,11 @@ class OfferedFiles(Scene):
         prompt = make_shifted("embedding:ink")
         self.assert_served(self.comfyui.run(prompt), self.run_alone(prompt))
 
+    def test_an_embedding_may_follow_a_space_but_needs_its_case(self) -> None:
+        prompt = make_shifted("embedding: ink")
+        self.assert_served(self.comfyui.run(prompt), self.run_alone(prompt))
+        self.assert_fails(make_shifted("embedding:Ink"), f"^No PC has Ink, but ink.safetensors is on {OTHER_PC}")
+
     def test_a_replaced_pickle_is_loaded_again(self) -> None:
         prompt = make_upscale("sharp.pth")
         for _ in range(2):

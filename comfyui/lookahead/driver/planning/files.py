@@ -53,15 +53,21 @@ def measure_models(*listed: graph.Node) -> int:
     return sum(max((status.st_size for _, status in _find_files(name)), default=0) for name in names)
 
 
-def list_references(values: Iterable[Any], is_skipped: EntryFilter | None = None) -> set[Reference]:
-    """Returns the model files, embeddings and LoRA tags in the values of inputs, except those in skipped entries."""
+def list_references(
+    values: Iterable[Any], is_skipped: EntryFilter | None = None, includes_prose: bool = False
+) -> set[Reference]:
+    """Returns the model files, embeddings and LoRA tags in the values of inputs, except those in skipped entries.
+
+    ComfyUI accepts a space after "embedding:", but prose has one too. Such a name counts only if ComfyUI has that file,
+    or with includes_prose.
+    """
     references = set()
     for text in _find_texts(values, is_skipped):
         if MODEL_FILE.fullmatch(text):
             references.add(Reference("", text))
         for space, escaped_name in EMBEDDING.findall(text):
             name = ESCAPED_PARENTHESIS.sub(r"\1", escaped_name)
-            if not space or find_embeddings(name):  # ComfyUI accepts a space, but prose has one too.
+            if not space or includes_prose or find_embeddings(name):
                 references.add(Reference(EMBEDDING_FOLDER, name))
         references.update(Reference(LORA_FOLDER, name) for name in LORA_TAG.findall(text))
     return references

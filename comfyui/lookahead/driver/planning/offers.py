@@ -34,7 +34,7 @@ class Offer(NamedTuple):
 
 def list_missing(node: graph.Node) -> list[MissingFile]:
     """Ignores the entries of a stack that are switched off."""
-    references = sorted(files.list_references(node["inputs"].values(), files.is_disabled))
+    references = sorted(files.list_references(node["inputs"].values(), files.is_disabled, includes_prose=True))
     return list(filter(None, map(find_missing, references)))
 
 
