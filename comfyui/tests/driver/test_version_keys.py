@@ -14,18 +14,24 @@ import nodes
 
 from comfyui.lookahead.driver import version_proofs
 from comfyui.lookahead.driver.planning import version_keys
-from comfyui.prompts.plan import Plan
+from comfyui.prompts.plan import NodeClass, Plan
 
 
 class Sample(nodes.Node):
     INPUTS = {"seed": "INT", "text": "STRING", "mode": (["a", "b"],), "bits": ([8, 16],), "is_tiled": "BOOLEAN"}
 
 
-def make_key(**changes: Any) -> str:
+def make_key(word: str = "a", is_pure: bool = True, sent: tuple[str, ...] = ("pick",), **changes: Any) -> str:
     inputs = {"seed": 1, "text": "a fox", "mode": "a", "bits": 8, "is_tiled": False, "row": {"on": True, "weight": 1.0}}
     prompt = {"1": {"class_type": "Sample", "inputs": {**inputs, **changes}}}
+    prompt["pick"] = {"class_type": "Pick", "inputs": {"text": ["word", 0]}}
+    prompt["word"] = {"class_type": "Word", "inputs": {"text": word}}
+    prompt["mask"] = {"class_type": "Mask", "inputs": {}}
+    classes = {"pick": NodeClass(("STRING",), is_pure=True), "word": NodeClass(("STRING",), is_pure=is_pure)}
+    classes["mask"] = NodeClass(("MASK", "MASK"))
+    plan = Plan(child_prompt=prompt, targets=("1",), classes=classes, guest_inputs=frozenset(sent))
     with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Sample=Sample):
-        return version_keys.make_key(Plan(child_prompt=prompt, targets=("1",)))
+        return version_keys.make_key(plan)
 
 
 class Keys(unittest.TestCase):
@@ -33,9 +39,21 @@ class Keys(unittest.TestCase):
         self.assertEqual(make_key(seed=2, text="a hen", row={"on": True, "weight": 0.5}), make_key())
 
     def test_menus_booleans_and_further_inputs_count(self) -> None:
-        changes: list[dict[str, Any]] = [{}, {"mode": "b"}, {"bits": 16}, {"is_tiled": True}, {"mask": ["1", 0]}]
+        changes: list[dict[str, Any]] = [{}, {"mode": "b"}, {"bits": 16}, {"is_tiled": True}, {"mask": ["mask", 0]}]
+        changes.append({"mask": ["mask", 1]})
         changes.append({"row": {"on": False, "weight": 1.0}})
         self.assertEqual(len({make_key(**change) for change in changes}), len(changes))
+
+    def test_the_source_of_a_linked_choice_counts_and_must_be_pure(self) -> None:
+        for name in ("mode", "is_tiled", "mode.nested"):
+            for sent in ((), ("pick",)):
+                link: dict[str, Any] = {name: ["pick", 0], "sent": sent}
+                self.assertNotEqual(make_key("a", **link), make_key("b", **link))
+                self.assertEqual(make_key(is_pure=False, **link), "")
+
+    def test_a_linked_text_is_free(self) -> None:
+        keys = {make_key(word, is_pure=False, text=["pick", 0]) for word in "ab"}
+        self.assertEqual(list(map(bool, keys)), [True])
 
 
 class Store(unittest.TestCase):

@@ -157,7 +157,7 @@ def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
     version = state.versions.of_guests.get(name)
     if gpu is None or version is None or plan.missing_files or plan.version_key in version.proven:
         return None
-    can_prove = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
+    can_prove = plan.version_key and plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
     has_equal_gpu = gpu.equals_own or gpu.device == "cpu"  # Such a guest serves only a ComfyUI without a GPU.
     return Reason.UNPROVEN_VERSION(version=version.number) if can_prove and has_equal_gpu else None
 

@@ -13,8 +13,10 @@ from typing import Any
 import nodes
 
 from ....prompts import graph
+from ....prompts.call_planner import TENSOR_TYPES
 from ....prompts.graph import Prompt
-from ....prompts.plan import Plan
+from ....prompts.missing_files import NAME_TYPES
+from ....prompts.plan import INPUT_NODE, Plan
 from . import catalog, files
 
 FREE_TYPES = ("INT", "FLOAT", "STRING")  # A proof holds for all values of such an input.
@@ -22,22 +24,61 @@ SCALAR_TYPES = (bool, int, float, str)
 
 
 def make_key(plan: Plan) -> str:
-    """Returns a digest of an output plan's classes, model files, menus and booleans, and the names of its inputs."""
-    needed = graph.ancestors(plan.child_prompt, plan.targets, plan.guest_inputs.__contains__)
-    described = set()
-    for value in (plan.child_prompt[node] for node in needed if node not in plan.guest_inputs):
-        free = _list_free_inputs(nodes.NODE_CLASS_MAPPINGS.get(value["class_type"]))
-        constants = {name: given for name, given in value["inputs"].items() if not graph.is_link(given)}
-        choices = {name: list(_list_choices(given, name in free)) for name, given in constants.items()}
-        described.add(graph.digest([value["class_type"], sorted(value["inputs"]), choices, files.identify(value)]))
-    return graph.digest(sorted(described))
+    """Returns a digest of an output plan's classes, wiring, model files, menus and booleans.
+
+    It returns "" if no proof can cover the plan, because an impure node chooses one of those values.
+    """
+    described: dict[str, str] = {}
+    for node in graph.ancestors(plan.child_prompt, plan.targets, plan.guest_inputs.__contains__):
+        if node in plan.guest_inputs:
+            continue
+        value = plan.child_prompt[node]
+        kinds = read_input_types(nodes.NODE_CLASS_MAPPINGS.get(value["class_type"]))
+        inputs: dict[str, Any] = {}
+        for name, given in value["inputs"].items():
+            if not graph.is_link(given):
+                inputs[name] = {"choices": list(_list_choices(given, kinds.get(name) in FREE_TYPES))}
+            elif not _is_linked_choice(plan, kinds.get(name), (given[0], given[1])):
+                inputs[name] = [described[given[0]], given[1]] if given[0] in described else "data"
+            elif source := _digest_source(plan, given[0]):
+                inputs[name] = [source, given[1]]
+            else:
+                return ""
+        described[node] = graph.digest([value["class_type"], inputs, files.identify(value)])
+    return graph.digest(sorted(set(described.values())))
 
 
 @functools.lru_cache(1 << 12)
-def _list_free_inputs(cls: Any) -> frozenset[str]:
+def read_input_types(cls: Any) -> Mapping[str, str]:
+    """Returns the type of each input that a class declares, without the hidden ones. A menu has the type COMBO."""
     groups = cls.INPUT_TYPES() if cls else {}
     declared = {**(groups.get("required") or {}), **(groups.get("optional") or {})}
-    return frozenset(name for name, (kind, *_) in declared.items() if isinstance(kind, str) and kind in FREE_TYPES)
+    return {name: str(kind) if isinstance(kind, str) else "COMBO" for name, (kind, *_) in declared.items()}
+
+
+def _is_linked_choice(plan: Plan, kind: str | None, link: graph.Link) -> bool:
+    """Returns whether a link may carry a menu's value or a boolean. kind is None for an undeclared input."""
+    source, socket = link
+    if kind in FREE_TYPES or kind in TENSOR_TYPES:
+        return False
+    sent = next(iter(plan.classes[source].outputs[socket:]), "*")
+    if sent in TENSOR_TYPES:
+        return False
+    if kind is None:  # It may be a menu that an option of another menu adds.
+        return sent in NAME_TYPES or source in plan.guest_inputs
+    return "COMBO" in kind or "BOOLEAN" in kind or source in plan.guest_inputs and sent not in FREE_TYPES
+
+
+def _digest_source(plan: Plan, source: str) -> str:
+    """Returns a digest of all that decides a node's outputs, or "" if they may differ for the same inputs."""
+    digests: dict[str, str] = {}
+    for node in graph.ancestors(plan.child_prompt, [source]):
+        value, kind = plan.child_prompt[node], plan.classes[node]
+        if not kind.is_pure or kind.may_change or kind.is_pure_for or value["class_type"] == INPUT_NODE:
+            return ""
+        linked = {name: [digests[each], socket] for name, (each, socket) in graph.links(value).items()}
+        digests[node] = graph.digest([value["class_type"], {**value["inputs"], **linked}, files.identify(value)])
+    return digests[source]
 
 
 def _list_choices(value: Any, is_free: bool) -> Iterator[Any]:
