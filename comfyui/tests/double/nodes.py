@@ -196,6 +196,10 @@ class ImageUpscaleWithModel(Node):
     INPUTS = {"upscale_model": "UPSCALE_MODEL", "image": "IMAGE"}
     RETURN_TYPES = ("IMAGE",)
 
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {**super().INPUT_TYPES(), "optional": {"gain": ("FLOAT",)}}
+
     def run(self, upscale_model, image, gain=1.0):
         script.record("upscale")
         image = gain * image

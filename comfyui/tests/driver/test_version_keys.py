@@ -3,6 +3,7 @@
 
 """Which prompts one proof of a guest's version of ComfyUI covers, and how proofs are stored."""
 
+import asyncio
 import os
 import pathlib
 import tempfile
@@ -10,8 +11,10 @@ import unittest
 from typing import Any
 from unittest import mock
 
+import execution
 import nodes
 
+from comfyui.lookahead.child import guest_defaults
 from comfyui.lookahead.driver import version_proofs
 from comfyui.lookahead.driver.planning import version_keys
 from comfyui.prompts.plan import NodeClass, Plan
@@ -19,6 +22,10 @@ from comfyui.prompts.plan import NodeClass, Plan
 
 class Sample(nodes.Node):
     INPUTS = {"seed": "INT", "text": "STRING", "mode": (["a", "b"],), "bits": ([8, 16],), "is_tiled": "BOOLEAN"}
+    HIDDEN = {"unique_id": "UNIQUE_ID"}
+
+    def run(self, seed: int = 0, unique_id: str = "", folder: str = "") -> None:
+        pass
 
 
 def make_key(word: str = "a", is_pure: bool = True, sent: tuple[str, ...] = ("pick",), **changes: Any) -> str:
@@ -54,6 +61,14 @@ class Keys(unittest.TestCase):
     def test_a_linked_text_is_free(self) -> None:
         keys = {make_key(word, is_pure=False, text=["pick", 0]) for word in "ab"}
         self.assertEqual(list(map(bool, keys)), [True])
+
+
+class Defaults(unittest.TestCase):
+    def test_a_job_sets_only_declared_inputs(self) -> None:
+        original = self.enterContext(mock.patch.object(execution, "get_output_data", mock.AsyncMock()))
+        guest_defaults.install(lambda _: {"seed": 1, "unique_id": "2", "folder": "/owner"})
+        asyncio.run(execution.get_output_data("", "1", Sample(), {}))
+        self.assertEqual(original.call_args.args[3], {"seed": [1]})
 
 
 class Store(unittest.TestCase):

@@ -91,7 +91,10 @@ def _list_choices(value: Any, is_free: bool) -> Iterator[Any]:
 
 
 def list_parameters(cls: Any) -> Mapping[str, inspect.Parameter]:
-    return inspect.signature(cls.execute if hasattr(cls, "define_schema") else getattr(cls, cls.FUNCTION)).parameters
+    """Returns the parameters of a node's function that are declared inputs. A prompt can set no others."""
+    function = cls.execute if hasattr(cls, "define_schema") else getattr(cls, cls.FUNCTION)
+    declared = read_input_types(cls)
+    return {name: each for name, each in inspect.signature(function).parameters.items() if name in declared}
 
 
 def list_defaults(prompt: Prompt) -> dict[str, dict[str, Any]]:
