@@ -5,6 +5,9 @@
 
 A served sampler is cached under the user's key, together with outputs such as an unconnected MODEL. Once the user
 connects one, that sampler gets another key, and so runs again.
+
+The same holds for the results of a prompt with missing files. Any version of ComfyUI may have computed those, so a
+prompt without such files gets other keys.
 """
 
 from __future__ import annotations
@@ -30,15 +33,30 @@ class Served:
         self._links: set[Link] = set()
         self._before_chained: set[str] = set()
         self._renamed: set[str] = set()
+        # The running prompt's nodes that no guest's result reaches. It is None for a prompt without missing files.
+        self._independent: set[str] | None = None
+        self._unproven: set[int] = set()  # The hashes of the other nodes' keys. A collision only runs a node again.
 
-    def begin(self, prompt: Prompt, outputs: Iterable[str]) -> None:
+    def begin(self, prompt: Prompt, outputs: Iterable[str], plan: Plan | None = None) -> None:
         self._prompt = used = {node: prompt[node] for node in ancestors(prompt, outputs)}
         self._links = {link for value in used.values() for link in links(value).values()}
         self._before_chained = set(ancestors(used, [links(value)["latent_image"][0] for value in used.values() if is_chained(value)]))
         self._renamed = set()
+        self._independent = None
+        if plan is not None and plan.missing_files and plan.output_plan is not None:
+            self._independent = set()
+            for node, value in used.items():
+                sources = (source for source, _ in links(value).values())
+                if node not in plan.output_plan.for_guest.adoptable and self._independent.issuperset(sources):
+                    self._independent.add(node)
 
     def choose_key(self, node: str, key: Any) -> Any:
         """Returns the key of a node of the running prompt. key is the one that ComfyUI has computed."""
+        if self._independent is None:
+            if self._unproven and hash(key) in self._unproven:
+                key = key, "without missing files"
+        elif node not in self._independent:
+            self._unproven.add(hash(key))
         if not self._holders or (holder := self._holders.get(key)) is None:
             return key
         is_connected = any((node, socket) in self._links for socket in holder.sockets)

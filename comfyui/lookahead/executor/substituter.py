@@ -40,7 +40,7 @@ class Substituter:
 
         kept_files has the Plan.files of other workflows, whose models ComfyUI's cache would otherwise evict.
         """
-        self.served.begin(item.prompt, item.outputs)
+        self.served.begin(item.prompt, item.outputs, item.plan)
         if item.plan.files != self._files or not item.plan.moves:
             self._files = item.plan.files
             self._keys = {}

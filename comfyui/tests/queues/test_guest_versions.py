@@ -6,11 +6,12 @@
 import pathlib
 from typing import Any
 
+import torch
 from rig import OTHER_PC
 from rig.comfyui import Result
-from rig.workflows import node
+from rig.workflows import node, write_file
 
-from . import test_guest_queue
+from . import test_missing_files
 from .test_guest_queue import UPSCALE, make_guest_prompt
 
 FORMULA = b"image = gain * image"
@@ -20,7 +21,7 @@ def make_upscale(seed: int, **nodes: Any) -> dict[str, Any]:
     return {**UPSCALE, "photo": node("Photo", seed=seed), **nodes}
 
 
-class OtherVersion(test_guest_queue.GuestScene):
+class OtherVersion(test_missing_files.Scene):
     """The guest of setUp has had this PC's sources."""
 
     def update_other_pc(self, old: bytes, new: bytes) -> None:
@@ -51,6 +52,20 @@ class OtherVersion(test_guest_queue.GuestScene):
         self.assertTrue(served.history["distorch"]["samplers"]["upscale"]["comfyui_version"])
         self.write_upscaler()
         self.assertTrue(self.run_chosen(make_upscale(4)).select("upscale"), "the proof has covered another file")
+
+    def test_the_results_of_a_job_with_missing_files_serve_no_other_prompt(self) -> None:
+        write_file(self.rig.other_models / "embeddings" / "ink.safetensors", {"emb_params": torch.ones(2)})
+        self.update_other_pc(b"gain=1.0", b"gain=2.0")
+        self.offer("ink")
+        for seed in (1, 2):
+            self.comfyui.run(make_upscale(seed))
+            self.rig.settle()
+        upscale = make_upscale(3, upscaler=UPSCALE["model"])
+        upscale["upscale"] = node("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=["photo", 0])
+        del upscale["model"]
+        both = {**upscale, **test_missing_files.make_shifted("embedding:ink"), "second": upscale["save"]}
+        self.assertIn("execution_success", self.comfyui.run(both).messages)
+        self.assertEqual(self.run_chosen(upscale).select("upscale"), [], self.comfyui.read_log())
 
     def test_another_formula_is_named_and_never_used(self) -> None:
         self.update_other_pc(FORMULA, FORMULA + b" + 1e-6")

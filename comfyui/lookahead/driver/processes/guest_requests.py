@@ -119,7 +119,8 @@ def make_job(
     return {
         "type": "job",
         "id": request["id"],
-        "epoch": request["epoch"],
+        # With offered files, the guest's own defaults and noise count, so no other job may use its cached outputs.
+        "epoch": request["epoch"] + (" with offered files" if offered else ""),
         "prompt": prompt,
         "targets": request["targets"],
         "inputs": [],
