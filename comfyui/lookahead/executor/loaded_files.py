@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from ... import same
 from ...endpoint import state as endpoint_state
 from ...prompts import graph
-from ..driver.planning import files
+from ..driver.planning import files, offers
 from ..driver.planning.files import Reference, Stamps
 
 
@@ -60,13 +60,14 @@ class LoadedFiles:
     def find_changes(self, prompt: graph.Prompt) -> Changes:
         named = files.list_references(value for node in prompt.values() for value in node["inputs"].values())
         changes = Changes([], [])
+        find_agents = endpoint_state.remote_files.find_holders_in_any_folder
         for reference in sorted((named | self._computed) & self._stamps.keys()):
             before = self._stamps[reference]
             stamps = files.stamp_reference(reference)
             if stamps == before:
                 continue
             is_missing = not stamps and not reference.folder  # ComfyUI only warns about a missing embedding.
-            if is_missing and endpoint_state.remote_files.find_holders_in_any_folder(reference.name):
+            if is_missing and (find_agents(reference.name) or offers.find_missing(reference)):
                 is_missing = False  # Another PC's file takes its place.
             written = [path for path in stamps if stamps[path] != before.get(path)]
             models = [path for path in written if files.MODEL_FILE.fullmatch(os.path.basename(path))]

@@ -304,9 +304,10 @@ class Gate(unittest.TestCase):
         folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         (folder / "qwen.gguf").touch()
         self.paths[FILE["digest"]] = str(folder / "qwen.gguf")
-        job = {**with_node(node("DualCLIPLoaderGGUF", clip_name2="qwen.gguf")), "files": {"qwen.gguf": FILE}}
+        encoder = {**FILE, "folders": ["clip_gguf"]}
+        job = {**with_node(node("DualCLIPLoaderGGUF", clip_name2="qwen.gguf")), "files": {"qwen.gguf": encoder}}
         self.enterContext(mock.patch.object(guest_gate, "_check_code"))  # The double lacks that pack.
-        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip=([str(folder)], {".gguf"})))
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip_gguf=([str(folder)], set())))
         self.admit(**job)
         self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {("", "qwen.gguf")})
         (folder / "Qwen-MMPROJ-BF16.gguf").touch()
@@ -540,7 +541,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (2, "e791df955745"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (3, "a66c32aff09a"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}
