@@ -30,7 +30,8 @@ func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 		return s
 	}
 	s.Text += " With ComfyUI jobs, " + cmp.Or(f.Inviter, "your other PC") + " may run ComfyUI's own nodes on this PC, " +
-		"which then computes as ComfyUI does."
+		"which then computes as ComfyUI does. It can list and load the model files in this PC's shared folders, " +
+		"including pickle files such as .ckpt."
 	if !f.AllowsAllNodes {
 		s.Text += " It gets no access to this PC's images, workflows or history."
 	} else if f.HasAllNodesSetting {
