@@ -73,7 +73,8 @@ def _digest_source(plan: Plan, source: str) -> str:
     """Returns a digest of all that decides a node's outputs, or "" if they may differ for the same inputs."""
     digests: dict[str, str] = {}
     for node in graph.ancestors(plan.child_prompt, [source]):
-        value, kind = plan.child_prompt[node], plan.classes[node]
+        value = plan.child_prompt[node]
+        kind = plan.classes[node]
         if not kind.is_pure or kind.may_change or kind.is_pure_for or value["class_type"] == INPUT_NODE:
             return ""
         linked = {name: [digests[each], socket] for name, (each, socket) in graph.links(value).items()}
