@@ -25,12 +25,14 @@ from ..driver.hardware import memory
 from ..driver.planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
+from .guest_paths import Paths
 from .guest_pickles import Pickles
 
 if TYPE_CHECKING:
     from ...confinement import JobThread
 
 ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
+LEGACY_FOLDERS = {"unet": "diffusion_models", "clip": "text_encoders"}  # ComfyUI still accepts these names.
 PICKLE_EMBEDDINGS = (".pt", *guest.PICKLE_EXTENSIONS)  # ComfyUI appends the first one to the name in a text.
 
 
@@ -45,16 +47,18 @@ class Gate:
         self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule, allows_all_nodes)
         self._send_control = send_control
         self._answers: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
-        # The child's cache may hold outputs of all these. None stands for an embedding that the sender lacks.
+        # The child's cache may hold outputs of all these. None stands for a file that a job has only named.
         self._files: dict[files.Reference, messages.GuestFile | None] = {}
         self._identities: dict[files.Reference, str] = {}  # These and the paths are of the running job.
         self._paths: dict[str, str] = {}  # By name, without the embeddings.
+        self._folders: dict[str, list[str]] = {}  # The kinds of folders of those names.
         self._defaults: dict[str, dict[str, Any]] = {}  # Of the running job.
         self._embeddings_folder = tempfile.mkdtemp()
         folder_paths.folder_names_and_paths[files.EMBEDDING_FOLDER] = [self._embeddings_folder], set()
         self._changes = 0  # How often a name has meant another file than before.
-        folder_paths.get_full_path = lambda folder_name, filename: self._paths.get(filename)
-        folder_paths.get_filename_list = lambda folder_name: sorted(self._paths)
+        folder_paths.get_full_path = lambda folder_name, filename: self._list_folder(folder_name).get(filename)
+        folder_paths.get_filename_list = lambda folder_name: sorted(self._list_folder(folder_name))
+        self._named_paths = Paths()
         self._pickles = Pickles()
         torch.load = self._pickles.load
 
@@ -119,22 +123,30 @@ class Gate:
             "copy_growth_bytes": None,
         }
 
+    def _list_folder(self, folder: str) -> dict[str, str]:
+        """Returns the paths of the running job's files in a kind of folder, by their names."""
+        kind = LEGACY_FOLDERS.get(folder, folder)
+        return {name: path for name, path in self._paths.items() if kind in self._folders[name]}
+
     def _supply_files(self, job: dict[str, Any]) -> None:
         self._paths = {}
         self._identities = {}
         self._pickles.begin_job()
         fields = (("", job["files"]), (files.EMBEDDING_FOLDER, job["embeddings"]))
         wanted = {files.Reference(folder, name): file for folder, listed in fields for name, file in listed.items()}
-        named = files.list_references(value for node in job["prompt"].values() for value in node["inputs"].values())
-        self._note_files({**{each: None for each in named if each.folder}, **wanted})
+        given = (value for node in job["prompt"].values() for value in node["inputs"].values())
+        named = files.list_references(given, includes_prose=True)
+        self._note_files({**dict.fromkeys(named), **wanted})
         paths = self._find_files(wanted)
         models = {reference.name: path for reference, path in paths.items() if not reference.folder}
         guest.check_companions(job["prompt"], models)
         self._job_thread.allow_models(list(paths.values()))
+        models = {name: self._named_paths.link_file(name, path) for name, path in models.items()}
         embeddings = {each.name: (path, wanted[each]["digest"]) for each, path in paths.items() if each.folder}
         self._job_thread.run(functools.partial(self._copy_embeddings, embeddings))
         for name, path in models.items():
             self._pickles.allow(name, path, job["files"][name]["digest"])
+        self._folders = {name: file["folders"] for name, file in job["files"].items()}
         self._paths = models
         on_sender = ((each, file) for each, file in wanted.items() if not file["digest"].startswith(guest.OFFERED))
         self._identities = {reference: file["identity"] for reference, file in on_sender}
@@ -147,14 +159,19 @@ class Gate:
         self._files.update(named)
 
     def _find_files(self, wanted: Mapping[files.Reference, messages.GuestFile]) -> dict[files.Reference, str]:
-        digests = {file["digest"] for file in wanted.values()}
-        converted = {each: self._pickles.make_empty_file(each) for each in digests if each.startswith(guest.CONVERTED)}
-        self._send_control({"type": "find", "digests": sorted(digests - converted.keys())})
-        found = {**self._answers.get(timeout=ANSWER_SECONDS), **converted}
+        digests = {file["digest"] for file in wanted.values() if not file["digest"].startswith(guest.CONVERTED)}
+        self._send_control({"type": "find", "digests": sorted(digests)})
+        found = self._answers.get(timeout=ANSWER_SECONDS)
+        paths = {}
         for reference, file in wanted.items():
-            if not found.get(file["digest"], "").lower().endswith(guest.list_extensions(file["digest"])):
+            if file["digest"] not in digests:  # _copy_embeddings gives an embedding its name.
+                name = "embedding.pt" if reference.folder else reference.name
+                paths[reference] = self._named_paths.make_empty_file(name, file["digest"])
+            elif found.get(file["digest"], "").lower().endswith(guest.list_extensions(file["digest"])):
+                paths[reference] = found[file["digest"]]
+            else:
                 raise Refused(f"it has no verified copy of {reference.name}")
-        return {reference: found[file["digest"]] for reference, file in wanted.items()}
+        return paths
 
     def _copy_embeddings(self, embeddings: Mapping[str, tuple[str, str]]) -> None:
         """Takes each one's path and digest. ComfyUI searches a folder, and Windows allows only administrators links."""

@@ -19,7 +19,7 @@ from ...endpoint import state as endpoint_state
 from ...host import values
 from ...prompts import graph, moves
 from ..core.queued import Inputs
-from ..driver.planning import catalog, files, offers
+from ..driver.planning import catalog, files, menu_folders, offers
 from ..driver.planning.files import Reference
 
 OWN_PREFIX = "Distorch"  # These node classes read the cluster's files.
@@ -37,7 +37,7 @@ def describe_omission(
 
     A job loads the supplied files. explain is Turn.explain_unused_file.
     """
-    references = files.list_references(inputs.values(), files.is_disabled).difference(supplied)
+    references = files.list_references(inputs.values(), files.is_disabled, includes_prose=True).difference(supplied)
     if not references:
         return ""
     name = next((name for name, known in nodes.NODE_CLASS_MAPPINGS.items() if known is cls), cls.__name__)
@@ -51,13 +51,23 @@ def describe_omission(
         passed_on = {each for each in references if find_agents(each.name) or not _find_holder(each)}
     for reference in sorted(references - passed_on):
         is_ignored_tag = reference.folder == moves.LORA_FOLDER and not catalog.find_class_pack(cls)
-        if is_ignored_tag or files.is_local(reference):
+        if is_ignored_tag:
             continue
-        if holder := _find_holder(reference):
+        if files.is_local(reference):
+            if not (holder := _find_hidden_file(reference, name, cls, inputs)):
+                continue
+            folder, pcs = holder
+            cause = (
+                f"{reference.name} in models/{folder} is only on {' and '.join(pcs)}, and {name} cannot load it "
+                f"because this PC has that name in models/{files.list_kinds(reference.name)[0]}"
+            )
+        elif holder := _find_holder(reference):
             folder, pcs = holder
             reason = explain(reference.name)
             problem = f"cannot be used there because {reason}" if reason else f"{name} cannot load another PC's file"
             cause = f"{reference.name} is only on {' and '.join(pcs)}, and {problem}"
+        elif spelled := _find_other_case(reference):
+            return f"No PC has {reference.name}, but {spelled}. Write the name in that case, so that it is not omitted"
         elif (folder := _find_unlisted_folder(reference, name)) and (lenders := _find_lenders(loaded)):
             cause = (
                 f"{reference.name} is not on this PC, so {name} would omit it. This workflow uses the models of "
@@ -89,6 +99,39 @@ def _find_holder(reference: Reference) -> tuple[str, tuple[str, ...]] | None:
             if pcs := remote.find_holders(folder, name):
                 return folder, pcs
     return None
+
+
+def _find_hidden_file(
+    reference: Reference, class_name: str, cls: Any, inputs: Inputs
+) -> tuple[str, tuple[str, ...]] | None:
+    """Returns the kind of folder and the PCs of a file that a node may mean, although another kind has its name here.
+
+    A job has only one file of each name, so no guest can load it.
+    """
+    lists = () if reference.folder else (endpoint_state.remote_files, endpoint_state.offered_files)
+    kinds = sorted({*moves.FOLDERS, *endpoint_state.offered_files.list_folders()})
+    found = {kind: pcs for each in lists for kind in kinds if (pcs := each.find_holders(kind, reference.name))}
+    if not found:
+        return None
+    menus = moves.find_folders(class_name) or menu_folders.find_all({class_name: cls}).get(class_name, {})
+    for name in (name for name, given in inputs.items() if reference in files.list_references([given])):
+        meant = menus.get(name, moves.LORA_FOLDER if "lora" in class_name.lower() else "")
+        if meant in found or not meant:
+            return (meant, found[meant]) if meant else min(found.items())
+    return None
+
+
+def _find_other_case(reference: Reference) -> str:
+    """Returns a clause on a listed file whose name differs only in case, or "". Windows would load that file."""
+    wanted = Reference(reference.folder, reference.name.replace("\\", "/").lower())
+    kinds = {*moves.FOLDERS, *endpoint_state.offered_files.list_folders()}
+    for remote in (endpoint_state.remote_files, endpoint_state.offered_files):
+        for folder in [wanted.folder] if wanted.folder else sorted(kinds):
+            for name in remote.list_names(folder):
+                is_alike = _resembles(name.lower(), wanted) if wanted.folder else name.lower() == wanted.name
+                if is_alike and (pcs := remote.find_holders(folder, name)):
+                    return f"{name} is on {' and '.join(pcs)}"
+    return ""
 
 
 def _resembles(file: str, reference: Reference) -> bool:

@@ -35,7 +35,7 @@ from comfyui.lookahead.protocol import channel, guest, messages
 from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE
 
-FILE = {"digest": "sha256:ab", "identity": "cd"}
+FILE = {"digest": "sha256:ab", "identity": "cd", "folders": ["diffusion_models"]}
 JOB = {
     "type": "job",
     "id": 1,
@@ -97,6 +97,7 @@ class Messages(unittest.TestCase):
             ({**JOB, "files": {"flux.ckpt": FILE}}, "no safetensors or GGUF"),
             ({**JOB, "files": {"a.pth": {**FILE, "digest": "converted:ab"}}}, "lacks the content"),
             ({**JOB, "files": {"flux.gguf": {**FILE, "digest": "/etc/passwd"}}}, "digest is malformed"),
+            ({**JOB, "files": {"flux.gguf": {**FILE, "folders": "loras"}}}, "folders is missing or malformed"),
             *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
             ({**JOB, "defaults": {"sampler": {"model": ["loader", 0]}}}, "defaults is malformed"),
             ({**JOB, "targets": ["absent"]}, "names a node"),
@@ -250,7 +251,9 @@ class Gate(unittest.TestCase):
         self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths))
         self.copies = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.enterContext(mock.patch.object(tempfile, "tempdir", str(self.copies)))
-        self.paths = {FILE["digest"]: self.write("1.safetensors"), "sha256:other": self.write("2.safetensors")}
+        self.paths = {FILE["digest"]: self.write("flux.safetensors")}
+        (self.copies / "other").mkdir()
+        self.paths["sha256:other"] = self.write("other/flux.safetensors")
         self.open_gate(follows_rule=True)
 
     def write(self, name):
@@ -274,13 +277,37 @@ class Gate(unittest.TestCase):
         self.job_thread.allow_models.assert_called_once_with([path])
         self.assertRaises(FileNotFoundError, folder_paths.get_full_path_or_raise, "loras", "/etc/passwd")
 
+    @unittest.skipIf(sys.platform == "win32", "a link needs a privilege")
+    def test_a_file_with_equal_content_gets_the_jobs_name(self):
+        self.admit(files={"sub\\a_shuffle.safetensors": FILE})
+        path = folder_paths.get_full_path("diffusion_models", "sub\\a_shuffle.safetensors")
+        self.assertEqual(os.path.basename(path), "a_shuffle.safetensors")
+        self.assertTrue(os.path.samefile(path, self.paths[FILE["digest"]]) and self.gate.is_supplied(path))
+
+    def test_a_file_is_only_in_its_own_kinds_of_folders(self):
+        self.admit()
+        self.assertEqual(folder_paths.get_filename_list("unet"), ["flux.safetensors"])
+        self.assertEqual(folder_paths.get_filename_list("loras"), [])
+        self.assertIsNone(folder_paths.get_full_path("loras", "flux.safetensors"))
+
+    def test_a_file_that_a_job_has_lacked_empties_the_cache(self):
+        self.assertNotEqual(self.admit(files={})["epoch"], self.admit()["epoch"])
+
+    def test_a_name_that_cannot_be_given_is_refused(self):
+        for name in ("C:a.sft", "nul.sft", "COM1 .x.sft", "a\0.sft", "a" * 300 + ".sft"):
+            self.assertRaisesRegex(guest.Refused, "no valid name", self.admit, files={name: FILE})
+        with mock.patch.object(os, "symlink", side_effect=OSError):
+            self.admit()
+            self.assertRaisesRegex(guest.Refused, "has a.sft under another name", self.admit, files={"a.sft": FILE})
+
     def test_both_pcs_refuse_a_text_encoder_beside_an_mmproj_file(self):
         folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         (folder / "qwen.gguf").touch()
         self.paths[FILE["digest"]] = str(folder / "qwen.gguf")
-        job = {**with_node(node("DualCLIPLoaderGGUF", clip_name2="qwen.gguf")), "files": {"qwen.gguf": FILE}}
+        encoder = {**FILE, "folders": ["clip_gguf"]}
+        job = {**with_node(node("DualCLIPLoaderGGUF", clip_name2="qwen.gguf")), "files": {"qwen.gguf": encoder}}
         self.enterContext(mock.patch.object(guest_gate, "_check_code"))  # The double lacks that pack.
-        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip=([str(folder)], {".gguf"})))
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, clip_gguf=([str(folder)], set())))
         self.admit(**job)
         self.assertEqual(guest_requests.list_files(job["prompt"]).keys(), {("", "qwen.gguf")})
         (folder / "Qwen-MMPROJ-BF16.gguf").touch()
@@ -399,13 +426,14 @@ class Gate(unittest.TestCase):
         torch.save(content, path := self.write("sent.pth"))
         sender = conversions.Conversions()
         ((digest, data),) = sender.convert([path, self.write("a.safetensors")]).values()
-        job = {"files": {"sent.pth": {**FILE, "digest": digest}}, "inputs": [digest]}
+        job = {"files": {"sent.pth": {**FILE, "digest": digest, "folders": ["upscale_models"]}}, "inputs": [digest]}
         for payloads in ({}, {digest: pathlib.Path(path).read_bytes()}):
             self.assertRaisesRegex(guest.Refused, "lacks the content", self.admit, payloads, **job)
         self.admit({digest: data}, **job)
         self.assertEqual(sender.convert([path], {digest}), {path: (digest, b"")})
         self.admit(**job)
         with open(folder_paths.get_full_path("upscale_models", "sent.pth"), "rb") as file:
+            self.assertEqual(os.path.basename(file.name), "sent.pth")
             torch.load(file).clear()
             torch.testing.assert_close(torch.load(file), content, rtol=0, atol=0)
             self.assertEqual(file.read(), b"")
@@ -515,7 +543,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (2, "e791df955745"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (3, "a66c32aff09a"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

@@ -133,7 +133,7 @@ class ShiftByEmbedding(Node):
     RETURN_TYPES = ("LATENT",)
 
     def run(self, model, latent, text):
-        names = [text.removeprefix("embedding:") + ending for ending in (".safetensors", ".pt")]
+        names = [text.removeprefix("embedding:").strip() + ending for ending in (".safetensors", ".pt")]
         paths = (os.path.join(folder, name) for folder in folder_paths.get_folder_paths("embeddings") for name in names)
         shift = sum(comfy.utils.load_torch_file(path)["emb_params"].sum() for path in filter(os.path.isfile, paths))
         return ({**latent, "samples": latent["samples"] + shift},)
@@ -187,12 +187,18 @@ class UpscaleModelLoader(Node):
         model = torch.nn.Conv2d(3, 12, 1, device="meta")
         path = folder_paths.get_full_path_or_raise("upscale_models", model_name)
         model.load_state_dict(comfy.utils.load_torch_file(path), assign=True)
+        if os.path.splitext(path)[0].endswith("_shuffle"):  # ComfyUI's ControlNets depend on their path like this.
+            model.bias.data = -model.bias.data
         return (model,)
 
 
 class ImageUpscaleWithModel(Node):
     INPUTS = {"upscale_model": "UPSCALE_MODEL", "image": "IMAGE"}
     RETURN_TYPES = ("IMAGE",)
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {**super().INPUT_TYPES(), "optional": {"gain": ("FLOAT",)}}
 
     def run(self, upscale_model, image, gain=1.0):
         script.record("upscale")

@@ -304,11 +304,16 @@ class Omissions(Laptop):
         self.write_local("embeddings/face2.pt")
         self.assertRegex(self.encode("a (embedding:face:1.2)"), "^face is not on this PC, .* attic, .* models/embeddings,")
         self.write_local("embeddings/people/face.pt")
-        for text in ("a (embedding:face:1.2)", "embedding:people/face.pt, a", "embedding:face<b>", "an embedding: a"):
+        for text in ("a (embedding:face:1.2)", "embedding:people/face.pt, a", "embedding:face<b>", "embedding: face"):
             self.assertEqual(self.encode(text), "", text)
         self.write_local("embeddings/style(v2).safetensors")
         self.assertEqual(self.encode(r"(embedding:style\(v2\):1.1)"), "")
         self.assertIn("pets/face is not on this PC", self.encode("embedding:pets/face"))
+        self.assertIn("hand is not on this PC", self.encode("embedding: hand"))
+
+    def test_a_name_that_differs_only_in_case_is_refused(self):
+        for form in ("Sub\\Style.safetensors", "<lora:STYLE:1>"):
+            self.assertIn("but sub/style.safetensors is on attic", self.describe("Stack", value=form))
 
     def test_a_prompt_with_local_models_omits_an_embedding_as_comfyui_alone_does(self):
         self.write_local(f"vae/{AE}")
@@ -321,6 +326,16 @@ class Omissions(Laptop):
         self.write_local("loras/sub/style.safetensors")
         for form in forms:
             self.assertEqual(self.describe("Stack", value=form), "")
+
+    def test_a_local_file_of_another_kind_hides_no_file(self):
+        file = "sub/style.safetensors"
+        self.write_local(f"embeddings/{file}")
+        for name in ("Power Lora Loader", "Stack"):
+            error = self.describe(name, value={"on": True, "lora": file})
+            self.assertRegex(error, f"^{file} in models/loras is only on attic, .* in models/embeddings. Copy")
+        self.refresh(f"vae/{file}")
+        self.write_local(f"loras/{file}")
+        self.assertEqual(self.describe("Power Lora Loader", value={"on": True, "lora": file}), "")
 
     def test_a_pickle_counts_only_as_a_lora(self):
         self.assertIn("old.pt is not on this PC", self.describe("Power Lora Loader", lora={"lora": "old.pt"}))

@@ -120,6 +120,11 @@ class OfferedFiles(Scene):
         prompt = make_shifted("embedding:ink")
         self.assert_served(self.comfyui.run(prompt), self.run_alone(prompt))
 
+    def test_an_embedding_may_follow_a_space_but_needs_its_case(self) -> None:
+        prompt = make_shifted("embedding: ink")
+        self.assert_served(self.comfyui.run(prompt), self.run_alone(prompt))
+        self.assert_fails(make_shifted("embedding:Ink"), f"^No PC has Ink, but ink.safetensors is on {OTHER_PC}")
+
     def test_a_replaced_pickle_is_loaded_again(self) -> None:
         prompt = make_upscale("sharp.pth")
         for _ in range(2):
@@ -136,6 +141,16 @@ class OfferedFiles(Scene):
 
     def test_a_packs_node_needs_the_consent(self) -> None:
         self.assert_fails(make_lenient("theirs.safetensors"), "^theirs.safetensors is only .*Allow all installed nodes")
+
+    def test_a_menu_decides_which_kind_of_file_a_name_means(self) -> None:
+        for name in ("theirs.safetensors", "sharp.pth"):
+            write_file(namesake := self.rig.models / "embeddings" / name, {"emb_params": torch.ones(2)})
+            self.addCleanup(namesake.unlink)
+        write_lora(lora := self.rig.models / "loras" / "ink.safetensors", seed=4)
+        self.addCleanup(lora.unlink)
+        self.assert_fails(make_lenient("theirs.safetensors"), "^theirs.safetensors in models/loras is only on")
+        self.assert_fails(make_upscale("sharp.pth"), "^sharp.pth in models/upscale_models is only on")
+        self.assertIn("execution_success", self.comfyui.run(make_lenient("ink.safetensors")).messages)
 
     def test_a_name_that_no_job_has_is_not_omitted(self) -> None:
         prompt = make_shifted(["words", 0], words=node("Joined", first="embed", second="ding:ink"))
@@ -169,6 +184,14 @@ class ConvertedFiles(Scene):
             write_pickle(self.rig.models / "upscale_models" / "own.pth", draw_upscaler())
             prompt = {**make_upscale("own.pth"), "photo": node("Photo", seed=seed)}
             self.assert_served(self.run_chosen(prompt), self.run_alone(prompt))
+
+    def test_each_file_keeps_its_name(self) -> None:
+        folder = self.rig.models / "upscale_models"
+        write_file(folder / "twin.safetensors", draw_upscaler())
+        shutil.copy(folder / "twin.safetensors", folder / "twin_shuffle.safetensors")
+        write_pickle(folder / "own_shuffle.pth", draw_upscaler())
+        for name in ("twin.safetensors", "twin_shuffle.safetensors", "own_shuffle.pth"):
+            self.assert_served(self.run_chosen(make_upscale(name)), self.run_alone(make_upscale(name)))
 
     def test_a_guest_gets_an_embedding(self) -> None:
         write_pickle(self.rig.models / "embeddings" / "own.pt", {"emb_params": torch.ones(2)})
