@@ -6,6 +6,7 @@ package netns
 import (
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"slices"
 	"sync"
@@ -66,7 +67,7 @@ func (l *delayLine) addTAP(end lineEnd) error {
 }
 
 // carry copies frames in one direction until the line is closed.
-func (l *delayLine) carry(from, to *os.File, delay time.Duration) {
+func (l *delayLine) carry(from io.Reader, to io.Writer, delay time.Duration) {
 	type frame struct {
 		data []byte
 		due  time.Time

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -60,10 +61,30 @@ func serve(t *testing.T, h *Host, f func(net.Conn) error) string {
 	return l.Addr().String()
 }
 
-// TestDelay has only a lower bound, which a busy machine cannot break.
-func TestDelay(t *testing.T) {
-	const delay = 30 * time.Millisecond
-	n := newNetwork(t, Options{Hosts: 2, BitsPerSecond: 1e8, Delay: delay})
+// TestEachFrameIsDelayedOnce sends a frame while the previous one is on its way.
+func TestEachFrameIsDelayedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		from, sender := io.Pipe()
+		receiver, to := io.Pipe()
+		defer sender.Close()
+		new(delayLine).carry(from, to, 30*time.Millisecond)
+		begin := time.Now()
+		for range 2 {
+			if _, err := io.WriteString(sender, "frame"); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(10 * time.Millisecond)
+		}
+		for _, want := range []time.Duration{30 * time.Millisecond, 40 * time.Millisecond} {
+			if _, err := receiver.Read(make([]byte, maxFrameBytes)); err != nil || time.Since(begin) != want {
+				t.Errorf("got a frame after %v with the error %v, want one after %v", time.Since(begin), err, want)
+			}
+		}
+	})
+}
+
+func TestHostsReachEachOtherWithADelay(t *testing.T) {
+	n := newNetwork(t, Options{Hosts: 2, BitsPerSecond: 1e8, Delay: 30 * time.Millisecond})
 	addr := serve(t, n.Hosts()[1], func(c net.Conn) error {
 		_, err := io.Copy(c, c)
 		return err
@@ -73,16 +94,13 @@ func TestDelay(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	sent, begin := strings.Repeat("several frames ", 1000), time.Now()
+	sent := strings.Repeat("several frames ", 1000)
 	if _, err := io.WriteString(conn, sent); err != nil {
 		t.Fatal(err)
 	}
 	echo := make([]byte, len(sent))
 	if _, err := io.ReadFull(conn, echo); err != nil || string(echo) != sent {
 		t.Fatalf("the echo differs, or has failed: %v", err)
-	}
-	if took := time.Since(begin); took < 2*delay {
-		t.Errorf("the echo came after %v, want at least %v", took, 2*delay)
 	}
 }
 

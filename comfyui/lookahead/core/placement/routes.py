@@ -94,7 +94,7 @@ class Situation:
     repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
     allows_single_images: bool = True
     sharing: Sharing | None = None
-    sharing_setback: str = ""  # A clause on why a partner is left out for now.
+    sharing_setback: str = ""  # A clause on why a backoff leaves a partner out.
     current: str = HERE  # The place of the workflow's previous single prompt.
     run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
     waiting: int = 0  # The number of prompts behind it.
