@@ -26,6 +26,8 @@ RESULT_FILES = (
     "distorch-gpu-times.json",
     "distorch-samplings.json",
     "distorch-remote-files.json",
+    "distorch-offered-files.json",
+    "distorch-versions.json",
     GUEST_FILE,
 )
 

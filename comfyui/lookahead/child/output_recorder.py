@@ -29,7 +29,7 @@ from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
-from ..outputs import description, lineage, replaced_code, results, tracer
+from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
 from . import result_parts, row_server
@@ -101,6 +101,7 @@ class OutputRecorder:
         self._forwardable: dict[graph.Link, lineage.Key] = {}  # The data that this job's sampled nodes have sent.
         self._adopted: set[str] = set()  # The nodes whose results this job has sent.
         self._stored: list[Entry] = []  # Those whose results this job has sent for later jobs too.
+        self._known_code: set[str] = set()  # The digest of each set of replaced functions that this child has had.
         self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
@@ -120,6 +121,7 @@ class OutputRecorder:
         self._stored = []
         self._sent_bytes = 0
         self._is_seeded = False
+        self._known_code.add(self._tracer.code.digest())
         results.seed_generators()
         cached = self.entries.begin_job(job["prompt"], cache, job["adoptable"] or ())
         for node, entry in cached.items():
@@ -216,9 +218,12 @@ class OutputRecorder:
         """Returns whether ComfyUI runs a node itself, and takes only the results of its model calls.
 
         If the packs of the two processes have replaced other functions, only ComfyUI can run its own replacements.
+        A workflow's own nodes make theirs in both processes, but at different times.
         """
         has_proxy = run.is_forced or any(map(_has_proxy, run.inputs.values()))
-        has_other_code = not self._has_own_files and replaced_code.digest_imported() != self._job["code"]
+        if self._job["code"] not in self._known_code:
+            self._known_code.add(self._tracer.code.digest())
+        has_other_code = not self._has_own_files and self._job["code"] not in self._known_code
         return not run.has_pack_code and not has_proxy and has_other_code
 
     def _has_only_patched(self, run: _Run, modules: list[torch.nn.Module], returned: Any) -> bool:

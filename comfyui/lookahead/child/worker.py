@@ -36,7 +36,6 @@ from ..driver.job_data import readiness_job, weight_copies
 from ..driver.planning import files, remote_loras, sources
 from ..driver.processes import job_errors
 from ..executor import user_prompt
-from ..outputs import replaced_code
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
 from . import guest_defaults, own_gpu, stand_ins
@@ -239,7 +238,6 @@ class Worker:
 
     def _serve_job(self, job: messages.JobRequest, inputs: dict[str, bytes]) -> None:
         self._report_usage(is_working=True)
-        replaced_code.digest_imported()
         is_observed = job["adoptable"] is not None and boundary.is_on(boundary.Feature.NODE_OUTPUTS)
         recorder = self._active_recorder = self._recorder if is_observed else None
         if recorder is None:  # The next observed job then runs all its nodes.

@@ -33,7 +33,6 @@ from ..driver.guard import logging_errors
 from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
 from ..driver.processes import guest_offer
-from ..outputs import replaced_code
 from ..outputs.tracer import IS_ANNOUNCED, Tracer
 from ..view import route_view
 from . import cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
@@ -296,7 +295,7 @@ class Hooks:
         running = None
         with logging_errors():
             late.clear_texts()
-            replaced_code.digest_imported()
+            self.dispatcher.effects.preparer.code_before_prompt = self._tracer.code.digest()
             if executor.cache_type != execution.CacheType.NONE:
                 comfy.model_management.interrupt_current_processing(False)  # ComfyUI too forgets an earlier Cancel.
                 self._evict_excluded(executor)
@@ -322,6 +321,7 @@ class Hooks:
                         executor.history_result["distorch"] = places
             forwards_state.forward_cache.handler = None
             self.dispatcher.effects.forwards = None
+            self.dispatcher.effects.preparer.code_before_prompt = ""
             self._handover.end_prompt()
             self._turn = None
             self._executor = None

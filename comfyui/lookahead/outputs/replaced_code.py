@@ -50,6 +50,10 @@ class ReplacedCode:
                     found.update(self._search(label, vars(cls)).replaced)
         return found
 
+    def digest(self) -> str:
+        """Identifies the replaced functions. A job has its own field for the setting."""
+        return graph.digest({**self.describe(), FP16_LABEL: ""})
+
     def _search(self, owner: str, members: Mapping[str, Any]) -> _Search:
         values = list(members.values())
         known = self._searches.get(owner)
@@ -69,15 +73,6 @@ class ReplacedCode:
             elif description := _describe(value):
                 search.replaced[label] = graph.digest(description)  # A guest must not reveal its closures' values.
         return search
-
-
-@functools.cache
-def digest_imported() -> str:
-    """Identifies the replacements that packs have made at their import. Each process calls it before its first node.
-
-    A workflow's own nodes make theirs in both processes, but at different times.
-    """
-    return graph.digest({**ReplacedCode().describe(), FP16_LABEL: ""})
 
 
 def has_fp16_accumulation() -> bool:

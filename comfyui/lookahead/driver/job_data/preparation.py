@@ -22,7 +22,7 @@ from ...core.actions import PrepareJob
 from ...core.gpus import GPU
 from ...core.timing.pace import Change
 from ...core.workers.job import Job, Purpose
-from ...outputs import replaced_code
+from ...outputs.replaced_code import ReplacedCode
 from ...protocol import payload
 from ...protocol.messages import JobRequest
 from ..checks import Checks
@@ -63,6 +63,8 @@ class Preparer:
 
     def __init__(self, checks: Checks, read_gpus: Callable[[], Sequence[GPU]]) -> None:
         self.sole_copies = SoleCopies()
+        self.code_before_prompt = ""  # It is set while a prompt runs, whose nodes may replace functions for a moment.
+        self._code = ReplacedCode()
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
@@ -137,7 +139,7 @@ class Preparer:
             if job.plan.mode is Mode.OTHER_PCS and job.purpose.has_results:
                 request["adoptable"] = sorted(data.adoptable)
                 request["skipped_loaders"] = sorted(data.skipped_loaders)
-                request["code"] = replaced_code.digest_imported()
+                request["code"] = self.code_before_prompt or self._code.digest()
                 data.results = NodeResults(data.answers)
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed
