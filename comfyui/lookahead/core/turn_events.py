@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from ...prompts import graph
 from ...prompts.plan import Mode
 from ..reasons import Reason
 from . import events
@@ -67,6 +68,11 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.outbox.tick_soon()
 
 
+def _list_unlinked_inputs(item: Queued) -> list[str]:
+    """Returns the digests of the nodes that ComfyUI runs for a job, and that depend on no other node."""
+    return [item.plan.digests[node] for node in item.plan.inputs if not graph.links(item.prompt[node])]
+
+
 def _set_latest(state: State, item: Queued) -> None:
     before = state.latest
     if (before is None or before.plan.kind != item.plan.kind) and item not in state.window:
@@ -75,8 +81,10 @@ def _set_latest(state: State, item: Queued) -> None:
     if before is None or before.plan.mode is not item.plan.mode:
         state.held = {}
     elif before.list_classes() != item.list_classes():
-        # A node of this prompt may patch the code that has computed outputs for the later ones.
-        state.held = {digest: outputs for digest, outputs in state.held.items() if outputs.inputs is None}
+        # A node of this prompt may patch the code that has computed outputs for the later ones. An upload stays,
+        # because it may be readable only once.
+        uploads = {digest for each in (item, *state.window) for digest in _list_unlinked_inputs(each)}
+        state.held = {digest: held for digest, held in state.held.items() if held.inputs is None or digest in uploads}
     if item.plan.mode is Mode.OTHER_PCS:
         state.workflows.leave()
     else:

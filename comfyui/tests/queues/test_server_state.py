@@ -23,11 +23,11 @@ class StartUps(Scene):
 
     def test_a_child_builds_a_packs_index_and_follows_a_new_lora(self):
         self.reload_models_afterwards()
-        self.assert_replayed(self.run_with_lora("style"))
+        self.assert_served(self.run_with_lora("style"))
         added = self.rig.models / "loras" / "added.safetensors"
         write_lora(added, seed=1)
         self.addCleanup(added.unlink)
-        self.assert_replayed(self.run_with_lora("added"))
+        self.assert_served(self.run_with_lora("added"))
         with contextlib.closing(sqlite3.connect(self.comfyui.folder / "user" / "library.sqlite")) as database:
             self.assertEqual(database.execute("SELECT process FROM starts").fetchall(), [("parent",)])
 
@@ -41,9 +41,11 @@ class Inputs(Scene):
         return make_prompt(latent=node(class_type, key=key), sampler=sampler)
 
     def run_pair(self, prompts):
-        """Returns the result of the second prompt. Both are queued before the first one's sampler begins."""
+        """Returns the result of the second prompt. Both are queued before the first one ends."""
         _, gate = self.rig.hold({"sampler": node("Pause", seed=0)})
-        first_gate = self.comfyui.close_gate("parent", find_seed(prompts[0]))
+        seed = find_seed(prompts[0])
+        prompts = [{**prompts[0], "pause": node("Pause", seed=seed)}, prompts[1]]  # ComfyUI may skip its sampler.
+        first_gate = self.comfyui.close_gate("parent", seed)
         ids = self.rig.queue_ahead(prompts)
         self.comfyui.open_gate(gate)
         self.comfyui.wait_at_gate(first_gate)
