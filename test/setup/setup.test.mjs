@@ -18,9 +18,9 @@ import {
   modelFile,
   openTab,
   postClick,
-  recordQueue,
   remove,
   runQueue,
+  saveReadmeImage,
   see,
 } from "./steps.mjs";
 import { cloneRepository, makeLine, proxyPort, send, startProxy } from "./visitor.mjs";
@@ -150,7 +150,7 @@ test("two ComfyUIs", async (t) => {
   await attic.page.close();
   t.diagnostic(`first queue: ${await runQueue(den, 8)}`);
   await den.page.locator("[data-pc-check=checked]").waitFor();
-  await recordQueue(den, 4);
+  await saveReadmeImage(den, 4);
   await checkDashboard(den);
 
   await Promise.all(pcs.map((pc) => pc.switchOff()));

@@ -4,14 +4,12 @@
 // The steps that a user takes in a PC's browser.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { root, until } from "../page/harness/cluster.mjs";
-import { comfyURL, python } from "./household.mjs";
+import { comfyURL } from "./household.mjs";
 
 export const modelFile = "my_model.safetensors";
-const FRAME_MILLISECONDS = 700;
 
 export async function click(pc, name) {
   pc.clicks++;
@@ -49,7 +47,7 @@ export function makeWorkflow() {
 }
 
 /**
- * Runs in the page. It fits the workflow into the window of README's recording. The node that slows the steps down is
+ * Runs in the page. It fits the workflow into the window of README's screenshot. The node that slows the steps down is
  * removed from the canvas, and stays in the queued prompts.
  */
 function arrangeNodes() {
@@ -72,22 +70,16 @@ async function startQueue(pc, count) {
   await pc.page.locator(".distorch-gpu", { hasText: /^attic.*queued prompt.*step [3-8]/ }).waitFor();
 }
 
-/** Records a further queue until the tab shows its gain. The result is README's docs/img/comfyui-queue.gif. */
-export async function recordQueue(pc, count) {
-  const { page } = pc;
-  const size = page.viewportSize();
-  const frames = join(pc.folder, "frames");
-  await page.setViewportSize({ ...size, height: 600 });
+/** Runs a further queue, and saves README's docs/img/comfyui-two-pcs.png while the tab shows the last one's gain. */
+export async function saveReadmeImage(pc, count) {
+  const size = pc.page.viewportSize();
+  await pc.page.setViewportSize({ ...size, height: 600 });
   await startQueue(pc, count);
-  const summary = page.locator(".distorch-tab [data-last-queue]", { hasText: `${count} prompts` });
-  await until("the tab to show the queue's gain", async () => {
-    const hasEnded = await summary.isVisible();
-    await page.screenshot({ path: join(frames, `${Math.round(performance.now())}.png`) });
-    if (!hasEnded) await page.waitForTimeout(FRAME_MILLISECONDS);
-    return hasEnded;
-  });
-  await page.setViewportSize(size);
-  execFileSync(python, [join(import.meta.dirname, "animate.py"), frames, join(pc.folder, "comfyui-queue.gif")]);
+  await pc.saveScreenshot("readme");
+  await pc.page.setViewportSize(size);
+  await until("the queue to end", () =>
+    pc.page.evaluate(async () => (await (await fetch("/prompt")).json()).exec_info.queue_remaining === 0),
+  );
 }
 
 /** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
