@@ -180,12 +180,18 @@ async function checkWorkAhead(scene) {
   await opener.click();
   await scene.root.waitFor({ state: "hidden" });
   const prompt = { 1: { class_type: "UNETLoader", inputs: { unet_name: MODEL, weight_dtype: "default" } } };
-  const chooseModel = () => page.evaluate((value) => window.app.loadApiJson(value, "route"), prompt);
-  await Promise.all([page.waitForRequest(has(MODEL)), chooseModel()]);
+  const chooseModel = async (value) => {
+    await window.app.loadApiJson(value, "route");
+    window.app.api.dispatchCustomEvent("graphChanged", {}); // The page sends this after a click.
+  };
+  await Promise.all([page.waitForRequest(has(MODEL)), page.evaluate(chooseModel, prompt)]);
 
   await setQueueMode("instant-running");
-  const queue = () => window.app.api.dispatchCustomEvent("promptQueued", { number: 0, batchCount: 1 });
-  await Promise.all([page.waitForRequest(has(MODEL)), page.evaluate(queue)]);
+  const queueAndAdvance = () => {
+    window.app.canvas.graph.nodes[0].widgets[1].value = "fp8_e5m2"; // It stands for the next seed.
+    window.app.api.dispatchCustomEvent("promptQueued", { number: 0, batchCount: 1 });
+  };
+  await Promise.all([page.waitForRequest(has("fp8_e5m2")), page.evaluate(queueAndAdvance)]);
   await setQueueMode("disabled");
   await loadEmptyLatent(page, 256);
   await opener.click();
