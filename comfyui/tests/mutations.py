@@ -83,7 +83,7 @@ FAULTS = {
     "no-model-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
     "skipped-replacement": Fault(
         "child/output_recorder.py",
-        'graph.digest(code) != self._job["code"]',
+        'not self._has_own_files and self._job["code"] not in self._known_code',
         "False",
         "test_queue.Queue.test_comfyuis_replaced_function_runs_around_the_guests_sampling",
     ),
@@ -143,9 +143,9 @@ FAULTS = {
         "test_forward_cache.Replays.test_miss_after_hits_stays_in_their_class",
     ),
     "false-ready": Fault(
-        "core/workers/idle_jobs.py",
-        "if job.has_sampled and job.plan.mode",
-        "if job.is_done and job.plan.mode",
+        "core/workers/child_events.py",
+        "if job.has_sampled:\n            idle_jobs.accept_as_proof",
+        "if job.is_done:\n            idle_jobs.accept_as_proof",
         "test_readiness.Readiness.test_prompts_failed_job_is_no_proof",
     ),
     "leaked-prompt": Fault(

@@ -118,6 +118,8 @@ class Faults(unittest.TestCase):
         """Returns the kinds of event in a scene with a crashed guest, wrong replays and shared images."""
         world = scenes.make_world("guest", 1.0)
         run(world, "first", [MODEL] * 6)
+        world.post(events.GuestVersionRead(scenes.OTHER_GPU, None))
+        world.post(events.ReferenceMade(world.scheduler.state.latest, "digests"))  # No guest needs it.
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
         world.draw_fault = lambda *names: "other text" if "other text" in names else ""
         world.run_queue([Prompt(f"replayed{number}", MODEL, has_showing_sampler=True) for number in range(12)])

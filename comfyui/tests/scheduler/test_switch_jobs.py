@@ -171,6 +171,10 @@ class Trials(Script):
         (trial,) = self.list_sent(Purpose.TRIAL)
         self.assertEqual((trial.gpu, trial.item.id), ("attic", "6"))
 
+
+class TrialsOfAgents(Script):
+    SETTINGS = WITH_AGENTS  # A guest would encode the text itself.
+
     def test_comfyui_encodes_the_text_of_a_trial(self):
         def make(seed):
             text = node("CLIPTextEncode", clip=["clip", 0], text=str(seed))

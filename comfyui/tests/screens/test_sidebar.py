@@ -78,7 +78,7 @@ class Sidebar(case.Connected):
         content = self.describe()
         self.assertRegex(content["image"]["headline"], r"^Sampling took [\d.]+ m?s$")
         self.assertEqual(content["image"]["rows"], [])
-        self.assertRegex(content["image"]["detail"], r"^b 100 %\. No comparison: .*ComfyUI's own loaders\.$")
+        self.assertRegex(content["image"]["detail"], r"^b 100 %\. No comparison: .*the route This GPU only\.$")
         self.assertNotIn(server.TOKEN, json.dumps(content))
 
     def test_image_with_a_baseline(self):
