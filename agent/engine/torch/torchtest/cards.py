@@ -77,11 +77,14 @@ def do_copy(self, s, cmd, real=worker.Worker.do_copy):
     cards = {b.session.device for b in (self.buffers[cmd["d"][0]], self.buffers[cmd["f"][0]]) if not b.host}
     own = s.stream[cmd["e"] & 1] if s.m and cards and s.device not in cards else None
     if own:
-        own.behind = None
+        away = [s.away[card] for card in cards if card in s.away]
+        own.awaited.difference_update(away)
+        for stream in away:
+            stream.awaited.discard(own)
     real(self, s, cmd)
     if s.m and any(card not in s.away for card in cards - {s.device}):
         raise RuntimeError("a copy would be on the default stream of another card")
-    if own and not (own.behind in s.away.values() and all(s.away[card].behind is own for card in cards)):
+    if own and not all(s.away[card] in own.awaited and own in s.away[card].awaited for card in cards):
         raise RuntimeError("a copy on another card would not be in the order of its queue")
     if s.device.id.startswith("bus:"):
         with BUS:

@@ -25,10 +25,11 @@ current = threading.local()  # its attribute stream is the thread's current stre
 class Stream:
     def __init__(self) -> None:
         self.ends_at = 0.0  # on time.perf_counter's clock
-        self.behind: Stream | None = None  # the stream that it last waited for, which streams.py checks
+        self.awaited: set[Stream | None] = set()  # the streams that it has waited for, which streams.py checks
 
     def wait_event(self, event: Event) -> None:
-        self.ends_at, self.behind = max(self.ends_at, event.at), event.stream
+        self.ends_at = max(self.ends_at, event.at)
+        self.awaited.add(event.stream)
 
     def __enter__(self) -> None:
         pass

@@ -45,10 +45,10 @@ class Event:
 
 class Stream:
     def __init__(self, device=None):
-        self.behind = None
+        self.awaited = set()  # the streams that it has waited for; several threads add to it
 
     def wait_event(self, event):
-        self.behind = event.stream
+        self.awaited.add(event.stream)
         event.synchronize()
 
     def __enter__(self):
@@ -81,9 +81,9 @@ def ask_alloc(self, msg, real=worker.Worker.ask_alloc):
     """PyTorch gives memory out again that work on the compute stream still uses: copies must come behind that."""
     s = self.sessions[msg["s"]]
     if s.m and msg["kind"] == "device":
-        s.stream[1].behind = None
+        s.stream[1].awaited.discard(s.stream[0])
     answer = real(self, msg)
-    if s.m and msg["kind"] == "device" and s.stream[1].behind is not s.stream[0]:
+    if s.m and msg["kind"] == "device" and s.stream[0] not in s.stream[1].awaited:
         raise RuntimeError("the copy stream would write to memory that is in use")
     return answer
 
