@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable
 
 from ..errors import ClusterError
 from ..prompts import graph, plan
-from ..prompts.call_planner import RESULT_TYPES, Catalog
 from ..prompts.graph import Link, Prompt, ancestors, links
+from ..prompts.job_planner import RESULT_TYPES, Catalog
 from ..prompts.moves import place_loader
 from ..prompts.plan import Mode, Plan
 from ..prompts.planner import make_plan

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..prompts import call_planner, graph, moves, plan
+from ..prompts import graph, job_planner, moves, plan
 
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 MODEL_EXTENSIONS = (*moves.EXTENSIONS, ".ckpt", ".pt", ".pth", ".bin", ".onnx")
@@ -43,10 +43,10 @@ def describe_nodes(prompt: graph.Prompt, outputs: Iterable[str]) -> dict[str, Wo
         is_known_loader = is_cluster_loader or node in movable
         if is_known_loader and files:
             key = graph.digest(files)
-        elif kind in (RUN_ON_CLUSTER, *call_planner.PARALLEL_STEPS) and len(sources) == 1:
+        elif kind in (RUN_ON_CLUSTER, *job_planner.PARALLEL_STEPS) and len(sources) == 1:
             key = next(iter(sources.values())).key
         else:
-            names = (name for name in inputs if not call_planner.COUNTERS.search(name))
+            names = (name for name in inputs if not job_planner.COUNTERS.search(name))
             key = graph.digest([kind, {name: sources[name].key if name in sources else _reduce(name, inputs[name]) for name in names}])
         found[node] = Work(
             key=key,

@@ -48,7 +48,7 @@ class Reason(enum.Enum):
     )
     OTHER_VERSION = "its ComfyUI differs from this PC's"
     UNPROVEN_VERSION = (
-        "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow exactly. "
+        "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow. "
         "It tries that while idle, after this GPU has made one"
     )
     REFUSED_BY_AGENT = "{obstacle_for_agent}"
@@ -190,6 +190,7 @@ class Reason(enum.Enum):
     CHECK_WITHOUT_RESULT = "The check has ended without a result."
 
     # These say why a workflow needs a replay. Each follows "because of".
+    REPLAYED = "this workflow's prompts from other GPUs take more of ComfyUI's time, because of {cause}"
     REPLAY_FOR_LOADERS = "distorch's loaders"
     REPLAY_FOR_FILE = "{name}, which this PC lacks"
     REPLAY_FOR_RAM = "models that exceed this PC's memory"

@@ -13,8 +13,8 @@ import dataclasses
 from collections.abc import Collection, Mapping
 
 from . import graph
-from .call_planner import TENSOR_TYPES
 from .graph import Prompt
+from .job_planner import TENSOR_TYPES
 from .plan import MissingFile, Plan
 
 NAME_TYPES = {"STRING", "COMBO", "INT", "FLOAT", "BOOLEAN", "*"}  # A node with only these outputs passes a name on.

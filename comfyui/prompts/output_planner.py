@@ -14,7 +14,8 @@ import re
 from collections.abc import Collection, Container
 
 from . import graph, moves
-from .call_planner import (
+from .graph import Node, Prompt, ancestors, links
+from .job_planner import (
     DATA_TYPES,
     FAILS_IN_CHILD,
     LIGHT_TYPES,
@@ -22,11 +23,10 @@ from .call_planner import (
     RESULT_TYPES,
     TENSOR_TYPES,
     WEIGHT_TYPES,
-    CallPlanner,
     Catalog,
+    JobPlanner,
     is_bundle,
 )
-from .graph import Node, Prompt, ancestors, links
 from .moves import Move
 from .plan import INPUT_NODE, Mode, Plan, is_chained, make_stand_in
 
@@ -48,7 +48,7 @@ def make_plan(
     return planner.plan()
 
 
-class _OutputPlanner(CallPlanner):
+class _OutputPlanner(JobPlanner):
     def __init__(
         self, prompt: Prompt, outputs: list[str], catalog: Catalog, failing: Container[str], main: Collection[str]
     ) -> None:

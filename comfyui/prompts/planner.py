@@ -9,8 +9,8 @@ import dataclasses
 from collections.abc import Container, Iterable
 
 from . import graph, missing_files, moves, output_planner
-from .call_planner import MERGING_CLASSES, CallPlanner, Catalog
 from .graph import Prompt, ancestors
+from .job_planner import MERGING_CLASSES, Catalog, JobPlanner
 from .moves import Move
 from .plan import MissingFile, Mode, Plan, find_cluster_node
 
@@ -33,7 +33,7 @@ def make_plan(
     outputs = list(outputs)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if mode is Mode.EXPLICIT or any(value["class_type"] in moves.DIFFUSION_LOADERS for value in used.values()):
-        return CallPlanner(used, outputs, catalog, Mode.EXPLICIT, {}, failing, {}).plan()
+        return JobPlanner(used, outputs, catalog, Mode.EXPLICIT, {}, failing, {}).plan()
     kept = Move(obstacle="loads a model that the cluster has refused")
     host = catalog.describe_host()
     replacements = moves.find_moves(used, host)
@@ -48,11 +48,11 @@ def make_plan(
             replacements[node] = Move(obstacle=move.patch_obstacle, name=move.name)
         if node in patched and host.find_wrapper(moves.MERGE_METHOD):
             replacements[node] = dataclasses.replace(replacements[node], is_wrapped=True)
-    planned = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote).plan()
+    planned = JobPlanner(used, outputs, catalog, mode, replacements, failing, remote).plan()
     if mode is not Mode.OTHER_PCS:
         return planned
     if not planned.targets and planned.staying:
-        direct = CallPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
+        direct = JobPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
         if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.replay_obstacle:
             planned = direct
     if not host.can_adopt_outputs:

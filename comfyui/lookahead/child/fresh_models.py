@@ -14,8 +14,8 @@ import nodes
 import torch
 
 from ...prompts import graph
-from ...prompts.call_planner import COUNTERS, TENSOR_TYPES, WEIGHT_TYPES
 from ...prompts.graph import Prompt
+from ...prompts.job_planner import COUNTERS, TENSOR_TYPES, WEIGHT_TYPES
 from ..calls import model_state
 from ..outputs import description, model_changes
 

@@ -111,6 +111,7 @@ class Gate:
             "unexpandable": list(prompt),
             "serves_rows": job["serves_rows"],
             "warms_up": job["warms_up"],
+            "tries_steps": job["tries_steps"],
             "adoptable": job["adoptable"],
             "code": job["code"],
             "exported": job["exported"],

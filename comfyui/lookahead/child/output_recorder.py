@@ -22,8 +22,8 @@ from ...forwards import call_cache
 from ...forwards.call_cache import Call
 from ...host import values
 from ...prompts import graph
-from ...prompts.call_planner import WEIGHT_TYPES
-from ..calls import keys, pack_code
+from ...prompts.job_planner import WEIGHT_TYPES
+from ..calls import first_steps, keys, pack_code
 from ..calls import results as call_results
 from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
@@ -62,6 +62,7 @@ class _Run:
     leaves_state: bool = False  # See results.Result.
     leaves_local_state: bool = False  # That state is in a function, or in an object that ComfyUI has too.
     last_step: list[Any] = dataclasses.field(default_factory=list)
+    first_steps: first_steps.FirstSteps | None = None
     calls: list[str] | None = None  # The names of its model calls' results, if it sends those. See _sends_calls.
     call_obstacle: str = ""  # Why one of those has no result. It completes "because of".
 
@@ -302,6 +303,10 @@ class OutputRecorder:
                     row_server.serve(call, self._keys.compute(call), exchange, check, job["warms_up"])
             calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
+            if is_sampling and job["tries_steps"]:
+                value, steps = first_steps.try_twice(call)
+                run.first_steps = run.first_steps or steps
+                return value
             if run.calls is not None:
                 return self._send_call(run, call, send_step)
 
@@ -423,6 +428,7 @@ class OutputRecorder:
             "generators_after": {name: after[name] for name in used},
             "leaves_state": run.leaves_state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
+            "first_steps": run.first_steps,
             "calls": [],
             "report": self.forwards.describe_sampling(),
         }
@@ -453,6 +459,7 @@ class OutputRecorder:
             "generators_after": {},
             "leaves_state": False,
             "last_step": [],
+            "first_steps": None,
             "calls": run.calls,
             "report": self.forwards.describe_sampling(),
         }

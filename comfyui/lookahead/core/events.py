@@ -217,7 +217,7 @@ class ReferenceMade(Event):
     """ComfyUI has computed a prompt that a guest with another version can repeat. See versions.Reference."""
 
     item: Queued
-    digests: object
+    results: object
 
 
 @dataclass(frozen=True)

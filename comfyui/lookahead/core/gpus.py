@@ -66,6 +66,11 @@ class GPU:
         return not self.is_on or self.is_claimed or self.is_duplicate
 
     @property
+    def rounds_like_own(self) -> bool:
+        """Whether its guest can be bit-identical with ComfyUI. One on a CPU serves only a ComfyUI without a GPU."""
+        return self.equals_own or self.device == "cpu"
+
+    @property
     def takes_direct_jobs(self) -> bool:
         return bool(self.uuid) or self.accepts_guests
 

@@ -102,9 +102,9 @@ class State:
         self.proofs = Proofs()
         self.versions = Versions()
         self.records = Records()
-        self.replays = Replays(self.outbox, self.backoffs)
-        self.routing = Routing()
         self.notes = Notes(self.outbox)
+        self.replays = Replays(self.notes, self.backoffs)
+        self.routing = Routing()
         self.switch = Switch(self.outbox, self.backoffs)
 
     # The following methods are about prompts.
@@ -287,7 +287,7 @@ class State:
             return None
         if listed.accepts_guests:  # Without its owner's consent, a guest runs no pack's costly node in either job.
             has_other_version = gpu in self.versions.of_guests  # Its proofs are about output plans.
-            is_needed = has_other_version or listed.allows_all_nodes or filters.check_guests_calls(plan, listed)
+            is_needed = has_other_version or listed.allows_all_nodes or filters.check_guests_samplers(plan, listed)
             if not is_needed or filters.check_guests_nodes(plan.output_plan, listed):
                 return None
         return plan.output_plan if self.is_direct(plan, gpu) else None

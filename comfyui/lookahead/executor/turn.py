@@ -33,9 +33,7 @@ from ..core.placement.routes import Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
-from ..core.workers import version_jobs
 from ..core.workers.job import Job
-from ..driver import version_proofs
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..driver.hardware import memory, survey
@@ -48,6 +46,7 @@ from . import counting, local
 from .fallback import Call, Fallback
 from .local import Evaluator, Unavailable
 from .output_adoption import OutputAdoption
+from .reference import ReferenceRecorder
 from .replay import INTERRUPT_SECONDS, Replay
 from .rescue import Rescue
 from .running import RunningPrompt
@@ -89,6 +88,7 @@ class Turn(progress.ProgressHandler):
         self._adoption: OutputAdoption | None = None
         self._rescue = Rescue(dispatcher, running, cache)
         self._counter: counting.Counter | None = None
+        self._reference: ReferenceRecorder | None = None
         self._shared: dict[str, SharedSampling] = {}  # by sampler
         self._stepped_node = ""  # the latest one that has reported a step
         self._is_cancelled = False  # before ComfyUI has begun it
@@ -144,6 +144,8 @@ class Turn(progress.ProgressHandler):
             for node, partner in placed.partners:
                 self._shared[node] = SharedSampling(self._dispatcher, self._keys, node, partner)
                 self._running.partners.add(partner.gpu)
+            if placement is None and not self._shared:
+                self._reference = ReferenceRecorder.begin(self._dispatcher, self._item)
         return prompt
 
     def finish(self) -> None:
@@ -151,17 +153,8 @@ class Turn(progress.ProgressHandler):
         if self._counter is not None and self._rescue.route is None and (work := self._counter.describe()):
             log.debug("distorch: this prompt has made %s", work)
             self._dispatcher.post(events.WorkCounted(work))
-        self._offer_reference()
-
-    def _offer_reference(self) -> None:
-        """Describes ComfyUI's own results, if a guest with another version could prove itself by repeating them."""
-        planned = self._plan.output_plan
-        is_own = self._substitution is None and self._rescue.route is None and not self._shared
-        if planned is None or not is_own or not planned.loaders.keys() <= self._computed:
-            return
-        if self._dispatcher.query(lambda state: version_jobs.wants_reference(state, self._plan)):
-            digests = version_proofs.digest_outputs(planned, self._find_local)
-            self._dispatcher.post(events.ReferenceMade(self._item, digests))
+        if self._reference is not None and self._rescue.route is None:
+            self._reference.finish(self._computed, self._find_local)
 
     def drop_substitution(self, reason: str) -> None:
         """Is called if ComfyUI runs the user's prompt after all, although prepare has rewritten it."""
@@ -341,14 +334,20 @@ class Turn(progress.ProgressHandler):
         call = functools.partial(self._adopt_or_call, node, call)
         name = self._item.prompt.get(node, {}).get("class_type", "")
         counted = self._counter.counting(name) if self._counter else contextlib.nullcontext()
-        is_shared = node in self._shared and self._rescue.route is None
-        with call_cache.handling(self._shared[node].handle if is_shared else None), counted:
+        with call_cache.handling(self._find_handler(node)), counted:
             if self._fallback is None:
                 return await call(instance, inputs)
             job = self._running.replay.job if self._running.replay else None
             has_failed = job is not None and job.error and job.finished_nodes and self._plan.mode is Mode.OTHER_PCS
             left_out = job.cut.prompt.keys() - job.finished_nodes if job and has_failed else ()
             return await self._fallback.run(node, call, instance, inputs, left_out)
+
+    def _find_handler(self, node: str) -> call_cache.Handler | None:
+        if self._rescue.route is not None:
+            return None
+        if node in self._shared:
+            return self._shared[node].handle
+        return None if self._reference is None else functools.partial(self._reference.handle, node)
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
         if self.is_evaluating or node_id not in self._plan.loaders:

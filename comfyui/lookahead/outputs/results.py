@@ -13,6 +13,7 @@ import torch
 
 from ...prompts.graph import Link
 from ..calls import results as call_results
+from ..calls.first_steps import FirstSteps
 from ..core.queued import Inputs
 from . import absent, lineage, tracer
 from .file_stamps import Stamps
@@ -38,6 +39,7 @@ class Result(TypedDict):
     generators_after: Generators  # Those that it has used.
     leaves_state: bool  # It has changed an object or replaced a function, which a later node may notice.
     last_step: list[Any]  # The index, the denoised latent and the step count of its last sampling, if it has one.
+    first_steps: FirstSteps | None  # Only a job that tries steps sends them.
     calls: list[str]  # The names of the results of its model calls, if its conditions have no key.
     report: dict[str, Any]  # For the line below a sampler.
 

@@ -108,7 +108,7 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         _check_node(node, prompt, classes)
     _read(job, "epoch", str)
     _read(job, "code", str)
-    for field in ("has_fp16_accumulation", "serves_rows", "warms_up"):
+    for field in ("has_fp16_accumulation", "serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)
     for digest in _read_names(job, "inputs", MAX_INPUTS):
         _check_digest(digest)

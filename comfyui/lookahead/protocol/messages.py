@@ -74,6 +74,7 @@ class JobRequest(TypedDict):
     unexpandable: list[str]
     serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
+    tries_steps: bool  # It sends the first steps of each node's first sampling. See calls/first_steps.py.
     adoptable: list[str] | None  # It sends the results of the costly ones. With None, it observes no node.
     code: str  # A digest of the functions that ComfyUI's packs have replaced. See ReplacedCode.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
@@ -120,6 +121,7 @@ class GuestJob(TypedDict):
     returned: dict[str, list[int]]
     serves_rows: bool
     warms_up: bool
+    tries_steps: bool
     adoptable: list[str] | None
     code: str
     exported: dict[str, list[int]]

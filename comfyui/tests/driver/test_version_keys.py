@@ -15,7 +15,7 @@ import execution
 import nodes
 
 from comfyui.lookahead.child import guest_defaults
-from comfyui.lookahead.driver import version_proofs
+from comfyui.lookahead.driver import stored_proofs
 from comfyui.lookahead.driver.planning import version_keys
 from comfyui.prompts.plan import NodeClass, Plan
 
@@ -75,7 +75,7 @@ class Store(unittest.TestCase):
     def test_a_proof_outlasts_a_restart_for_its_two_versions(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
-        pathlib.Path(folder, version_proofs.FILE).write_bytes(b"[1, {")
-        version_proofs.Store().add("pair", "key")
-        restarted = version_proofs.Store()
+        pathlib.Path(folder, stored_proofs.FILE).write_bytes(b"[1, {")
+        stored_proofs.Store().add("pair", "key")
+        restarted = stored_proofs.Store()
         self.assertEqual((restarted.list_keys("pair"), restarted.list_keys("other")), ({"key"}, set()))

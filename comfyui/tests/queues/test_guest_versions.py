@@ -3,25 +3,28 @@
 
 """A guest whose ComfyUI is another version, through a real coordinator, agent and guest child."""
 
+import os
 import pathlib
 from typing import Any
+from unittest import mock
 
 import torch
 from rig import OTHER_PC
 from rig.comfyui import Result
-from rig.workflows import node, write_file
+from rig.workflows import make_sampler, node, write_file
 
 from . import test_missing_files
 from .test_guest_queue import UPSCALE, make_guest_prompt
 
 FORMULA = b"image = gain * image"
+SAMPLING = b"guider.cfg = cfg"
 
 
 def make_upscale(seed: int, **nodes: Any) -> dict[str, Any]:
     return {**UPSCALE, "photo": node("Photo", seed=seed), **nodes}
 
 
-class OtherVersion(test_missing_files.Scene):
+class Scene(test_missing_files.Scene):
     """The guest of setUp has had this PC's sources."""
 
     def update_other_pc(self, old: bytes, new: bytes) -> None:
@@ -41,6 +44,8 @@ class OtherVersion(test_missing_files.Scene):
         self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
         return result
 
+
+class OtherVersion(Scene):
     def test_it_serves_after_an_exact_repeat_with_this_pcs_defaults(self) -> None:
         self.update_other_pc(b"gain=1.0", b"gain=2.0")
         self.assertTrue(self.run_chosen(make_upscale(1)).select("upscale"), "the guest has served without a proof")
@@ -81,3 +86,37 @@ class OtherVersion(test_missing_files.Scene):
         self.assertFalse(self.serve(make_guest_prompt()))
         self.rig.warm_up(make_guest_prompt())
         self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+
+
+class OtherVersionOnUnequalGPU(Scene):
+    @classmethod
+    def setUpClass(cls) -> None:
+        with mock.patch.dict(os.environ, RIG_HAS_UNEQUAL_GPU="1"):
+            super().setUpClass()
+
+    def repeat_twice(self, make_prompt: Any) -> None:
+        for seed in (1, 2):
+            self.comfyui.run(make_prompt(seed))
+            self.rig.settle()
+
+    def test_rounding_passes_and_each_sampler_gets_comfyuis_latent(self) -> None:
+        def make_two_samplers(_: int) -> dict[str, Any]:
+            second = make_sampler(model=["lora", 0], latent_image=["sampler", 0], denoise=0.5)
+            return make_guest_prompt(second=second, save=node("SaveLatent", samples=["second", 0], filename_prefix="a"))
+
+        self.update_other_pc(b"make_latent(samples)},)", b"make_latent(samples * (1 + 1e-7))},)")
+        self.repeat_twice(make_two_samplers)
+        self.assertIn("has repeated this workflow within rounding", self.comfyui.read_log())
+        samplers = self.comfyui.run(make_two_samplers(3), distorch_run_on=OTHER_PC).history["distorch"]["samplers"]
+        self.assertEqual(["comfyui_version" in each for each in samplers.values()], [True, True])
+
+    def test_another_formula_of_a_sampler_is_named(self) -> None:
+        self.update_other_pc(SAMPLING, SAMPLING + b" * 1.5")
+        sampler = {"model": ["lora", 0], "negative": ["other", 0], "cfg": 2.0}
+        self.repeat_twice(lambda _: make_guest_prompt(other=node("Text", text="a dot"), sampler=make_sampler(**sampler)))
+        self.assertIn("(KSampler) gives another result in its ComfyUI", self.read_engine())
+
+    def test_another_formula_of_another_node_is_named(self) -> None:
+        self.update_other_pc(FORMULA, FORMULA + b" * 1.2")
+        self.repeat_twice(make_upscale)
+        self.assertIn("(ImageUpscaleWithModel) gives another result in its ComfyUI", self.read_engine())

@@ -49,6 +49,7 @@ class OutputJobs(Script):
         jobs = {job.is_direct: job for job in self.run_queue()}
         self.report(events.ReplayNeeded(jobs[False].id, "a patch"))
         self.assertEqual([jobs[False].replay_reason, jobs[True].replay_reason], ["a patch", ""])
+        self.assertIn("take more of ComfyUI's time, because of a patch", self.state.notes.latest)
         self.assertFalse(jobs[True].is_done)
         self.assertTrue(self.state.is_direct(jobs[True].plan, NAME))
 

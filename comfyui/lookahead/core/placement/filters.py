@@ -46,7 +46,7 @@ def _check_guest(plan: Plan, gpu: GPU) -> Clause | None:
     if plan.missing_files and plan.output_plan is not None:
         return _check_files(plan, gpu.node) or check_guests_nodes(plan.output_plan, gpu)
     has_outputs = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
-    return None if has_outputs else check_guests_calls(plan, gpu)
+    return None if has_outputs else check_guests_samplers(plan, gpu)
 
 
 def _check_files(plan: Plan, pc: str) -> Clause | None:
@@ -54,7 +54,7 @@ def _check_files(plan: Plan, pc: str) -> Clause | None:
     return next((Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs)) for file in absent), None)
 
 
-def check_guests_calls(plan: Plan, gpu: GPU) -> Clause | None:
+def check_guests_samplers(plan: Plan, gpu: GPU) -> Clause | None:
     return _check_users_loaders(plan) or check_guests_nodes(plan, gpu)
 
 
@@ -155,11 +155,10 @@ def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
     """Filters a guest that has yet to prove its version of ComfyUI. One that cannot prove it fails its job instead."""
     gpu = state.household.find(name)
     version = state.versions.of_guests.get(name)
-    if gpu is None or version is None or plan.missing_files or plan.version_key in version.proven:
+    if gpu is None or version is None or plan.missing_files or version.has_proven(plan.version_key, gpu.rounds_like_own):
         return None
     can_prove = plan.version_key and plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
-    has_equal_gpu = gpu.equals_own or gpu.device == "cpu"  # Such a guest serves only a ComfyUI without a GPU.
-    return Reason.UNPROVEN_VERSION(version=version.number) if can_prove and has_equal_gpu else None
+    return Reason.UNPROVEN_VERSION(version=version.number) if can_prove else None
 
 
 def check_backends(state: State, plan: Plan, place: str) -> Clause | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ....prompts.plan import Mode, Plan
 from ...reasons import Reason
-from ..actions import Outbox, Topic
+from ..notes import Notes
 from .backoffs import Attempt, Backoffs, Scope
 
 
@@ -21,8 +21,8 @@ def find_planned_reason(plan: Plan) -> str:
 
 
 class Replays:
-    def __init__(self, outbox: Outbox, table: Backoffs) -> None:
-        self._outbox = outbox
+    def __init__(self, notes: Notes, table: Backoffs) -> None:
+        self._notes = notes
         self._backoffs = table
 
     def find_reason(self, plan: Plan) -> str:
@@ -34,8 +34,7 @@ class Replays:
         if self._backoffs.is_suspended(scope):
             return
         self._backoffs.count(scope, reason)
-        effect = "from other GPUs take more of ComfyUI's time"
-        self._outbox.log(f"this workflow's prompts {effect}, because of {reason}", Topic.SETBACK)
+        self._notes.report(Reason.REPLAYED(cause=reason))
 
     def count_wrong_inputs(self, plan: Plan) -> bool:
         """Records that a node had other input tensors than in its job. Returns True for the second time in a row.

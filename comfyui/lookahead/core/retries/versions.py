@@ -14,14 +14,18 @@ if TYPE_CHECKING:
 
 class GuestVersion(NamedTuple):
     number: str  # Such as "0.29.0". It may equal ComfyUI's, because the sources decide.
-    proven: frozenset[str]  # Each Plan.version_key that it has proven.
+    proven: frozenset[str]  # Each Plan.version_key that it has repeated exactly.
+    proven_within_rounding: frozenset[str]  # The same for repeats on GPUs that differ from ComfyUI's.
+
+    def has_proven(self, key: str, has_equal_gpu: bool) -> bool:
+        return key in self.proven or not has_equal_gpu and key in self.proven_within_rounding
 
 
 class Reference(NamedTuple):
     """A prompt that ComfyUI has computed itself."""
 
     item: Queued
-    digests: object  # Of its nodes' outputs. Only the driver reads them.
+    results: object  # Of its nodes. Only the driver reads them.
 
 
 @dataclasses.dataclass

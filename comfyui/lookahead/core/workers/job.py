@@ -30,7 +30,7 @@ class Purpose(enum.Enum):
     LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
     READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
     CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
-    VERSION = enum.auto()  # A guest with another version of ComfyUI repeats a whole prompt.
+    VERSION = enum.auto()  # A guest with another version of ComfyUI repeats a prompt.
 
     @property
     def is_awaited(self) -> bool:
@@ -83,6 +83,7 @@ class Job:
     has_output_plan: bool = False  # It is direct, and follows Plan.output_plan.
     is_only_user: bool = False  # It has that plan, and ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
+    has_equal_gpu: bool = False  # See GPU.rounds_like_own.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
     has_other_class: bool = False  # The GPU rounds differently from the first replica.
@@ -108,6 +109,11 @@ class Job:
     @property
     def has_unknown_work(self) -> bool:
         return self.has_output_plan and self.plan.has_unknown_work
+
+    @property
+    def tries_steps(self) -> bool:
+        """Whether its nodes get ComfyUI's data, and compute only the first steps of each sampling."""
+        return self.purpose is Purpose.VERSION and not self.has_equal_gpu
 
     @property
     def is_done(self) -> bool:

@@ -31,6 +31,7 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
     job.is_direct = gpu in state.pool.direct_gpus
     job.is_guest = gpu in state.pool.guest_gpus
+    job.has_equal_gpu = chosen is not None and chosen.rounds_like_own
     job.device = chosen.device if chosen else ""
     job.has_output_plan = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
     if job.has_output_plan and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:

@@ -36,7 +36,7 @@ def wants_reference(state: State, plan: Plan) -> bool:
 
 
 def keep_reference(state: State, event: events.ReferenceMade) -> None:
-    state.versions.reference = Reference(event.item, event.digests)
+    state.versions.reference = Reference(event.item, event.results)
 
 
 def list_due(state: State) -> list[str]:
@@ -56,12 +56,12 @@ def start_due(state: State) -> None:
         if child is None or any(job.gpu == gpu for job in state.tests):
             continue
         assert state.versions.reference is not None
-        item, digests = state.versions.reference
+        item, results = state.versions.reference
         assert item.plan.output_plan is not None
         cut = item.plan.output_plan.cut(lambda _: False)
         job = jobs.create(state, item, cut, gpu, Purpose.VERSION, "its version of ComfyUI is not proven for it")
         job.has_output_plan = True
         job.cut = cut
-        job.subject = digests
+        job.subject = results
         state.tests.append(job)
         jobs.prepare(state, job, child, {})

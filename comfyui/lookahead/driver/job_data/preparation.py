@@ -15,7 +15,7 @@ from ....endpoint import demo_model
 from ....endpoint import state as endpoint_state
 from ....errors import ClusterError
 from ....prompts import graph
-from ....prompts.call_planner import WEIGHT_TYPES
+from ....prompts.job_planner import WEIGHT_TYPES
 from ....prompts.plan import Mode
 from ...core import events
 from ...core.actions import PrepareJob

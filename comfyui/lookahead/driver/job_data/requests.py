@@ -51,6 +51,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "unexpandable": [],
         "serves_rows": job.purpose is Purpose.ROWS,
         "warms_up": job.pace.change is not Change.NONE,
+        "tries_steps": job.tries_steps,
         "adoptable": [] if is_observed else None,
         "code": "",
         "exported": {},

@@ -13,8 +13,8 @@ from typing import Any
 import nodes
 
 from ....prompts import graph
-from ....prompts.call_planner import TENSOR_TYPES
 from ....prompts.graph import Prompt
+from ....prompts.job_planner import TENSOR_TYPES
 from ....prompts.missing_files import NAME_TYPES
 from ....prompts.plan import INPUT_NODE, Plan
 from . import catalog, files

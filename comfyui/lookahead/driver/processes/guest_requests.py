@@ -129,6 +129,7 @@ def make_job(
         "returned": request["returned"],
         "serves_rows": request["serves_rows"],
         "warms_up": request["warms_up"],
+        "tries_steps": request["tries_steps"],
         "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
         "code": request["code"],
         "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},

@@ -15,9 +15,10 @@ from ...core.retries import failures
 from ...core.retries.versions import GuestVersion
 from ...core.workers.job import Job, Purpose
 from ...protocol.messages import JobFailure, Sources
-from .. import version_proofs
+from .. import stored_proofs
 from ..job_data.node_results import NodeResults
 from ..planning import sources, version_keys
+from . import version_repeats
 
 log = logging.getLogger("distorch")
 
@@ -30,7 +31,7 @@ class GuestVersions:
 
     def __init__(self, post: Callable[[events.Event], object]) -> None:
         self._post = post
-        self._store = version_proofs.Store()
+        self._store = stored_proofs.Store()
         self._differs: dict[str, bool] = {}  # By GPU, as of its guest's latest job.
 
     def differs(self, gpu: str) -> bool:
@@ -43,19 +44,21 @@ class GuestVersions:
             return False
         if job.purpose in WITHOUT_RESULTS or job.plan.missing_files:  # ComfyUI then has no image to compare with.
             return True
-        return job.has_output_plan and version_keys.make_key(job.own_plan) in version.proven  # Its files may be new.
+        # The plan's key may be outdated, because a file may be new.
+        return job.has_output_plan and version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
 
     def judge(self, job: Job, sent: NodeResults, own: Sources, other: Sources) -> JobFailure | None:
         """Stores the proof of a finished repeat, or returns why there is none."""
-        if node := version_proofs.find_difference(job, sent):
+        if node := version_repeats.find_difference(job, sent):
             name = graph.describe_node(job.item.prompt, node)
             summary = f"{name} gives another result in its ComfyUI ({_read_number(other)}). Update both"
         elif version_keys.make_key(job.own_plan) != job.plan.version_key:
             summary = "a model file was replaced during the test of its ComfyUI"
         else:
-            self._store.add(_name_pair(own, other), job.plan.version_key)
+            self._store.add(_name_pair(own, other, job.has_equal_gpu), job.plan.version_key)
             self._report(job.gpu, own, other)
-            log.info("distorch: %s's ComfyUI (%s) has repeated this workflow exactly", job.gpu, _read_number(other))
+            how = "exactly" if job.has_equal_gpu else "within rounding"
+            log.info("distorch: %s's ComfyUI (%s) has repeated this workflow %s", job.gpu, _read_number(other), how)
             return None
         return {"stage": failures.PREPARE, "summary": summary, "error": "", "traceback": "", "is_private": True}
 
@@ -63,14 +66,15 @@ class GuestVersions:
         """Returns None for equal sources, and for those that have changed since their process began."""
         version = None
         if own["comfyui"] != other["comfyui"] and sources.UPDATED not in (own["comfyui"], other["comfyui"]):
-            version = GuestVersion(_read_number(other), self._store.list_keys(_name_pair(own, other)))
+            exact, rounded = (self._store.list_keys(_name_pair(own, other, each)) for each in (True, False))
+            version = GuestVersion(_read_number(other), exact, rounded)
         self._differs[gpu] = version is not None
         self._post(events.GuestVersionRead(gpu, version))
         return version
 
 
-def _name_pair(own: Sources, other: Sources) -> str:
-    return graph.digest([own["comfyui"], other["comfyui"]])
+def _name_pair(own: Sources, other: Sources, is_exact: bool) -> str:
+    return graph.digest([own["comfyui"], other["comfyui"]]) + ("" if is_exact else " within rounding")
 
 
 def _read_number(other: Sources) -> str:

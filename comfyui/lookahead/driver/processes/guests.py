@@ -30,7 +30,7 @@ from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
 from ..planning import offers, sources, version_keys
-from . import guest_requests
+from . import guest_requests, version_repeats
 from .children import Children
 from .conversions import Conversions
 from .guest_link import LOST, LOW_RAM, Link
@@ -207,6 +207,10 @@ class Guests:
         digests = {path: each.digest for path, each in converted.items()}
         digests.update(self._provide_files(run, link, outline, sorted(paths - converted.keys())))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
+        if job.tries_steps:
+            prompt, replaced, own_data = version_repeats.give_own_inputs(job, prompt)
+            run.request["targets"] = sorted({*run.request["targets"], *replaced})
+            run.payloads = {**run.payloads, **own_data}
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
             raise _Ended(failures.Failure("connection", "a model file was replaced meanwhile", ""))

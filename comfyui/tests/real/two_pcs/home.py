@@ -42,8 +42,10 @@ class PC:
     _ask_defaults = pc.PC._ask_defaults
 
     def __init__(
-        self, checkout: pathlib.Path, folder: pathlib.Path, has_gpu: bool, env: dict[str, str], packs: Sequence[Any]
+        self, checkout: pathlib.Path, folder: pathlib.Path, gpu: str, env: dict[str, str], packs: Sequence[Any]
     ) -> None:
+        """gpu names the model of its simulated GPU, or is empty."""
+        has_gpu = bool(gpu)
         folder.mkdir()
         self.checkout = checkout
         self.base = folder / "comfyui"
@@ -51,7 +53,7 @@ class PC:
         self.gpu = folder / "gpu"
         self.gpu_env = {"SIMULATED_GPU": str(self.gpu), "PYTHONPATH": str(HERE / "libraries")} if has_gpu else {}
         if has_gpu:
-            create = [every_process.PC_SOURCE, "create", self.gpu, "linux", "rtx3060"]
+            create = [every_process.PC_SOURCE, "create", self.gpu, "linux", gpu]
             subprocess.run([sys.executable, "-I", *create], check=True)
         for pack in packs:
             shutil.copytree(pack, self.base / "custom_nodes" / pack.name, ignore=shutil.ignore_patterns(".git"))
@@ -87,9 +89,9 @@ class PC:
 
 class Home:
     def __init__(
-        self, options: Any, name: str, checkouts: Sequence[pathlib.Path], den_has_gpu: bool, packs: Sequence[Any] = ()
+        self, options: Any, name: str, checkouts: Sequence[pathlib.Path], gpus: Sequence[str], packs: Sequence[Any] = ()
     ) -> None:
-        """checkouts are those of den and attic. Call start_agents next, and stop at the end."""
+        """checkouts and gpus are those of den and attic. Call start_agents next, and stop at the end."""
         folder = options.folder / name
         folder.mkdir()
         with contextlib.ExitStack() as stack:
@@ -97,9 +99,9 @@ class Home:
             stack.callback(self.cluster.stop)
             self._env = self.cluster.env
             env = {"DISTORCH_CONNECTION": self.cluster.connection("comfyui"), "DISTORCH_LOCAL_NODES": "den"}
-            self.den = PC(checkouts[0], folder / "den", den_has_gpu, {**env, "DISTORCH_WAIT_MINUTES": "5"}, packs)
+            self.den = PC(checkouts[0], folder / "den", gpus[0], {**env, "DISTORCH_WAIT_MINUTES": "5"}, packs)
             stack.callback(self.den.comfy.stop)
-            self.attic = PC(checkouts[1], folder / "attic", True, {}, packs)
+            self.attic = PC(checkouts[1], folder / "attic", gpus[1], {}, packs)
             stack.callback(self.attic.comfy.stop)
             self.den.comfy.wait()
             self.attic.comfy.wait()

@@ -49,7 +49,7 @@ class LaptopWithGuest(unittest.TestCase):
         options = cls.options
         cls.packs = [options.packs / RGTHREE] if getattr(options, "packs", None) else []
         checkouts = (options.comfyui, getattr(options, "other_comfyui", None) or options.comfyui)
-        home = cls.home = Home(options, cls.__name__, checkouts, den_has_gpu=False, packs=cls.packs)
+        home = cls.home = Home(options, cls.__name__, checkouts, ("", "rtx3060"), packs=cls.packs)
         cls.addClassCleanup(home.stop)
         home.attic.write_models()
         write_pickles(home.attic.models)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Two equal GPUs whose PCs have different releases of ComfyUI. It needs a second checkout."""
+"""Two PCs that have different releases of ComfyUI. It needs a second checkout."""
 
 import argparse
 import shutil
@@ -25,9 +25,16 @@ def render(g: Workflow, sampler: str = "euler_ancestral") -> Any:
 class OtherRelease(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, other_comfyui, distorch and folder.
 
-    def test_a_guest_serves_with_equal_pixels_after_its_repeat(self) -> None:
+    def test_an_equal_gpu_serves_with_equal_pixels_after_its_repeat(self) -> None:
+        numpy.testing.assert_array_equal(*self.serve_after_repeat("rtx3060"))
+
+    def test_an_unequal_gpu_serves_within_rounding_after_its_repeat(self) -> None:
+        numpy.testing.assert_allclose(*self.serve_after_repeat("rtx3090"), atol=0.02)
+
+    def serve_after_repeat(self, gpu: str) -> tuple[Any, Any]:
+        """Returns attic's image and den's."""
         options = self.options
-        home = Home(options, "OtherRelease", (options.comfyui, options.other_comfyui), den_has_gpu=True)
+        home = Home(options, f"OtherRelease-{gpu}", (options.comfyui, options.other_comfyui), ("rtx3060", gpu))
         self.addCleanup(home.stop)
         den = home.den
         den.write_models()
@@ -38,7 +45,7 @@ class OtherRelease(unittest.TestCase):
         self.assertEqual([each["route"] for each in den.run(render, 1).samplers], ["here"])
 
         def has_verdict() -> bool:
-            return any(text in den.comfy.process.log.read_bytes() for text in (b"exactly", b"no longer computes"))
+            return any(text in den.comfy.process.log.read_bytes() for text in (b"has repeated", b"no longer computes"))
 
         home.wait("attic's repeat", has_verdict)
         served = den.run(render, 2, **ON_ATTIC)
@@ -50,5 +57,6 @@ class OtherRelease(unittest.TestCase):
         den.comfy.post("/settings", {"distorch.route": "here"})
         alone = den.run(render, 2)
         self.assertEqual([each["route"] for each in alone.samplers], ["here"])
-        numpy.testing.assert_array_equal(served.values, alone.values)
-        print(f"{home.attic.comfy.version} serves {den.comfy.version} with equal pixels", end=" ")
+        error = numpy.abs(served.values - alone.values).max()
+        print(f"{home.attic.comfy.version} on an {gpu} serves {den.comfy.version}, within {error:.2g}", end=" ")
+        return served.values, alone.values

@@ -288,4 +288,6 @@ if os.environ.get("RIG_HAS_TWO_GPUS"):
 if script.name_process() == "parent":
     record_forwards()
     record_hashes()
+    if "RIG_HAS_UNEQUAL_GPU" in os.environ:
+        replace(load("lookahead.core.gpus").GPU, "rounds_like_own", False)
     install(server.PromptServer.instance.routes)

@@ -70,7 +70,7 @@ class _Model(NamedTuple):
     type: str
 
 
-class CallPlanner:
+class JobPlanner:
     offered: frozenset[str] = frozenset()  # See guests.divide.
 
     def __init__(
