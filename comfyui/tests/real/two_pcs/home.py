@@ -26,6 +26,8 @@ from served.household import PACKS as SERVED_PACKS
 from server import ComfyUI
 from world import DEMO
 
+UNEQUAL_GPU = "rtx3090"
+
 Build = Callable[[Workflow], Any]
 
 
@@ -61,7 +63,8 @@ class PC:
         sources = (*pc.PACKS.glob("*.py"), SERVED_PACKS / "small_models.py")
         linked = {"distorch": PACK, **{path.name: shutil.copy(path, folder) for path in sources}}
         python = pathlib.Path(sys.executable)
-        flags = ["--preview-method", "none"]
+        # All simulated GPUs round alike, so another attention kernel stands for the rounding of another model.
+        flags = ["--preview-method", "none", *(["--use-split-cross-attention"] if gpu == UNEQUAL_GPU else [])]
         self.comfy = ComfyUI(python, checkout, self.base, linked, {**self.gpu_env, **env}, flags, has_gpu)
         self._read_defaults = functools.cache(self._ask_defaults)
 

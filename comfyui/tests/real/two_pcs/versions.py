@@ -11,7 +11,7 @@ from typing import Any
 import numpy
 from node_outputs.workflows import Workflow
 
-from .home import Home
+from .home import UNEQUAL_GPU, Home
 from .laptop import upscale, write_pickles
 
 ON_ATTIC = {"distorch_run_on": "attic"}
@@ -29,7 +29,8 @@ class OtherRelease(unittest.TestCase):
         numpy.testing.assert_array_equal(*self.serve_after_repeat("rtx3060"))
 
     def test_an_unequal_gpu_serves_within_rounding_after_its_repeat(self) -> None:
-        numpy.testing.assert_allclose(*self.serve_after_repeat("rtx3090"), atol=0.02)
+        served, alone = self.serve_after_repeat(UNEQUAL_GPU)
+        self.assertTrue(0 < numpy.abs(served - alone).mean() < 0.02)
 
     def serve_after_repeat(self, gpu: str) -> tuple[Any, Any]:
         """Returns attic's image and den's."""
