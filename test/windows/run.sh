@@ -2,7 +2,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: Apache-2.0
 
-# run.sh STORE short|go|torch|comfyui|archive|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
+# run.sh STORE short|go|torch|comfyui|archive|guest|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
 # STORE keeps Wine, Python and the test binaries. `make test-windows` calls it in the root of the repository.
 set -eu
 here=$PWD/test/windows
@@ -14,10 +14,10 @@ binaries=$store/tests/windows
 
 if [ "$selection" = all ]; then
 	failed=
-	for part in go torch ${COMFYUI_DIR:+comfyui archive}; do
+	for part in go torch ${COMFYUI_DIR:+comfyui archive guest}; do
 		sh "$0" "$store" "$part" "$@" || failed="$failed $part"
 	done
-	[ -n "${COMFYUI_DIR:-}" ] || echo 'The parts comfyui and archive did not run, because COMFYUI_DIR is not set.'
+	[ -n "${COMFYUI_DIR:-}" ] || echo 'The parts comfyui, archive and guest did not run, because COMFYUI_DIR is not set.'
 	[ -z "$failed" ] || { echo "failed under Wine:$failed" >&2; exit 1; }
 	exit
 fi
@@ -71,22 +71,29 @@ go build -o "$binaries/testsum" ./internal/testing/testsum
 export GOOS=windows GOARCH=amd64 CGO_ENABLED=0
 go build -ldflags '-s -w' -o "$WINE_DIR/distorch.exe" ./cmd/distorch
 
+# with_wine COMMAND... runs a command beside Wine's server, in a namespace that has only loopback. A failure sets $status.
+with_wine() {
+	[ "$(id -u)" = 0 ] || as_root=--map-root-user
+	unshare --net ${as_root:-} sh "$here/wine.sh" --boot "$@" 9>&- || status=1
+}
+
 # run_tests PACKAGES [TEST FLAGS] omits the excluded tests and those that match $skip. It sets $status if one fails.
 run_tests() {
 	packages=$1
 	shift
 	# shellcheck disable=SC2086 # a list of words
 	go list -deps -test $packages >/dev/null # downloads modules, which the namespace below cannot
-	[ "$(id -u)" = 0 ] || as_root=--map-root-user
 	wrapper="sh '$here/wine.sh'"
 	[ "${TESTS:-}" != short ] || wrapper="sh '$PWD/internal/testing/testsum/short.sh' $wrapper"
 	# shellcheck disable=SC2086
-	unshare --net ${as_root:-} sh "$here/wine.sh" --boot "$binaries/testsum" -binaries "$binaries" -exec "$wrapper" -vet=off -count=1 \
-		-skip "$skip|$(entries excluded.txt | grep -v '^\./' | paste -sd '|')" "$@" -- $packages 9>&- || status=1
+	with_wine "$binaries/testsum" -binaries "$binaries" -exec "$wrapper" -vet=off -count=1 \
+		-skip "$skip|$(entries excluded.txt | grep -v '^\./' | paste -sd '|')" "$@" -- $packages
 }
 
 status=0
 engine=./agent/engine/torch
+profile="$WINE_DIR/Comfy Üser" # not Wine's own profile, where the other tests would find this ComfyUI
+export WINE_PORTABLE="$profile/Downloads/ComfyUI_windows_portable"
 portable='^TestPortable(ComfyUI|DirectQueue|Archive)$'
 skip="PyTorch|$portable"
 case $selection in
@@ -108,8 +115,7 @@ torch)
 	[ -z "$named" ] || run_tests "$named" -run PyTorch "$@"
 	;;
 comfyui | archive)
-	profile="$WINE_DIR/Comfy Üser" # not Wine's own profile, where the other tests would find this ComfyUI
-	provide_comfyui "$profile/Downloads/ComfyUI_windows_portable"
+	provide_comfyui "$WINE_PORTABLE"
 	export WINE_COMFYUI_PROFILE="Z:$profile"
 	skip=PyTorch
 	name='TestPortable(ComfyUI|DirectQueue)'
@@ -118,6 +124,13 @@ comfyui | archive)
 		env -u GOOS -u GOARCH make -s pack-archive PROGRAM="$WINE_DIR/distorch.exe" OUT="$profile/Downloads"
 	fi
 	run_tests ./test/windows -run "^$name\$" "$@"
+	;;
+guest)
+	python=.cache/comfyui-venv/bin/python
+	[ -x $python ] || { echo "there is no $python: run make test-comfyui first" >&2; exit 2; }
+	provide_comfyui "$WINE_PORTABLE"
+	env -u GOOS -u GOARCH make -s build
+	with_wine $python -B comfyui/tests/real/served_seeds.py --suite wine-guest --comfyui "$COMFYUI_DIR" --distorch bin/distorch
 	;;
 *) run_tests "$selection" "$@" ;;
 esac

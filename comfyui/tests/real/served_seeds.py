@@ -13,6 +13,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
+--suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
 """
 
 import argparse
@@ -28,6 +29,7 @@ from node_outputs.real_packs import RealPacks
 from node_outputs.shared_steps import SharedSteps
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.guests import GuestPrompts
+from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest
 from two_pcs.versions import OtherRelease
 
@@ -40,6 +42,7 @@ SUITES = {
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,
     "versions": OtherRelease,
+    "wine-guest": WineGuest,
 }
 
 

@@ -116,6 +116,13 @@ class Household:
         self.cluster.agent("den", "1GB")
         (self._folder / "attic-models").mkdir()
         self.cluster.models = str(self._folder / "attic-models")
+        self._start_attic()
+        self.comfy.post("/settings", {"distorch.route": "automatic", "distorch.shareSingleImages": False})
+        self._configure(is_on=True)
+        wait_for("the other PC", WAIT_SECONDS, lambda: self._read_status().get("other_pcs") == ["attic"], 0.2)
+        self._configure(is_on=False)
+
+    def _start_attic(self):
         self.cluster.env = {**self.cluster.env, **patches.TORCH}
         if self._has_guest:
             program = self.comfy.base / "custom_nodes/distorch/lookahead/child/program.py"
@@ -124,10 +131,6 @@ class Household:
             self.cluster.env["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "comfyui"
             self.cluster.env["OMP_NUM_THREADS"] = "1"  # As in ComfyUI. Encoding a flat image amplifies any rounding.
         self.cluster.agent("attic", "2GB")
-        self.comfy.post("/settings", {"distorch.route": "automatic", "distorch.shareSingleImages": False})
-        self._configure(is_on=True)
-        wait_for("the other PC", WAIT_SECONDS, lambda: self._read_status().get("other_pcs") == ["attic"], 0.2)
-        self._configure(is_on=False)
 
     def _run_node(self, class_type, **inputs):
         run = self.comfy.run({"1": {"class_type": class_type, "inputs": {**inputs, "tag": next(self._numbers)}}})
