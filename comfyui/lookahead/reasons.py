@@ -190,13 +190,13 @@ class Reason(enum.Enum):
     CHECK_WITHOUT_RESULT = "The check has ended without a result."
 
     # These say why a workflow needs a replay. Each follows "because of".
-    REPLAYED = "this workflow's prompts from other GPUs take more of ComfyUI's time, because of {cause}"
     REPLAY_FOR_LOADERS = "distorch's loaders"
     REPLAY_FOR_FILE = "{name}, which this PC lacks"
     REPLAY_FOR_RAM = "models that exceed this PC's memory"
 
     # These are notes in the tab about the consequences of such failures.
     COMFYUI_COMPUTES_QUEUED = "ComfyUI computes a queued prompt itself, because {cause}"
+    REPLAYED = "this workflow's prompts from other GPUs take more of ComfyUI's time, because of {cause}"
     COMFYUI_DECODES = "ComfyUI decodes an image of {gpu} itself, because {cause}"
     COMFYUI_ENCODES = "ComfyUI encodes this workflow's texts for {gpu}, because {cause}"
     COMFYUI_RUNS_INPUT = "ComfyUI runs {name} for the other GPUs from now on, because {cause}"

@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterator
 from typing import Any, TypedDict
 
 import torch
@@ -14,14 +15,16 @@ import torch
 from ...forwards.call_cache import Call
 from . import keys, results
 
-STEP_COUNT = 2
+log = logging.getLogger("distorch")
+
+REPORT_COUNT = 3  # A sampler reports a step before it updates the latent, so the third report has two updates.
 # This factor changes enough bits of a latent in 16 bits that each later operation rounds differently.
 DISTURBANCE = 1 + 2**-10
 
 
 class FirstSteps(TypedDict):
     arguments: dict[str, list[torch.Tensor]]  # See results.read_rounded.
-    tensors: list[torch.Tensor]  # The denoised latent and the noisy one of each step.
+    tensors: list[torch.Tensor]  # The noisy latent of each report, and its denoised latent in the VAE's scale.
     disturbed: list[torch.Tensor]  # The same after a disturbance of the sampling's inputs. Only try_twice sets it.
 
 
@@ -30,9 +33,12 @@ class _Recorded(Exception):
 
 
 def record(call: Call) -> tuple[Any, FirstSteps]:
-    """Runs a whole sampling. Returns its value and its first steps."""
-    steps: FirstSteps = {"arguments": results.read_rounded(call), "tensors": [], "disturbed": []}
-    return _follow(call, steps["tensors"], ends_early=False).run(), steps
+    """Runs a whole sampling of the user's. Returns its value and its first steps, which an error leaves incomplete."""
+    steps: FirstSteps = {"arguments": {}, "tensors": [], "disturbed": []}
+    with _ignoring_errors():
+        steps["arguments"] = results.read_rounded(call)
+        call = _follow(call, steps["tensors"], ends_early=False)
+    return call.run(), steps
 
 
 def try_twice(call: Call) -> tuple[Any, FirstSteps]:
@@ -56,15 +62,30 @@ def _scale_inputs(call: Call, factor: float) -> Call:
 
 
 def _follow(call: Call, tensors: list[torch.Tensor], ends_early: bool) -> Call:
+    bound = keys.bind(call)
+    callback = bound.arguments["callback"]
     count = 0
 
-    def keep(step: Sequence[Any]) -> None:
+    def keep(*step: Any) -> Any:
         nonlocal count
         count += 1
-        if count <= STEP_COUNT:
-            latents = (latent for latent in step[1:3] if hasattr(latent, "is_nested"))
-            tensors.extend(part.to("cpu", copy=True) for latent in latents for part in keys.list_parts(latent))
-        if count == STEP_COUNT and ends_early:
+        returned = callback and callback(*step)
+        if count <= REPORT_COUNT:
+            with _ignoring_errors():
+                parts = (*keys.list_parts(step[2]), *(results.convert_step(call, step) or keys.list_parts(step[1])))
+                tensors.extend(part.to("cpu", copy=True) for part in parts)
+        if count == REPORT_COUNT and ends_early:
             raise _Recorded
+        return returned
 
-    return results.follow_steps(call, keep)
+    bound.arguments["callback"] = keep
+    return call._replace(args=bound.args, kwargs=bound.kwargs)
+
+
+@contextlib.contextmanager
+def _ignoring_errors() -> Iterator[None]:
+    """A pack's sampler or wrapper may pass other arguments than ComfyUI's do."""
+    try:
+        yield
+    except Exception:
+        log.debug("distorch: cannot record the first steps of a sampling", exc_info=True)

@@ -37,7 +37,7 @@ class Result(TypedDict):
     generators: dict[str, list[torch.Tensor]]  # The states before and after the call, of those that it has used.
     rounded: dict[str, list[torch.Tensor]]  # The parts of keys.ROUNDED_ARGUMENTS.
     last_step: list[Any]  # The arguments of the callback's last call.
-    denoised: list[torch.Tensor]  # See _convert_last_step.
+    denoised: list[torch.Tensor]  # See convert_step.
 
 
 def list_generators() -> dict[str, Any]:
@@ -95,7 +95,7 @@ def capture(call: Call, key: keys.Key, on_step: OnStep = lambda _: None) -> tupl
         "generators": used,
         "rounded": rounded,
         "last_step": last_step,
-        "denoised": _convert_last_step(call, last_step),
+        "denoised": convert_step(call, last_step),
     }
 
 
@@ -109,17 +109,17 @@ def find_obstacle(call_keys: keys.Keys, call: Call, result: Result) -> str:
     return "" if values.is_data(result) else "a result that is not plain data"
 
 
-def _convert_last_step(call: Call, last_step: list[Any]) -> list[torch.Tensor]:
+def convert_step(call: Call, step: Sequence[Any]) -> list[torch.Tensor]:
     """Computes a sampler's denoised_output as its node does after the call, with the state that is left in the model."""
-    convert = getattr(call.args[0].model_patcher.model, "process_latent_out", None) if last_step else None
+    convert = getattr(call.args[0].model_patcher.model, "process_latent_out", None) if step else None
     if convert is None:
         return []
-    return keys.list_parts(convert(last_step[1].cpu()))
+    return keys.list_parts(convert(step[1].cpu()))
 
 
 def leaves_other_state(call: Call, result: Result) -> bool:
     """Returns whether a node would get another denoised_output, because only a sampling prepares the model for it."""
-    converted = _convert_last_step(call, result["last_step"])
+    converted = convert_step(call, result["last_step"])
     pairs = zip(converted, result["denoised"])
     return not all(torch.allclose(own, other, rtol=1e-5, atol=1e-6, equal_nan=True) for own, other in pairs)
 
@@ -139,12 +139,12 @@ def find_other_data(call: Call, result: Result) -> str:
 def find_other_rounded(own: dict[str, list[torch.Tensor]], other: dict[str, list[torch.Tensor]]) -> str:
     """Does the same for two processes' results of read_rounded."""
     for name, parts in own.items():
-        if len(parts) != len(other[name]) or not all(_is_close(name, *pair) for pair in zip(parts, other[name])):
+        if len(parts) != len(other[name]) or not all(is_close(name, *pair) for pair in zip(parts, other[name])):
             return DIFFERENCES[name]
     return ""
 
 
-def _is_close(name: str, own: torch.Tensor, other: torch.Tensor) -> bool:
+def is_close(name: str, own: torch.Tensor, other: torch.Tensor) -> bool:
     if own.shape != other.shape or torch.equal(own, other):
         return own.shape == other.shape
     scale = own.abs() if name == "sigmas" else own.abs().max()

@@ -32,7 +32,7 @@ class Entry:
     conditions: results.Conditions | None = None
     result: results.Result | None = None
     stored_name: str = ""  # If ComfyUI has that result under this name, a later job does not send it again.
-    is_lost: bool = False  # ComfyUI may have discarded what the node has sent.
+    is_lost: bool = False  # ComfyUI may have discarded what the node has sent, or its sampling has ended early.
     data: str = ""  # It describes the outputs that are data, into which a later node may write.
 
     def is_outdated(self, outputs: Outputs, digest: Digest) -> bool:

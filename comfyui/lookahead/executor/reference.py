@@ -40,7 +40,7 @@ class ReferenceRecorder:
         return value
 
     def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None]) -> None:
-        """Offers the results, unless ComfyUI has had a sampler's result in its cache. computed has the other nodes."""
+        """Offers the results if all samplers are among computed, the nodes that have run in this prompt."""
         planned = self._item.plan.output_plan
         if planned is None or not planned.loaders.keys() <= computed:
             return

@@ -11,7 +11,7 @@ import torch
 from comfyui.lookahead.core.retries.versions import GuestVersion
 from comfyui.lookahead.driver.processes.version_repeats import OwnResult, matches, measure_error
 
-LATENT = torch.linspace(1, 2, 8)
+LATENT = torch.linspace(1, 2, 8).view(2, 4)
 SIGMAS = torch.tensor([1.0, 0.5, 0.0])
 
 
@@ -43,6 +43,11 @@ class Comparison(unittest.TestCase):
         for factor, expected in ((1, [True, True]), (1 + 1e-6, [False, True]), (1.05, [False, False])):
             result = {"outputs": [[{"samples": LATENT * factor}], None]}
             self.assertEqual([matches(own, result, is_exact) for is_exact in (True, False)], expected)
+
+    def test_large_values_hide_no_change_of_a_schedule_or_of_a_token(self):
+        self.assertEqual(measure_error(torch.tensor([100, 0.01]), torch.tensor([100, 0.011])), math.inf)
+        text = torch.tensor([[[1000.0, 1000], [1, 1], [0, 0]]])
+        self.assertAlmostEqual(measure_error(text, text * torch.tensor([[1], [1.5], [1]])), 0.5)
 
     def test_any_other_difference_is_infinite(self):
         whole = torch.arange(1000)

@@ -40,17 +40,24 @@ def keep_reference(state: State, event: events.ReferenceMade) -> None:
 
 
 def list_due(state: State) -> list[str]:
-    """Returns the GPUs whose guests should repeat the reference now. Another workflow would evict the latest one."""
+    """Returns the GPUs whose guests should repeat the reference now."""
+    if not state.is_comfyui_idle or state.list_active_jobs() or not state.settings.uses_other_gpus:
+        return []
+    return _list_unproven(state)
+
+
+def _list_unproven(state: State) -> list[str]:
+    """Returns the GPUs that need the reference. A repeat of an earlier workflow would evict the latest one's models."""
     reference = state.versions.reference
     if reference is None or state.latest is None or reference.item.plan.files != state.latest.plan.files:
-        return []
-    if not state.is_comfyui_idle or state.list_active_jobs() or not state.settings.uses_other_gpus:
         return []
     known = (gpu for gpu in state.household.others if gpu in state.versions.of_guests)
     return [gpu for gpu in known if filters.lacks_only_proof(state, reference.item.plan, gpu)]
 
 
 def start_due(state: State) -> None:
+    if state.is_comfyui_idle and not _list_unproven(state):
+        state.versions.reference = None  # It can hold a decoded video.
     for gpu in list_due(state):
         child = state.pool.choose_child(gpu) if gpu in state.pool.guest_gpus else None
         if child is None or any(job.gpu == gpu for job in state.tests):

@@ -121,8 +121,14 @@ def _measure_tensor_error(own: torch.Tensor, other: torch.Tensor) -> float:
         return math.inf
     if torch.equal(own, other):
         return 0.0
-    error = float((own.float() - other.float()).norm() / own.float().norm())
-    return error if own.is_floating_point() and error > 0 else math.inf  # That also excludes NaN.
+    if not own.is_floating_point() or own.dim() == 1 and not call_results.is_close("sigmas", own, other):
+        return math.inf
+    # A text's first token can be far larger than all others, so each token of a conditioning counts by itself.
+    rows = own.shape[0] * own.shape[1] if own.dim() == 3 else 1
+    expected = own.float().reshape(rows, -1)
+    differences = (expected - other.float().reshape(rows, -1)).norm(dim=1)
+    error = float(torch.where(differences == 0, 0, differences / expected.norm(dim=1)).max())
+    return error if error > 0 else math.inf  # That also excludes NaN.
 
 
 def _read_own(job: Job) -> Mapping[str, OwnResult]:
