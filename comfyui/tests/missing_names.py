@@ -15,7 +15,6 @@ import importlib
 import json
 import os
 import pathlib
-import socket
 import sys
 import threading
 import time
@@ -25,6 +24,7 @@ import urllib.request
 
 import hidden_names
 import signatures
+from real.processes import free_port
 
 PACK = pathlib.Path(__file__).resolve().parents[1]
 ENTRIES = [entry for entry in signatures.load("table").ENTRIES if not entry.is_optional]
@@ -130,9 +130,7 @@ def use_comfyui(main, entries, log_file):
     """Starts ComfyUI without the entries' names, presses Cancel and Unload Models, runs a prompt and reads the tab."""
     with open(log_file, "wb") as log:
         os.dup2(log.fileno(), 2)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-    main.args.port = port
+    port = main.args.port = free_port()
     with contextlib.ExitStack() as stack:
         for entry in entries:
             stack.enter_context(hidden_names.hiding(entry))
