@@ -40,7 +40,6 @@ from .fresh_models import FreshModels, WeightSamples
 from .node_watch import Activity, NodeWatch
 from .pipe_client import Withheld
 from .result_parts import Report, send_in_parts
-from .sender import Sender
 from .step_sender import StepSender
 from .weight_watch import WeightWatch
 
@@ -76,24 +75,26 @@ class OutputRecorder:
         node_tracer: tracer.Tracer,
         watch: NodeWatch,
         direct: DirectCalls | None,
-        sender: Sender,
+        report: Report,
+        defer: Report | None,
         exchange_rows: Callable[[int, bytes], bytes],
-        is_guest: bool,
     ) -> None:
-        """direct is None in a child whose models are on the cluster."""
+        """direct is None in a child whose models are on the cluster.
+
+        defer is set in a guest. It sends the results of sampled nodes in the background.
+        """
         self.entries = FreshCache(node_tracer.call_keys.digests.compute)
         self.models = FreshModels()
         self.watch = watch
-        self.forwards = ForwardWatch(sender.send)
-        self.steps = StepSender(sender.send)
+        self.forwards = ForwardWatch(report)
+        self.steps = StepSender(report)
         self._tracer = node_tracer
         self._keys = node_tracer.call_keys
         self._direct = direct
-        self._report: Report = sender.send
-        self._defer: Report = sender.defer
+        self._report = report
+        self._defer = defer
         self._exchange_rows = exchange_rows
-        self._is_guest = is_guest
-        self._is_deferring = is_guest  # This job sends the results of its sampled nodes in the background.
+        self._is_guest = defer is not None
         self._job: messages.JobRequest
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
         self._sole_objects: set[graph.Link] = set()  # Those among them that ComfyUI has no RAM to make.
@@ -120,7 +121,6 @@ class OutputRecorder:
         self._adopted = set()
         self._stored = []
         self._sent_bytes = 0
-        self._is_deferring = self._is_guest
         self._is_seeded = False
         self._known_code.add(self._tracer.code.digest())
         results.seed_generators()
@@ -509,14 +509,13 @@ class OutputRecorder:
     def _send_value(self, node: str, value: Any, is_reusable: bool) -> str:
         """Returns the name under which ComfyUI stores it. No other job or child uses that name."""
         name = uuid.uuid4().hex
-        self._is_deferring |= self._direct is not None and values.count_bytes(value) > result_parts.MAX_WHOLE_BYTES
         defer = self._find_defer(node)
         report = defer or self._report
         self._sent_bytes += send_in_parts(report, self._job["id"], name, value, is_reusable, defer is not None)
         return name
 
     def _find_defer(self, node: str) -> Report | None:
-        return self._defer if self._is_deferring and node in self._job["sampled"] else None
+        return self._defer if node in self._job["sampled"] else None
 
     def _is_in_loaders_group(self, node: str) -> bool:
         """Returns whether a node is a loader that ComfyUI skips, or receives an object that stems from one."""

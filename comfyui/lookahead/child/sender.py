@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Writes a child's messages. Decoded results are large, so they can be sent during the next job.
+"""Writes a child's messages. A guest's decoded results cross a network, so they can be sent during its next job.
 
 The child loads this file before it imports PyTorch, so it imports only the standard library.
 """

@@ -120,11 +120,12 @@ class Worker:
         if direct is not None:
             nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
+        defer = self._sender.defer if self._gate else None
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
         tracer.install()
         is_supplied = self._gate.is_supplied if self._gate else None
         watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
-        self._recorder = OutputRecorder(tracer, watch, direct, sender, self._exchange_rows, self._gate is not None)
+        self._recorder = OutputRecorder(tracer, watch, direct, self.report, defer, self._exchange_rows)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
         forwards_state.forward_cache.handler = naming = Naming(self._recorder.forwards.note_forward)
         sharing.Sharing.is_enabled = False

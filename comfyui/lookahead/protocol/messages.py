@@ -350,7 +350,7 @@ class JobFailure(TypedDict):
 
 
 class Computed(TypedDict):
-    """The child can take its next job. The rest of this job's results and its End follow."""
+    """A guest can take its next job. The rest of this job's results and its End follow."""
 
     type: Literal["computed"]
     id: int

@@ -142,17 +142,6 @@ class Pipes(unittest.TestCase):
         self.child.send({"type": "exit"})
         self.assertEqual((self.receive(), poll(lambda: self.child.output)), (3, ["the crash"]))
 
-    def test_the_end_of_a_delivered_job_leaves_the_next_one_running(self):
-        self.child.send({"type": "computed", "id": 1})
-        self.receive()
-        self.child.send_job({"type": "job", "id": 2}, {})
-        self.receive()
-        self.assertEqual((self.child.delivering_job, self.child.has_job), (1, True))
-        for job, has_job in ((1, True), (2, False)):
-            self.child.send({"type": "end", "id": job})
-            self.receive()
-            self.assertEqual((self.child.delivering_job, self.child.has_job), (0, has_job))
-
     def test_unchanged_data_is_sent_once(self):
         self.child.send_job({"type": "job"}, {"video": b"1", "text": b"2"})
         self.child.send_job({"type": "job"}, {"video": b"1", "other": b"3"})

@@ -227,13 +227,6 @@ class DirectQueue(unittest.TestCase):
         self.assertEqual(result.local_steps, STEPS)
         self.assertIn("another result of WatchingSampler.IS_CHANGED", self.rig.read_status()["note"])
 
-    def test_large_results_of_consecutive_jobs_arrive(self):
-        prompts = [make_prompt(sampler=make_sampler("RepeatingSampler", copies=10_000)) for _ in range(5)]  # 41 MB each
-        served = [pair for pair in zip(prompts, self.rig.run_queue(prompts)) if not pair[1].local_steps]
-        self.assertGreaterEqual(len(served), 2, self.comfyui.read_log())
-        for prompt, result in served:
-            self.assert_like_fresh(prompt, result)
-
     def test_a_node_whose_output_exceeds_4_gib_stays_and_is_named(self):
         large = make_sampler("RepeatingSampler", latent_image=["sampler", 0], copies=1 << 21)
         save = node("SaveLatent", samples=["large", 0], filename_prefix="image")

@@ -23,7 +23,6 @@ from ...core import events
 from ...core.actions import StartChild, StopChild
 from ...core.retries import failures
 from ...core.workers import pool
-from ...core.workers.child_events import UNDELIVERED
 from ...core.workers.job import ClusterFault, Purpose
 from ...protocol import messages
 from .. import settings
@@ -108,11 +107,10 @@ class Children:
     def _note_exit(self, child_id: int, child: Child, code: int) -> None:
         child.has_job = False
         self._post(events.ChildExited(child_id, code, tuple(child.output)))
-        if child.delivering_job:
-            self._post(events.JobEnded(child.delivering_job, UNDELIVERED))
 
     def _receive(self, child_id: int, child: Child, message: messages.FromChild, body: bytes) -> None:
-        if message["type"] in ("computed", "end"):
+        if message["type"] == "end":
+            child.has_job = False
             self.reports.wake()
         if message["type"] == "draw":
             self.noise.answer(message, body, child.send)

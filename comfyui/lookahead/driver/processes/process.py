@@ -73,8 +73,7 @@ class Child:
         )
         self._close_job = job_object.add_process(self._process)
         self.start_time = time.monotonic()
-        self.has_job = False  # It computes one.
-        self.delivering_job = 0  # The id of a computed job whose results have yet to arrive.
+        self.has_job = False  # The receiver of its messages clears it.
         self.awaits_comfyui = False
         self._compiler_seconds = 0.0
         self._next_listing = 0.0
@@ -150,12 +149,7 @@ class Child:
             self._open_requests.add(message["call"])
         elif message["type"] in ("draw", "rows"):
             self.awaits_comfyui = True
-        elif message["type"] == "end" and message["id"] == self.delivering_job:
-            self.delivering_job = 0
-        elif message["type"] == "end" or message["type"] == "computed":
-            if message["type"] == "computed":
-                self.delivering_job = message["id"]
-            self.has_job = False
+        elif message["type"] == "end":
             self.awaits_comfyui = False
             self._output.clear()  # a later crash must not get the traceback of this job
         self._on_message(self, message, payload)
