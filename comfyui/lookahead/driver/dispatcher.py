@@ -45,6 +45,7 @@ from .planning import input_files, list_file
 from .planning.catalog import Catalog
 from .planning.plans import Entry, Plans
 from .polling import Poller
+from .processes import guest_offer
 
 log = logging.getLogger("distorch")
 
@@ -151,8 +152,17 @@ class Dispatcher:
         return self.plans.find_catalog(self.query(lambda state: state.plan_rules))
 
     def read_settings(self) -> None:
-        self.post(events.SettingsRead(settings.read(self.query(lambda state: state.settings))))
+        previous = self.query(lambda state: state.settings)
+        current = settings.read(previous)
+        self.post(events.SettingsRead(current))
+        if current.permissions != previous.permissions:
+            self.offer_guests()
         self.follow_files()
+
+    def offer_guests(self) -> None:
+        """Describes this ComfyUI for its PC's guests. On Windows, they import only the packs that the settings allow."""
+        with logging_errors():
+            guest_offer.write(self.find_catalog())
 
     def follow_files(self) -> None:
         """Outdates the plans if one of their files is no longer on the same PCs."""

@@ -32,7 +32,6 @@ from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
-from ..driver.processes import guest_offer
 from ..outputs.tracer import IS_ANNOUNCED, Tracer
 from ..view import route_view
 from . import cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
@@ -147,9 +146,8 @@ class Hooks:
             self.dispatcher.poller.wake()
 
         async def start_planning(_: Any) -> None:
+            self.dispatcher.offer_guests()
             self.dispatcher.start()
-            with logging_errors():
-                guest_offer.write(self.dispatcher.find_catalog())
 
         if not self._server.app.frozen:  # it is if this pack is reloaded while ComfyUI runs
             self._server.app.on_startup.append(start_planning)

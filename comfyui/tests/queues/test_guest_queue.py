@@ -7,6 +7,7 @@ That PC's device draws other noise than this one's, and its CPU's noise differs 
 """
 
 import contextlib
+import json
 import os
 import pathlib
 import sys
@@ -14,7 +15,7 @@ import unittest
 from unittest import mock
 
 import torch
-from rig import NEW_SETUP, OTHER_PC, Rig
+from rig import NEW_SETUP, OTHER_PC, SWITCH_ON, Rig
 from rig.scene import measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
@@ -87,6 +88,16 @@ class GuestScene(unittest.TestCase):
 class GuestQueue(GuestScene):
     def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+
+    def test_this_pcs_guests_follow_the_allowed_packs(self):
+        def read_trusted(**settings):
+            self.rig.write_settings({**SWITCH_ON, **settings})
+            self.rig.plan()
+            offer = self.rig.settings_file.parents[1] / "distorch-guest.json"
+            return json.loads(offer.read_text(encoding="utf-8"))["setup"]["trusted"]
+
+        self.assertIn("collector", read_trusted(**{"distorch.allowedPacks": "collector"}))
+        self.assertNotIn("collector", read_trusted())
 
     def test_a_guest_runs_an_unlisted_class_of_comfyui(self):
         sampler = make_sampler(model=["patch", 0])

@@ -40,7 +40,9 @@ class MixedHousehold(Household):
         pack = base / "custom_nodes/distorch"
         shutil.copytree(PACK, pack, ignore=shutil.ignore_patterns("tests", "__pycache__"))
         shutil.copy(PACKS / "small_models.py", pack.parent)
-        (base / "user").mkdir()
+        settings = base / "user/default/comfy.settings.json"
+        settings.parent.mkdir(parents=True)
+        settings.write_text('{"distorch.allowedPacks": "small_models"}')  # It defines the narrow models.
         offer = base / "user/distorch-guest.json"
         flags = ["--cpu", "--port", free_port(), "--base-directory", on_drive(base), "--front-end-root", on_drive(base)]
         flags += ["--database-url", "sqlite:///:memory:", "--disable-api-nodes", "--use-pytorch-cross-attention"]
