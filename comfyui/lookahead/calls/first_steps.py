@@ -66,10 +66,10 @@ def _follow(call: Call, tensors: list[torch.Tensor], ends_early: bool) -> Call:
     callback = bound.arguments["callback"]
     count = 0
 
-    def keep(*step: Any) -> Any:
+    def keep(*step: Any, **named: Any) -> Any:
         nonlocal count
         count += 1
-        returned = callback and callback(*step)
+        returned = callback and callback(*step, **named)
         if count <= REPORT_COUNT:
             with _ignoring_errors():
                 parts = (*keys.list_parts(step[2]), *(results.convert_step(call, step) or keys.list_parts(step[1])))

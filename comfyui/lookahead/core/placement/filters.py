@@ -155,7 +155,9 @@ def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
     """Filters a guest that has yet to prove its version of ComfyUI. One that cannot prove it fails its job instead."""
     gpu = state.household.find(name)
     version = state.versions.of_guests.get(name)
-    if gpu is None or version is None or plan.missing_files or version.has_proven(plan.version_key, gpu.rounds_like_own):
+    if gpu is None or version is None or plan.missing_files:
+        return None
+    if version.has_proven(plan.version_key, gpu.rounds_like_own):
         return None
     can_prove = plan.version_key and plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
     return Reason.UNPROVEN_VERSION(version=version.number) if can_prove else None
