@@ -257,8 +257,10 @@ class Waiting(case.Connected):
 
     def test_sleep_is_no_missed_deadline(self):
         model, clock = self.load(), [0.0]
+        look = self.enterContext(mock.patch.object(remote.late.Lookout, "look"))
 
         def sleep(handler, _):
+            wait_for("the sampler to watch the clock", case.HANG_SECONDS, lambda: look.called)
             with mock.patch.object(endpoint_state.waiter, "record_outage", wraps=endpoint_state.waiter.record_outage) as record:
                 clock[0] += 8 * 3600
                 wait_for("the sleep to be noticed", case.HANG_SECONDS, lambda: record.called)
