@@ -410,6 +410,8 @@ class Picture(unittest.TestCase):
             """Keeps the next step from ending, so that only the interrupt can end the sampling."""
             steps.append(i)
             signal_agents(signal.SIGSTOP)
+            for agent in cluster.agents.values():  # An agent's other threads work until the signal is handled.
+                os.waitid(os.P_PID, agent.pid, os.WSTOPPED | os.WNOWAIT)
 
         def interrupt_while_waiting(futures):
             for _ in until_done(futures):

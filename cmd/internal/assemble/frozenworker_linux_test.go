@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
+	"github.com/distorch/distorch/internal/testing/freeze"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -39,17 +40,18 @@ func (e *singleWorker) Open(ctx context.Context, id engine.DeviceID) (engine.Ses
 func TestFrozenPyTorchWorker(t *testing.T) {
 	python := torchtest.Python(t)
 	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
-	join := func(name string) (signal func(syscall.Signal)) {
+	join := func(name string) (lastWorker func() (pid int)) {
 		cfg, worker := testConfig(t.TempDir()), &singleWorker{}
 		cfg.Agent.Engine, cfg.Agent.Torch.Python = "torch", python
 		startAgentWith(t, name, token(t, conn), cfg, func(a *Agent) {
 			a.wrapEngine = func(e engine.Engine) engine.Engine { worker.Engine = e; return worker }
 		})
-		return func(s syscall.Signal) {
+		return func() int {
 			worker.isFinal.Store(true)
-			if pid := int(worker.pid.Load()); pid == 0 || syscall.Kill(pid, s) != nil {
-				t.Fatalf("cannot signal worker %d", pid)
+			if worker.pid.Load() == 0 {
+				t.Fatalf("agent %s has no worker", name)
 			}
+			return int(worker.pid.Load())
 		}
 	}
 	awaitLoss := func(node, cause string) {
@@ -64,10 +66,10 @@ func TestFrozenPyTorchWorker(t *testing.T) {
 			return false
 		})
 	}
-	signalA := join("a")
+	workerA := join("a")
 	deploy(t, conn)
 	await(t, conn, "a plan", ready)
-	signalB := join("b")
+	workerB := join("b")
 	forward := namedForwards(t, conn, "r")
 	want, err := forward(0)
 	if err != nil {
@@ -75,7 +77,7 @@ func TestFrozenPyTorchWorker(t *testing.T) {
 	}
 
 	began := time.Now()
-	signalA(syscall.SIGSTOP)
+	freeze.Process(t, workerA())
 	if got, err := forward(1); err != nil || !bytes.Equal(got, want) {
 		t.Fatalf("after the freeze: another output, or %v", err)
 	}
@@ -83,7 +85,9 @@ func TestFrozenPyTorchWorker(t *testing.T) {
 	awaitLoss("a", "its process is frozen")
 
 	began = time.Now()
-	signalB(syscall.SIGKILL)
+	if err := syscall.Kill(workerB(), syscall.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
 	awaitLoss("b", "its process ended: signal: killed")
 	t.Logf("the idle worker's death was reported after %v", time.Since(began))
 }

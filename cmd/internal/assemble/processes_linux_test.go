@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/testing/freeze"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -54,25 +55,6 @@ func namedForwards(t *testing.T, conn *grpc.ClientConn, name string) func(step u
 	}
 }
 
-// awaitStopped waits until the kernel has stopped a process: the signal alone
-// does not say so.
-func awaitStopped(t *testing.T, pid int) {
-	t.Helper()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for range 5000 {
-		raw, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, after, _ := strings.Cut(string(raw), ") "); strings.HasPrefix(after, "T") {
-			return
-		}
-		<-tick.C
-	}
-	t.Fatalf("process %d was not stopped in 10 s", pid)
-}
-
 func TestFrozenAndKilledAgents(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
@@ -98,8 +80,7 @@ func TestFrozenAndKilledAgents(t *testing.T) {
 		expectError(t, err, append(words, "stage 1 on node b (blocks 2-5)")...)
 	}
 
-	b.signal(syscall.SIGSTOP)
-	awaitStopped(t, b.cmd.Process.Pid)
+	freeze.Process(t, b.cmd.Process.Pid)
 	lost(forward, 1, "silent", "frozen")
 	b.signal(syscall.SIGCONT)
 	forward = forwards(t, conn)

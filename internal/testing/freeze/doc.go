@@ -1,0 +1,5 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package freeze suspends a process for a test on Linux.
+package freeze
