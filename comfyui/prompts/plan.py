@@ -158,6 +158,11 @@ class Plan:
         on_this_pc = ancestors(self.child_prompt, self.guest_inputs)
         return dataclasses.replace(self, adoptable=(self.adoptable | self.transforming).difference(on_this_pc))
 
+    def list_guest_data(self, prompt: Prompt, targets: list[str]) -> list[str]:
+        """Returns the guest_inputs that a job needs, and that ComfyUI has not computed. prompt has the job's nodes."""
+        needed = ancestors(prompt, targets, self.guest_inputs.__contains__)
+        return [node for node in needed if node in self.guest_inputs and prompt[node]["class_type"] != INPUT_NODE]
+
     def list_conditionings(self) -> list[str]:
         """Returns the nodes before the samplers that encode or change a text."""
         return [node for node in self.child_prompt if node not in self.sampled and "CONDITIONING" in self.classes[node].outputs]

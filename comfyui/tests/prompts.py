@@ -46,6 +46,7 @@ CLASSES = {
     "OtherStack": NodeClass(("MODEL", "CLIP")),
     "ShowingSampler": NodeClass(("LATENT",), is_output=True),
     "OtherCycler": NodeClass(("MODEL",), may_change=True),
+    "OtherText": NodeClass(("STRING",), is_pure=True),
     "OtherWildcards": NodeClass(("STRING",)),
     "OtherPipe": NodeClass(("PIPE", "MODEL", "LATENT")),
     "OtherContext": NodeClass(("PIPE", "MODEL", "LATENT", "INT")),

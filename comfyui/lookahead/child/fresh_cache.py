@@ -32,11 +32,12 @@ class Entry:
     conditions: results.Conditions | None = None
     result: results.Result | None = None
     stored_name: str = ""  # If ComfyUI has that result under this name, a later job does not send it again.
-    is_lost: bool = False  # ComfyUI may have discarded what the node has sent, or its sampling has ended early.
+    is_lost: bool = False  # ComfyUI may have discarded what the node has sent.
+    is_shortened: bool = False  # Its sampling has ended after the first steps.
     data: str = ""  # It describes the outputs that are data, into which a later node may write.
 
     def is_outdated(self, outputs: Outputs, digest: Digest) -> bool:
-        if self.is_lost or file_stamps.find_changed(self.files):
+        if self.is_lost or self.is_shortened or file_stamps.find_changed(self.files):
             return True
         if self.state and self.state != describe_objects(outputs):
             return True

@@ -190,7 +190,7 @@ class OutputRecorder:
         if name and not any(returned[2:]):
             entry = self.entries.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
             entry.is_adoptable = is_adoptable
-            entry.is_lost = run.first_steps is not None
+            entry.is_shortened = run.first_steps is not None
             for made in (listed.lineage for listed in returned[0] if isinstance(listed, Traced)):
                 made.has_used_gpu = run.activity.has_used_gpu
                 if made.has_pack_code and not has_model:

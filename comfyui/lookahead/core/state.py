@@ -253,7 +253,7 @@ class State:
 
     @property
     def may_need_child(self) -> bool:
-        serving_count = sum(map(self.pool.is_serving, self.pool.children.values()))
+        serving_count = sum(child.has_process and self.pool.is_serving(child) for child in self.pool.children.values())
         return serving_count < max(self.candidates.spare_count, len(self.household.others))
 
     def may_try(self, plan: Plan, gpu: str) -> bool:

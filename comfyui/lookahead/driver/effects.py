@@ -108,8 +108,8 @@ class Effects:
 
     def read_statuses(self) -> dict[int, events.ChildStatus]:
         counts = self.guests.count_messages()
-        statuses = self.children.read_statuses().items()
-        return {child: status._replace(guest_messages=counts.get(child)) for child, status in statuses}
+        statuses = {child: events.ChildStatus() for child in counts} | self.children.read_statuses()
+        return {child: status._replace(guest_messages=counts.get(child)) for child, status in statuses.items()}
 
     def watch(self, job: Job) -> None:
         """Asks a job's child for the steps of its samplings. Any thread may call it."""
@@ -205,7 +205,7 @@ class Effects:
     def _send(self, action: actions.SendJob) -> None:
         child = self.children.find(action.child)
         data = self.jobs[action.job.id]
-        if child is not None and data.request is not None:
+        if data.request is not None:
             data.child = action.child
             data.request["gpu_bytes"] = action.gpu_bytes
             data.request["direct_children"] = action.direct_children
@@ -213,7 +213,7 @@ class Effects:
                 data.request["copy_growth_bytes"] = _count_copy_growth(action)
             if action.job.is_guest:
                 self.guests.start(action, data, data.request)
-            else:
+            elif child is not None:
                 child.send_job(data.request, data.payloads)
                 self.children.reports.wake()
         data.request = None

@@ -99,7 +99,7 @@ class OtherVersionOnUnequalGPU(Scene):
             self.comfyui.run(make_prompt(seed))
             self.rig.settle()
 
-    def test_rounding_passes_and_each_sampler_gets_comfyuis_latent(self) -> None:
+    def test_each_sampler_gets_comfyuis_latent(self) -> None:
         def make_two_samplers(_: int) -> dict[str, Any]:
             second = make_sampler(model=["lora", 0], latent_image=["sampler", 0], denoise=0.5)
             return make_guest_prompt(second=second, save=node("SaveLatent", samples=["second", 0], filename_prefix="a"))
@@ -115,6 +115,7 @@ class OtherVersionOnUnequalGPU(Scene):
         sampler = {"model": ["lora", 0], "negative": ["other", 0], "cfg": 2.0}
         self.repeat_twice(lambda _: make_guest_prompt(other=node("Text", text="a dot"), sampler=make_sampler(**sampler)))
         self.assertIn("(KSampler) gives another result in its ComfyUI", self.read_engine())
+        self.assertIn("or its GPU rounds too differently", self.read_engine())
 
     def test_another_formula_of_another_node_is_named(self) -> None:
         self.update_other_pc(FORMULA, FORMULA + b" * 1.2")

@@ -16,7 +16,7 @@ MIB = 1 << 20
 
 
 class Starts(Script):
-    SETTINGS = SWITCH_ON
+    SETTINGS = WITH_AGENTS
 
     def fail_starts(self, stage, errors):
         self.tick()

@@ -62,14 +62,6 @@ class Placements(Script):
         self.post(events.TurnPlaced(None, ATTIC, is_delegated=True))
         self.assertIn(actions.CloseGuest(ATTIC), self.actions)
 
-    def test_comfyui_frees_memory_once_for_the_child_of_a_chosen_guest(self):
-        self.reach_turn("automatic", {RUN_ON_KEY: ATTIC})
-        question = events.GPUChosen(self.household.gpus[0], is_gpu_full=True)
-        for child in self.state.pool.list_relaying():
-            self.state.pool.stop(self.now, child, "the test says so")
-        choices = [self.ask(question, actions.Decision).choice for _ in range(2)]
-        self.assertEqual(choices, [actions.Choice.FREE_MEMORY, actions.Choice.WAIT])
-
     def test_run_on_samples_again_in_the_chosen_gpus_child(self):
         self.reach_turn("automatic", {RUN_ON_KEY: ATTIC})
         job = self.await_job(events.GPUChosen(self.household.gpus[0]))

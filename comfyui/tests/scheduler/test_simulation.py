@@ -12,6 +12,7 @@ from unittest import mock
 
 from simulation import baselines, figures, household, public_trace, scenes
 from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Outage, Prompt, make_queue
+from simulation.workflows import PACK_TEXT
 from simulation.world import World
 
 from comfyui.host import user_settings
@@ -251,7 +252,10 @@ class NoIdleGPU(Simulated):
         for slowdowns, fastest in self.UNEQUAL_GPUS:
             world = self.make_world(*slowdowns, max_children=1)
             run(world, "first", [MODEL] * 8)
-            self.assertEqual(set(run(world, "second", [MODEL] * 12)[1]), {"-", fastest})
+            places = set(run(world, "second", [MODEL] * 12)[1])
+            guests = {"b"} if world.household.settings.allows_direct_jobs else set()  # They need no process here.
+            self.assertLessEqual({"-", fastest}, places)
+            self.assertLessEqual(len(places - guests - {"-"}), 1)
             self.assertLessEqual(len(list_actions(world, actions.StartChild)), 2)
 
     def test_client_with_one_waiting_prompt_gains(self):
@@ -335,10 +339,17 @@ class Breaks(Simulated):
 
     def test_comfyui_computes_while_a_cold_gpu_gets_ready(self):
         self.world.rest()
-        self.world.run_queue([Prompt("cold", MODEL)])
+        self.world.run_queue([Prompt("cold", MODEL, text=PACK_TEXT)])
         self.assertEqual(self.world.places["cold"], "")
         self.world.wait(15)  # The two children alone need 30 s to start.
         self.assert_as_fast_as_before()
+
+    def test_a_cold_guest_that_needs_no_process_here_is_worth_the_wait(self):
+        self.world.rest()
+        prompt = Prompt("cold", MODEL)
+        seconds = self.world.run_queue([prompt])
+        self.assertEqual(self.world.places["cold"], scenes.OTHER_GPU)
+        self.assertLess(seconds, self.world.household.time_work(self.world.household.gpus[0], prompt).seconds)
 
 
 class Restart(Simulated):

@@ -239,6 +239,10 @@ class TwoPCs(AfterSharing):
         super().setUp()
         self.post(events.GuestClosed(ATTIC))  # The guest of the readiness job would stay on standby.
 
+    def share_image(self):
+        super().share_image()
+        self.make_ready()  # The agent's readiness job needs a process on this PC.
+
     def test_a_queue_uses_the_guest_that_has_started_after_the_first_image(self):
         self.share_image()
         self.share_image()
@@ -287,16 +291,6 @@ class TwoPCs(AfterSharing):
         self.assertEqual(self.count(actions.StartStandbyGuest), 1)
         self.assertEqual(self.begin_queue(), TOGETHER)
         self.assertEqual(self.count(actions.StartStandbyGuest), 2)
-
-    def test_the_guest_gets_a_child_on_this_pc_too(self):
-        self.wait(pool.IDLE_SECONDS + 1)
-        self.assertEqual(len(self.state.pool), 0)
-        for _ in range(3):
-            self.share_image()
-            self.make_ready()
-            self.make_ready()
-            self.wait(pool.IDLE_SECONDS / 2)
-        self.assertEqual((len(self.state.pool), self.count(actions.StartChild)), (1, 2))
 
     def test_a_prompt_that_needs_all_memory_ends_the_guest(self):
         self.share_image()

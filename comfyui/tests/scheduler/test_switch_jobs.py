@@ -32,6 +32,7 @@ class WarmUps(Script):
         self.assertEqual((len(self.list_sent()), self.list_cancelled()), (1, []))
 
     def test_cold_gpu_leaves_the_only_child_to_a_warm_one(self):
+        self.settings = WITH_AGENTS
         self.warm_up()
         self.facts["ram_shortage"] = NO_RAM
         self.household = make_household("annex", "attic")
@@ -66,6 +67,7 @@ class WarmUps(Script):
         self.assertEqual([job.is_loading for job in self.state.jobs.values()], [True])
 
     def test_copy_starts_before_the_child_is_ready(self):
+        self.settings = WITH_AGENTS
         self.begin(self.prompt(0))
         self.tick()
         self.assertEqual(self.list_actions(actions.FollowCopies)[-1].wanted, [])
@@ -90,6 +92,7 @@ class Jobs(Script):
 
     def test_no_job_starts_with_an_outdated_plan(self):
         """A child can report the packs that it lacks between the driver's reading of the queue and its tick."""
+        self.settings = WITH_AGENTS
         self.enqueue(self.prompts(2))
         self.begin(self.prompt(0))
         self.tick()

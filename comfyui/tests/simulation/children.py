@@ -43,6 +43,7 @@ class Children:
         self._world = world
         self._running = {}  # By the id of a child: its unfinished job, or None.
         self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child. "" relays.
+        self._with_process = set()  # The ids of all children that have been started.
         self._starting = set()  # The ids of children, as is the next.
         self._hanging = set()
         self._guests_ready_at = {}  # By GPU.
@@ -72,6 +73,7 @@ class Children:
         world = self._world
         if isinstance(action, actions.StartChild):
             self._running[action.child] = None
+            self._with_process.add(action.child)
             self._opened[action.gpu_uuid] = action.child
             world.spawn(self._start(action.child))
         elif isinstance(action, actions.StopChild):
@@ -126,8 +128,8 @@ class Children:
             self._world.post(events.GuestClosed(gpu.name))
 
     def crash_one(self):
-        if self._running:
-            self._crash(self._world.faults.choice(list(self._running)))
+        if processes := [child for child in self._running if child in self._with_process]:
+            self._crash(self._world.faults.choice(processes))
 
     def lose_guests(self):
         for gpu in list(self._guests_ready_at):
@@ -253,7 +255,9 @@ class Children:
     def _suffer(self, fault, job, child):
         """Returns whether a fault has stopped the job."""
         world = self._world
-        if fault == "crash":
+        if fault == "crash" and child not in self._with_process:
+            self.crash(world.find_gpu(job.gpu))
+        elif fault == "crash":
             self._crash(child)
         elif fault == "hang":
             self._hanging.update([] if job.is_guest else [child])

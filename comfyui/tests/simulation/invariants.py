@@ -148,7 +148,9 @@ class Invariants:
         if isinstance(action, actions.StartChild):
             self._start_child(action)
         elif isinstance(action, actions.StopChild):
-            require(self._children.pop(action.child, None) is not None, "only a running child is stopped")
+            has_had_process = action.child in self._child_ids
+            is_running = self._children.pop(action.child, None) is not None
+            require(is_running or not has_had_process, "a process is stopped only once")
             self._sent.pop(action.child, None)
         elif isinstance(action, actions.UnloadChild):
             require(self._children.get(action.child), "only a running direct child unloads its models")
@@ -196,10 +198,11 @@ class Invariants:
 
     def _send_job(self, job, child):
         require(job.id in self._jobs and job.id in self._prepared, "only a prepared job is sent, and only once")
-        require(child in self._children and child in self._ready, "a job goes only to a ready child")
+        if job.needs_process or child in self._child_ids:
+            require(child in self._children and child in self._ready, "a job goes only to a ready child")
         require(child not in self._sent, "a child has one job at a time")
         opened = job.gpu if job.is_direct and not job.is_guest else ""
-        require(self._children[child] == opened, "a direct job and its child have the same GPU")
+        require(self._children.get(child, "") == opened, "a direct job and its child have the same GPU")
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
         if not job.is_direct:

@@ -12,6 +12,7 @@ from comfyui.lookahead.core import actions
 
 from . import baselines, user
 from .household import BREAK_SECONDS, GPU, OWN_GPU, VARIANTS, Household, Model, Prompt, make_queue
+from .workflows import PACK_TEXT
 from .world import World
 
 MODEL = Model("model")
@@ -128,6 +129,8 @@ def play_freeze(process, route, phase):
     """Freezes the process on the other GPU while prompts need it."""
     world = make_world(process, 0.5)
     prompts = _prepare_route(world, route)
+    if phase == "relaying child starts":
+        prompts = [prompt._replace(text=PACK_TEXT) for prompt in prompts]
     if phase not in PHASES:
         world.rest()
     elif phase == "loading":

@@ -15,6 +15,7 @@ from comfyui.prompts.plan import Mode
 from .household import Model
 
 SAMPLER = "sampler"
+PACK_TEXT = 2  # A pack's node makes this text, so a guest's job needs a process on ComfyUI's PC.
 MAX_PLANS = 4096  # The queues of all households have 2,560 different prompts.
 CLASSES = {**prompts.CLASSES, "EmptyLatentImage": prompts.pure("LATENT"), "LoraLoaderModelOnly": prompts.pure("MODEL")}
 CATALOG = types.SimpleNamespace(**{**vars(prompts.CATALOG), "classify": CLASSES.__getitem__})
@@ -41,6 +42,9 @@ def make_nodes(prompt):
         nodes["lora"] = prompts.node("LoraLoaderModelOnly", model=["model", 0], **inputs)
     if prompt.has_showing_sampler:
         nodes[SAMPLER]["class_type"] = "ShowingSampler"
+    if prompt.text == PACK_TEXT:
+        nodes["words"] = prompts.node("OtherText", text="a text")
+        nodes["text"]["inputs"]["text"] = ["words", 0]
     if prompt.has_generated_text:
         nodes["generated"] = prompts.node("TextGenerate", text=seed)
         nodes["text"]["inputs"]["text"] = ["generated", 0]

@@ -196,7 +196,7 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
     cpu_seconds = (status.cpu_seconds or 0.0) - (previous.cpu_seconds or 0.0)  # It is negative after a compiler's end.
     silence.cpu_seconds += cpu_seconds
     silence.inactive_cpu_seconds += cpu_seconds
-    if child.job is not None and child.job.is_guest:
+    if child.is_ready and child.job is not None and child.job.is_guest:
         is_active = status.guest_messages is None or status.guest_messages != previous.guest_messages
     else:
         is_excused = status.awaits_cluster or status.awaits_comfyui or status.cpu_seconds is None

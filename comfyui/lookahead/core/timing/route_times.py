@@ -268,9 +268,9 @@ def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) ->
         return 0
     if engine is not Engine.COMFYUI:
         return int(not state.pool.ready_count and bool(state.switch.find_untried_node(plan)))
-    if gpu.accepts_guests:  # A guest starts after its child on this PC.
+    if gpu.accepts_guests:  # A guest starts after the child that computes its data on this PC.
         lacks_guest = not state.pool.find_worker(place).has_child
-        return int(lacks_guest) + int(not state.pool.list_relaying())
+        return int(lacks_guest) + int(bool(plan.guest_inputs) and not state.pool.count_relaying_processes())
     return int(not any(child.gpu == place and child.is_ready for child in state.pool.list_direct()))
 
 

@@ -16,7 +16,7 @@ from ..state import State
 from ..timing.pace import Loaded
 from . import idle_jobs, jobs, preloads
 from .job import Job, Phase, Purpose
-from .pool import Loss
+from .pool import Child, Loss
 
 MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
 UNDELIVERED = failures.Failure("connection", Reason.RESULT_LOST(), "")
@@ -34,8 +34,11 @@ def note_ready(state: State, event: events.ChildReady) -> None:
         if imports != state.imports:
             state.imports = imports
             state.outdate_plans()
+            if (job := child.job) is not None and job.purpose.is_for_prompt and not job.purpose.is_awaited:
+                jobs.withdraw(state, job, "its child lacks some packs, so it needs a new plan")
         for failure in event.import_failures:
             state.failures.keep(state.now, "", failure)
+        _send_if_ready(state, child)
         state.outbox.tick_soon()
 
 
@@ -79,7 +82,16 @@ def send_job(state: State, event: events.JobPrepared) -> None:
     child = state.pool.find_holder(event.job)
     if child is None or child.job is None:  # The job was cancelled meanwhile.
         return
+    child.job.is_prepared = True
+    _send_if_ready(state, child)
+    if child.lacks_process:
+        state.outbox.tick_soon()
+
+
+def _send_if_ready(state: State, child: Child) -> None:
     job = child.job
+    if job is None or not job.is_prepared or not child.is_ready or child.lacks_process:
+        return
     job.phase = Phase.STARTING
     job.pace.last_report = state.now
     state.pool.send(state.now, child, job, state.caps.find(job.plan.kind, job.plan.own_model_bytes))

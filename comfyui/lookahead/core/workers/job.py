@@ -80,6 +80,7 @@ class Job:
     excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
     is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
     is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
+    is_prepared: bool = False  # The driver has its request. It stays in PREPARING until its child has a process.
     has_output_plan: bool = False  # It is direct, and follows Plan.output_plan.
     is_only_user: bool = False  # It has that plan, and ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
@@ -105,6 +106,13 @@ class Job:
         """The plan from which its cut was made."""
         planned = self.has_output_plan and self.plan.output_plan or self.plan
         return planned.for_guest if self.is_guest else planned
+
+    @property
+    def needs_process(self) -> bool:
+        """Whether one of its nodes runs in a child on ComfyUI's PC."""
+        if not self.is_guest:
+            return True
+        return bool(self.own_plan.list_guest_data(self.cut.prompt, self.cut.targets))
 
     @property
     def has_unknown_work(self) -> bool:

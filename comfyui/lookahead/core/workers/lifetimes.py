@@ -134,6 +134,6 @@ def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
     slowdowns = list_fastest_first(state)
     slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in lacking), lacking[0])
     child = state.pool.choose_child(slowest)
-    if child is not None and slowdowns[slowest] > schedule.SLOW * slowdowns[lacking[0]]:
+    if child is not None and child.has_process and slowdowns[slowest] > schedule.SLOW * slowdowns[lacking[0]]:
         state.pool.stop(state.now, child, f"{lacking[0]} is faster, and the RAM holds no further child")
         state.outbox.tick_soon()

@@ -20,6 +20,7 @@ from ..state import State
 from ..timing.pace import Loaded
 from . import child_events, idle_jobs, jobs, lifetimes, ownership, preloads, version_jobs
 from .job import Purpose
+from .pool import Child
 from .worker import Stage
 
 # These are the times between two ticks without an event.
@@ -152,32 +153,79 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
     with_child = {child.gpu for child in pool.list_direct()}
     without_child = [gpu for gpu in direct_gpus if gpu.name not in with_child and not state.has_yielded_ram]
     wanted_relaying = max(int(_awaits_relaying_child(state)), wanted - len(direct_gpus))
-    if without_child and wanted_relaying > len(pool.list_relaying()) and _is_relaying_first(state, tick):
+    _add_guests_children(state, wanted_relaying)
+    lacks_relaying = wanted_relaying > len(pool.list_relaying())
+    if without_child and lacks_relaying and _is_relaying_first(state, tick):
         without_child = []
-    if without_child:
-        state.shortage = tick.ram_shortage
-    elif wanted_relaying > len(pool.list_relaying()):
-        state.shortage = tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
+    if waiting := _find_child_due_for_process(state, tick):
+        _start_late_process(state, tick, waiting)
     else:
-        state.shortage = ""
-    if state.shortage and lifetimes.yield_standby(state, tick):
-        state.shortage = ""
-    elif state.shortage:
-        lifetimes.yield_to_faster_gpu(state, tick)
-    elif pool.may_start():
-        if without_child:
-            _start_direct_child(state, without_child[0])
-        elif wanted_relaying > len(pool.list_relaying()):
-            pool.start(state.now, "a GPU can take a job")
-        else:
-            _start_standby(state, tick)
+        _grow(state, tick, without_child, lacks_relaying)
     cannot_grow = bool(state.shortage and tick.ram_shortage) or state.backoffs.is_suspended(backoffs.CHILD)
-    _reserve_memory(state, max(0 if cannot_grow else wanted_relaying, len(pool.list_relaying())))
+    missing = 0 if cannot_grow else max(0, wanted_relaying - len(pool.list_relaying()))
+    _reserve_memory(state, pool.count_relaying_processes() + missing)
     if state.shortage != FULL_GPU:
         state.has_asked_for_space = False
     elif state.is_comfyui_idle and not state.has_asked_for_space:  # Asking again cannot help against another program.
         state.has_asked_for_space = True
         state.outbox.add(EvictWeights())
+
+
+def _grow(state: State, tick: events.Tick, without_child: list[GPU], lacks_relaying: bool) -> None:
+    """without_child has the GPUs that need a direct child, the most urgent one first."""
+    if without_child:
+        state.shortage = tick.ram_shortage
+    else:
+        state.shortage = _find_relaying_shortage(tick) if lacks_relaying else ""
+    if state.shortage and lifetimes.yield_standby(state, tick):
+        state.shortage = ""
+    elif state.shortage:
+        lifetimes.yield_to_faster_gpu(state, tick)
+    elif state.pool.may_start():
+        if without_child:
+            _start_direct_child(state, without_child[0])
+        elif lacks_relaying:
+            state.pool.start(state.now, "a GPU can take a job")
+        else:
+            _start_standby(state, tick)
+
+
+def _find_relaying_shortage(tick: events.Tick) -> str:
+    return tick.ram_shortage or (FULL_GPU if tick.is_gpu_full else "")
+
+
+def _add_guests_children(state: State, wanted_relaying: int) -> None:
+    """Such children need no memory. The running prompt's GPU comes first."""
+    pool = state.pool
+    chosen = state.running.chosen_gpu if state.running else ""
+    guests = (gpu for gpu in state.household.others if gpu in pool.guest_gpus)
+    for gpu in sorted(guests, key=lambda name: name != chosen):
+        if wanted_relaying > len(pool.list_relaying()) and pool.find_own(gpu) is None and pool.may_start():
+            pool.add_for_guest(state.now, gpu)
+
+
+def _find_child_due_for_process(state: State, tick: events.Tick) -> Child | None:
+    """Returns a guest's child whose job needs a process. So does the open workflow, if that one has the memory."""
+    children = [child for child in state.pool.list_relaying() if not child.has_process]
+    if waiting := next((child for child in children if child.lacks_process), None):
+        return waiting
+    preview = state.preview
+    if preview is None or not preview.plan.guest_inputs or not state.is_comfyui_idle or state.is_user_away:
+        return None
+    if _find_relaying_shortage(tick) or not state.pool.may_start():
+        return None
+    return next((child for child in children if child.is_idle and state.may_serve(preview, child.gpu)), None)
+
+
+def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:
+    """Refuses the child's job if no process can start."""
+    state.shortage = _find_relaying_shortage(tick)
+    if state.shortage and lifetimes.yield_standby(state, tick):
+        state.shortage = ""
+    elif not state.shortage and state.pool.may_start():
+        state.pool.start_process(state.now, child, f"a job for {child.gpu} has nodes that run on this PC")
+    elif child.job is not None:
+        child_events.refuse_job(state, events.JobNotPrepared(child.job.id, state.shortage or Reason.CHILD_FAILS()))
 
 
 def _is_relaying_first(state: State, tick: events.Tick) -> bool:
@@ -219,22 +267,18 @@ def _start_standby(state: State, tick: events.Tick) -> None:
     due = (gpu for gpu in state.household.usable if pool.find_worker(gpu.name).stage is Stage.DUE and not gpu.is_full)
     if (gpu := next(due, None)) is None:
         return
-    reason = f"a queue could use {gpu.name} next"
     if gpu.accepts_guests:
         pool.start_standby_guest(state.now, gpu)
-        guest_count = sum(worker.is_guest for worker in pool.list_workers(Stage.STANDBY, Stage.CLAIMED))
-        if len(pool.list_relaying()) < guest_count and not tick.is_gpu_full:
-            pool.start(state.now, reason)
     else:
-        pool.start(state.now, reason, gpu)
+        pool.start(state.now, f"a queue could use {gpu.name} next", gpu)
     state.outbox.tick_soon()
 
 
 def _reserve_memory(state: State, children: int) -> None:
-    """children is the number of relaying ones."""
+    """children is the number of relaying ones that have a process, or will get one."""
     items = [*state.list_waiting(), *state.list_open_guess(), *(job.item for job in state.list_active_jobs())]
     needed = (state.caps.find(item.plan.kind, item.plan.own_model_bytes) for item in items)
-    starting = children - sum(child.is_ready for child in state.pool.list_relaying())
+    starting = children - sum(child.is_ready and child.has_process for child in state.pool.list_relaying())
     job_bytes = max(needed, default=caps.WORKING_BYTES)
     reserve = ReserveMemory(starting, children, job_bytes, state.pool.count_loaded_direct())
     if reserve != state.reserve:
@@ -248,7 +292,8 @@ def _run_loaders(state: State) -> None:
     if latest is None or not latest.plan.targets or latest.plan.mode is not Mode.EXPLICIT:
         return
     for child in state.pool.list_relaying():
-        if child.is_idle and not child.has_had_job and not state.backoffs.is_suspended(backoffs.LOADERS):
+        is_new = child.has_process and child.is_idle and not child.has_had_job
+        if is_new and not state.backoffs.is_suspended(backoffs.LOADERS):
             loaders = plans.find_plain_cluster_loaders(latest.plan.child_prompt)
             cut = Cut(loaders, list(loaders), [], [])
             job = jobs.create(state, latest, cut, "", Purpose.LOADERS, "its child is new")

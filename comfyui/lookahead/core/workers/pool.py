@@ -78,6 +78,7 @@ class Child:
     is_direct: bool = False  # It has opened that GPU instead of ComfyUI's, and so can serve no other.
     loaded: Loaded = Loaded()
     loaded_epoch: int = 0
+    has_process: bool = True  # A guest's child only holds the jobs of its GPU, until one of them needs this PC.
     is_ready: bool = False
     importing: str = ""  # The name of a pack.
     job: Job | None = None  # It keeps a cancelled job until it has reported that job's end.
@@ -92,6 +93,10 @@ class Child:
     @property
     def is_working(self) -> bool:
         return self.job is not None and self.job.is_sent
+
+    @property
+    def lacks_process(self) -> bool:
+        return not self.has_process and self.job is not None and self.job.is_prepared and self.job.needs_process
 
 
 class Loss(NamedTuple):
@@ -143,6 +148,9 @@ class Pool:
     def list_relaying(self) -> list[Child]:
         """Returns the children on ComfyUI's GPU, which send their forwards to an agent or prepare a guest's data."""
         return [child for child in self.children.values() if not child.is_direct]
+
+    def count_relaying_processes(self) -> int:
+        return sum(child.has_process for child in self.list_relaying())
 
     def list_direct(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_direct]
@@ -237,12 +245,27 @@ class Pool:
         if direct_gpu is not None:
             worker = self.workers[gpu]
             worker.apply(now, Trigger.TAKE if worker.is_direct else Trigger.START_STANDBY)
-        child = Child(next(self._ids), now, Silence(Awaited.READINESS, now), gpu, is_direct=bool(direct_gpu))
+        child = self._add(now, gpu, is_direct=bool(direct_gpu))
+        self.start_process(now, child, reason, direct_gpu.uuid if direct_gpu else "")
+        return child
+
+    def add_for_guest(self, now: float, gpu: str) -> None:
+        """Adds a child without a process, which can pass jobs to a GPU's guest at once."""
+        self._add(now, gpu, is_direct=False)
+
+    def _add(self, now: float, gpu: str, is_direct: bool) -> Child:
+        child = Child(next(self._ids), now, gpu=gpu, is_direct=is_direct, has_process=False, is_ready=True)
         self.children[child.id] = child
         self.has_started = True
-        lowers_integrity = not self._backoffs.is_suspended(Scope(Attempt.LOW_INTEGRITY, gpu))
-        self._outbox.add(StartChild(child.id, lowers_integrity, reason, direct_gpu.uuid if direct_gpu else ""))
         return child
+
+    def start_process(self, now: float, child: Child, reason: str, gpu_uuid: str = "") -> None:
+        child.has_process = True
+        child.is_ready = False
+        child.idle_since = now
+        child.silence = Silence(Awaited.READINESS, now)
+        lowers_integrity = not self._backoffs.is_suspended(_identify_low_integrity(child))
+        self._outbox.add(StartChild(child.id, lowers_integrity, reason, gpu_uuid))
 
     def start_standby_guest(self, now: float, gpu: GPU) -> None:
         self.workers[gpu.name].apply(now, Trigger.START_STANDBY)
@@ -284,16 +307,16 @@ class Pool:
     def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
         """A direct child's failure does not count against the others, which leave its GPU to the agent."""
         was_serving = self.is_serving(child)
-        self._remove(now, child, failure.summary)
+        failed_job = self._remove(now, child, failure.summary)
         if not was_serving:  # The agent's models may have filled its GPU.
             return Loss()
         self.has_started = False
         if failure.stage == failures.GPU or has_crashed:
-            self._backoffs.count(Scope(Attempt.LOW_INTEGRITY, child.gpu), failure)
+            self._backoffs.count(_identify_low_integrity(child), failure)
         if child.is_direct:
             return Loss(direct_gpu=child.gpu, failure=failure)
         self._count_failure(now, backoffs.CHILD, failure)
-        return Loss()
+        return Loss(failed_job)
 
     # The following methods follow the jobs of children.
 
@@ -356,7 +379,7 @@ class Pool:
             self._backoffs.count(Scope(Attempt.PACK, work=child.importing), pack_reason)
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
-            return Loss(has_broken_pack=True)
+            return Loss(failed_job, has_broken_pack=True)
         if failed_job is not None and failed_job.is_direct:  # It counts against that GPU's direct jobs.
             failed_job.failure = failure
         elif child.job is not None and child.job.is_direct:  # Its prompt has given up that job already.
@@ -391,6 +414,11 @@ class Pool:
             self._backoffs.count(work, failure)
         place = "".join(f"\n  {frame}" for frame in failure.frames)
         self._outbox.warn(f"ComfyUI computes its prompts itself, because {failure.text}{place}", Topic.CHILD)
+
+
+def _identify_low_integrity(child: Child) -> Scope:
+    """All relaying children open ComfyUI's GPU, so they share one scope."""
+    return Scope(Attempt.LOW_INTEGRITY, child.gpu if child.is_direct else "")
 
 
 def _identify_work(job: Job | None) -> Scope | None:

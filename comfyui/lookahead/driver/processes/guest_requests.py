@@ -29,8 +29,7 @@ class LocalFile(NamedTuple):
 def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
     """Returns the job that computes the data which a guest cannot, or None if it needs no such data."""
     prompt = request["prompt"]
-    needed = graph.ancestors(prompt, request["targets"], plan.guest_inputs.__contains__)
-    nodes = [node for node in needed if node in plan.guest_inputs and prompt[node]["class_type"] != INPUT_NODE]
+    nodes = plan.list_guest_data(prompt, request["targets"])
     if not nodes:
         return None
     return {

@@ -51,7 +51,8 @@ class GuestVersions:
         """Stores the proof of a finished repeat, or returns why there is none."""
         if node := version_repeats.find_difference(job, sent):
             name = graph.describe_node(job.item.prompt, node)
-            summary = f"{name} gives another result in its ComfyUI ({_read_number(other)}). Update both"
+            doubt = "" if job.has_equal_gpu else ", or its GPU rounds too differently for a proof"
+            summary = f"{name} gives another result in its ComfyUI ({_read_number(other)}){doubt}. Update both"
         elif version_keys.make_key(job.own_plan) != job.plan.version_key:
             summary = "a model file was replaced during the test of its ComfyUI"
         else:

@@ -8,7 +8,6 @@ docs/design/direct-jobs.md explains the limits.
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -55,12 +54,12 @@ def give_own_inputs(job: Job, prompt: Prompt) -> tuple[Prompt, set[str], dict[st
     rewired = {}
     replaced = set()
     payloads = {}
+    encoder = payload.Cache()
     for node, value in prompt.items():
         links = {}
         for name, (source, socket) in graph.links(value).items():
             if source in own and (listed := own[source].outputs[socket]) is not None:
-                data = payload.encode([listed], f"the output of {graph.describe_node(job.item.prompt, source)}")
-                digest = hashlib.sha256(data).hexdigest()
+                digest, data = encoder.encode([listed], f"the output of {graph.describe_node(job.item.prompt, source)}")
                 payloads[digest] = data
                 given[digest] = make_stand_in(INPUT_NODE, digest=digest)
                 links[name] = [digest, 0]
@@ -119,7 +118,7 @@ def measure_error(own: Any, other: Any) -> float:
 def _measure_tensor_error(own: torch.Tensor, other: torch.Tensor) -> float:
     if own.shape != other.shape:
         return math.inf
-    if torch.equal(own, other):
+    if own.dtype == other.dtype and torch.equal(own, other):
         return 0.0
     if not own.is_floating_point() or own.dim() == 1 and not call_results.is_close("sigmas", own, other):
         return math.inf
