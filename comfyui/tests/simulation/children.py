@@ -63,6 +63,9 @@ class Children:
 
         return {child: describe(child, job) for child, job in self._running.items()}
 
+    def list_processes(self):
+        return [child for child in self._running if child in self._with_process]
+
     def read_starting_guests(self):
         return {gpu: self._count_heartbeats(gpu) for gpu, time in self._guests_ready_at.items() if time > self._world.now}
 
@@ -128,7 +131,7 @@ class Children:
             self._world.post(events.GuestClosed(gpu.name))
 
     def crash_one(self):
-        if processes := [child for child in self._running if child in self._with_process]:
+        if processes := self.list_processes():
             self._crash(self._world.faults.choice(processes))
 
     def lose_guests(self):

@@ -258,7 +258,7 @@ class World:
         self.post(events.ClusterRead(self.read_household()))
         self.read_queue()
         statuses = self.children.read_statuses()
-        shortage = "its RAM is full" if len(statuses) >= self.household.max_children else ""
+        shortage = "its RAM is full" if len(self.children.list_processes()) >= self.household.max_children else ""
         checks = [check for check in self.checks.values() if check and not self.settings.allows_direct_jobs]
         quiet_seconds = QUIET_SHARE * (self.now - self._last_news)
         tick = events.Tick(statuses, checks, shortage, starting_guests=self.children.read_starting_guests())

@@ -132,7 +132,8 @@ def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
     if tick.is_gpu_full and lacking[0] not in state.pool.local_direct_gpus:
         return
     slowdowns = list_fastest_first(state)
-    slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in lacking), lacking[0])
+    without_process = {child.gpu for child in state.pool.list_relaying() if not child.has_process}
+    slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in {*lacking, *without_process}), lacking[0])
     child = state.pool.choose_child(slowest)
     if child is not None and child.has_process and slowdowns[slowest] > schedule.SLOW * slowdowns[lacking[0]]:
         state.pool.stop(state.now, child, f"{lacking[0]} is faster, and the RAM holds no further child")
