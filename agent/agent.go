@@ -173,7 +173,7 @@ type Agent struct {
 	losses     chan struct{} // holds a token when a device was lost
 	lostWorker chan struct{} // holds a token when a worker process was lost
 	stepCaches stage.Keeper  // of all stages
-	ramPool    stage.RAMPool // of the shards' offloaded weights
+	ramPool    stage.RAMPool // of the weights that members hold in RAM
 	models     planmodel.Opener
 
 	slowDevices chan *localDevice // whose last forward was slow; watchGPUs reads it

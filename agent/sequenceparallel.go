@@ -129,7 +129,7 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	if err != nil {
 		return nil, err
 	}
-	if s.Exchange == members.ExchangeShards {
+	if s.Exchange == members.ExchangeShards || p.Pair != "" {
 		cfg.RAMPool, cfg.Group = &a.ramPool, fmt.Sprint(p.DeploymentId, "/", p.Epoch, "/", s.Index)
 	}
 	of := group.Config{

@@ -52,6 +52,31 @@ func TestMembersTakeTurns(t *testing.T) {
 	}
 }
 
+func TestIdleMembersHoldTheirWeightsOnce(t *testing.T) {
+	measureIdleRAM := func(pool *stage.RAMPool) (used, weights tensor.Bytes) {
+		gpus := twoGPUs(t, tensor.GiB)
+		w := newWorld(t, 2, func(i int, c *group.Config) {
+			c.Stage.Session, c.Stage.Turns, c.Stage.Aside, c.Stage.RAMPool = gpus[i], true, true, pool
+		})
+		want, runs := w.request(128, 3)
+		for _, m := range w.members {
+			must(t, m.Yield(t.Context()))
+		}
+		used, weights = usedRAM(gpus[0]), w.members[1].Stage().Aside()
+		for _, m := range w.members {
+			_, err := m.Resume(t.Context(), 0)
+			must(t, err)
+		}
+		got, err := w.forward(runs, nil, group.NewLocal(w.members...), 2, 1)
+		w.same("after the swap", want, got, err)
+		return used, weights
+	}
+	twice, weights := measureIdleRAM(nil)
+	if once, _ := measureIdleRAM(&stage.RAMPool{}); weights == 0 || once != twice-weights {
+		t.Errorf("two idle members use %v of RAM, and %v with a copy of %v each", once, twice, weights)
+	}
+}
+
 // The second model takes the device for its load only if the batch-invariance check has no cached result.
 func TestSecondModelLoadsWithoutTheDevice(t *testing.T) {
 	demo := stagetest.Demo(t, filepath.Join("..", ".."))

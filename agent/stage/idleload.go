@@ -66,7 +66,10 @@ func (st *Stage) fillIdle(ctx context.Context, shared overlaps) error {
 		}
 		wantsCopy := st.cfg.Stored && (st.cfg.Aside || st.cfg.KeepRAMCopies && len(shared.of[l]) > 0)
 		if wantsCopy && room.Fits(offload.Need{Host: need + l.stored}) {
-			l.rest.Kind, need, copied = offload.RAM, need+l.stored, append(copied, l)
+			l.rest.Kind, copied = offload.RAM, append(copied, l)
+			if !st.isInPool(i) { // Otherwise its own buffer is freed as soon as it is loaded.
+				need += l.stored
+			}
 		} else {
 			shared.drop(l)
 		}

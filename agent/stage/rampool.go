@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// RAMPool deduplicates the weights that the members of a group offload to one node's RAM. Each member loads a launch
+// RAMPool deduplicates the weights that the members of a group hold in one node's RAM. Each member loads a launch
 // into a buffer of its own. If the pool has a buffer with the same bytes, the member frees its own and uses that one.
 // Pooled buffers are reference-counted and never written. The zero value is an empty pool, and is safe for concurrent use.
 type RAMPool struct {
@@ -96,21 +96,36 @@ func (st *Stage) shareInRAM(i int) {
 	if st.cfg.RAMPool == nil || l.rest.Kind != offload.RAM {
 		return
 	}
-	handle, isOwn := st.cfg.RAMPool.acquire(poolKey{st.cfg.Group, i}, l.resident, st.session)
-	switch {
-	case isOwn:
-		l.resident = handle
-	case st.hasSameWeights(l, handle):
-		l.resident.Free()
-		l.resident = handle
-	default: // Different GPUs may pack weights differently.
-		handle.Free()
-	}
+	l.resident = st.deduplicate(i, l.resident)
 }
 
-// hasSameWeights reports whether a host buffer has the bytes of a launch's own one. It ignores the gaps between weights.
-func (st *Stage) hasSameWeights(l *launch, other engine.Buffer) bool {
-	own, theirs := l.resident.Host(), other.Host()
+// deduplicate takes a filled host buffer of launch i, and returns the one to use in its place.
+func (st *Stage) deduplicate(i int, own engine.Buffer) engine.Buffer {
+	handle, isOwn := st.cfg.RAMPool.acquire(poolKey{st.cfg.Group, i}, own, st.session)
+	switch {
+	case isOwn:
+		return handle
+	case st.hasSameWeights(&st.launches[i], own.Host(), handle.Host()):
+		own.Free()
+		return handle
+	}
+	handle.Free() // Different GPUs may pack weights differently.
+	return own
+}
+
+// isInPool reports whether a member already holds launch i in RAM.
+func (st *Stage) isInPool(i int) bool {
+	p := st.cfg.RAMPool
+	if p == nil {
+		return false
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.entries[poolKey{st.cfg.Group, i}] != nil
+}
+
+// hasSameWeights reports whether two copies of a launch are equal. It ignores the gaps between weights.
+func (st *Stage) hasSameWeights(l *launch, own, theirs []byte) bool {
 	locate, isPlaced := st.weightOffsets(l)
 	if !isPlaced || len(own) != len(theirs) {
 		return bytes.Equal(own, theirs)

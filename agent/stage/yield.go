@@ -101,6 +101,13 @@ func (st *Stage) makeRAMCopies(ctx context.Context, first int) error {
 		}
 		l.ramCopy = b
 		last = st.session.Fetch(b, 0, l.resident, 0, n, last)
+		if st.cfg.RAMPool == nil {
+			continue
+		}
+		if st.session.Wait(context.WithoutCancel(ctx), last) != nil {
+			break // The following wait reports the error.
+		}
+		l.ramCopy = st.deduplicate(i, b) // at once, because the RAM may hold only one copy of the model
 	}
 	if err := st.session.Wait(context.WithoutCancel(ctx), last); err != nil {
 		st.freeRAMCopies(len(st.launches))

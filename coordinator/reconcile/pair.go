@@ -203,11 +203,11 @@ func (w *reconciler) keepIdleWeightsInRAM(out *Plan, in *inputs, s *Stage) {
 		return
 	}
 	wanted := map[string]uint64{} // by node
-	for _, a := range (&Plan{Stages: []Stage{*s}}).assignments() {
+	for k, a := range (&Plan{Stages: []Stage{*s}}).assignments() {
 		if !w.node[a.Node].device(a.Device).isDiscrete() {
 			return
 		}
-		own := a.Forecast.RAMCopyBytes + a.Forecast.HostPeakBytes
+		own := s.unpooledCopyBytes(k, &a.Seat) + a.Forecast.HostPeakBytes
 		if wanted[a.Node] += own; !w.partnerPlan(in.spec).computesOn(a.Node, a.Device) {
 			wanted[a.Node] += own // the other model needs as much
 		}
@@ -223,17 +223,34 @@ func (w *reconciler) keepIdleWeightsInRAM(out *Plan, in *inputs, s *Stage) {
 			return
 		}
 	}
-	keepInRAM := func(seat *Seat) {
-		seat.Forecast.HostIdle = seat.Forecast.RAMCopyBytes
+	keepInRAM := func(member int, seat *Seat) {
+		seat.Forecast.HostIdle = s.unpooledCopyBytes(member, seat)
 		if rate := w.node[seat.Node].device(seat.Device).HostToDevice; rate > 0 {
 			seat.Forecast.Switch = float64(seat.Forecast.RAMCopyBytes) / rate
 		}
 	}
 	s.Aside = true
-	keepInRAM(&s.Seat)
+	keepInRAM(0, &s.Seat)
 	for k := range s.Members {
-		keepInRAM(&s.Members[k].Seat)
+		keepInRAM(k, &s.Members[k].Seat)
 	}
+}
+
+// unpooledCopyBytes returns the RAM that a member's copy of its resident weights adds to those of the earlier members.
+// An agent keeps equal blocks once. One of them still counts, because a member copies a block before it compares it.
+func (s *Stage) unpooledCopyBytes(member int, seat *Seat) uint64 {
+	bytes := seat.Forecast.RAMCopyBytes
+	if member == 0 || s.isIsland() {
+		return bytes
+	}
+	m := &s.Members[member]
+	hasSameWeights := func(earlier Member) bool {
+		return earlier.hasFormatOf(m) && slices.Equal(earlier.Without, m.Without) && earlier.Forecast.RAMCopyBytes >= bytes
+	}
+	if slices.ContainsFunc(s.Members[:member], hasSameWeights) {
+		return bytes / uint64(max(s.Blocks, 1))
+	}
+	return bytes
 }
 
 // idleBytes returns the device memory that a member keeps for other members' rows while it is idle. A device with its

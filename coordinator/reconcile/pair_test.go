@@ -209,6 +209,20 @@ func TestPairSharesTokens(t *testing.T) {
 	}
 }
 
+func TestPairWaitsInRAMOnceForAllMembers(t *testing.T) {
+	t.Parallel()
+	const weights, blocks = 4000, 40
+	member := func(node string, without ...string) Member {
+		return Member{Seat: Seat{Node: node, Stored: true, Forecast: StageForecast{RAMCopyBytes: weights}}, Without: without}
+	}
+	s := Stage{Blocks: blocks, Split: "tokens", Members: []Member{member("a"), member("a"), member("b"), member("a", "txt")}}
+	for k, want := range []uint64{weights, weights / blocks, weights, weights} {
+		if got := s.unpooledCopyBytes(k, &s.Members[k].Seat); got != want {
+			t.Errorf("member %d adds %d bytes, want %d", k, got, want)
+		}
+	}
+}
+
 func TestPairWithoutAGroup(t *testing.T) {
 	t.Parallel()
 	slowDisk := twoGPUs(16e9, sharingByTurns)

@@ -85,9 +85,14 @@ func (s *Stage) countPooledWeightsOnce() {
 	}
 }
 
+// hasFormatOf reports whether two members are in one node, and keep their weights in the same format.
+func (m *Member) hasFormatOf(other *Member) bool {
+	return m.Node == other.Node && (m.Stored || m.Class == other.Class)
+}
+
 // poolsBlockWith reports whether m offloads a block to the RAM of another member's node, in that member's format.
 func (m *Member) poolsBlockWith(other *Member, block int) bool {
-	return m.Node == other.Node && (m.Stored || m.Class == other.Class) && slices.ContainsFunc(m.Tiers, func(t Tier) bool {
+	return m.hasFormatOf(other) && slices.ContainsFunc(m.Tiers, func(t Tier) bool {
 		return t.Kind == placement.TierRAM && t.First <= block && block < t.First+t.Blocks
 	})
 }

@@ -8,7 +8,7 @@ import "github.com/distorch/distorch/placement"
 // groupSwapSeconds returns the mean time of a change between the two models of a pair, if both have this plan and it
 // shares tokens. It is 0 for other plans, and if both models fit on the members together.
 //
-// A model returns from RAM if every node has room for one copy of it for each member. The second model gets that RAM
+// A model returns from RAM if every node has room for one copy of it, which its members share. The second model gets that RAM
 // first. Otherwise it is read from the file. So are models with a coded state, which a loader deploys separately.
 func (c Cluster) groupSwapSeconds(plan *placement.Plan) float64 {
 	const models = 2
@@ -21,7 +21,7 @@ func (c Cluster) groupSwapSeconds(plan *placement.Plan) float64 {
 	for _, s := range plan.Stages {
 		for _, m := range s.Members {
 			loaded[m.Name] += window
-			copies[m.Name] += m.Weights
+			copies[m.Name] = max(copies[m.Name], m.Weights)
 			for _, t := range m.Tiers {
 				if t.Kind == placement.TierRAM {
 					loaded[m.Name] += t.Bytes
