@@ -27,6 +27,10 @@ const (
 
 	keepaliveTime    = 10 * time.Second
 	keepaliveTimeout = 3 * time.Second
+
+	// StallTimeout is how long a connection from DialPatiently survives without an answer. After a stall of 10 s, TCP's
+	// next retransmission comes at about 13 s. The server must wait as long.
+	StallTimeout = 15 * time.Second
 )
 
 // ServerOptions returns the options for a gRPC server that serves Bulk or that a Host dials: the codec, flow-control
@@ -67,6 +71,17 @@ func (h *Host) Dial(addr string, node NodeID) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
+// DialPatiently returns a new connection that outlasts a short stall of the network, and is closed when ctx ends. It is
+// for a stream whose loss costs more than a late detection of a lost node.
+func (h *Host) DialPatiently(ctx context.Context, addr string, node NodeID) (*grpc.ClientConn, error) {
+	patience := grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: StallTimeout})
+	c, err := h.newConn(target{addr, node}, h.dialContext, patience)
+	if err == nil {
+		context.AfterFunc(ctx, func() { _ = c.Close() })
+	}
+	return c, err
+}
+
 // closeFailedConns closes the failing connections to a node's former addresses. gRPC would redial them
 // four times a second, although another machine may have the address now. It requires h.mu.
 func (h *Host) closeFailedConns(current target) {
@@ -103,7 +118,10 @@ func Connects(ctx context.Context, c *grpc.ClientConn) bool {
 	return true
 }
 
-func (h *Host) newConn(t target, dial func(context.Context, string) (net.Conn, error)) (*grpc.ClientConn, error) {
+// newConn returns a connection that the caller closes. overrides replace its usual options.
+func (h *Host) newConn(
+	t target, dial func(context.Context, string) (net.Conn, error), overrides ...grpc.DialOption,
+) (*grpc.ClientConn, error) {
 	creds, err := h.cfg.Credentials(t.node)
 	if err != nil {
 		return nil, fmt.Errorf("credentials for node %s: %w", t.node, err)
@@ -111,7 +129,7 @@ func (h *Host) newConn(t target, dial func(context.Context, string) (net.Conn, e
 	if creds.Info().SecurityProtocol == "tls" {
 		creds = batchCredentials{creds}
 	}
-	c, err := network.NewClient(h.ctx, t.addr, creds,
+	options := []grpc.DialOption{
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return dial(ctx, h.route(t)) }),
 		grpc.WithDisableRetry(),
 		grpc.WithInitialWindowSize(streamWindow),
@@ -124,7 +142,8 @@ func (h *Host) newConn(t target, dial func(context.Context, string) (net.Conn, e
 			Backoff:           backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 250 * time.Millisecond},
 			MinConnectTimeout: time.Second,
 		}),
-	)
+	}
+	c, err := network.NewClient(h.ctx, t.addr, creds, append(options, overrides...)...)
 	if err != nil {
 		return nil, fmt.Errorf("dial node %s at %s: %w", t.node, t.addr, err)
 	}

@@ -48,7 +48,7 @@ const (
 // an endpoint's sessions, are then released.
 const (
 	keepaliveTime    = 10 * time.Second
-	keepaliveTimeout = 3 * time.Second
+	keepaliveTimeout = transport.StallTimeout
 )
 
 // Config configures a Node.

@@ -39,7 +39,7 @@ func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
 	c.ListOfferedFiles = unaryCall(n, pb.NewOffersClient, pb.OffersClient.ListOfferedFiles)
 	c.ReportChildren = unaryCall(n, pb.NewLocalChildrenClient, pb.LocalChildrenClient.ReportChildren)
 	c.RunGuest = func(ctx context.Context, address, id string) (pb.Guests_RunClient, error) {
-		conn, err := n.Host().Dial(address, transport.NodeID(id))
+		conn, err := n.Host().DialPatiently(ctx, address, transport.NodeID(id))
 		if err != nil {
 			return nil, err
 		}
