@@ -77,3 +77,25 @@ func stageShares(s *pb.Stage, absent []uint32) (out []Share) {
 	}
 	return out
 }
+
+// ForwardMember is a device that has shared a stage of a forward, with its planned parts.
+type ForwardMember struct {
+	NodeName string  `json:"node_name"`
+	Device   string  `json:"device"`
+	Share    float64 `json:"share"` // of the tokens or weights
+	Heads    float64 `json:"heads"` // of the attention; 0 if the stage does not divide it
+}
+
+// ForwardMembers returns the members that took part in one forward. Its arguments are those of Shares.
+func ForwardMembers(p *pb.Plan, pipeline int, timings []*pb.StageTiming) []ForwardMember {
+	out := []ForwardMember{}
+	stages := slices.DeleteFunc(slices.Clone(p.GetStages()), func(s *pb.Stage) bool { return int(s.Pipeline) != pipeline })
+	for i, s := range stages {
+		for k, m := range s.Members {
+			if i >= len(timings) || !slices.Contains(timings[i].GetWithout(), uint32(k)) {
+				out = append(out, ForwardMember{m.NodeName, m.Device, m.Share, m.Heads})
+			}
+		}
+	}
+	return out
+}

@@ -39,3 +39,12 @@ func TestShares(t *testing.T) {
 		}
 	}
 }
+
+func TestForwardMembersOmitsAbsentOnes(t *testing.T) {
+	members := []*pb.Member{{NodeName: "a", Device: "cuda:0", Share: 0.75, Heads: 0.7}, {NodeName: "a", Device: "cuda:1", Share: 0.25}}
+	plan := &pb.Plan{Stages: []*pb.Stage{{Members: members}, {Pipeline: 1, Members: members}}}
+	got := ForwardMembers(plan, 0, []*pb.StageTiming{{Without: []uint32{1}}})
+	if diff := cmp.Diff([]ForwardMember{{"a", "cuda:0", 0.75, 0.7}}, got); diff != "" {
+		t.Error(diff)
+	}
+}

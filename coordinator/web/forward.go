@@ -520,6 +520,7 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 		"timing":   jsonText(newTimingView(res, took)),
 		"forecast": jsonText(newForecastView(res.Plan.GetForecast())),
 		"shares":   jsonText(view.Shares(res.Plan, res.Pipeline, res.Stages)),
+		"members":  jsonText(view.ForwardMembers(res.Plan, res.Pipeline, res.Stages)),
 		"speedup":  jsonText(view.SpeedupOf(res.Plan)),
 		"comfyui":  jsonText(res.Plan.GetComfyuiForwardSeconds()),
 		"pipeline": strconv.Itoa(res.Pipeline),

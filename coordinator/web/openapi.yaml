@@ -1091,7 +1091,8 @@ paths:
             plan is forecast to be for one forward and for a pair), comfyui (JSON or null: the forecast
             seconds of one forward in ComfyUI alone, by node name, and 0 where the model does not fit), pipeline (the
             index of the replica that computed), numerics (the sentence), class (of the numerics that
-            the run began with), replica_class (of the replica that computed this forward), epoch, attempt (2 and more: a node was lost or the
+            the run began with), replica_class (of the replica that computed this forward), members (JSON: the node_name,
+            device, planned share and heads of each device that shared a stage), epoch, attempt (2 and more: a node was lost or the
             plan changed, and the forward was repeated), and delay (why it took longer, for
             people; empty where it did not).
           content: {application/octet-stream: {}}
