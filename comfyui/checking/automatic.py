@@ -18,10 +18,11 @@ from ..lookahead.core.gpus import GPU, Household, Identity
 from ..lookahead.core.queued import Queued
 from ..lookahead.core.workers.job import Job
 from ..lookahead.driver.job_data.requests import Payloads
-from ..lookahead.driver.planning import files
 from ..lookahead.protocol.messages import CheckResult, JobRequest
-from ..prompts import graph, plan
+from ..prompts import plan
 from . import model_changes, repeat, status, verdict
+from .group import GroupChecker
+from .references import ModelFile, Reference, identify_file
 from .store import Outcome, open_store
 from .verdict import Verdict
 
@@ -30,31 +31,6 @@ log = logging.getLogger("distorch")
 FORWARD_ID, REPEAT_ID = "distorch.forward", "distorch.repeat"  # of the nodes that a check adds to a job
 DIRECT_SUFFIX = " direct"  # of a stored revision, because a direct child's check says nothing about the agent
 MAX_ATTEMPTS = 64  # that are remembered
-
-
-class ModelFile(NamedTuple):
-    name: str
-    revision: str
-
-
-def identify_file(name: str) -> tuple[ModelFile, dict[str, tuple[int, ...]]]:
-    """Returns one of ComfyUI's model files, identified by its size and modification time, and its files.stamp."""
-    stamps = files.stamp({"inputs": {"file": name}})
-    return ModelFile(name, " ".join(sorted({f"{size}:{modified}" for size, modified, *_ in stamps.values()}))), stamps
-
-
-@dataclasses.dataclass(frozen=True)
-class Reference:
-    """A forward that ComfyUI has computed."""
-
-    file: ModelFile
-    setup: str  # a digest of the nodes that built its MODEL, and of its guidance values
-    item: Queued
-    link: graph.Link  # the output with that MODEL
-    find_model: Callable[[], Any]  # a weak reference to its BaseModel
-    other_cause: str  # names something other than the PC that could explain a difference, or is empty
-    data: bytes = b""  # the payload of a repeat.Forward
-    has_rounded_guidance: bool = False
 
 
 class Attempt(NamedTuple):
@@ -99,6 +75,7 @@ class Checker:
     """
 
     def __init__(self) -> None:
+        self.group = GroupChecker()
         self._kept = _Kept()
         self._household = Household()
         self._direct: frozenset[Identity] = frozenset()  # The GPUs that belong to a direct child.
@@ -106,6 +83,9 @@ class Checker:
         self._attempts_lock = threading.Lock()  # For replacing them.
 
     # The following methods are for capture.py.
+
+    def wants_group_reference(self, item: Queued, node: str) -> bool:
+        return self.group.wants_reference(item, node, self._household)
 
     def wants_reference(self, item: Queued, file: ModelFile, setup: str) -> bool:
         """Notes that a sampler uses a file. A kept forward is replaced only if it may not give an outcome."""

@@ -23,8 +23,9 @@ from ..prompts import graph
 from ..prompts.plan import INPUT_NODE, Mode
 from ..sampling import known_code
 from . import model_changes, verdict
-from .automatic import Checker, ModelFile, Reference, identify_file
-from .repeat import Forward
+from .automatic import Checker
+from .references import ModelFile, Reference, describe_setup, identify_file, list_model_links
+from .repeat import Forward, pack_condition
 
 log = logging.getLogger("distorch")
 
@@ -94,29 +95,35 @@ class Observer:
                 history.unknown_node = history.unknown_node or name
 
     def _prepare(self, item: Queued, cache: Any, sampler: str) -> list[_Capture]:
-        """Returns a capture for each MODEL before a sampler, because a guider or a pipe hides which one it uses."""
+        """Returns a capture for each MODEL that a sampler may use."""
         plan, (loader, *further) = item.plan, item.plan.loaders[sampler]
         if loader not in plan.moves or not plan.moves[loader].name:  # Another node may compute the name.
             return []
-        move, before = plan.moves[loader], graph.ancestors(item.prompt, [sampler])[:-1]
-        links = [(node, socket) for node in before for socket, kind in enumerate(plan.classes[node].outputs) if kind == "MODEL"]
-        guidance = [item.prompt[node]["inputs"].get("guidance") for node in before]
-        setup = graph.digest([item.prompt[sampler]["class_type"], [plan.digests[node] for node, _ in links], guidance])
+        move = plan.moves[loader]
+        setup = describe_setup(item, sampler)
         file, stamps = identify_file(move.name)
-        if not self._checker.wants_reference(item, file, setup):
+        is_for_gpus = self._checker.wants_reference(item, file, setup)
+        is_for_group = self._checker.wants_group_reference(item, sampler)
+        if not is_for_gpus and not is_for_group:
             return []
+
+        def keep(reference: Reference) -> None:
+            self._checker.keep(reference)
+            if is_for_group:
+                self._checker.group.keep(item, sampler, reference)
+
         if further:
             self._checker.decline(file, "the sampler uses several model files")
             return []
         self._checker.decline(file, plan.obstacle or "no step of this workflow's sampler could be kept yet")
         dropped = next((f"the loader's {setting}" for setting in move.dropped), "")
         captures: dict[int, _Capture] = {}
-        for node, socket in links:
+        for node, socket in list_model_links(item, sampler):
             entry = cache.get_local(node)
             if entry is not None and _can_build(plan.child_prompt, node) and len(models := _list_models([entry.outputs[socket]])) == 1:
                 patcher, cause = entry.outputs[socket][0], self._find_change(models[0], stamps) or dropped
                 reference = Reference(file, setup, item, (node, socket), weakref.ref(models[0]), cause)
-                captures.setdefault(id(patcher), _Capture(patcher, reference, self._checker.keep, self._checker.decline))
+                captures.setdefault(id(patcher), _Capture(patcher, reference, keep, self._checker.decline))
         return list(captures.values())
 
     def _find_change(self, model: Any, stamps: dict[str, tuple[int, ...]]) -> str:
@@ -172,7 +179,7 @@ class _Capture:
             return "the sampler changes the conditioning or the model during a step"
         if x.numel() * x.element_size() > MAX_LATENT_BYTES:
             return f"the latent has more than {MAX_LATENT_BYTES >> 20} MiB"
-        conditions = {name: [{k: v for k, v in c.items() if k != "uuid"} for c in listed] for name, listed in guider.original_conds.items()}
+        conditions = {name: list(map(pack_condition, listed)) for name, listed in guider.original_conds.items()}
         data = {name: value for name, value in arguments.items() if name not in UNUSED_ARGUMENTS}
         if not values.is_data([conditions, data]):
             return "the conditioning holds a ControlNet, a hook or another object"
@@ -185,5 +192,7 @@ class _Capture:
         cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
         cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
         encoded, is_rounded = payload.encode([[vars(forward)]], "the first step"), model_changes.has_rounded_guidance(model, conds)
-        self._keep(dataclasses.replace(self._reference, other_cause=cause, data=encoded, has_rounded_guidance=is_rounded))
+        arithmetic, blocks = model_changes.describe_arithmetic(patcher, options), model_changes.count_blocks(model)
+        found = dataclasses.replace(self._reference, other_cause=cause, data=encoded, has_rounded_guidance=is_rounded)
+        self._keep(dataclasses.replace(found, arithmetic=arithmetic, blocks=blocks))
         return ""

@@ -16,11 +16,14 @@ from typing import Any
 import comfy.samplers
 import torch
 
+from ..host import speed
 from ..sampling import known_code
+from .rounding import Arithmetic
 
 WRAPPER_KEY = "distorch-check"
 SAMPLED_VALUES = 16  # of each tensor of a LoRA
 MAX_STRENGTH = 2.0  # a stronger LoRA can make a model amplify rounding
+MIN_UNQUANTISED_BYTES = 1.5  # for each weight, on average
 NEUTRAL_OPTIONS = ("sample_sigmas", "wrappers")  # of transformer_options
 
 
@@ -88,6 +91,24 @@ def has_rounded_guidance(model: Any, conds: list[Any]) -> bool:
         if isinstance(value, torch.Tensor) and (1000 * value.to(dtype)).tolist() != (1000 * value.bfloat16()).tolist():
             return True
     return False
+
+
+def describe_arithmetic(patcher: Any, options: Mapping[str, Any]) -> Arithmetic:
+    """ComfyUI rounds a quantised weight again after a LoRA, and may round the activations that it multiplies."""
+    model = patcher.model
+    kernels = speed.choices(options.get("transformer_options") or {}, compiled=False)
+    weight_count = sum(weight.numel() for weight in model.diffusion_model.parameters())
+    return Arithmetic(
+        is_bf16=(model.manual_cast_dtype or model.get_dtype()) == torch.bfloat16 or "fp16 accumulation" in kernels,
+        quantises_attention=not set(kernels).isdisjoint(speed.QUANTISED_ATTENTION),
+        rounds_to_8_bits=patcher.model_size() < MIN_UNQUANTISED_BYTES * weight_count,
+    )
+
+
+def count_blocks(model: Any) -> int:
+    """Returns the total length of the lists of blocks in a BaseModel."""
+    lists = (child for child in model.diffusion_model.children() if isinstance(child, torch.nn.ModuleList))
+    return max(1, sum(map(len, lists)))
 
 
 def find_replaced_code(model: Any) -> str:

@@ -1,11 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Repeats a kept forward in a child, with ComfyUI's own inputs and the cluster's model."""
+"""Repeats a kept forward with ComfyUI's own inputs and the cluster's model."""
 
 from __future__ import annotations
 
 import dataclasses
+import types
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +17,7 @@ from comfy.patcher_extension import WrappersMP
 from . import model_changes, verdict
 
 NODE = "DistorchRepeatForward"  # exists only in a child
+VISION_KEY = "clip_vision_output"  # of a condition. Its object has only tensors and numbers.
 
 
 @dataclasses.dataclass
@@ -29,6 +31,23 @@ class Forward:
     sigma: torch.Tensor
     denoised: list[torch.Tensor]  # ComfyUI's output for each named condition
     digest: str  # see model_changes.digest_data
+
+
+class _VisionOutput(types.SimpleNamespace):
+    """Stands for the output of ComfyUI's CLIP vision models."""
+
+    def __getitem__(self, name: str) -> Any:
+        return getattr(self, name)
+
+
+def pack_condition(condition: dict[str, Any]) -> dict[str, Any]:
+    """Returns a condition for Forward.conditions."""
+    packed = {name: value for name, value in condition.items() if name != "uuid"}
+    return {**packed, VISION_KEY: vars(packed[VISION_KEY])} if packed.get(VISION_KEY) is not None else packed
+
+
+def _unpack_condition(packed: dict[str, Any]) -> dict[str, Any]:
+    return {**packed, VISION_KEY: _VisionOutput(**packed[VISION_KEY])} if packed.get(VISION_KEY) else packed
 
 
 class _Sampler:
@@ -57,6 +76,16 @@ class _Sampler:
         return noise
 
 
+def repeat_forward(model: Any, kept: Forward) -> tuple[float | None, str]:
+    """Returns the relative error of a MODEL, and its possible other cause."""
+    guider, sampler = comfy.samplers.CFGGuider(model), _Sampler(kept)
+    conditions = kept.conditions.items()
+    guider.inner_set_conds({name: [[None, _unpack_condition(each)] for each in listed] for name, listed in conditions})
+    with model_changes.wrapping(model, {WrappersMP.OUTER_SAMPLE: sampler.replace_arguments}):
+        guider.sample(kept.arguments["noise"], kept.arguments["latent_image"], sampler, kept.arguments["sigmas"])
+    return sampler.error, sampler.other_cause
+
+
 def make_node(report: Callable[[float | None, str], None]) -> type:
     """Returns the class of NODE. report sends the relative error and its possible other cause to ComfyUI."""
 
@@ -68,12 +97,7 @@ def make_node(report: Callable[[float | None, str], None]) -> type:
             return {"required": {"model": ("MODEL",), "forward": ("*",)}}
 
         def repeat(self, model: Any, forward: dict[str, Any]) -> tuple[()]:
-            kept = Forward(**forward)
-            guider, sampler = comfy.samplers.CFGGuider(model), _Sampler(kept)
-            guider.inner_set_conds({name: [[None, condition] for condition in listed] for name, listed in kept.conditions.items()})
-            with model_changes.wrapping(model, {WrappersMP.OUTER_SAMPLE: sampler.replace_arguments}):
-                guider.sample(kept.arguments["noise"], kept.arguments["latent_image"], sampler, kept.arguments["sigmas"])
-            report(sampler.error, sampler.other_cause)
+            report(*repeat_forward(model, Forward(**forward)))
             return ()
 
     return RepeatForward

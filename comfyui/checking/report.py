@@ -39,7 +39,7 @@ from .report_redaction import redact
 MAX_ERRORS = 40
 MAX_PROMPTS = 64  # of the history, and of the queue
 TIMEOUT_SECONDS = 5.0
-SETTINGS = ("useOtherPCs", "shareSingleImages", "prepareNext", "sampleAhead", "directJobs")
+SETTINGS = ("useOtherPCs", "shareSingleImages", "divideVideos", "prepareNext", "sampleAhead", "directJobs")
 PACK = pathlib.Path(__file__).parents[1]
 
 

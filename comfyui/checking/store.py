@@ -33,7 +33,7 @@ class Outcome:
     pc: Identity
     model: str  # the file's name
     revision: str  # changes when the file is replaced; each source has its own form
-    source: Literal["automatic", "workflow"]
+    source: Literal["automatic", "workflow", "group"]
     has_passed: bool  # False excludes the GPU, so it is only for a gross or non-finite error
     error: float | None  # relative L2; None if the PC's result is not finite
     time: float  # seconds since 1970

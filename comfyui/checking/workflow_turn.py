@@ -32,7 +32,7 @@ from ..lookahead.executor.turn import Turn
 from ..node_classes import quality_report
 from ..prompts import graph
 from ..prompts.plan import Mode
-from . import automatic, store, workflow_direct
+from . import automatic, references, store, workflow_direct
 from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition
 from .workflow_rendering import Forwards, Rendering
@@ -184,7 +184,7 @@ class CheckTurn(Turn):
             raise comfy.model_management.InterruptProcessingException
         names = {node: found.plan.moves[node].name for node in found.list_model_loaders()}
         if data is not None:
-            models = {name: automatic.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()}
+            models = {name: references.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()}
             return _Rendered(*workflow_direct.read_result(found, data), models, [data.job.gpu], [])
         forwards = Forwards(self._dispatcher, gpu.name if gpu else "")
         rendering = self._active = Rendering(found, forwards)

@@ -13,6 +13,7 @@ import collections
 import dataclasses
 import json
 import math
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -22,6 +23,8 @@ from ..endpoint import coded_state
 from ..endpoint import state as endpoint_state
 from ..gain import timing, wording
 
+DEPENDS_ON_SHARES = re.compile(r"/(tokens|shards)\d")  # It matches such numerics classes.
+
 
 def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
     """Returns a JSON value of an answer's metadata. It is empty if it is missing or malformed."""
@@ -30,6 +33,12 @@ def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
     except ValueError:
         return kind()
     return value if isinstance(value, kind) else kind()
+
+
+def _list_members(metadata: dict[str, str]) -> list[dict[str, Any]]:
+    """Returns the GPUs that have shared a stage of a forward. An older coordinator names none."""
+    members = (each for each in _parse(metadata, "members", list) if isinstance(each, dict))
+    return [each for each in members if each.keys() >= {"node_name", "device", "share", "heads"}]
 
 
 def _list_gpus(stages: list[Any], node: str) -> set[str]:
@@ -74,7 +83,8 @@ class Outcome:
         self._start, self._end = math.inf, 0.0  # of the forwards
         self._place = ""  # names another PC that computed in ComfyUI's place
         self._ahead_start, self._ahead_end = math.inf, 0.0  # of the forwards that were computed ahead
-        timing.follow_gpus(self.list_pcs)
+        self.kernel_note = ""  # See timing.ClusterRun.
+        timing.follow_run(self._describe_run)
 
     def note_place(self, text: str) -> None:
         """Names the PC that computed the whole image."""
@@ -92,6 +102,13 @@ class Outcome:
         with self._lock:
             return sorted(self._gpus)
 
+    def _describe_run(self) -> timing.ClusterRun:
+        last = self._last
+        numerics_class = last.get("replica_class") or last.get("class", "")
+        members = _list_members(last) if DEPENDS_ON_SHARES.search(numerics_class) else []
+        shares = (f"{each['node_name']}/{each['device']} {each['share']:.4f} {each['heads']:.4f}" for each in members)
+        return timing.ClusterRun(tuple(self.list_pcs()), numerics_class, ", ".join(shares), self.kernel_note)
+
     def record(self, metadata: dict[str, str], seconds: float = 0.0) -> None:
         """Adds one answer and the time that it took. An older coordinator reports the stages' nodes but no shares."""
         stages = _parse(metadata, "timing", dict).get("stages") or []
@@ -105,7 +122,7 @@ class Outcome:
                 if isinstance(node, dict) and node.get("node_name"):
                     gpus = _list_gpus(stages, str(node["node_name"]))
                     name = min(gpus) if len(gpus) == 1 else str(node["node_name"])
-                    self._gpus |= gpus
+                    self._gpus |= _list_gpus([*stages, *_list_members(metadata)], str(node["node_name"]))
                     self._shares[name] += node.get("share") or 0.0
                     self._classes[numerics][name] = None
             self._epochs.add(metadata.get("epoch", ""))

@@ -11,7 +11,7 @@ import dataclasses
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..prompts import graph
 from . import keys
@@ -25,6 +25,15 @@ MODEL_INPUTS = re.compile("model|guider|.*pipe")
 _RUNNING: contextvars.ContextVar[tuple[NodeTime, Baselines] | None] = contextvars.ContextVar("distorch_node", default=None)
 
 
+class ClusterRun(NamedTuple):
+    """The facts that the answers of one sampling on the cluster have reported."""
+
+    gpus: tuple[str, ...] = ()
+    numerics_class: str = ""
+    shares: str = ""  # each GPU's part of the tokens, if the result depends on that
+    kernel_note: str = ""  # names the workflow's kernels that the cluster has replaced
+
+
 @dataclasses.dataclass
 class NodeTime:
     work: keys.Work
@@ -35,7 +44,7 @@ class NodeTime:
     seconds: float = 0.0
     steps: StepTimer = dataclasses.field(default_factory=StepTimer)
     shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
-    list_gpus: Callable[[], list[str]] = list  # See follow_gpus.
+    describe_run: Callable[[], ClusterRun] = ClusterRun  # See follow_run.
 
     @property
     def key(self) -> str:
@@ -50,10 +59,16 @@ class NodeTime:
         return (self.work.is_loader or self.work.names_file) and not self.is_sampler
 
 
-def follow_gpus(list_gpus: Callable[[], list[str]]) -> None:
-    """Gives the running node a function that names the GPUs that have answered its present run on the cluster."""
+def follow_run(describe: Callable[[], ClusterRun]) -> None:
+    """Gives the running node a function that describes its present run on the cluster."""
     if (running := _RUNNING.get()) is not None:
-        running[0].list_gpus = list_gpus
+        running[0].describe_run = describe
+
+
+def describe_run() -> ClusterRun:
+    """Returns the running node's latest run on the cluster."""
+    running = _RUNNING.get()
+    return running[0].describe_run() if running else ClusterRun()
 
 
 def record_sampling(shares: Mapping[str, float]) -> float | None:
@@ -108,8 +123,8 @@ class PromptTime:
         if node is not None and node.takes_model and done > 0:
             node.steps.record(self._clock(), done, total)
 
-    def list_gpus(self, name: str) -> list[str]:
-        return self.nodes[name].list_gpus() if name in self.nodes else []
+    def describe_run(self, name: str) -> ClusterRun:
+        return self.nodes[name].describe_run() if name in self.nodes else ClusterRun()
 
     def add_baselines(self) -> None:
         """Stores the times of the nodes that ComfyUI computed alone. Call it only for a prompt that has succeeded."""

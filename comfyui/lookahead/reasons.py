@@ -68,6 +68,11 @@ class Reason(enum.Enum):
     MISPREDICTED = "earlier jobs of this workflow differed from their prompts"
     PREPARES_NEXT = "the other GPUs prepare the next image instead"
     UNTRIED_NODE = "{node} must first run once in the background, to show that it has no side effects"
+    GROUP_UNCHECKED = (
+        "no result of {name} has been compared on all GPUs together yet, which needs a video on this GPU first. "
+        "All together would skip that check"
+    )
+    GROUP_MISMATCH = "the result of {name} on all GPUs together {error}, which rounding does not explain"
     COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share an image"
 
     # These say why a prompt has its route.
@@ -217,6 +222,7 @@ class Reason(enum.Enum):
     ORIGIN_ABSENT = DIFFERS_FROM + ": {cause}"
     ORIGIN_WAS_FALLBACK = DIFFERS_FROM + " after another GPU had failed"
     ORIGIN_HAS_OTHER_GPUS = DIFFERS_FROM + ": other GPUs are ready now"
+    OTHER_SHARES = DIFFERS + ", because the GPUs have divided it differently"
     OTHER_CODE = DIFFERS_FROM + ", because other code has computed it"
     OTHER_PLACE = DIFFERS_FROM + ", because {place} has sampled it"
 

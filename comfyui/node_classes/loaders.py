@@ -412,31 +412,45 @@ class LoadCheckpoint(Loader):
         inputs["optional"].update(nodes.replica_inputs())
         inputs["optional"].update(coded_state.inputs())
         inputs["hidden"].update(clip_stored_as=("STRING", {}), vae_dtype=("STRING", {}), **nodes.HIDDEN_REPLICA_INPUTS)
+        inputs["hidden"]["keeps_parts"] = ("BOOLEAN", {})
         return inputs
 
     @shown
     @nodes.waits_for_cluster
     def load(self, **inputs: Any) -> tuple[Any, ...]:
         (file,) = self.find_files(inputs)
+        mixing = {name: inputs.get(name, False) for name in nodes.HIDDEN_REPLICA_INPUTS}
         options = {
             **nodes.wanted(inputs.get("dtype", "default"), 0, ""),
             **placement(inputs),
             **precision.spec_of(inputs.get("precision", precision.EXACT), inputs.get("kernels", "")),
-            **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", ""), inputs.get("mixes_numerics", False)),
+            **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", ""), **mixing),
             **coded_state.spec_of(inputs.get(coded_state.FIELD, coded_state.OFF)),
         }
         model = diffusion.load_file(endpoint_state.cluster, file, options, storage.read(inputs, [file]))
         model.forms.records_apart = inputs.get("record_apart", False)
         model.forms.replaces_loader = inputs.get("compare_files", False)
+        if inputs.get("keeps_parts"):
+            clip, vae, vision = self._load_parts(folder_paths.get_full_path_or_raise(self.FOLDER, inputs[self.INPUT]))
+        else:
+            clip, vae, vision = self._load_cluster_parts(file, inputs)
+        outputs = {"MODEL": model, "CLIP": clip, "VAE": vae, "CLIP_VISION": vision}
+        return tuple(outputs[kind] for kind in self.RETURN_TYPES)
+
+    def _load_parts(self, path: str) -> tuple[Any, ...]:
+        """Returns the text encoder, the VAE and the image encoder. Each is None if the node or the file lacks it."""
         embeddings = folder_paths.get_folder_paths("embeddings")
+        wanted = {"output_clip": "CLIP" in self.RETURN_TYPES, "output_clipvision": "CLIP_VISION" in self.RETURN_TYPES}
+        loaded = comfy.sd.load_checkpoint_guess_config(path, embedding_directory=embeddings, output_model=False, **wanted)
+        return tuple(loaded[1:4])
+
+    def _load_cluster_parts(self, file: loading.File, inputs: dict[str, Any]) -> tuple[Any, ...]:
         excluded = exclusion.spec_of(inputs.get("excludes", ""))
         vae_wanted = {**nodes.wanted("default", 0, inputs.get("vae_allocation", "")), **excluded}
         stored = storage.read(inputs, [file], "clip_stored_as")
         vae_dtype = nodes.DTYPES[inputs.get("vae_dtype", "default")]
-        wanted_parts = {"output_clip": "CLIP" in self.RETURN_TYPES, "output_clipvision": "CLIP_VISION" in self.RETURN_TYPES}
         with loading.loading(endpoint_state.cluster, wanted=vae_wanted, storage=stored, vae_dtype=vae_dtype):
-            loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False, **wanted_parts)
-        clip, vae, vision = loaded[1:4]
+            clip, vae, vision = self._load_parts(file)
         clip_wanted = {**nodes.wanted("default", 0, inputs.get("clip_allocation", "")), **excluded}
         if clip is not None:
             LoadCLIP().attach(clip, [file], clip_wanted)
@@ -444,8 +458,7 @@ class LoadCheckpoint(Loader):
         if vision is not None:
             LoadCLIPVision().attach(vision, [file], clip_wanted)
         parts.connect_vae(vae, create_deployment("vae", file.header, vae_wanted))
-        outputs = {"MODEL": model, "CLIP": clip, "VAE": vae, "CLIP_VISION": vision}
-        return tuple(outputs[kind] for kind in self.RETURN_TYPES)
+        return clip, vae, vision
 
 
 class LoadUnCLIPCheckpoint(LoadCheckpoint):

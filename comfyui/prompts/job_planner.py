@@ -16,7 +16,7 @@ import re
 from collections.abc import Collection, Container, Iterable
 from typing import Any, NamedTuple, Protocol
 
-from . import forwards, graph, guests, moves, settings
+from . import forwards, graph, guests, moves, settings, sizes
 from .graph import Node, Prompt, ancestors, links
 from .moves import Move
 from .plan import (
@@ -426,6 +426,7 @@ class JobPlanner:
             steps=sum(map(self.count_steps, loaders)),
             forwards_per_step=self.guess_forwards(loaders),
             steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
+            is_video=any(sizes.is_video(self.prompt, node) for node in loaders),
             has_one_class=any(self.prompt[loader]["inputs"].get("numerics") == "one" for loader in diffusion),
             child_prompt=child_prompt,
             targets=tuple(targets),

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import graph, settings
 from .graph import Node, Prompt
+from .sharing import Sharing
 
 if TYPE_CHECKING:
     from .plan import MissingFile
@@ -99,6 +100,12 @@ class Move:
     patch_obstacle: str = ""  # becomes the obstacle if a LoRA or a merge changes the loader's weights
     is_wrapped: bool = False  # another pack's code takes part in the loader
     needs_local_file: bool = False  # Only this PC may read its file, or only running can tell that file's name.
+
+    @property
+    def loads_part(self) -> bool:
+        """Whether it loads only an encoder or a VAE."""
+        kinds = WEIGHT_KINDS.get(self.node["class_type"], ()) if self.node else ()
+        return bool(kinds) and settings.MODEL not in kinds
 
 
 @functools.cache
@@ -228,15 +235,18 @@ def _find_obstacle(values: dict[str, Any], entry: dict[str, Any]) -> str:
 
 
 def place_loader(
-    node: Node, excludes: Collection[str], is_shared: bool, generation: int = 0, mixes_numerics: bool = False
+    node: Node, excludes: Collection[str], is_shared: bool, generation: int = 0, sharing: Sharing | None = None
 ) -> Node:
-    """Returns a replacing loader for some GPUs. Another generation gives it another key in ComfyUI's cache.
-
-    With mixes_numerics, GPUs that round differently may share a forward. Only the user can allow that.
-    """
+    """Returns a replacing loader for some GPUs. Another generation gives it another key in ComfyUI's cache."""
     inputs: dict[str, Any] = {"excludes": "\n".join(excludes), "generation": generation}
     if node["class_type"] in DIFFUSION_LOADERS:
         inputs["record_apart"] = is_shared  # One GPU gains nothing from it, and a replay would take longer.
-        if mixes_numerics:
-            inputs["mixes_numerics"] = True
+        sharing = sharing or Sharing()
+        flags = {
+            "mixes_numerics": sharing.numerics == "any",
+            "mixes_tokens": sharing.numerics == "tokens",
+            "has_single_forwards": sharing.has_single_forwards,
+            "keeps_parts": sharing.keeps_parts and node["class_type"] in CHECKPOINT_LOADERS,
+        }
+        inputs.update({name: True for name, is_set in flags.items() if is_set})
     return graph.with_inputs(node, inputs)

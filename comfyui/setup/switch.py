@@ -10,7 +10,7 @@ from ..host import user_settings
 USE_OTHER_PCS = "distorch.useOtherPCs"
 ROUTE = "distorch.route"
 # web/other_pcs.js stores the same values if the user turns the switch on for the first time.
-NEW_SETUP_VALUES = {ROUTE: "automatic", "distorch.shareSingleImages": True}
+NEW_SETUP_VALUES = {ROUTE: "automatic", "distorch.shareSingleImages": True, "distorch.divideVideos": True}
 SWITCHED_ON = '"Use my other GPUs" is now on.'
 ROUTE_IS_AUTOMATIC = 'The route is "Automatic": each prompt runs on the GPUs that finish it first.'
 

@@ -16,8 +16,10 @@ export const MODEL_ROUTES = "distorch.modelRoutes";
 export const ROUTE_OFFER_DISMISSED = "distorch.routeOfferDismissed";
 export const SHARE_IMAGES = "distorch.shareSingleImages";
 export const AUTOMATIC = "automatic";
-// setup/switch.py stores the same values after a first pairing.
+export const DIVIDE_VIDEOS = "distorch.divideVideos";
 export const AUTOMATIC_SETTINGS = { [ROUTE]: AUTOMATIC, [SHARE_IMAGES]: true };
+// setup/switch.py stores the same values after a first pairing.
+const NEW_SETUP_SETTINGS = { ...AUTOMATIC_SETTINGS, [DIVIDE_VIDEOS]: true };
 const PREPARE_NEXT = "distorch.prepareNext";
 const ALLOWED_PACKS = "distorch.allowedPacks";
 const DECLINED_PACKS = "distorch.declinedPacks";
@@ -62,7 +64,7 @@ export async function storeSettings(values) {
 export async function copyPairingSettings() {
   const stored = await readStoredSettings();
   await writeSetting(USE_OTHER_PCS, true);
-  for (const id of Object.keys(AUTOMATIC_SETTINGS)) if (id in stored) await writeSetting(id, stored[id]);
+  for (const id of Object.keys(NEW_SETUP_SETTINGS)) if (id in stored) await writeSetting(id, stored[id]);
 }
 
 // It is true if the switch had never been stored when this page was loaded, until the switch is turned on.
@@ -72,7 +74,7 @@ let isNewSetup = false;
 async function adoptAutomaticRoute() {
   isNewSetup = false;
   const stored = await readStoredSettings();
-  const missing = Object.fromEntries(Object.entries(AUTOMATIC_SETTINGS).filter(([id]) => stored[id] == null));
+  const missing = Object.fromEntries(Object.entries(NEW_SETUP_SETTINGS).filter(([id]) => stored[id] == null));
   await storeSettings(missing);
   if (!(ROUTE in missing)) return;
   const detail = 'The route is "Automatic": each prompt runs on the GPUs that finish it first.';
@@ -252,6 +254,16 @@ app.registerExtension({
       sortOrder: 2,
       tooltip:
         "With Use my other GPUs, a single prompt runs on a faster GPU, or on all GPUs together, if it gains clearly. If you turn this off, the route Automatic keeps it on this GPU, unless it cannot run here.",
+    },
+    {
+      id: DIVIDE_VIDEOS,
+      category: ["distorch", "Queue", "Videos"],
+      name: "Divide a video between GPUs that round differently",
+      type: "boolean",
+      defaultValue: false,
+      sortOrder: 2,
+      tooltip:
+        "The route Automatic may let unequal GPUs compute each step of a video together, once a step has matched ComfyUI's. Details of the video then depend on each GPU's share.",
     },
     {
       id: PREPARE_NEXT,

@@ -7,6 +7,7 @@ import { app } from "../../scripts/app.js";
 import {
   AUTOMATIC,
   AUTOMATIC_SETTINGS,
+  DIVIDE_VIDEOS,
   expireReport,
   MODEL_ROUTES,
   ROUTE,
@@ -28,6 +29,8 @@ import { mountSummary, SETTLE_MILLISECONDS } from "./view.js";
 
 const OFFER =
   "New: distorch can run each prompt on the GPUs that finish it first. Another GPU can change details of an image.";
+const VIDEO_QUESTION =
+  "May GPUs that round differently compute one video together? That can be faster, and changes small details.";
 
 /**
  * Returns the menu's entry for a stored value, also if the server does not offer it.
@@ -139,6 +142,14 @@ function drawOffer(save) {
   return element("section", "distorch-route-offer", element("p", "distorch-soft", OFFER), actions);
 }
 
+/** @param {Save} save */
+function drawVideoQuestion(save) {
+  const allow = drawButton("Allow", () => save(() => ({ [DIVIDE_VIDEOS]: true })));
+  const decline = drawButton("No", () => save(() => ({ [DIVIDE_VIDEOS]: false })));
+  const actions = element("div", "distorch-actions", allow, decline);
+  return element("div", "distorch-video-question", element("p", "distorch-soft", VIDEO_QUESTION), actions);
+}
+
 /**
  * Returns the element with the route, the offer of Automatic, and the function that updates both. Null hides them.
  * @param {() => unknown} refresh It reads the tab's content again.
@@ -150,7 +161,8 @@ export function mountRoute(refresh) {
   const failure = element("p", "distorch-warning");
   const menu = mountMenu(save);
   const offer = drawOffer(save);
-  const root = element("section", "distorch-route", title, next.root, warning, menu.root, failure);
+  const question = drawVideoQuestion(save);
+  const root = element("section", "distorch-route", title, next.root, warning, menu.root, question, failure);
   const showWarning = redrawOnChange(warning, (/** @type {string} */ text) =>
     text ? [element("p", "distorch-limit distorch-route-warning", isolated(text))] : [],
   );
@@ -182,6 +194,7 @@ export function mountRoute(refresh) {
   function update(route) {
     root.hidden = !route;
     offer.hidden = !route?.is_offered || readSetting(ROUTE_OFFER_DISMISSED) === true;
+    question.hidden = !route?.asks_about_videos;
     if (!route) return;
     // A new PC may have a file for whose absence ComfyUI has refused the open workflow.
     if (!route.is_preview && shownChoices !== JSON.stringify(route.choices)) expireReport();

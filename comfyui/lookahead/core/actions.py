@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from ...prompts.sharing import Sharing
 from .placement.routes import Engine, Route
 
 if TYPE_CHECKING:
@@ -64,12 +65,16 @@ class Placement:
     is_forced: bool = False  # The user has chosen that GPU, so its samplers run even if ComfyUI has their outputs.
     keeps_loaders: bool = False  # ComfyUI takes the results of a job, so it needs no model of the cluster.
     is_direct: bool = False  # That GPU runs the user's own loaders.
-    mixes_numerics: bool = False  # GPUs that round differently may share a forward.
+    sharing: Sharing = field(default_factory=Sharing)
     adoptable: frozenset[str] = frozenset()  # With keeps_loaders, ComfyUI may take these nodes' results from that GPU.
 
     @property
     def engine(self) -> Engine:
-        return Engine.COMFYUI if self.is_direct else Engine.MIXED if self.mixes_numerics else Engine.AGENT
+        if self.is_direct:
+            return Engine.COMFYUI
+        if self.sharing.keeps_parts:
+            return Engine.VIDEO
+        return Engine.MIXED if self.sharing.numerics else Engine.AGENT
 
 
 @dataclass(frozen=True)

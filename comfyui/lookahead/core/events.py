@@ -14,7 +14,7 @@ from .gpus import GPU, Candidates, Household
 from .options import Imports, Settings
 from .placement.division import Partner
 from .placement.origins import StoredOrigins
-from .placement.routes import Engine, Route
+from .placement.routes import Engine, GroupDoubt, Route
 from .placement.workflows import Demand, Models
 from .queued import Held, Queued
 from .retries.failures import Failure
@@ -111,6 +111,7 @@ class Tick(Event):
     is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
     starting_guests: Mapping[str, int] = field(default_factory=dict)  # The heartbeats of each one so far, by its GPU.
+    group_doubts: Mapping[str, GroupDoubt | None] = field(default_factory=dict)  # By the Plan.shape of videos.
 
 
 @dataclass(frozen=True)
@@ -329,6 +330,7 @@ class RouteAsked(Event):
     item: Queued
     queue_length: int = 0
     waited_seconds: float = 0.0  # Since the first of these questions.
+    group_doubts: Mapping[str, GroupDoubt | None] = field(default_factory=dict)  # See Tick.
 
 
 @dataclass(frozen=True)
@@ -425,6 +427,7 @@ class SamplingEnded(Event):
     engine: Engine
     partner: Partner | None = None  # It is set if ComfyUI has divided its own steps.
     has_replaced_partner: bool = False  # ComfyUI has computed some of that partner's rows.
+    shares: str = ""  # See Origin.shares.
 
 
 @dataclass(frozen=True)

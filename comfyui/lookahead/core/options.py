@@ -29,6 +29,7 @@ class Settings:
     samples_ahead: bool = True
     uses_other_gpus: bool = False
     shares_images: bool | None = None  # None if the user has never set it.
+    divides_videos: bool | None = None  # A video may get TOKEN_NUMERICS. None if the user has not been asked.
     route: str = UNCHOSEN
     model_routes: tuple[tuple[str, str], ...] = ()  # By the name of a diffusion model's file. They override route.
     prepares_next: bool = False

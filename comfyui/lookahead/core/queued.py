@@ -140,6 +140,7 @@ class Running:
     chosen_gpu: str = ""  # The one of Run on or of its route, or EVERY_GPU while all compute together.
     chosen_since: float = 0.0
     has_had_chosen_job: bool = False
+    has_repeated_job: bool = False  # Its first job was interrupted, and ComfyUI cannot compute it.
     has_given_up_gpu: bool = False  # ComfyUI computes it instead of the GPU of its route or of Run on.
     chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.
     miss_reason: str = ""  # It completes "because of", if its job has differed from this prompt.

@@ -5,18 +5,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
+from ...prompts.graph import Link
 from ..core.events import Check
 from ..core.gpus import GPU, Household
+from ..core.placement.routes import GroupDoubt
+from ..core.queued import Queued
 from ..core.workers.job import Job
 from ..protocol.messages import CheckResult, JobRequest
 from .job_data.requests import Payloads
 
 
+class GroupChecks(Protocol):
+    """The check of all GPUs together, which a video needs before it moves there for speed."""
+
+    def find_doubt(self, item: Queued, household: Household) -> GroupDoubt | None: ...
+
+    def verify(self, item: Queued, node: str, household: Household, find_output: Callable[[Link], Any]) -> None:
+        """Raises an error if the cluster must not compute a node. find_output reads ComfyUI's cache."""
+
+    def forget_failures(self) -> None: ...
+
+
 class Checks(Protocol):
     """Any thread may call these methods. None is called under the dispatcher's lock."""
+
+    @property
+    def group(self) -> GroupChecks: ...
 
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         """Returns the names of the GPUs that have failed a check."""

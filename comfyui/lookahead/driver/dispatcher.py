@@ -30,6 +30,7 @@ from ...host import interrupt, progress
 from ...prompts.plan import Plan
 from ..core import actions, events
 from ..core.gpus import Household
+from ..core.placement.routes import GroupDoubt
 from ..core.queued import Queued
 from ..core.records import Record
 from ..core.retries import failures
@@ -179,7 +180,14 @@ class Dispatcher:
 
     def read_usage(self) -> gpus.Usage:
         usage = self.claims.read_usage(self.effects.children.reports.list_unconfirmed())
-        return usage._replace(unconfined_guests=self.effects.guests.unconfined)
+        guests = self.effects.guests
+        return usage._replace(unconfined_guests=guests.unconfined, guest_pcs=guests.list_connected_pcs())
+
+    def judge_videos(self, *items: Queued | None) -> dict[str, GroupDoubt | None]:
+        """Returns the value of Tick.group_doubts for some prompts. A later one replaces an earlier one of its shape."""
+        household = self.query(lambda state: state.household)
+        videos = (item for item in items if item is not None and item.plan.is_video and household.others)
+        return {item.plan.shape: self.checks.group.find_doubt(item, household) for item in videos}
 
     def read_household(self) -> Household:
         """Asks the cluster for its GPUs now. It raises ClusterError."""

@@ -142,6 +142,7 @@ class Poller:
             is_gpu_full=may_need_child and memory.is_gpu_full(),
             has_cache=settings.has_cache(),
             starting_guests=dispatcher.effects.guests.count_start_messages(),
+            group_doubts=dispatcher.judge_videos(*dispatcher.query(lambda state: (state.latest, state.preview))),
         )
 
 

@@ -61,6 +61,7 @@ def serve(server: Any, dispatcher: Dispatcher) -> None:
         return web.json_response({})
 
     async def retry(_: web.Request) -> web.Response:
+        await asyncio.to_thread(dispatcher.checks.group.forget_failures)
         await asyncio.to_thread(dispatcher.post, events.RetryRequested())
         return web.json_response({})
 

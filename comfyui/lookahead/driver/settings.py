@@ -30,11 +30,13 @@ def read(previous: Settings = DEFAULTS) -> Settings:
     if (stored := user_settings.read()) is None:
         return dataclasses.replace(previous, permissions=dataclasses.replace(previous.permissions, listed=_read_list()))
     shares_images = stored.get("distorch.shareSingleImages")
+    divides_videos = stored.get("distorch.divideVideos")
     route = stored.get("distorch.route")
     return Settings(
         samples_ahead=stored.get("distorch.sampleAhead") is not False,
         uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
         shares_images=shares_images if isinstance(shares_images, bool) else None,
+        divides_videos=divides_videos if isinstance(divides_videos, bool) else None,
         route=_parse_route(route) if isinstance(route, str) else UNCHOSEN,
         model_routes=_parse_model_routes(stored.get("distorch.modelRoutes")),
         prepares_next=stored.get("distorch.prepareNext") is True,

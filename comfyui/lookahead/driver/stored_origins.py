@@ -33,7 +33,7 @@ def read() -> StoredOrigins:
     """Returns no origins, and a new salt, if the file is missing or damaged."""
     try:
         with open(find_path(), "rb") as file:
-            return _parse(json.loads(file.read(MAX_FILE_BYTES)))
+            return parse(json.loads(file.read(MAX_FILE_BYTES)))
     except FileNotFoundError:
         pass
     except (AttributeError, LookupError, OSError, RecursionError, TypeError, ValueError) as error:
@@ -42,24 +42,28 @@ def read() -> StoredOrigins:
     return StoredOrigins(secrets.token_hex(SALT_BYTES), {})
 
 
-def write(stored: StoredOrigins) -> None:
+def format_content(stored: StoredOrigins) -> dict[str, Any]:
     numbers = {origin: number for number, origin in enumerate(dict.fromkeys(stored.by_sampling.values()))}
-    content = {
+    return {
         "version": VERSION,
         "salt": stored.salt,
-        "origins": [[origin.key, origin.name, origin.engine.value] for origin in numbers],
+        "origins": [[each.key, each.name, each.engine.value, *filter(None, [each.shares])] for each in numbers],
         "samplings": {digest: numbers[origin] for digest, origin in stored.by_sampling.items()},
     }
+
+
+def write(stored: StoredOrigins) -> None:
     try:
-        private_file.write(find_path(), json.dumps(content))
+        private_file.write(find_path(), json.dumps(format_content(stored)))
     except OSError as error:
         text = "distorch: cannot write %s (%s). Make its folder writable, so that images can be repeated after a restart"
         log.warning(text, find_path(), error)
 
 
-def _parse(content: Any) -> StoredOrigins:
+def parse(content: Any) -> StoredOrigins:
     if content["version"] != VERSION:
         raise ValueError(f"it has version {content['version']!r}")
-    origins = [Origin(str(key), str(name), Engine(engine)) for key, name, engine in content["origins"]]
+    listed = content["origins"]
+    origins = [Origin(str(key), str(name), Engine(engine), *map(str, shares)) for key, name, engine, *shares in listed]
     samplings = list(content["samplings"].items())[-MAX_ORIGINS:]
     return StoredOrigins(str(content["salt"]), {digest: origins[number] for digest, number in samplings})

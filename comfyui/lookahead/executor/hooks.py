@@ -265,7 +265,11 @@ class Hooks:
 
     def _choose_route(self, item: Queued) -> Route:
         queue = self.dispatcher.queue
-        chosen = self.dispatcher.await_route(lambda waited: events.RouteAsked(item, len(queue.queue), waited))
+
+        def ask(waited_seconds: float) -> events.RouteAsked:
+            return events.RouteAsked(item, len(queue.queue), waited_seconds, self.dispatcher.judge_videos(item))
+
+        chosen = self.dispatcher.await_route(ask)
         assert isinstance(chosen, actions.RouteChosen)
         if chosen.discards_cache:
             log.info("distorch: ComfyUI's cache is emptied, because it may hold this image from another GPU")

@@ -42,6 +42,8 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     """
     nodes = dict(prompt)
     replacements = {} if placement.keeps_loaders else plan.moves
+    if placement.sharing.keeps_parts:
+        replacements = {node: move for node, move in replacements.items() if not move.loads_part}
     computing = placement.adoptable - plan.sampled
     if placement.keeps_loaders and placement.is_forced:
         computing = computing.union(plan.loaders)
@@ -63,7 +65,7 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
         nodes[node] = graph.with_inputs(replaced, {} if is_on_cluster else {name: local[name] for name in local.keys() & links(replaced)})
         if node in replacements:
             is_shared = plan.mode is Mode.SHARED
-            nodes[node] = place_loader(nodes[node], placement.excludes, is_shared, generation, mixes_numerics=placement.mixes_numerics)
+            nodes[node] = place_loader(nodes[node], placement.excludes, is_shared, generation, placement.sharing)
         elif is_on_cluster and node in computing:
             nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {placement.is_direct} {generation}"})
         elif not remaining:

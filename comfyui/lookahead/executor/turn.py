@@ -29,7 +29,7 @@ from ..core import actions, events
 from ..core.actions import Placement
 from ..core.gpus import GPU
 from ..core.placement import explanations, origins, situations
-from ..core.placement.routes import Engine
+from ..core.placement.routes import Cause, Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
@@ -91,6 +91,7 @@ class Turn(progress.ProgressHandler):
         self._reference: ReferenceRecorder | None = None
         self._shared: dict[str, SharedSampling] = {}  # by sampler
         self._stepped_node = ""  # the latest one that has reported a step
+        self._needs_group_check = False  # all GPUs together have got this video for speed
         self._is_cancelled = False  # before ComfyUI has begun it
         self._computed: set[str] = set()  # the nodes that have run at their turn
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
@@ -123,6 +124,7 @@ class Turn(progress.ProgressHandler):
             self._substitution = self._substituter.substitute(self._item, plan, placement)
             has_fallback = not placement.keeps_loaders and not route.is_required
             self._fallback = Fallback(self._item, self._substitution, self._cache) if has_fallback else None
+            self._needs_group_check = placement.engine is Engine.VIDEO and route.cause is Cause.SPEED
         elif self._plan.moves:
             data = None
             if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
@@ -282,6 +284,8 @@ class Turn(progress.ProgressHandler):
                 if self._plan.has_unknown_work and self._stepped_node != node and self._running.replay is None:
                     self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
                 self._dispatcher.post(self._describe_sampling(node))
+                if self._plan.is_video and (note := self._running.times.describe_run(node).kernel_note):
+                    self._dispatcher.post(events.Noted(note))
                 self._stamp_workflow()
                 self._show_local_sampling(node)
         return result
@@ -299,7 +303,8 @@ class Turn(progress.ProgressHandler):
         place, engine = self._find_origin(sampler)
         shared = self._shared.get(sampler)
         if shared is None or not shared.is_divided or place != HERE:
-            return events.SamplingEnded(sampler, place, engine)
+            shares = self._running.times.describe_run(sampler).shares if place == TOGETHER else ""
+            return events.SamplingEnded(sampler, place, engine, shares=shares)
         return events.SamplingEnded(sampler, place, engine, shared.partner, shared.has_replaced_partner)
 
     def _find_origin(self, sampler: str) -> tuple[str, Engine]:
@@ -326,9 +331,16 @@ class Turn(progress.ProgressHandler):
 
     async def _adopt_or_call(self, node: str, call: Call, instance: Any, inputs: Inputs, **options: Any) -> Any:
         """Takes the arguments of call. Only a fallback passes options."""
+        if self._needs_group_check and self._fallback is not None and not self._fallback.reason:
+            household = self._dispatcher.query(lambda state: state.household)
+            self._dispatcher.checks.group.verify(self._item, node, household, self._read_output)
         if self._adoption is None or self._fallback is not None and self._fallback.reason:
             return await call(instance, inputs, **options)
         return await self._adoption.run(node, call, instance, inputs)
+
+    def _read_output(self, link: graph.Link) -> Any:
+        node, socket = link
+        return self._cache.get_local(node).outputs[socket][0]
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         call = functools.partial(self._adopt_or_call, node, call)
@@ -375,7 +387,7 @@ class Turn(progress.ProgressHandler):
         if not self.is_evaluating and node_id in self._plan.loaders and has_own_steps:
             targets = replicas.last_sampling_targets()
             is_recorded = any(isinstance(target, RecordedTarget) for target in targets)
-            gpus = self._running.times.list_gpus(node_id)
+            gpus = list(self._running.times.describe_run(node_id).gpus)
             self._dispatcher.post(events.StepMade(node_id, value, max_value, targets, is_recorded, gpus))
 
     def _find_local(self, node: str) -> Outputs | None:

@@ -109,7 +109,7 @@ def describe_readiness(state: State) -> dict[str, Any]:
 
 def has_tested_agent(state: State, gpu: GPU) -> bool:
     """Returns whether the agent has computed on a GPU. A direct child's test proves nothing about the agent."""
-    by_agent = (digest for digest, origin in state.origins.cached.items() if origin.engine is Engine.AGENT)
+    by_agent = (digest for digest, origin in state.origins.cached.items() if origin.engine is not Engine.COMFYUI)
     has_answered = any(gpu.name in state.origins.cached_members.get(digest, ()) for digest in by_agent)
     return has_answered or state.proofs.is_proven((gpu.identity, state.settings.permissions, False))
 
@@ -121,7 +121,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         if failure := state.backoffs.find_cause(scope):
             return {"name": gpu.name, "state": FAILED, "text": write_sentence(failure.summary, state)}
     is_postponed = state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)) is not None
-    lacks_memory = bool(state.shortage and not state.pool.ready_count)
+    lacks_memory = bool(state.shortage and not state.pool.has_ready_process)
     is_starting = state.is_comfyui_idle and not lacks_memory and not is_postponed
     return {"name": gpu.name, "state": WAITING, "text": _explain_wait(state, gpu), "is_starting": is_starting}
 
@@ -129,7 +129,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
 def _explain_wait(state: State, gpu: GPU) -> str:
     if any(job.gpu == gpu.name and job.purpose is Purpose.READINESS and job.is_sent for job in state.tests):
         return f"Running a short test on {gpu.name}."
-    if state.shortage and not state.pool.ready_count:
+    if state.shortage and not state.pool.has_ready_process:
         return f"Waiting for memory: {state.shortage}."
     if len(state.pool) > 0 and not state.pool.ready_count:
         return "Waiting for distorch's child process. It starts about as fast as ComfyUI."

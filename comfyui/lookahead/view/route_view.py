@@ -38,9 +38,15 @@ def describe(state: State) -> dict[str, Any] | None:
         "is_for_model": model in dict(settings.model_routes),
         "model": model,
         "is_offered": settings.route == options.UNCHOSEN,
+        "asks_about_videos": _asks_about_videos(state, plan, choice),
         "choices": _list_choices(state, choice),
         "next": _describe_next(state, item) if item else None,
     }
+
+
+def _asks_about_videos(state: State, plan: Plan, choice: str) -> bool:
+    is_unasked = state.settings.divides_videos is None and state.settings.shares_images is not False
+    return is_unasked and choice == options.AUTOMATIC and plan.is_video and bool(state.household.others)
 
 
 def _list_choices(state: State, choice: str) -> list[dict[str, str]]:
@@ -95,6 +101,8 @@ def list_notices(state: State) -> list[str]:
         notices.append("This GPU has run out of memory with the latest size, so that size starts on another GPU.")
     if route_times.has_disappointed_together(state, plan):
         notices.append("All GPUs together were much slower than expected with the latest workflow.")
+    if (doubt := state.routing.group_doubts.get(plan.shape)) is not None and doubt.mismatch:
+        notices.append(f"This video stays on one GPU, because {doubt.reason}.")
     return notices
 
 
@@ -136,6 +144,8 @@ def describe_history(state: State) -> dict[str, Any]:
             "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],
             "engine": Engine.COMFYUI.value if origin.key == HERE else origin.engine.value,
         }
+        if made.shares:
+            samplers[node]["shares"] = made.shares
         version = state.versions.of_guests.get(origin.name)
         if version is not None and origin.engine is Engine.COMFYUI and not is_shared:
             samplers[node]["comfyui_version"] = version.number

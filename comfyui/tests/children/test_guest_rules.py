@@ -29,7 +29,7 @@ from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.lookahead.child import guest_gate, guest_setup, program
 from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.driver.planning import catalog, sources
+from comfyui.lookahead.driver.planning import catalog, guest_schemas, sources
 from comfyui.lookahead.driver.processes import conversions, guest_link, guest_requests
 from comfyui.lookahead.protocol import channel, guest, messages
 from comfyui.prompts import graph
@@ -102,6 +102,7 @@ class Messages(unittest.TestCase):
             *(({**JOB, "embeddings": {name: FILE}}, "outside the folders") for name in ESCAPING_NAMES),
             ({**JOB, "defaults": {"sampler": {"model": ["loader", 0]}}}, "defaults is malformed"),
             ({**JOB, "targets": ["absent"]}, "names a node"),
+            ({**JOB, "files": {f"{i}.gguf": FILE for i in range(guest.MAX_FILES + 1)}}, "more than 256 files"),
             ({**JOB, "prompt": dict.fromkeys(map(str, range(guest.MAX_NODES + 1)), node("KSampler"))}, "more than"),
         ):
             with self.subTest(reason), self.assertRaisesRegex(guest.Refused, reason):
@@ -165,7 +166,8 @@ class Setup(unittest.TestCase):
         }
         with open(offer := os.path.join(folder, "offer"), "w", encoding="utf-8") as file:
             json.dump({"setup": own, "variables": {}}, file)
-        setup = guest_setup.build(offer, {"gpu_uuid": "GPU-AB", "scratch": folder, "secret_files": ["/key"]}, folder)
+        host = {"gpu_uuid": "GPU-AB", "scratch": folder, "secret_files": ["/key"], "kernel_cache": "/offered"}
+        setup = guest_setup.build(offer, host, folder)
         guest_setup.apply_precision(setup, HELLO, guest.PRECISION_FLAGS)
         for path in (*setup["folders"].values(), *setup["model_folders"]["loras"][0]):
             self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
@@ -239,6 +241,12 @@ class Rule(unittest.TestCase):
             module = types.SimpleNamespace(__file__=str(pathlib.Path(nodes.__file__).parent / "comfy_extras" / file))
             with mock.patch.dict(sys.modules, extra=module):
                 self.assertEqual(self.passes(__module__="extra"), is_accepted, file)
+
+    def test_the_consent_adds_the_code_classes_but_none_of_distorchs(self):
+        own = type("Own", (nodes.SeededPatch,), {"RELATIVE_PYTHON_MODULE": "custom_nodes.distorch"})
+        self.assertEqual([catalog.needs_consent("Own", own, pack) for pack in ("other", "distorch")], [True, False])
+        for name in guest_schemas.CODE_CLASSES:
+            self.assertTrue(catalog.needs_consent(name, nodes.SeededPatch, "distorch"), name)
 
     def test_a_guest_reports_only_the_classes_that_it_accepts(self):
         self.assertIn("SeededPatch", sources.describe(True, False)["classes"])

@@ -94,7 +94,7 @@ class Reading(unittest.TestCase):
         )
         item = Queued("id", 0, prompt, prompts.plan_of(prompt), {})
         direct_gpus = frozenset(gpu.name for gpu in self.household.gpus if gpu.takes_direct_jobs)
-        action = actions.ReadEstimates(Subject(item.plan.shape, forwards, False), item, self.household, direct_gpus)
+        action = actions.ReadEstimates(Subject(item.plan.shape, forwards, ""), item, self.household, direct_gpus)
         return estimates.read(action, usage)
 
     def test_a_file_that_only_the_other_pc_has(self):

@@ -226,13 +226,13 @@ class Sampling(case.Connected):
 
     def test_only_a_loader_that_mixes_numerics_asks_for_any(self) -> None:
         loader = {"class_type": moves.MODEL_LOADER, "inputs": {"dtype": "default", "virtual_vram_gb": 0.0, "allocation": ""}}
-        for mixes_numerics, expected in ((True, "any"), (False, None)):
-            inputs = moves.place_loader(loader, (), True, mixes_numerics=mixes_numerics)["inputs"]
+        for expected in ("any", "tokens", None):
+            inputs = moves.place_loader(loader, (), True, sharing=moves.Sharing(expected or ""))["inputs"]
             declared = {name for group in nodes.LoadDiffusionModel.INPUT_TYPES().values() for name in group}
             self.sample(nodes.LoadDiffusionModel().load(MODEL, **{name: inputs[name] for name in declared & inputs.keys()})[0])
             self.assertEqual(self.server.deployments.pop("studio-tiny").get("numerics"), expected)
         self.assertEqual(nodes.replica_spec("one", "", mixes_numerics=True), {"numerics": "one"})
-        vae = moves.place_loader({"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, mixes_numerics=True)
+        vae = moves.place_loader({"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing("any"))
         self.assertNotIn("mixes_numerics", vae["inputs"])
 
 

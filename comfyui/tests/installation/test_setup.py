@@ -31,6 +31,7 @@ from comfyui.ui import sidebar
 HERE = pathlib.Path(__file__).resolve().parents[1]
 ROUTE = "distorch.route"
 SHARES = "distorch.shareSingleImages"
+VIDEOS = "distorch.divideVideos"
 GREETING = {"python": "pythön"}
 OWN = {"Host": "127.0.0.1:8188", "Origin": "http://127.0.0.1:8188", "Sec-Fetch-Site": "same-origin"}
 
@@ -210,7 +211,7 @@ class Supervision(Archive):
         self.assertIsNone(user_settings.read())
         private_file.write(user_settings.find_file(), '{"other": 1}')
         self.supervisor.step()
-        self.assertEqual(user_settings.read(), {"other": 1, USE_OTHER_PCS: True, ROUTE: "automatic", SHARES: True})
+        self.assertEqual(user_settings.read(), {"other": 1, USE_OTHER_PCS: True, ROUTE: "automatic", SHARES: True, VIDEOS: True})
         self.assertRegex(self.supervisor.describe()["notice"]["text"], "Use my other GPUs.*Automatic")
         user_settings.write(USE_OTHER_PCS, False)
         self.assertNotIn("notice", self.supervisor.describe())
@@ -220,13 +221,13 @@ class Supervision(Archive):
             self.assertIs(user_settings.read()[USE_OTHER_PCS], is_on)
 
     def test_only_a_new_setup_gets_the_automatic_route(self):
-        automatic = {ROUTE: "automatic", SHARES: True}
+        automatic = {ROUTE: "automatic", SHARES: True, VIDEOS: True}
         cases = (  # Each has the stored settings, and the values that the next pairing adds.
             ({USE_OTHER_PCS: False}, automatic),
             ({USE_OTHER_PCS: False}, {}),
             ({USE_OTHER_PCS: True}, {}),
-            ({SHARES: False}, {ROUTE: "automatic"}),
-            ({ROUTE: "here"}, {SHARES: True}),
+            ({SHARES: False}, {ROUTE: "automatic", VIDEOS: True}),
+            ({ROUTE: "here"}, {SHARES: True, VIDEOS: True}),
         )
         self.begin(self.ready())
         for pairings, (stored, added) in enumerate(cases, 1):

@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import pathlib
+import signal
 import sys
 import unittest
 from unittest import mock
@@ -297,6 +298,23 @@ class GuestChanges(GuestScene):
         self.rig.warm_up(make_guest_prompt())
         self.rig.alone.request("/free", {"free_memory": True})
         self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+
+    @unittest.skipUnless(sys.platform == "linux", "only Linux can suspend the agent")
+    def test_a_pc_that_is_silent_for_some_seconds_keeps_its_guest_and_its_job(self):
+        guests = self.count_guests()
+        prompt_id, gate = self.rig.begin_wait(make_guest_prompt(), 1)
+        agent = self.rig.cluster.agents[OTHER_PC]
+        agent.send_signal(signal.SIGSTOP)
+        try:
+            self.comfyui.wait_until("the coordinator has lost the PC", lambda: OTHER_PC not in self.rig.cluster.list_ready())
+            self.rig.find_pcs()
+        finally:
+            agent.send_signal(signal.SIGCONT)
+        self.comfyui.open_gate(gate)
+        self.assertEqual(self.comfyui.wait_for_result(prompt_id).local_steps, 0, self.comfyui.read_log())
+        self.comfyui.wait_until("the coordinator lists the PC", lambda: OTHER_PC in self.rig.cluster.list_ready())
+        self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
+        self.assertEqual(self.count_guests(), guests)
 
     def test_the_guest_returns_with_its_pc(self):
         self.rig.lose_other_pc()

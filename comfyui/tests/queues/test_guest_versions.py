@@ -80,6 +80,17 @@ class OtherVersion(Scene):
         self.assertIn("(ImageUpscaleWithModel) gives another result in its ComfyUI", self.read_engine())
         self.assertTrue(self.run_chosen(make_upscale(3)).select("upscale"))
 
+    def test_an_update_during_a_queue_changes_no_image(self) -> None:
+        self.write_upscaler()
+        first, gate = self.rig.hold(make_guest_prompt())
+        self.rig.queue_ahead([make_guest_prompt()])
+        self.update_other_pc(FORMULA, FORMULA + b" * 1.2")
+        prompt = make_upscale(1)
+        (later,) = self.rig.queue_ahead([prompt])
+        self.comfyui.open_gate(gate)
+        self.assertIn("execution_success", self.comfyui.wait_for_result(first).messages)
+        self.assertTrue(self.comfyui.wait_for_result(later).values.equal(self.rig.alone.run(prompt).values))
+
     def test_the_agent_serves_until_the_proof(self) -> None:
         self.update_other_pc(FORMULA, FORMULA + b"  # A later commit.")
         self.assertIn("has yet to repeat an image", self.read_engine())

@@ -22,6 +22,7 @@ const makeRoute = (headline, more) => ({
   model: MODEL,
   is_for_model: false,
   is_offered: false,
+  asks_about_videos: false,
   title: "Next prompt",
   is_preview: true,
   place: "here",
@@ -40,6 +41,7 @@ const STATES = {
   joined: [makeRoute("Runs on loft", { choices: [...CHOICES, { value: "loft-key", label: "loft" }] }), "Runs on loft"],
   forModel: [makeRoute(HERE, { choice: "removed-key", is_for_model: true }), /not connected.*Other models: Automatic/],
   offer: [makeRoute(HERE, { choice: "", is_offered: true }), "As before"],
+  video: [makeRoute(HERE, { asks_about_videos: true, reason: "It is a video." }), "It is a video."],
 };
 
 /** The tab, with a server whose route the test sets. */
@@ -100,6 +102,13 @@ async function checkChoices(scene) {
   await scene.setInPage("distorch.shareSingleImages", false);
   await menu.selectOption("Automatic");
   await scene.expectStored({ route: "automatic", shareSingleImages: true });
+
+  const question = root.locator(".distorch-video-question");
+  assert.ok(await question.isHidden(), "an image has the question about videos");
+  await scene.show(...STATES.video);
+  await question.getByRole("button", { name: "Allow" }).click();
+  await scene.expectStored({ divideVideos: true });
+  await scene.show(...STATES.here);
 
   const others = { "of-another-page.safetensors": "here" };
   await page.request.post(scene.settingsURL, { data: { "distorch.modelRoutes": others } });

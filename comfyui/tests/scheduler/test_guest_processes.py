@@ -3,6 +3,8 @@
 
 """A guest's job starts a process on ComfyUI's PC only if one of its nodes must run there."""
 
+import math
+
 from prompts import node
 from scripted import NO_RAM, Script, make_household
 
@@ -11,6 +13,7 @@ from comfyui.lookahead.core.options import Imports
 from comfyui.lookahead.core.queued import RUN_ON_KEY
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.lookahead.driver.planning.plans import Entry
 
 
 class GuestProcesses(Script):
@@ -55,6 +58,15 @@ class GuestProcesses(Script):
         self.post(events.ChildStartFailed(self.child, Failure("start", "it cannot start", "OSError")))
         self.assertIn(job, [action.job for action in self.list_actions(actions.DiscardJob)])
 
+    def test_a_process_that_cannot_start_ends_no_guest_and_stops_no_plain_job(self):
+        self.guess = Entry(math.inf, "", self.with_pack_text(1), {}, ["save"])
+        self.tick()
+        while self.state.pool.may_start():
+            self.report(events.ChildStartFailed(self.child, Failure("start", "it cannot start", "OSError")))
+        self.guess = None
+        self.begin_queue(self.prompts(2))
+        self.assertEqual((self.list_actions(actions.CloseGuest), len(self.list_sent())), ([], 1))
+
     def test_a_waiting_job_gets_a_new_plan_if_the_process_lacks_a_pack(self):
         self.begin_queue([self.with_pack_text(1)])
         job = self.job
@@ -69,7 +81,9 @@ class GuestProcesses(Script):
         self.assertEqual(self.count_starts(), 1)
 
     def test_comfyui_frees_memory_once_for_the_process_of_a_chosen_guest(self):
+        self.household = make_household("attic", "annex")
         self.tick()
+        self.state.pool.start_process(self.now, self.state.pool.find_own("annex"), "another guest has one")
         question = events.GPUChosen(self.household.gpus[0], is_gpu_full=True)
         cases = {"plain": (self.prompt(1), actions.Choice.WAIT), "data": (self.with_pack_text(2), actions.Choice.FREE_MEMORY)}
         for name, (nodes, first) in cases.items():

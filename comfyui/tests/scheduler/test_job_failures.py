@@ -5,7 +5,7 @@
 
 import dataclasses
 
-from scripted import KERNEL_ERROR, SWITCH_ON, WITH_AGENTS, Script, make_gpu
+from scripted import KERNEL_ERROR, WITH_AGENTS, Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household, Identity

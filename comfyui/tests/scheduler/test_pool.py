@@ -4,7 +4,7 @@
 """When children start, and when they are ended or replaced."""
 
 from prompts import node
-from scripted import SWITCH_OFF, SWITCH_ON, WITH_AGENTS, Script, make_household
+from scripted import SWITCH_OFF, WITH_AGENTS, Script, make_household
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Candidates

@@ -21,6 +21,7 @@ from comfyui.lookahead.core.placement import origins, routing
 from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.placement.routes import Engine
 from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.timing import forecast
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates, Work
 from comfyui.lookahead.core.timing.forecast import HERE
@@ -419,7 +420,7 @@ class Speed(Routes):
         self.restore_local_time()
         self.expect_times(8, 8, 4)
         self.assertIs(self.reach_turn().engine, Engine.AGENT)
-        self.assertFalse(any(read.subject.mixes_numerics for read in self.list_actions(actions.ReadEstimates)))
+        self.assertFalse(any(read.subject.numerics for read in self.list_actions(actions.ReadEstimates)))
 
     def test_a_silent_coordinator_delays_one_prompt_by_a_second(self):
         self.estimates = None
@@ -665,6 +666,21 @@ class Memory(Routes):
         self.assertEqual(self.preview()["headline"], "Waits for attic")
         route = self.reach_turn()
         self.assertEqual((route.is_required, self.household.list_excludes(route.gpu)), (True, ("den",)))
+
+
+class InterruptedGuest(Routes):
+    GPU_FIELDS = {"accepts_guests": True}
+
+    def test_a_prompt_that_only_a_guest_can_compute_gets_one_more_job(self):
+        make = self.plans._make
+        self.plans._make = lambda *given: dataclasses.replace(make(*given), remote_files={"large.safetensors": (ATTIC,)})
+        self.take_prompt(self.prompt(1))
+        for _ in range(3):
+            self.ask(events.TurnReached(), actions.Decision)
+            self.tick()
+            if self.job is not None:
+                self.end_job(Failure("connection", "the cluster needs that GPU for other work", ""))
+        self.assertEqual(len(self.list_sent(Purpose.ROUTED)), 2)
 
 
 class PickedImages(Routes):

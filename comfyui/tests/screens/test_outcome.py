@@ -167,4 +167,12 @@ class RunningNode(unittest.TestCase):
         times = timing.PromptTime({"sampler": mock.Mock(keys.Work)}, None, float)
         with times.timing("sampler", {}, uses_model=True, is_precomputed=False):
             outcome.Outcome().record({"shares": '[{"node_name": "attic", "share": 1.0}]'})
-        self.assertEqual((times.list_gpus("sampler"), times.list_gpus("other")), (["attic"], []))
+        self.assertEqual((times.describe_run("sampler").gpus, times.describe_run("other").gpus), (("attic",), ()))
+
+    def test_it_knows_the_shares_only_if_the_result_depends_on_them(self):
+        members = '[{"node_name": "attic", "device": "cuda:0", "share": 0.75, "heads": 0.5}]'
+        for numerics_class, expected in (("torch/bf16", ""), ("torch/bf16/tokens2+lora", "attic/cuda:0 0.7500 0.5000")):
+            times = timing.PromptTime({"sampler": mock.Mock(keys.Work)}, None, float)
+            with times.timing("sampler", {}, uses_model=True, is_precomputed=False):
+                outcome.Outcome().record({"members": members, "class": numerics_class})
+            self.assertEqual(times.describe_run("sampler").shares, expected)

@@ -15,7 +15,8 @@ PAUSE_SECONDS = 120.0  # Between two queues.
 BREAK_SECONDS = 900.0
 FAULT_RATE = 0.1  # Of a faulty household.
 
-DEFAULT = Settings(uses_other_gpus=True, route=AUTOMATIC, shares_images=True)  # A new setup stores these.
+# A new setup stores these.
+DEFAULT = Settings(uses_other_gpus=True, route=AUTOMATIC, shares_images=True, divides_videos=True)
 AS_BEFORE = Settings(uses_other_gpus=True)
 VARIANTS = {
     "default": DEFAULT,

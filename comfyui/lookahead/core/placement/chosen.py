@@ -23,8 +23,8 @@ LISTING_SECONDS = 15.0  # A prompt waits this long for its chosen GPU to appear 
 
 
 def decide(state: State, running: Running, event: events.GPUChosen) -> None:
-    has_guest_data = event.gpu is not None and event.gpu.accepts_guests and bool(running.item.plan.guest_inputs)
-    lacks_child = has_guest_data and not state.pool.count_relaying_processes()
+    guest = event.gpu.name if event.gpu is not None and event.gpu.accepts_guests else ""
+    lacks_child = guest and running.item.plan.guest_inputs and not state.pool.has_process_for(guest)
     if lacks_child and event.is_gpu_full and not running.has_freed_memory:
         running.has_freed_memory = True
         state.outbox.add(Decision(Choice.FREE_MEMORY, "a guest's job needs a child on ComfyUI's GPU too"))

@@ -19,7 +19,7 @@ from ..queued import Queued
 from ..retries import backoffs, replays
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE
-from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, name_place
+from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, GroupDoubt, Option, Pin, name_place
 
 if TYPE_CHECKING:
     from ..gpus import GPU
@@ -242,4 +242,8 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.UNTRIED_NODE(node=node)
     if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
         return Reason.COMFYUI_UNTIMED()
-    return None
+    if place != TOGETHER or not plan.is_video:
+        return None
+    unchecked = GroupDoubt("its model")
+    doubt = state.routing.group_doubts.get(plan.shape, unchecked) if engine is Engine.VIDEO else unchecked
+    return doubt.reason if doubt else None

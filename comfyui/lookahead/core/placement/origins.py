@@ -33,6 +33,7 @@ class Origin(NamedTuple):
     key: str  # HERE, a GPU.key, TOGETHER followed by a digest of the GPUs' keys, or a match of PARTNER_KEY.
     name: str  # For the user.
     engine: Engine
+    shares: str = ""  # Each GPU's part of the tokens, if the result depends on that.
 
 
 LOCAL = Origin(HERE, name_place(HERE), Engine.COMFYUI)
@@ -70,7 +71,8 @@ def read_partner(household: Household, origin: Origin) -> Partner | None:
 
 
 def remove_partner(origin: Origin) -> Origin:
-    return LOCAL if PARTNER_KEY.fullmatch(origin.key) else origin
+    """Returns an origin without the division of its steps."""
+    return LOCAL if PARTNER_KEY.fullmatch(origin.key) else origin._replace(shares="")
 
 
 def find_workflow_extra(extra_data: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -140,7 +142,8 @@ class Origins:
 
     def make_stamp(self, digest: str, origin: Origin) -> str:
         """Returns an id for a published image. It differs for each sampling, so it links no two images to one PC."""
-        return graph.digest([self._salt, digest, origin.key, origin.engine.value])[:DIGEST_CHARACTERS]
+        shares = [origin.shares] if origin.shares else []  # The ids of earlier images have none.
+        return graph.digest([self._salt, digest, origin.key, origin.engine.value, *shares])[:DIGEST_CHARACTERS]
 
     def resolve_stamp(self, digest: str, stamp: str) -> Origin | None:
         """Returns None for an image of another household."""

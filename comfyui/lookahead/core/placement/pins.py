@@ -108,7 +108,7 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
         return Finding(warning=Reason.ORIGIN_ABSENT(origin=origin.name, cause=absence))
     if origin == origins.AFTER_FAILURE:
         return Finding(Pin(HERE, Cause.ORIGIN), Reason.ORIGIN_WAS_FALLBACK(origin=origin.name))
-    if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origin:
+    if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origins.remove_partner(origin):
         warning = Reason.ORIGIN_HAS_OTHER_GPUS(origin=origin.name)
     elif len(set(map(origins.remove_partner, wanted))) > 1:
         warning = Reason.SEVERAL_ORIGINS()

@@ -9,12 +9,14 @@ import dataclasses
 from collections.abc import Iterable
 
 from ....prompts.plan import INPUT_NODE, Mode, Plan
+from ....prompts.sharing import Sharing
 from ...reasons import Reason
 from .. import events
 from ..actions import Placed, Placement
 from ..gpus import Household
 from ..queued import Running
 from ..state import State
+from ..timing import route_times
 from ..workers.job import Job
 from . import partners, route_events
 from .routes import Engine
@@ -83,9 +85,20 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
     if run_on and route.is_required:  # The cluster waits for that PC.
         return place_on_agent(plan, run_on, state.household)
     if not run_on and (route.is_required or household.others):
-        return dataclasses.replace(place_on_agent(plan, "", household), mixes_numerics=route.engine is Engine.MIXED)
+        return _place_together(state, plan, route.engine, household)
     _report_staying(state, running, household.explain_absence(run_on) if run_on else Reason.NO_ANSWER())
     return None
+
+
+def _place_together(state: State, plan: Plan, engine: Engine, household: Household) -> Placement:
+    """The coordinator would guess from a video model's name that each step has two forwards, and load two replicas."""
+    is_video = engine is Engine.VIDEO
+    sharing = Sharing(
+        numerics=route_times.choose_numerics(state, plan, engine),
+        keeps_parts=is_video,
+        has_single_forwards=plan.is_video and route_times.find_work(state, plan).forwards_per_step == 1,
+    )
+    return dataclasses.replace(place_on_agent(plan, "", household), sharing=sharing)
 
 
 def place_on_agent(plan: Plan, gpu: str, household: Household) -> Placement:

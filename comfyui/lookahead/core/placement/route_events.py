@@ -67,6 +67,7 @@ def choose(state: State, event: events.RouteAsked) -> None:
         return
     for gpu in state.household.others if item.plan.needs_guest else ():  # A backoff could only fail this prompt.
         state.backoffs.forget(backoffs.identify_direct(item.plan, gpu))
+    state.routing.group_doubts = event.group_doubts
     subject = situations.find_subject(state, item)
     request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
     waiting = state.routing.count_waiting(state.now, event.queue_length)

@@ -21,6 +21,8 @@ from .division import Partner
 
 MIN_SPEEDUP = 1.25  # Of another GPU.
 MIN_SHARED_SPEEDUP = 1.3  # Of all GPUs together.
+MIN_VIDEO_SPEEDUP = 1.15  # The same with Engine.VIDEO, if that saves MIN_VIDEO_SAVED_SECONDS.
+MIN_VIDEO_SAVED_SECONDS = 10.0
 MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
 MAX_QUEUE_SPEEDUP = 4.0  # From this on, that idle time costs so little that the early first image is worth it.
 MIN_SAVED_SECONDS = 1.0
@@ -33,6 +35,20 @@ class Engine(enum.Enum):
     COMFYUI = "comfyui"  # ComfyUI itself, or a direct child.
     AGENT = "agent"
     MIXED = "mixed"  # Agents whose GPUs may share a forward although they round differently.
+    VIDEO = "video"  # Agents compute only the diffusion models, and ComfyUI keeps the encoders and the VAE.
+
+
+class GroupDoubt(NamedTuple):
+    """Why all GPUs together get no video for speed."""
+
+    file: str  # Of a diffusion model.
+    mismatch: str = ""  # It completes "Its result". It is empty if there is nothing to compare yet.
+
+    @property
+    def reason(self) -> Clause:
+        if self.mismatch:
+            return Reason.GROUP_MISMATCH(name=self.file, error=self.mismatch)
+        return Reason.GROUP_UNCHECKED(name=self.file)
 
 
 class Cause(enum.Enum):
@@ -249,7 +265,7 @@ def _choose_fastest(situation: Situation) -> Route:
     if best != HERE and not _is_clearly_faster(situation, best, HERE, _find_min_speedup(situation, best, gpus)):
         best = HERE
     may_share = TOGETHER in usable and _may_share(situation, [HERE, *gpus])
-    if may_share and _is_clearly_faster(situation, TOGETHER, best, MIN_SHARED_SPEEDUP):
+    if may_share and _is_clearly_faster(situation, TOGETHER, best, _find_min_shared_speedup(situation, best)):
         best = TOGETHER
     if best == HERE:
         return Route(HERE, _explain_staying(situation))
@@ -279,6 +295,13 @@ def _find_min_speedup(situation: Situation, best: str, gpus: list[str]) -> float
         return MIN_SPEEDUP
     capacity = sum(_seconds(situation, best) / _seconds(situation, gpu) for gpu in gpus)
     return min(MAX_QUEUE_SPEEDUP, max(MIN_QUEUE_SPEEDUP, (1 + situation.waiting) / capacity))
+
+
+def _find_min_shared_speedup(situation: Situation, other: str) -> float:
+    """Returns the gain that all GPUs together need over another place."""
+    saves_enough = _seconds(situation, other) - _seconds(situation, TOGETHER) >= MIN_VIDEO_SAVED_SECONDS
+    is_video = situation.options[TOGETHER].engine is Engine.VIDEO
+    return MIN_VIDEO_SPEEDUP if is_video and saves_enough else MIN_SHARED_SPEEDUP
 
 
 def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:
@@ -328,7 +351,7 @@ def _explain_staying(situation: Situation) -> str:
     name = name_place(place)
     if option.timing is None or situation.options[HERE].timing is None:
         return option.doubt or Reason.NO_ESTIMATES()
-    min_speedup = MIN_SHARED_SPEEDUP if place == TOGETHER else MIN_SPEEDUP
+    min_speedup = _find_min_shared_speedup(situation, HERE) if place == TOGETHER else MIN_SPEEDUP
     local_seconds = _seconds(situation, HERE)
     if min_speedup * option.timing.seconds > local_seconds:
         return Reason.NO_GAIN()

@@ -9,12 +9,13 @@ import collections
 import itertools
 import math
 import statistics
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ....prompts.plan import Plan
 from ..timing.estimates import Estimates, Subject
 from ..timing.pace import Loaded
-from .routes import MAX_REPAYING_PROMPTS
+from .routes import MAX_REPAYING_PROMPTS, GroupDoubt
 
 MAX_SUBJECTS = 64
 RECENT_PROMPTS = 12
@@ -38,6 +39,7 @@ class Routing:
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
         self.unequal_partners: set[str] = set()  # A GPU of ComfyUI's model is among them if its runtime differs.
+        self.group_doubts: Mapping[str, GroupDoubt | None] = {}  # See Tick.
         self._announced_count = 0
         self._announcement_end = 0.0
         self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)

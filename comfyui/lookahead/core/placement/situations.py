@@ -41,7 +41,8 @@ def find_subject(state: State, item: Queued) -> Subject | None:
     plan = route_times.unshare(item.plan)
     if not state.household.others and state.origins.find_current(plan).key == HERE:
         return None
-    return route_times.make_subject(state, plan, pins.find_choice(state.settings, plan) == options.ALL_TOGETHER)
+    is_chosen = pins.find_choice(state.settings, plan) == options.ALL_TOGETHER
+    return route_times.make_subject(state, plan, is_chosen)
 
 
 def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = False) -> Situation:
@@ -127,7 +128,9 @@ def _list_options(
         has_ram = not estimates.exceeds_ram or plan.missing_files
         engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and has_ram else Engine.AGENT
     if state.household.others:
-        engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else Engine.AGENT
+        can_keep_parts = is_automatic(state, item) and not plan.remote_files and not estimates.exceeds_ram
+        usual = Engine.VIDEO if plan.is_video and can_keep_parts else Engine.AGENT
+        engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else usual
     jobs = state.list_computing_jobs() if is_at_turn else []
     waiting_keys = {other.plan.key for other in state.window} - {item.plan.key}
     serving = (job for job in jobs if job.plan.key in waiting_keys and job.purpose is not Purpose.TRIAL)

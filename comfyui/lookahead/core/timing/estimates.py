@@ -10,6 +10,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 TOGETHER = "*"  # It stands for all GPUs together, in place of a GPU's name.
+# These values of a spec's numerics let GPUs that round differently share a forward, which only the user can allow.
+ANY_NUMERICS = "any"
+TOKEN_NUMERICS = "tokens"
 
 
 class Work(NamedTuple):
@@ -37,6 +40,7 @@ class Estimates:
     exceeds_ram: bool = False  # The models exceed ComfyUI's GPU and RAM together, so ComfyUI should not load them.
     reads_from_disk: bool = False  # ComfyUI has dynamic VRAM, so it can run even such models, but slowly.
     advice: str = ""  # A sentence on what would fit, if nothing does.
+    numerics: str = ""  # It is that of their Subject, unless the coordinator is too old for that.
 
 
 class Subject(NamedTuple):
@@ -44,4 +48,4 @@ class Subject(NamedTuple):
 
     shape: str  # See Plan.shape.
     forwards_per_step: int
-    mixes_numerics: bool  # GPUs that round differently may share a forward, which only the user can allow.
+    numerics: str  # Of all GPUs together: ANY_NUMERICS, TOKEN_NUMERICS, or "" for the default.

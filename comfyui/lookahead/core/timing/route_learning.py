@@ -31,7 +31,7 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     """An earlier origin stays if only a setback has kept the sampling from returning there."""
     item = running.item
     digest = item.name_sampling(event.node)
-    origin = origins.make_origin(state.household, event.place, event.engine)
+    origin = origins.make_origin(state.household, event.place, event.engine)._replace(shares=event.shares)
     if event.partner is not None:
         origin = origins.make_shared_origin(event.partner)
         if event.has_replaced_partner and not event.partner.is_equal and not running.route.warning:
@@ -52,6 +52,8 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
 
 
 def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
+    if (known.key, known.engine) == (origin.key, origin.engine):
+        return Reason.OTHER_SHARES()
     if known.key == origin.key:
         return Reason.OTHER_CODE(origin=known.name)
     return Reason.OTHER_PLACE(origin=known.name, place=origin.name)

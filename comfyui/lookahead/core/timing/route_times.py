@@ -19,7 +19,7 @@ from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDU
 from ..placement.routing import Reading
 from ..queued import Queued
 from ..state import State
-from .estimates import TOGETHER, Estimates, Subject, Work
+from .estimates import ANY_NUMERICS, TOGETHER, TOKEN_NUMERICS, Estimates, Subject, Work
 from .forecast import ANY_WORK, CORRECTION, HERE, TOTAL, name_models
 from .pace import Change, Loaded
 from .times import Key, Series
@@ -70,8 +70,20 @@ def record_work(state: State, plan: Plan, work: Work) -> None:
         _add(state, Key(HERE, plan.kind, quantity), value)
 
 
-def make_subject(state: State, plan: Plan, mixes_numerics: bool = False) -> Subject:
-    return Subject(plan.shape, find_work(state, plan).forwards_per_step, mixes_numerics)
+def make_subject(state: State, plan: Plan, is_all_together: bool = False) -> Subject:
+    """is_all_together means that choice of the menu."""
+    mixes_tokens = plan.is_video and state.settings.divides_videos
+    numerics = ANY_NUMERICS if is_all_together else TOKEN_NUMERICS if mixes_tokens else ""
+    return Subject(plan.shape, find_work(state, plan).forwards_per_step, numerics)
+
+
+def choose_numerics(state: State, plan: Plan, engine: Engine) -> str:
+    """Returns the numerics that all GPUs together get. The estimates tell whether the coordinator knows them."""
+    if engine is not Engine.VIDEO:
+        return ANY_NUMERICS if engine is Engine.MIXED else ""
+    subject = make_subject(state, plan)
+    reading = state.routing.readings.get(subject)
+    return reading.estimates.numerics if reading and reading.estimates.by_place else subject.numerics
 
 
 def find_estimates(state: State, subject: Subject) -> Estimates:
@@ -211,7 +223,7 @@ def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> fl
 
 
 def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
-    """One slow prompt is no verdict, because a replica may still have been loading.
+    """One slow prompt is no verdict, because a replica may still have been loading. One video is.
 
     Later ones are no disturbance: the encoder of each new text may evict a model that fills all GPUs.
     """
@@ -220,7 +232,7 @@ def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | N
         expected = _expect_together(state, plan, estimates)
         return Timing(max(expected, _scale_to_measurements(state, plan, estimates))) if expected else None
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    if len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
+    if not plan.is_video and len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
         return Timing(expected)
     return Timing(statistics.mean(total.values), is_measured=True)
 
@@ -267,10 +279,10 @@ def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) ->
     if gpu is None:
         return 0
     if engine is not Engine.COMFYUI:
-        return int(not state.pool.ready_count and bool(state.switch.find_untried_node(plan)))
+        return int(not state.pool.has_ready_process and bool(state.switch.find_untried_node(plan)))
     if gpu.accepts_guests:  # A guest starts after the child that computes its data on this PC.
         lacks_guest = not state.pool.find_worker(place).has_child
-        return int(lacks_guest) + int(bool(plan.guest_inputs) and not state.pool.count_relaying_processes())
+        return int(lacks_guest) + int(bool(plan.guest_inputs) and not state.pool.has_process_for(place))
     return int(not any(child.gpu == place and child.is_ready for child in state.pool.list_direct()))
 
 

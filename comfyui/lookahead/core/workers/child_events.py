@@ -11,7 +11,8 @@ import textwrap
 from ...reasons import Reason
 from .. import events
 from ..actions import DiscardJob
-from ..retries import backoffs, failures
+from ..queued import Running
+from ..retries import backoffs, failures, stalls
 from ..state import State
 from ..timing.pace import Loaded
 from . import idle_jobs, jobs, preloads
@@ -225,6 +226,13 @@ def _record_end(job: Job, event: events.JobEnded) -> None:
     job.phase = Phase.FAILED if event.finished_nodes.isdisjoint(job.plan.loaders) else Phase.FINISHED_IN_PART
 
 
+def _should_repeat(running: Running, job: Job) -> bool:
+    """A late load of that PC's agent can end a new guest. That must not fail a prompt that has no other place."""
+    is_interrupted = job.is_guest and job.failure is not None and job.failure.stage in failures.OUTAGE_STAGES
+    is_awaited = job.purpose.is_awaited and job.plan.key == running.item.plan.key and running.taken_job is None
+    return is_interrupted and is_awaited and not running.has_repeated_job and not stalls.can_fall_back(running)
+
+
 def _conclude(state: State, job: Job) -> None:
     has_crashed = job.failure is not None and job.failure.stage == failures.PROCESS
     if job.purpose is Purpose.ROWS and not has_crashed:
@@ -236,7 +244,11 @@ def _conclude(state: State, job: Job) -> None:
         state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
         if job.purpose.is_for_prompt:
             state.backoffs.forget(backoffs.identify_direct(job.plan, job.gpu))
-    if job.failure is not None and jobs.could_agent_succeed(job):
+    if (running := state.running) is not None and _should_repeat(running, job):
+        running.has_repeated_job = True
+        running.has_had_chosen_job = False
+        jobs.withdraw(state, job, "it was interrupted, and starts again")
+    elif job.failure is not None and jobs.could_agent_succeed(job):
         jobs.fail_direct(state, job, job.error, job.failure.stage)
     elif job.purpose.is_for_prompt:
         if job.has_sampled:

@@ -31,6 +31,7 @@ FULL_GPU = Reason.CHILD_LACKS_SPACE()
 
 
 def plan(state: State, tick: events.Tick) -> None:
+    state.routing.group_doubts = tick.group_doubts
     if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
         state.outbox.add(TickAfter(BUSY_SECONDS))
         return
@@ -200,7 +201,7 @@ def _add_guests_children(state: State, wanted_relaying: int) -> None:
     chosen = state.running.chosen_gpu if state.running else ""
     guests = (gpu for gpu in state.household.others if gpu in pool.guest_gpus)
     for gpu in sorted(guests, key=lambda name: name != chosen):
-        if wanted_relaying > len(pool.list_relaying()) and pool.find_own(gpu) is None and pool.may_start():
+        if wanted_relaying > len(pool.list_relaying()) and pool.find_own(gpu) is None:
             pool.add_for_guest(state.now, gpu)
 
 

@@ -152,6 +152,11 @@ class Pool:
     def count_relaying_processes(self) -> int:
         return sum(child.has_process for child in self.list_relaying())
 
+    def has_process_for(self, gpu: str) -> bool:
+        """Returns whether a job for a guest's GPU would find a process on ComfyUI's PC."""
+        own = self.find_own(gpu)
+        return own.has_process if own else any(not child.gpu for child in self.list_relaying())
+
     def list_direct(self) -> list[Child]:
         return [child for child in self.children.values() if child.is_direct]
 
@@ -166,6 +171,10 @@ class Pool:
     @property
     def ready_count(self) -> int:
         return sum(child.is_ready for child in self.children.values())
+
+    @property
+    def has_ready_process(self) -> bool:
+        return any(child.is_ready and child.has_process for child in self.children.values())
 
     @property
     def is_busy(self) -> bool:
@@ -394,7 +403,12 @@ class Pool:
         self._outbox.add(StopChild(child.id, reason, child.is_direct))
         if child.is_direct:
             self.workers[child.gpu].apply(now, Trigger.END)
-        self._leave_guest(now, child)
+        if child.gpu in self.guest_gpus and not child.is_ready:  # Only its process has failed, which few jobs need.
+            successor = self._add(now, child.gpu, is_direct=False)
+            successor.loaded = child.loaded
+            successor.loaded_epoch = child.loaded_epoch
+        else:
+            self._leave_guest(now, child)
         if child.job is None or child.job.is_done:
             return None
         child.job.phase = Phase.FAILED

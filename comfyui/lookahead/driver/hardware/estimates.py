@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,7 +19,7 @@ from ....prompts.graph import Node
 from ....prompts.plan import Plan
 from ...core import actions
 from ...core.gpus import GPU, Household
-from ...core.timing.estimates import TOGETHER, Estimate, Estimates
+from ...core.timing.estimates import TOGETHER, TOKEN_NUMERICS, Estimate, Estimates
 from ...core.timing.forecast import HERE
 from . import gpus, memory
 from .comfyui_gpus import Traits
@@ -54,13 +55,15 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
         "comfyui": _describe_comfyui(usage.own, household),
         "gpus": [{"device": _name_device(gpu), "direct": gpu.name in action.direct_gpus} for gpu in household.usable],
         "excludes": household.shared_excludes,
-        "numerics": "any" if action.subject.mixes_numerics else "",
+        "numerics": action.subject.numerics,
     }
     try:
         answer = client.send("POST", "/v1/prompt-forecast", request, TIMEOUT_SECONDS)
     except ClusterError as e:
         if lacks_route(e):
             return Estimates()
+        if e.code == "bad_request" and action.subject.numerics == TOKEN_NUMERICS:  # 0.2.0-beta.5 lacks it.
+            return read(dataclasses.replace(action, subject=action.subject._replace(numerics="")), usage)
         raise
     by_place = {gpu.name: answer["gpus"].get(_name_device(gpu)) for gpu in household.usable}
     by_place.update({HERE: answer.get("here"), TOGETHER: answer.get("together")})
@@ -69,6 +72,7 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
         exceeds_ram=answer["exceeds_ram"],
         reads_from_disk=memory.has_dynamic_vram(),
         advice=answer.get("advice", ""),
+        numerics=action.subject.numerics,
     )
 
 

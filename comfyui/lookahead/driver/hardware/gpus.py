@@ -57,6 +57,7 @@ class Usage(NamedTuple):
     claims: tuple[Claim, ...] = ()  # The further ones.
     of_children: frozenset[str] = frozenset()  # See ChildReports.list_unconfirmed.
     unconfined_guests: frozenset[str] = frozenset()  # See Guests.unconfined.
+    guest_pcs: frozenset[str] = frozenset()  # The other PCs whose guests are connected.
 
 
 class _LocalGPU(NamedTuple):

@@ -21,6 +21,7 @@ from ...core.placement.workflows import Demand, Models
 from . import gpus
 
 NODES_SECONDS = 5.0  # between two readings of the cluster's nodes
+SILENT_SECONDS = 20.0  # A PC with a connected guest stays listed this long after the last reading that had it.
 REPLICAS_SECONDS = 1.0  # between two attempts to list replicas
 DEMAND_SECONDS = 4.0  # between two repetitions of a demand that the cluster has met; it expires after 10 s
 
@@ -63,6 +64,10 @@ def find_usable(listed: Sequence[gpus.Node]) -> set[str]:
     return {f"{node['name']}/{d['name']}" for node, d in devices if not d.get("lost") and not d.get("integrated")}
 
 
+def _is_reachable(node: gpus.Node) -> bool:
+    return node.get("condition") != "unreachable"
+
+
 def count_planned_gpus(deployment: Mapping[str, Any]) -> int:
     """Returns on how many GPUs a deployment of /v1/deployments computes."""
     members = (member for stage in deployment.get("plan") or [] for member in stage.get("members") or [stage])
@@ -84,6 +89,8 @@ class Survey:
         self.gpus: tuple[GPU, ...] = ()
         self._answer: gpus.Answer = {"nodes": []}  # It is empty once two requests in a row have failed.
         self._has_failed = False
+        self._read_at = 0.0
+        self._reachable: dict[str, tuple[float, gpus.Node]] = {}  # By name: the latest such reading, with its time.
         self._inputs: object = None  # Those from which gpus was made.
         self._usable: set[str] = set()
         self._planned_counts: dict[str, int] = {}  # By deployment, since the latest reading of the nodes.
@@ -102,21 +109,35 @@ class Survey:
             return
         self._nodes_due = now + NODES_SECONDS
         self._planned_counts = {}
+        self._read_at = now
         try:
             self._answer = gpus.read_nodes(self._answer)
         except ClusterError:  # A prompt that needs the cluster reports the reason.
             if self._has_failed:
-                self._answer = {"nodes": []}
+                self._answer = {**self._answer, "nodes": [], "absent": []}
             self._has_failed = True
             return
         self._has_failed = False
+        self._reachable.update({node["name"]: (now, node) for node in self._answer["nodes"] if _is_reachable(node)})
+
+    def _add_silent_pcs(self, names: frozenset[str]) -> gpus.Answer:
+        """Returns the latest answer with those of these PCs that have just become unreachable, as they were before.
+
+        Wi-Fi can stall for longer than the coordinator waits. A PC that has really left closes its guest's connection,
+        or its job stalls.
+        """
+        silent = names - {node["name"] for node in self._answer["nodes"] if _is_reachable(node)}
+        recent = {name: node for name, (time, node) in self._reachable.items() if self._read_at - time < SILENT_SECONDS}
+        kept = {name: node for name, node in recent.items() if name in silent}
+        return {**self._answer, "nodes": [*(n for n in self._answer["nodes"] if n["name"] not in kept), *kept.values()]}
 
     def update_gpus(self, choices: Mapping[str, bool], usage: gpus.Usage) -> None:
         """Applies the user's choices and ComfyUI's claims at once, without a request."""
-        inputs = (self._answer, choices, usage)
+        answer = self._add_silent_pcs(usage.guest_pcs)
+        inputs = (answer, choices, usage)
         if inputs == self._inputs:
             return
-        self.gpus = _list_and_announce(self._answer, choices, usage)
+        self.gpus = _list_and_announce(answer, choices, usage)
         withheld = {f"{gpu.node}/{gpu.device}" for gpu in self.gpus if gpu.is_withheld}
         self._usable = find_usable(self._answer["nodes"]) - withheld
         self._inputs = inputs

@@ -122,6 +122,10 @@ class Guests:
         with self._lock:
             return {run.action.child: run.link.message_count for run in self._runs.values() if run.link is not None}
 
+    def list_connected_pcs(self) -> frozenset[str]:
+        with self._lock:
+            return frozenset(map(find_node, self._links))
+
     def count_start_messages(self) -> dict[str, int]:
         """Returns the number of messages from each guest that is not ready yet, by its GPU."""
         with self._lock:

@@ -9,6 +9,7 @@ import os
 import threading
 import zlib
 from typing import ClassVar
+import types
 
 import comfy.sd
 import execution
@@ -408,6 +409,25 @@ class Photo(nodes.Node):
 
     def run(self, seed):
         return (torch.rand(1, 32, 32, 3, generator=torch.Generator().manual_seed(seed)),)
+
+
+class EmptyClip(nodes.Node):
+    INPUTS = {"length": "INT"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, length):
+        return nodes.EmptySD3LatentImage().run(64, 64, 1)
+
+
+class WithVision(nodes.Node):
+    """Adds an object like that of ComfyUI's CLIP vision models."""
+
+    INPUTS = {"conditioning": "CONDITIONING"}
+    RETURN_TYPES = ("CONDITIONING",)
+
+    def run(self, conditioning):
+        output = types.SimpleNamespace(penultimate_hidden_states=torch.ones(2))
+        return ([[text, {**options, "clip_vision_output": output}] for text, options in conditioning],)
 
 
 class PlacedText(Text):

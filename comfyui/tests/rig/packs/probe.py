@@ -202,9 +202,28 @@ def install(routes):
     async def share_single_images(request):
         """Makes either all GPUs together or ComfyUI's own the fastest route, so that no forecast decides a test."""
         core = load("lookahead.core.placement.routes")
-        together = core.Route(core.TOGETHER, "the test says so", engine=core.Engine.AGENT)
-        route = together if (await request.json())["is_on"] else core.Route()
-        replace(core, "_choose_fastest", lambda _: route)
+        is_on = (await request.json())["is_on"]
+
+        def choose(situation):
+            if not is_on or core.TOGETHER not in situation.options:
+                return core.Route()
+            return core.Route(core.TOGETHER, "the test says so", engine=situation.options[core.TOGETHER].engine)
+
+        replace(core, "_choose_fastest", choose)
+        return web.json_response({})
+
+    verdict = load("checking.verdict")
+    measure_error = verdict.measure_error
+
+    @routes.post("/probe/scale-checked-step")
+    async def scale_checked_step(request):
+        """Makes the cluster seem to predict a multiple of its real prediction when it repeats a kept step."""
+        factor = (await request.json())["factor"]
+
+        def measure_scaled(x, expected, found):
+            return measure_error(x, expected, [x - factor * (x - each) for each in found])
+
+        replace(verdict, "measure_error", measure_scaled)
         return web.json_response({})
 
     steps = load("lookahead.calls.steps")

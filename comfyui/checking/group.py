@@ -1,0 +1,148 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Checks all GPUs together before they get a video for speed.
+
+ComfyUI keeps one step of each diffusion model. The first shared prompt repeats that step just before the
+sampler that it stands for, so the check needs no loading of its own. A mismatch returns that prompt to ComfyUI.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ..gain import timing
+from ..lookahead.core.gpus import Household, Identity
+from ..lookahead.core.placement.routes import GroupDoubt
+from ..lookahead.core.queued import Queued
+from ..lookahead.protocol import payload
+from ..prompts import graph
+from . import repeat, rounding, verdict
+from .references import ModelFile, Reference, describe_setup, identify_file, list_model_links
+from .store import Outcome, open_store
+
+log = logging.getLogger("distorch")
+
+GROUP_NAME = "*"  # It stands for a PC's name in the stored outcomes.
+
+FindOutput = Callable[[graph.Link], Any]
+
+
+class Mismatch(Exception):
+    """All GPUs together must not compute a node."""
+
+
+class Subject(NamedTuple):
+    """A model that has one outcome."""
+
+    file: ModelFile
+    kind: str  # A digest of the classes of the nodes that build it. Another node may bring other kernels.
+
+
+class _Use(NamedTuple):
+    subject: Subject
+    setup: str  # Only a reference with this setup can be compared.
+
+
+class GroupChecker:
+    """Only ComfyUI's execution thread keeps and verifies. Any thread may read, because the references are replaced."""
+
+    def __init__(self) -> None:
+        self._references: dict[Subject, Reference] = {}  # Those of the latest video in ComfyUI.
+
+    def find_doubt(self, item: Queued, household: Household) -> GroupDoubt | None:
+        """Returns None if each model has passed, or can be checked when this prompt runs."""
+        uses = _list_uses(item).values()
+        outcomes = {use.subject: _find_outcome(household, use.subject) for use in uses}
+        for subject, outcome in outcomes.items():
+            if outcome is not None and not outcome.has_passed:
+                return _describe_mismatch(outcome)
+        comparable = {use.subject for use in uses if self._find_reference(use) is not None}
+        lacking = (subject for subject, outcome in outcomes.items() if outcome is None and subject not in comparable)
+        return next((GroupDoubt(subject.file.name) for subject in lacking), None)
+
+    def wants_reference(self, item: Queued, node: str, household: Household) -> bool:
+        """A model with several samplers needs only one step."""
+        uses = _list_uses(item) if item.plan.is_video and household.others else {}
+        if node not in uses or _find_outcome(household, subject := uses[node].subject) is not None:
+            return False
+        return not any(use.subject == subject and self._find_reference(use) for use in uses.values())
+
+    def keep(self, item: Queued, node: str, reference: Reference) -> None:
+        uses = _list_uses(item)
+        current = {use.subject for use in uses.values()}
+        kept = {subject: each for subject, each in self._references.items() if subject in current}
+        self._references = {**kept, uses[node].subject: reference}
+
+    def verify(self, item: Queued, node: str, household: Household, find_output: FindOutput) -> None:
+        """Raises Mismatch unless the cluster's model of a node has passed, now or earlier."""
+        uses = _list_uses(item)
+        if node not in uses:
+            return
+        subject = uses[node].subject
+        outcome = _find_outcome(household, subject)
+        if outcome is None:
+            references = (self._find_reference(use) for use in uses.values() if use.subject == subject)
+            if (reference := next(filter(None, references), None)) is None:
+                raise Mismatch(GroupDoubt(subject.file.name).reason)
+            outcome = _compare(household, subject, reference, find_output(reference.link))
+        if not outcome.has_passed:
+            raise Mismatch(_describe_mismatch(outcome).reason)
+
+    def forget_failures(self) -> None:
+        store = open_store()
+        for group in {each.pc for each in store.list_outcomes() if each.pc.name == GROUP_NAME and not each.has_passed}:
+            store.forget_failures(group)
+
+    def _find_reference(self, use: _Use) -> Reference | None:
+        reference = self._references.get(use.subject)
+        return reference if reference is not None and reference.setup == use.setup else None
+
+
+def _compare(household: Household, subject: Subject, reference: Reference, model: Any) -> Outcome:
+    """Stores the outcome, unless only one GPU has computed a step. The next plan may have a group."""
+    ((forward,),) = payload.decode(reference.data)
+    error, _ = repeat.repeat_forward(model, repeat.Forward(**forward))
+    run = timing.describe_run()
+    limit = rounding.find_limit(reference.blocks, reference.arithmetic, rounding.parse_class(run.numerics_class))
+    has_passed = error is not None and error <= limit
+    outcome = Outcome(_identify(household), *_name(subject), "group", has_passed, error, time.time())
+    if len(run.gpus) > 1 or not has_passed:
+        open_store().record(outcome)
+    text = "distorch: the result of %s on all GPUs together %s, and rounding explains %.1f %%"
+    log.info(text, subject.file.name, verdict.describe_error(error), 100 * limit)
+    return outcome
+
+
+def _list_uses(item: Queued) -> dict[str, _Use]:
+    """Returns the samplers whose loaders the cluster replaces."""
+    plan = item.plan
+    uses = {}
+    for sampler, loaders in plan.loaders.items():
+        if replaced := sorted(loaders & plan.moves.keys()):
+            classes = {item.prompt[node]["class_type"] for node, _ in list_model_links(item, sampler)}
+            subject = Subject(identify_file(plan.moves[replaced[0]].name)[0], graph.digest(sorted(classes)))
+            uses[sampler] = _Use(subject, describe_setup(item, sampler))
+    return uses
+
+
+def _identify(household: Household) -> Identity:
+    """Another GPU, driver or version makes another group."""
+    return Identity(GROUP_NAME, graph.digest(sorted(gpu.identity for gpu in household.usable)), "", "")
+
+
+def _name(subject: Subject) -> tuple[str, str]:
+    """Returns the model and the revision of an Outcome."""
+    return subject.file.name, f"{subject.file.revision} {subject.kind}"
+
+
+def _find_outcome(household: Household, subject: Subject) -> Outcome | None:
+    outcomes = open_store().list_outcomes(_identify(household))
+    return next((each for each in outcomes if (each.model, each.revision) == _name(subject)), None)
+
+
+def _describe_mismatch(outcome: Outcome) -> GroupDoubt:
+    return GroupDoubt(outcome.model, verdict.describe_error(outcome.error))

@@ -1,0 +1,132 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""When Automatic gives a video to all GPUs together."""
+
+import dataclasses
+import unittest
+
+from prompts import node, sampler
+
+from comfyui.checking import rounding
+from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.options import Settings
+from comfyui.lookahead.core.placement.routes import GroupDoubt
+from comfyui.lookahead.core.timing.estimates import TOGETHER
+from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.lookahead.driver import stored_origins
+from comfyui.lookahead.driver.planning.plans import Entry
+from comfyui.lookahead.executor import substitution
+from comfyui.prompts import sizes
+from comfyui.prompts.sharing import Sharing
+
+from . import test_routes
+
+
+class VideoRoutes(test_routes.Routes):
+    SETTINGS = Settings(uses_other_gpus=True, route="automatic", divides_videos=True)
+    doubt = None  # The result of the driver's check.
+    shares = ""  # The cluster reports them for each sampling.
+    knows_tokens = True  # The coordinator is new enough.
+
+    def prompt(self, seed, **changes):
+        latent = node("VAEEncode", width=832, height=480, length=81)
+        return super().prompt(seed, latent=latent, sampler=sampler(seed=seed, cfg=1.0, latent_image=["latent", 0]), **changes)
+
+    def post(self, event):
+        if isinstance(event, (events.Tick, events.RouteAsked)) and self.settings is not None:
+            shape = self.find_item(Entry(0, "", self.prompt(0), {}, ["save"])).plan.shape
+            event = dataclasses.replace(event, group_doubts={shape: self.doubt})
+        elif isinstance(event, events.EstimatesRead) and self.knows_tokens:
+            estimates = dataclasses.replace(event.estimates, numerics=event.subject.numerics)
+            event = dataclasses.replace(event, estimates=estimates)
+        elif isinstance(event, events.SamplingEnded) and event.place == TOGETHER:
+            event = dataclasses.replace(event, shares=self.shares)
+        return super().post(event)
+
+    def place_next(self):
+        """Begins a video on all GPUs together, and returns how they share it."""
+        self.assertEqual(self.reach_turn().place, TOGETHER)
+        self.placement = self.ask(events.PlacementAsked(None, "", self.household), actions.Placed).placement
+        return self.placement.sharing
+
+    def test_the_first_video_is_timed_here_and_a_gain_of_a_sixth_moves_the_next(self):
+        self.expect_times(140, 400, 120)
+        self.assertEqual(self.run_images(2), [HERE, TOGETHER])
+        self.assertEqual(self.history["samplers"]["sampler"]["engine"], "video")
+        self.assertEqual({read.subject.numerics for read in self.list_actions(actions.ReadEstimates)}, {"tokens"})
+
+    def test_the_same_gain_moves_no_video_unless_it_saves_ten_seconds(self):
+        self.expect_times(56, 400, 48)
+        self.assertEqual(self.run_images(2), [HERE, HERE])
+
+    def test_an_existing_setup_is_asked_once_and_mixes_nothing_until_it_agrees(self):
+        self.configure(divides_videos=None)
+        self.expect_times(140, 400, 70)
+        self.run_image()
+        self.assertTrue(self.read_tab()["route"]["asks_about_videos"])
+        self.assertEqual(self.place_next().numerics, "")
+        self.finish()
+        self.configure(divides_videos=False)
+        self.tick()
+        self.assertFalse(self.read_tab()["route"]["asks_about_videos"])
+        self.assertEqual({read.subject.numerics for read in self.list_actions(actions.ReadEstimates)}, {""})
+
+    def test_an_older_coordinator_gets_no_unknown_numerics(self):
+        self.knows_tokens = False
+        self.expect_times(140, 400, 70)
+        self.run_image()
+        self.assertEqual(self.place_next().numerics, "")
+
+    def test_only_the_diffusion_model_moves_and_gets_no_idle_replica(self):
+        self.expect_times(140, 400, 70)
+        self.run_image()
+        self.assertEqual(self.place_next(), Sharing("tokens", keeps_parts=True, has_single_forwards=True))
+        item = self.state.running.item
+        nodes = substitution.substitute(item.prompt, item.plan, self.placement, (), 0).nodes
+        replaced = {name: value["inputs"] for name, value in nodes.items() if value["class_type"].startswith("Distorch")}
+        self.assertEqual((replaced.keys(), item.plan.moves.keys()), ({"model"}, {"model", "clip", "vae"}))
+        self.assertTrue(replaced["model"]["mixes_tokens"] and replaced["model"]["has_single_forwards"])
+
+    def test_without_a_comparison_the_tab_only_offers_the_route(self):
+        self.doubt = GroupDoubt("large.safetensors")
+        self.expect_times(140, 400, 70)
+        self.assertEqual(self.run_images(2), [HERE, HERE])
+        self.assertIn("All together", self.preview()["reason"])
+        self.configure(route="together")
+        self.assertEqual(self.run_image(), TOGETHER)
+
+    def test_one_video_that_is_no_faster_keeps_the_later_ones_here(self):
+        self.expect_times(140, 400, 70)
+        self.seconds[TOGETHER] = 141
+        self.assertEqual(self.run_images(4), [HERE, TOGETHER, HERE, HERE])
+
+    def test_the_shares_are_stored_and_other_ones_give_a_warning(self):
+        self.expect_times(140, 400, 70)
+        self.run_image()
+        self.shares = "den/cuda:0 0.7000 0.0000, attic/cuda:0 0.3000 0.0000"
+        picked = self.prompt(1)
+        self.run_image(picked)
+        self.assertEqual(self.history["samplers"]["sampler"]["shares"], self.shares)
+        stored = self.list_actions(actions.SaveOrigins)[-1].origins
+        self.assertEqual(stored_origins.parse(stored_origins.format_content(stored)), stored)
+        for shares, is_warned in ((self.shares, False), ("den/cuda:0 0.6000 0.0000, attic/cuda:0 0.4000 0.0000", True)):
+            self.run_image()
+            self.shares = shares
+            self.assertEqual(self.run_image(picked), TOGETHER)
+            self.assertEqual("divided it differently" in self.history["warning"], is_warned, self.history)
+
+
+class Rules(unittest.TestCase):
+    def test_a_latent_with_a_length_other_than_one_is_a_video(self):
+        for length, expected in ((81, True), (["computed", 0], True), (1, False)):
+            latent = node("EmptyVideo", width=64, height=64, length=length)
+            prompt = {"computed": node("Math"), "latent": latent, "sampler": node("KSampler", latent_image=["latent", 0])}
+            self.assertEqual(sizes.is_video(prompt, "sampler"), expected, length)
+
+    def test_the_limit_follows_the_data_types_and_kernels(self):
+        classes = ("torch/2.9/sm_86/f16", "torch/2.9/sm_86/f16+attention=sage-2/tokens2", "torch/f16+torch/bf16/tokens2")
+        limits = [rounding.find_limit(40, rounding.Arithmetic(), rounding.parse_class(each)) for each in classes]
+        self.assertEqual([round(limit, 3) for limit in limits], [0.015, 0.064, 0.086])
+        coarsest = rounding.Arithmetic(True, True, True)
+        self.assertEqual(rounding.find_limit(1000, coarsest, coarsest), rounding.MAX_LIMIT)
