@@ -22,6 +22,7 @@ import dataclasses
 import functools
 import inspect
 import json
+import math
 import os
 import struct
 import sys
@@ -117,7 +118,7 @@ class GPU:
         """Returns the seconds until weights are on the GPU. The first load reads them, as dynamic VRAM does."""
         if not self.disk_rate:
             return 0.0
-        seconds = weights.size / (1e6 * self.settings.copy_mbps) if weights.is_in_ram else self.time_read(weights.size)
+        seconds = weights.size / self.settings.copy_rate(self.index) if weights.is_in_ram else self.time_read(weights.size)
         return seconds + self.lora_seconds * merges_loras
 
     def check_memory(self, trace: tracing.Trace) -> None:
@@ -254,7 +255,15 @@ def wrap(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
     setattr(owner, name, classmethod(call) if isinstance(found, classmethod) else call)
 
 
+def accept_any_group() -> None:
+    """Lets a kept step pass on all GPUs together. They compute nothing, but still take that step's time."""
+    for name, module in list(sys.modules.items()):
+        if name.endswith(".checking.rounding"):
+            module.find_limit = lambda *_: math.inf
+
+
 def run_loader(gpu: GPU, original: Any, *args: Any, **kwargs: Any) -> Any:
+    accept_any_group()
     loading.is_in_loader = True
     try:
         result = original(*args, **kwargs)
@@ -264,6 +273,13 @@ def run_loader(gpu: GPU, original: Any, *args: Any, **kwargs: Any) -> Any:
         return result
     finally:
         loading.is_in_loader = loading.is_local = False
+
+
+def load_parts(gpu: GPU, original: Any, path: str, *args: Any, **kwargs: Any) -> Any:
+    """distorch's checkpoint loader can leave the VAE and the encoders of a file of this PC in ComfyUI."""
+    if loading.is_in_loader or type(path) is not str:
+        return original(path, *args, **kwargs)
+    return run_loader(gpu, original, path, *args, **kwargs)
 
 
 def read_file(
@@ -330,6 +346,7 @@ def install() -> None:
     for name in LOADERS:
         loader = nodes.NODE_CLASS_MAPPINGS[name]
         wrap(loader, "execute" if hasattr(loader, "execute") else loader.FUNCTION, functools.partial(run_loader, gpu))
+    wrap(comfy.sd, "load_checkpoint_guess_config", functools.partial(load_parts, gpu))
     wrap(comfy.utils, "load_torch_file", functools.partial(read_file, gpu))
     wrap(comfy.model_management, "get_total_memory", functools.partial(get_total_memory, gpu))
     wrap(torch.nn.Module, "load_state_dict", copy_weights)

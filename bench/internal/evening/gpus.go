@@ -45,11 +45,13 @@ type simulatedPC []simulatedGPU
 type scaledMemory struct {
 	gpuMiB int
 	ram    tensor.Bytes
+	// isRAMSimulated lets the agent see ram as the PC's, even beyond this machine's. Sparse weights need little of it.
+	isRAMSimulated bool
 }
 
 // create writes the PC's stand-in into dir, and returns the environment of its agent. With a gpuMiB of 0, each GPU has
-// its published memory.
-func (pc simulatedPC) create(ctx context.Context, o *harness.Options, dir string, gpuMiB int) ([]string, error) {
+// its published memory. settings override those of the stand-in.
+func (pc simulatedPC) create(ctx context.Context, o *harness.Options, dir string, gpuMiB int, settings ...string) ([]string, error) {
 	var profile, speeds []string
 	for _, gpu := range pc {
 		profile = append(profile, string(gpu))
@@ -62,5 +64,5 @@ func (pc simulatedPC) create(ctx context.Context, o *harness.Options, dir string
 	if gpuMiB > 0 {
 		profile = append(profile, fmt.Sprint("memory_mib=", gpuMiB))
 	}
-	return pytorch.CreateStandIn(ctx, o, dir, profile...)
+	return pytorch.CreateStandIn(ctx, o, dir, append(profile, settings...)...)
 }

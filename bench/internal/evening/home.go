@@ -60,6 +60,7 @@ type eveningHome struct {
 
 	hasGuests   bool                 // The PCs after the first one have ComfyUI too, and run direct jobs.
 	memory      [maxPCs]scaledMemory // by PC
+	gpuSettings []string             // further settings of each PC's stand-in
 	loading     loadingCosts         // of ComfyUI and its children
 	remoteFiles string               // a further folder of models that only the PCs after the first one have, or ""
 }
@@ -139,7 +140,7 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 	}
 	host := len(h.Agents)
 	name := pcName(host)
-	env, err := pc.create(ctx, h.options, h.gpuFolder(name), h.memory[host].gpuMiB)
+	env, err := pc.create(ctx, h.options, h.gpuFolder(name), h.memory[host].gpuMiB, h.gpuSettings...)
 	if err != nil {
 		return err
 	}
@@ -157,7 +158,7 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 		}
 	}
 	// A run calibrates each kind of PC once.
-	shared := filepath.Join(h.options.Dir, fmt.Sprint("calibration-", pc))
+	shared := filepath.Join(h.options.Dir, fmt.Sprint("calibration-", pc, h.gpuSettings))
 	own := filepath.Join(h.dir, name, "calibration")
 	_, missing := os.Stat(shared)
 	if missing == nil {
@@ -169,12 +170,26 @@ func (h *eveningHome) addPCWith(ctx context.Context, pc simulatedPC, hasFiles bo
 	if h.remoteFiles != "" && host > 0 {
 		args = append(args, "--models", h.remoteFiles)
 	}
-	memory := min(cmp.Or(h.memory[host].ram, eveningMemory), eveningMemory, ram.Total)
-	err = h.Cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1, Memory: memory, Bare: !hasFiles, Args: args, Env: env})
+	member := cluster.Member{Name: name, Threads: 1, Bare: !hasFiles, Args: args, Env: env}
+	if memory := h.memory[host]; !memory.isRAMSimulated {
+		member.Memory = min(cmp.Or(memory.ram, eveningMemory), eveningMemory, ram.Total)
+	} else if member.Wrapper, err = simulateRAM(filepath.Join(h.dir, name+".meminfo"), memory.ram); err != nil {
+		return err
+	}
+	err = h.Cluster.Join(ctx, host, member)
 	if err != nil || missing == nil {
 		return err
 	}
 	return copyFolder(shared, own)
+}
+
+// simulateRAM writes a file, and returns a command that runs a program with that file as its /proc/meminfo. A fifth of
+// the RAM is in use, as in ComfyUI's stand-in.
+func simulateRAM(file string, ram tensor.Bytes) ([]string, error) {
+	kib := int64(ram >> 10)
+	text := fmt.Sprintf("MemTotal: %d kB\nMemFree: %d kB\nMemAvailable: %[2]d kB\n", kib, kib*4/5)
+	const script = `mount --bind "$0" /proc/meminfo && exec "$@"`
+	return []string{"unshare", "--mount", "sh", "-c", script, file}, os.WriteFile(file, []byte(text), 0o600)
 }
 
 // describeGuests returns the variables with which a PC's agent starts guest children from the first PC's ComfyUI.
@@ -221,7 +236,9 @@ func (h *eveningHome) connectComfyUI(ctx context.Context) error {
 
 // storeNewSetup stores the settings that the tab gives to a new setup.
 func (h *eveningHome) storeNewSetup(ctx context.Context) error {
-	settings := map[string]any{"distorch.useOtherPCs": true, "distorch.shareSingleImages": true, routeSetting: "automatic"}
+	settings := map[string]any{
+		"distorch.useOtherPCs": true, "distorch.shareSingleImages": true, "distorch.divideVideos": true, routeSetting: "automatic",
+	}
 	return h.Comfy.Call(ctx, "/settings", settings, nil)
 }
 

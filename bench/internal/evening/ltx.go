@@ -37,7 +37,7 @@ func (g *templateGraph) sampleLTX() []any {
 	texts := g.Add("LTXVConditioning", comfyui.Inputs{"positive": g.positive, "negative": g.addZeroText(), "frame_rate": ltxFrameRate})
 	guider := g.Add("CFGGuider", comfyui.Inputs{"model": g.diffusion[0], "positive": texts, "negative": []any{texts[0], 1}, "cfg": 1})
 	audioVAE := g.Add("LTXVAudioVAELoader", comfyui.Inputs{"ckpt_name": g.model.diffusion[0].name()})
-	video := g.Add("EmptyLTXVLatentVideo", comfyui.Inputs{"width": g.pixels / 2, "height": g.pixels / 2, "length": g.model.frames, "batch_size": 1})
+	video := g.Add("EmptyLTXVLatentVideo", comfyui.Inputs{"width": g.pixels / 2, "height": g.videoHeight() / 2, "length": g.model.frames, "batch_size": 1})
 	audio := g.Add("LTXVEmptyLatentAudio", comfyui.Inputs{"frames_number": g.model.frames, "frame_rate": ltxFrameRate, "batch_size": 1, "audio_vae": audioVAE})
 	for stage, sigmas := range []string{"1, 0.99, 0.98, 0.97, 0.95, 0.9, 0.7, 0.4, 0", "0.9, 0.7, 0.4, 0"} {
 		if stage > 0 {

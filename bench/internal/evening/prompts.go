@@ -30,6 +30,7 @@ type eveningModel struct {
 	upscaler         modelFile // LTX-2 has one
 	encoderType      string
 	pixels, steps    int
+	height           int // of a video that is not square. pixels is then its width.
 	frames           int // 0 for an image
 	// sample adds the nodes between the loaders and the VAE, and returns the latent.
 	sample func(*templateGraph) []any
@@ -245,8 +246,10 @@ func distilledWANModel() eveningModel {
 	}
 }
 
+func (g *templateGraph) videoHeight() int { return cmp.Or(g.model.height, g.pixels) }
+
 func (g *templateGraph) addEmptyVideo() []any {
-	return g.Add("EmptyHunyuanLatentVideo", comfyui.Inputs{"width": g.pixels, "height": g.pixels, "length": g.model.frames, "batch_size": 1})
+	return g.Add("EmptyHunyuanLatentVideo", comfyui.Inputs{"width": g.pixels, "height": g.videoHeight(), "length": g.model.frames, "batch_size": 1})
 }
 
 func (g *templateGraph) sampleDistilledWAN() []any {

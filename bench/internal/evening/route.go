@@ -17,16 +17,15 @@ import (
 )
 
 const (
-	// singlePromptTimeout ends a prompt that waits for a PC. The longest one needs less than a minute.
-	singlePromptTimeout = 2 * time.Minute
 	// idleCores is the CPU load below which a household counts as idle.
 	idleCores = 0.25
 )
 
 // routeResult has the measurements of some single prompts.
 type routeResult struct {
-	seconds []float64 // of each prompt
-	route   comfyui.Route
+	seconds     []float64 // of each prompt
+	stepSeconds float64   // of the last prompt's last step
+	route       comfyui.Route
 	unchangedCounters
 }
 
@@ -153,11 +152,12 @@ func (h *eveningHome) runRouteScene(ctx context.Context, r routeReport, alone []
 func (h *eveningHome) runSingles(ctx context.Context, prompts []comfyui.Graph) (result routeResult, err error) {
 	before := h.readCounters()
 	for _, prompt := range prompts {
-		seconds, err := pressRun(ctx, h.Comfy, prompt)
+		timeline, err := pressRun(ctx, h.Comfy, prompt)
 		if err != nil {
 			return result, err
 		}
-		result.seconds = append(result.seconds, seconds)
+		result.seconds = append(result.seconds, timeline.Seconds())
+		result.stepSeconds = timeline.LastStep.Seconds()
 	}
 	backoff.Sleep(ctx, monitorInterval) // The pack learns of a prompt's end after the page.
 	result.unchangedCounters = h.readCounters().since(before)

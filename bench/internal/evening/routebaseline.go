@@ -26,28 +26,38 @@ const aloneSeconds = 20
 func (s routeScene) readAloneSeconds(
 	ctx context.Context, o *harness.Options, gpu simulatedGPU, files string,
 ) (seconds []float64, err error) {
-	cache, err := locateCache(o)
-	if err != nil {
-		return nil, err
-	}
-	file := filepath.Join(cache, "alone", s.nameBaseline(gpu, o.Packs))
-	if text, err := os.ReadFile(file); err == nil && json.Unmarshal(text, &seconds) == nil && len(seconds) > 0 {
-		return seconds, nil
-	}
 	setup := plainSetup{gpus: simulatedPC{gpu}, files: s.workload.listFiles()}
 	if s.workload.splitsGuidance {
 		setup.gpus = append(setup.gpus, gpu)
 		setup.standIn.SplitsGuidance = true
 	}
-	err = withPlainComfyUIs(ctx, o, setup, files, func(servers []*comfyui.Server) (err error) {
-		seconds, err = s.measureAlone(ctx, servers[0])
-		return err
+	err = cacheBaseline(o, s.nameBaseline(gpu, o.Packs), &seconds, func() error {
+		return withPlainComfyUIs(ctx, o, setup, files, func(servers []*comfyui.Server) (err error) {
+			seconds, err = s.measureAlone(ctx, servers[0])
+			return err
+		})
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%s in ComfyUI alone: %w", s.title, err)
 	}
-	text, err := json.Marshal(seconds)
-	return seconds, errors.Join(err, os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, text, 0o600))
+	return seconds, nil
+}
+
+// cacheBaseline reads times from the cache. If that lacks them, measure must set them, and they are stored.
+func cacheBaseline(o *harness.Options, name string, times any, measure func() error) error {
+	cache, err := locateCache(o)
+	if err != nil {
+		return err
+	}
+	file := filepath.Join(cache, "alone", name)
+	if text, err := os.ReadFile(file); err == nil && json.Unmarshal(text, times) == nil {
+		return nil
+	}
+	if err := measure(); err != nil {
+		return err
+	}
+	text, err := json.Marshal(times)
+	return errors.Join(err, os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, text, 0o600))
 }
 
 // withCFGSplit returns the scene with ComfyUI's node MultiGPU CFG Split, which uses a second GPU of the same kind.
@@ -59,8 +69,11 @@ func (s routeScene) withCFGSplit() routeScene {
 
 // nameBaseline returns a file name that is equal for scenes with an equal baseline.
 func (s routeScene) nameBaseline(gpu simulatedGPU, packs string) string {
-	rates := fmt.Sprint(gpu.speedPercent(), eveningFLOPRate, eveningMemoryRate)
-	key := fmt.Sprintln(s.workload.buildPrompt(firstPrompt), s.prompts, gpu, rates, packs)
+	return nameBaseline(gpu, packs, s.workload.buildPrompt(firstPrompt), s.prompts)
+}
+
+func nameBaseline(gpu simulatedGPU, packs string, work ...any) string {
+	key := fmt.Sprintln(work, gpu, gpu.speedPercent(), eveningFLOPRate, eveningMemoryRate, packs)
 	return fmt.Sprintf("%.8x.json", sha256.Sum256([]byte(key)))
 }
 
@@ -72,27 +85,26 @@ func (s routeScene) measureAlone(ctx context.Context, server *comfyui.Server) (s
 		return nil, err
 	}
 	for total := 0.0; len(seconds) < s.prompts && (len(seconds) < alonePrompts || total < aloneSeconds); {
-		took, err := pressRun(ctx, server, s.workload.buildPrompt(firstPrompt+len(seconds)))
+		timeline, err := pressRun(ctx, server, s.workload.buildPrompt(firstPrompt+len(seconds)))
 		if err != nil {
 			return nil, err
 		}
-		seconds = append(seconds, took)
-		total += took
+		seconds = append(seconds, timeline.Seconds())
+		total += timeline.Seconds()
 	}
 	return seconds, nil
 }
 
-// pressRun runs one prompt after a pause, and returns the seconds until its result is saved.
-func pressRun(ctx context.Context, server *comfyui.Server, prompt comfyui.Graph) (float64, error) {
+// pressRun runs one prompt after a pause, and returns its events until its result is saved.
+func pressRun(ctx context.Context, server *comfyui.Server, prompt comfyui.Graph) (timeline comfyui.Timeline, err error) {
 	backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt.
-	ctx, cancel := context.WithTimeout(ctx, singlePromptTimeout)
+	ctx, cancel := context.WithTimeout(ctx, comfyui.PromptTimeout)
 	defer cancel()
-	var timeline comfyui.Timeline
 	if err := server.Follow(ctx, &timeline, []comfyui.Graph{prompt}); err != nil {
-		return 0, err
+		return timeline, err
 	}
 	if timeline.Saved != 1 {
-		return 0, fmt.Errorf("the prompt saved %d results", timeline.Saved)
+		return timeline, fmt.Errorf("the prompt saved %d results", timeline.Saved)
 	}
-	return timeline.Seconds(), nil
+	return timeline, nil
 }

@@ -63,15 +63,17 @@ type Member struct {
 	Bare    bool         // it has no files of models
 	Args    []string
 	Env     []string
+	Wrapper []string // a command that replaces itself with the agent, which is its last arguments
 }
 
 // Cluster is a coordinator and agents.
 type Cluster struct {
-	Network *netns.Network // nil on loopback
-	cfg     Config
-	procs   []*Process
-	lines   map[string]line
-	addr    string
+	Network  *netns.Network // nil on loopback
+	cfg      Config
+	procs    []*Process
+	lines    map[string]line
+	wrappers map[string][]string // by name; see Member.Wrapper
+	addr     string
 }
 
 // line is what starts a process.
@@ -95,7 +97,7 @@ func Start(ctx context.Context, cfg Config, members ...Member) (_ *Cluster, err 
 	if cfg.Dir, err = os.MkdirTemp(cfg.Dir, "cluster-"); err != nil {
 		return nil, err
 	}
-	c := &Cluster{cfg: cfg, lines: map[string]line{}}
+	c := &Cluster{cfg: cfg, lines: map[string]line{}, wrappers: map[string][]string{}}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, c.Stop())
@@ -192,6 +194,7 @@ func (c *Cluster) Join(ctx context.Context, host int, m Member) error {
 	if m.Memory > 0 {
 		args = append(args, "--memory", strconv.FormatInt(int64(m.Memory), 10))
 	}
+	c.wrappers[m.Name] = m.Wrapper
 	return c.begin(ctx, m.Name, host, m.Env, append(args, m.Args...)...)
 }
 
@@ -220,7 +223,8 @@ func (c *Cluster) Restart(ctx context.Context, name string) error {
 	if err := os.RemoveAll(ready); err != nil {
 		return err
 	}
-	cmd := exec.CommandContext(context.WithoutCancel(ctx), c.cfg.Binary, append(l.args, "--data-dir", l.data, "--ready-file", ready)...)
+	words := slices.Concat(c.wrappers[name], []string{c.cfg.Binary}, l.args, []string{"--data-dir", l.data, "--ready-file", ready})
+	cmd := exec.CommandContext(context.WithoutCancel(ctx), words[0], words[1:]...)
 	cmd.Env = slices.Concat(os.Environ(), []string{"DISTORCH_LOG_LEVEL=warn"}, c.cfg.Env, l.env)
 	p, err := Launch(c.host(l.host), name, filepath.Join(c.cfg.Dir, name+".log"), cmd)
 	if err != nil {

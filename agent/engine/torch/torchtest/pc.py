@@ -81,7 +81,7 @@ class Settings:
     # Speed limits of each GPU, which are read when a worker starts. With mflops=0 there are none.
     mflops: int = 0
     memory_mbps: int = 1_000_000  # MB/s of the GPU's memory
-    copy_mbps: int = 25_000  # MB/s between RAM and the GPU
+    copy_mbps: list[int] = field(default_factory=list)  # by GPU: MB/s between it and the RAM; 25,000 if empty
     speed_percent: list[int] = field(default_factory=list)  # by GPU: scales mflops and memory_mbps; 100 if empty
     # Only comfyui/tests/real/gpu/every_process.py has the following settings.
     token_microseconds: int = 0  # that an attention over an image or a video waits for each token
@@ -102,6 +102,10 @@ class Settings:
         scale = 1e6 * (self.speed_percent[gpu] / 100 if self.speed_percent else 1)
         return scale * self.mflops, scale * self.memory_mbps
 
+    def copy_rate(self, gpu: int) -> float:
+        """Returns the bytes per second between a GPU and the RAM."""
+        return 1e6 * (self.copy_mbps[gpu] if self.copy_mbps else 25_000)
+
     def change(self, assignments: list[str]) -> None:
         for assignment in assignments:
             key, _, text = assignment.partition("=")
@@ -110,7 +114,7 @@ class Settings:
             items = [item for item in text.split(",") if item]
             if key in ("attention", "programs", "faults"):
                 setattr(self, key, items)
-            elif key in ("memory_mib", "held_mib", "speed_percent"):  # one number applies to all GPUs
+            elif key in ("memory_mib", "held_mib", "speed_percent", "copy_mbps"):  # one number applies to all GPUs
                 setattr(self, key, ([int(item) for item in items] * len(self.gpus))[: len(self.gpus)])
             else:
                 setattr(self, key, int(text))

@@ -74,7 +74,7 @@ class Engine:
 class GPU:
     def __init__(self, settings: pc.Settings, gpu: int, busy_file: Path) -> None:
         self.rates = pc_cost.Rates(*settings.compute_rates(gpu))
-        self.copy_rate = 1e6 * settings.copy_mbps
+        self.copy_rate = settings.copy_rate(gpu)
         self.seconds: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()  # of each program's run
         self.compute, self.copy = Engine(), Engine()
         self.busy_fd = os.open(busy_file, os.O_WRONLY | os.O_CREAT, 0o600)
