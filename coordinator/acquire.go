@@ -283,7 +283,8 @@ func (ac *acquirer) resize(ctx context.Context, a *acquisition, shared *pb.Deplo
 	have, want := shared.GetWorkload(), a.want.Workload
 	names := nonEmpty(shared.Name, shared.Second)
 	fits := a.model.Admit(have.GetDims(), want.Dims) == nil && have.GetInFlight() >= want.InFlight && !reload
-	if fits && (isFullyResident(a.st.Plans[shared.Name].Value) || !a.model.IsOversized(have.GetDims(), want.Dims)) {
+	plan := a.st.Plans[shared.Name].Value
+	if fits && (isFullyResident(plan) || !a.model.IsOversized(have.GetDims(), want.Dims, findShrinkFraction(plan))) {
 		return a.Enter(names, false)
 	}
 	if !fits {

@@ -56,7 +56,7 @@ func newLargeCluster(t *testing.T) *largeCluster {
 }
 
 // equip registers a PC with the speed of an RTX 3060. disk is in bytes per second.
-func (c *largeCluster) equip(name string, gpu, ram uint64, disk float64) {
+func (c *largeCluster) equip(name string, gpu, ram uint64, disk float64, changes ...func(*pb.NodeRecord)) {
 	n := nodeRecord(name, float64(gpu))
 	n.HostMemoryBytes = ram
 	n.DonateBytes = ram
@@ -72,6 +72,9 @@ func (c *largeCluster) equip(name string, gpu, ram uint64, disk float64) {
 		r.LinearFlopsPerSecond = 23e12
 		r.AttentionFlopsPerSecond = 23e12
 		r.ElementwiseBytesPerSecond = 3e11
+	}
+	for _, change := range changes {
+		change(n)
 	}
 	put(c.cluster, store.NodeKey("n-"+name), n)
 }

@@ -44,6 +44,16 @@ func isFullyResident(p *pb.Plan) bool {
 	})
 }
 
+// findShrinkFraction returns the part of a plan's scratch memory below which a request may get a smaller plan.
+// The margin keeps a shorter text from causing that. Members that share tokens load all weights again, so they also
+// keep their plan for the first stage of a two-stage video, which has a quarter of the tokens.
+func findShrinkFraction(p *pb.Plan) float64 {
+	if slices.ContainsFunc(p.GetStages(), func(s *pb.Stage) bool { return s.GetSplit() == string(placement.SplitTokens) }) {
+		return 1.0 / 8
+	}
+	return 3.0 / 4
+}
+
 // isWorseThan reports whether s would run a request more slowly than other. Forecasts cannot tell,
 // because each is for its own workload. The causes of a slowdown are compared instead.
 func (s sized) isWorseThan(other sized) bool {

@@ -89,9 +89,8 @@ func withExtents(w, from Words) Words {
 	return out
 }
 
-// IsOversized reports whether the request needs at most three quarters of the workload's scratch
-// memory and caches. The margin keeps a shorter prompt from being a reason to place a model again.
-func (m Model) IsOversized(workload, request Words) bool {
+// IsOversized reports whether the request needs at most a fraction of the workload's scratch memory and caches.
+func (m Model) IsOversized(workload, request Words, fraction float64) bool {
 	scratch := func(w Words) (n tensor.Bytes) {
 		if p, err := m.specialise(w); err == nil {
 			for _, s := range p.Segments() {
@@ -103,5 +102,5 @@ func (m Model) IsOversized(workload, request Words) bool {
 		}
 		return n
 	}
-	return 4*scratch(request) <= 3*scratch(workload)
+	return float64(scratch(request)) <= fraction*float64(scratch(workload))
 }

@@ -39,7 +39,7 @@ func TestCover(t *testing.T) {
 
 func TestIsOversized(t *testing.T) {
 	m, placed := model(true), request(1024, 1024, 512)
-	if m.IsOversized(placed, request(832, 1216, 64)) || !m.IsOversized(placed, request(768, 768, 512)) {
+	if m.IsOversized(placed, request(832, 1216, 64), 0.75) || !m.IsOversized(placed, request(768, 768, 512), 0.75) {
 		t.Error("only a much smaller image makes a workload oversized")
 	}
 }
