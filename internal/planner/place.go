@@ -123,7 +123,7 @@ func Fastest(forms int, place func(form int) (*placement.Plan, error)) (best *pl
 			single = plan.Single
 		}
 		switch {
-		case failure == nil && (best == nil || plan.StepSeconds < best.StepSeconds):
+		case failure == nil && (best == nil || isFasterForm(plan, best)):
 			best, form, err = plan, i, nil
 		case failure == nil || best != nil:
 		case !placement.Infeasible(failure):
@@ -136,6 +136,29 @@ func Fastest(forms int, place func(form int) (*placement.Plan, error)) (best *pl
 		best.Single = single
 	}
 	return best, form, err
+}
+
+// isFasterForm compares the plans of two weight forms. A member's offloaded weights cross the bus that also carries its
+// exchange, and delay that. The forecast hides them behind the compute time, so they count in full between two groups.
+func isFasterForm(a, b *placement.Plan) bool {
+	streamA, hasGroupA := sumMemberStreams(a)
+	streamB, hasGroupB := sumMemberStreams(b)
+	if hasGroupA && hasGroupB {
+		return a.StepSeconds+streamA < b.StepSeconds+streamB
+	}
+	return a.StepSeconds < b.StepSeconds
+}
+
+// sumMemberStreams returns the time in which the slowest member of each stage transfers offloaded weights in a forward.
+func sumMemberStreams(plan *placement.Plan) (seconds float64, hasGroup bool) {
+	for _, stage := range plan.Stages {
+		var slowest float64
+		for _, member := range stage.Members {
+			slowest, hasGroup = max(slowest, member.Stream), true
+		}
+		seconds += slowest
+	}
+	return seconds, hasGroup
 }
 
 // placeForms returns the fastest plan of the forms after an edit of each. The edit gets a shallow copy.
