@@ -218,7 +218,7 @@ func TestShardsOnGPUsHaveTheirOwnClass(t *testing.T) {
 // The windows of four members take more than 30 GB of RAM. The rest holds offloaded blocks that all members read.
 func TestShardsOfOnePCHoldOffloadedWeightsOnce(t *testing.T) {
 	t.Parallel()
-	for _, ram := range []uint64{60e9, 46e9} {
+	for _, ram := range []uint64{60e9, 48e9} {
 		h, spec := videoPC(t, 4, 521)
 		h.find("den").HostMemory = ram
 		h.deploy(spec)

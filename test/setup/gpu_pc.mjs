@@ -23,7 +23,7 @@ export class GPUPC extends PC {
   deviceFlags = [];
   comfyUIsGPU = 0;
 
-  /** Installs GPUs of pc.py, the archive and the pack that builds narrow models. gpuPython is from prepare.py. */
+  /** Installs GPUs of pc.py, the archive and the packs for narrow models. gpuPython is from prepare.py. */
   install(archive, gpuPython, models) {
     this.python = gpuPython;
     this.gpu = join(this.folder, "gpu");
@@ -46,7 +46,9 @@ export class GPUPC extends PC {
       DISTORCH_TEST_RATES: "fixed",
     };
     this.unpack(archive);
-    copyFileSync(join(scripts, "narrow_models.py"), join(this.comfyUI, "custom_nodes/narrow_models.py"));
+    for (const pack of ["narrow_models.py", "divided_videos.py"]) {
+      copyFileSync(join(scripts, pack), join(this.comfyUI, "custom_nodes", pack));
+    }
   }
 
   /** Changes settings of pc.py, such as "held_mib=9000". */

@@ -10,7 +10,7 @@ import { join } from "node:path";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
 import { guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
-import { outOfMemory, remoteFile, routes } from "./gpu_routes.mjs";
+import { outOfMemory, remoteFile, routes, video } from "./gpu_routes.mjs";
 import { onePC } from "./gpu_single_pc.mjs";
 
 const shortSteps = 8; // Scenes with faults shorten the SDXL template to this many steps.
@@ -265,6 +265,7 @@ export const scenes = {
   "kernel-error": kernelError,
   "lost-pc": lostPC,
   routes,
+  video,
   "out-of-memory": outOfMemory,
   "remote-file": remoteFile,
   "child-crash": childCrash,
