@@ -57,7 +57,7 @@ class GroupChecker:
         """Returns None if each model has passed, or can be checked when this prompt runs."""
         uses = _list_uses(item).values()
         outcomes = {use.subject: _find_outcome(household, use.subject) for use in uses}
-        for subject, outcome in outcomes.items():
+        for outcome in outcomes.values():
             if outcome is not None and not outcome.has_passed:
                 return _describe_mismatch(outcome)
         comparable = {use.subject for use in uses if self._find_reference(use) is not None}

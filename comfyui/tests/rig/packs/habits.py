@@ -7,9 +7,9 @@ import contextlib
 import copy
 import os
 import threading
+import types
 import zlib
 from typing import ClassVar
-import types
 
 import comfy.sd
 import execution
