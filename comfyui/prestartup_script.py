@@ -72,7 +72,9 @@ def add_volumes(volumes: list[pathlib.Path]) -> None:
     for source in filter(os.path.isdir, (models, *volumes)):
         link_files(source, merged)
     folder_paths.models_dir = str(merged)
-    for name in sorted({entry.name for volume in volumes for entry in list_entries(volume) if os.path.isdir(entry)} - known):
+    for name in sorted(
+        {entry.name for volume in volumes for entry in list_entries(volume) if os.path.isdir(entry)} - known
+    ):
         if not name.startswith("."):
             folders[name] = [str(root / name) for root in (merged, *volumes)], set()
 

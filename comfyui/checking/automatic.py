@@ -157,16 +157,22 @@ class Checker:
             other_cause = "the rounding of the guidance value"
         judgement = verdict.judge(error, bool(other_cause))
         if judgement is Verdict.INCONCLUSIVE:
-            note = f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images."
+            note = (
+                f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images."
+            )
             self._note_attempt(check, note)
             return
         file = check.file
-        outcome = Outcome(check.gpu, file.name, file.revision, "automatic", judgement is Verdict.PASSED, error, time.time())
+        outcome = Outcome(
+            check.gpu, file.name, file.revision, "automatic", judgement is Verdict.PASSED, error, time.time()
+        )
         open_store().record(outcome)
         if outcome.has_passed:
             log.info("distorch: %s passed the automatic check: %s", check.gpu_name, status.describe_outcome(outcome))
         else:
-            log.warning("distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome))
+            log.warning(
+                "distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome)
+            )
 
     def note_failure(self, subject: object, note: str) -> None:
         check = _find_check(subject)

@@ -29,7 +29,16 @@ from .repeat import Forward, pack_condition
 
 log = logging.getLogger("distorch")
 
-ARGUMENTS = ("noise", "latent_image", "sampler", "sigmas", "denoise_mask", "callback", "disable_pbar", "seed")  # of outer_sample
+ARGUMENTS = (
+    "noise",
+    "latent_image",
+    "sampler",
+    "sigmas",
+    "denoise_mask",
+    "callback",
+    "disable_pbar",
+    "seed",
+)  # of outer_sample
 UNUSED_ARGUMENTS = ("sampler", "callback", "disable_pbar")
 MAX_LATENT_BYTES = 32 << 20  # a kept forward has about five latents
 
@@ -120,7 +129,11 @@ class Observer:
         captures: dict[int, _Capture] = {}
         for node, socket in list_model_links(item, sampler):
             entry = cache.get_local(node)
-            if entry is not None and _can_build(plan.child_prompt, node) and len(models := _list_models([entry.outputs[socket]])) == 1:
+            if (
+                entry is not None
+                and _can_build(plan.child_prompt, node)
+                and len(models := _list_models([entry.outputs[socket]])) == 1
+            ):
                 patcher, cause = entry.outputs[socket][0], self._find_change(models[0], stamps) or dropped
                 reference = Reference(file, setup, item, (node, socket), weakref.ref(models[0]), cause)
                 captures.setdefault(id(patcher), _Capture(patcher, reference, keep, self._checker.decline))
@@ -130,17 +143,29 @@ class Observer:
         history = self._histories.get(model, _History({}))
         if history.unknown_node:
             return f"the node {history.unknown_node}"
-        return "" if stamps and stamps.items() <= history.stamps.items() else "a change of the file since ComfyUI loaded it"
+        return (
+            ""
+            if stamps and stamps.items() <= history.stamps.items()
+            else "a change of the file since ComfyUI loaded it"
+        )
 
 
 def _can_build(child_prompt: graph.Prompt, node: str) -> bool:
-    return node in child_prompt and all(child_prompt[other]["class_type"] != INPUT_NODE for other in graph.ancestors(child_prompt, [node]))
+    return node in child_prompt and all(
+        child_prompt[other]["class_type"] != INPUT_NODE for other in graph.ancestors(child_prompt, [node])
+    )
 
 
 class _Capture:
     """The wrappers of one MODEL during one node. They change no argument and no result."""
 
-    def __init__(self, patcher: Any, reference: Reference, keep: Callable[[Reference], None], decline: Callable[[ModelFile, str], None]) -> None:
+    def __init__(
+        self,
+        patcher: Any,
+        reference: Reference,
+        keep: Callable[[Reference], None],
+        decline: Callable[[ModelFile, str], None],
+    ) -> None:
         self._patcher, self._reference, self._keep, self._decline = patcher, reference, keep, decline
         self._sampling: tuple[Any, dict[str, Any]] | None = None  # its guider and arguments, until its first forward
 
@@ -150,7 +175,10 @@ class _Capture:
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        wrappers: dict[str, Callable[..., Any]] = {WrappersMP.OUTER_SAMPLE: self._sample, WrappersMP.CALC_COND_BATCH: self._compute}
+        wrappers: dict[str, Callable[..., Any]] = {
+            WrappersMP.OUTER_SAMPLE: self._sample,
+            WrappersMP.CALC_COND_BATCH: self._compute,
+        }
         try:
             with model_changes.wrapping(self._patcher, wrappers):
                 yield
@@ -191,7 +219,10 @@ class _Capture:
         function = getattr(arguments["sampler"], "sampler_function", arguments["sampler"].sample)
         cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
         cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
-        encoded, is_rounded = payload.encode([[vars(forward)]], "the first step"), model_changes.has_rounded_guidance(model, conds)
+        encoded, is_rounded = (
+            payload.encode([[vars(forward)]], "the first step"),
+            model_changes.has_rounded_guidance(model, conds),
+        )
         arithmetic, blocks = model_changes.describe_arithmetic(patcher, options), model_changes.count_blocks(model)
         found = dataclasses.replace(self._reference, other_cause=cause, data=encoded, has_rounded_guidance=is_rounded)
         self._keep(dataclasses.replace(found, arithmetic=arithmetic, blocks=blocks))

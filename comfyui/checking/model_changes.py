@@ -31,7 +31,10 @@ NEUTRAL_OPTIONS = ("sample_sigmas", "wrappers")  # of transformer_options
 def wrapping(patcher: Any, wrappers: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
     """Gives a MODEL an outermost wrapper of each kind. A clone would make ComfyUI load the model again."""
     original = patcher.wrappers
-    patcher.wrappers = {**original, **{kind: {WRAPPER_KEY: [wrapper], **original.get(kind, {})} for kind, wrapper in wrappers.items()}}
+    patcher.wrappers = {
+        **original,
+        **{kind: {WRAPPER_KEY: [wrapper], **original.get(kind, {})} for kind, wrapper in wrappers.items()},
+    }
     try:
         yield
     finally:
@@ -43,7 +46,9 @@ def digest_data(patcher: Any, sigma: torch.Tensor) -> str:
     schedule = patcher.model.model_sampling
     classes = [cls.__name__ for cls in type(schedule).__mro__]
     numbers = [schedule.timestep(sigma), schedule.percent_to_sigma(0.5), getattr(schedule, "sigma_data", None)]
-    return hashlib.sha256(repr([classes, _summarise(numbers), _summarise(sorted(patcher.patches.items()))]).encode()).hexdigest()
+    return hashlib.sha256(
+        repr([classes, _summarise(numbers), _summarise(sorted(patcher.patches.items()))]).encode()
+    ).hexdigest()
 
 
 def _summarise(value: Any) -> Any:
@@ -113,5 +118,7 @@ def count_blocks(model: Any) -> int:
 
 def find_replaced_code(model: Any) -> str:
     """Searches the code of a BaseModel for that of other packs. That is too slow for ComfyUI's execution thread."""
-    around = known_code.find_in_calls([comfy.samplers.calc_cond_batch, model.extra_conds], known_code.list_step_objects(model, []))
+    around = known_code.find_in_calls(
+        [comfy.samplers.calc_cond_batch, model.extra_conds], known_code.list_step_objects(model, [])
+    )
     return around or known_code.find_in_modules(model.diffusion_model)

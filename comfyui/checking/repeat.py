@@ -64,13 +64,21 @@ class _Sampler:
         noise, latent, sigmas, mask, seed = map(rest.pop, ("noise", "latent_image", "sigmas", "denoise_mask", "seed"))
         return executor(noise, latent, self, sigmas, mask, None, True, seed, **rest)
 
-    def sample(self, guider: Any, sigmas: Any, extra_args: dict[str, Any], callback: Any, noise: Any, *args: Any) -> Any:
+    def sample(
+        self, guider: Any, sigmas: Any, extra_args: dict[str, Any], callback: Any, noise: Any, *args: Any
+    ) -> Any:
         kept, options, patcher = self._forward, extra_args["model_options"], guider.model_patcher
         conditions = [guider.conds[name] if name else None for name in kept.names]
         outputs = comfy.samplers.calc_cond_batch(guider.inner_model, conditions, kept.x, kept.sigma, options)
-        error = verdict.measure_error(kept.x, kept.denoised, [output for name, output in zip(kept.names, outputs) if name])
+        error = verdict.measure_error(
+            kept.x, kept.denoised, [output for name, output in zip(kept.names, outputs) if name]
+        )
         is_same = model_changes.digest_data(patcher, kept.sigma) == kept.digest
-        cause = model_changes.find_patch(patcher, options) if is_same else "a LoRA or a model setting that changes between runs"
+        cause = (
+            model_changes.find_patch(patcher, options)
+            if is_same
+            else "a LoRA or a model setting that changes between runs"
+        )
         self.error = error
         self.other_cause = cause
         return noise

@@ -84,7 +84,9 @@ class Reporter(logging.Handler):
             **_describe_lookahead(clean, [entry["prompt"][2] for entry in history]),
             "outcomes": [_describe_outcome(outcome) for outcome in store.open_store().list_outcomes()],
             "workflow_checks": [_describe_check(check) for check in list(self._checks)],
-            "warnings": [{"time": _format_time(at), "text": clean(text, prompts)} for at, text, prompts in list(self._warnings)],
+            "warnings": [
+                {"time": _format_time(at), "text": clean(text, prompts)} for at, text, prompts in list(self._warnings)
+            ],
             "failed_prompts": [failure for entry in history for failure in _list_failures(entry, clean)][-MAX_ERRORS:],
         }
 
@@ -121,8 +123,15 @@ def _list_secrets() -> list[str]:
 def _describe_comfyui() -> dict[str, Any]:
     found: dict[str, Any] = {"version": getattr(sys.modules.get("comfyui_version"), "__version__", "")}
     with contextlib.suppress(OSError):
-        found["node_pack"] = "".join(re.findall(r'(?m)^version = "(.*)"', (PACK / "pyproject.toml").read_text(encoding="utf-8")))
-    found.update(system=platform.platform(), python=platform.python_version(), torch=str(torch.__version__), cpu_threads=os.cpu_count())
+        found["node_pack"] = "".join(
+            re.findall(r'(?m)^version = "(.*)"', (PACK / "pyproject.toml").read_text(encoding="utf-8"))
+        )
+    found.update(
+        system=platform.platform(),
+        python=platform.python_version(),
+        torch=str(torch.__version__),
+        cpu_threads=os.cpu_count(),
+    )
     found["flags"] = [argument.partition("=")[0] for argument in sys.argv if argument.startswith("--")]
     classes = list(getattr(sys.modules.get("nodes"), "NODE_CLASS_MAPPINGS", {}).values())
     modules = {str(getattr(cls, "RELATIVE_PYTHON_MODULE", "")) for cls in classes}
@@ -130,7 +139,9 @@ def _describe_comfyui() -> dict[str, Any]:
     if psutil := sys.modules.get("psutil"):
         found["ram_bytes"] = psutil.virtual_memory().total
     with contextlib.suppress(RuntimeError):  # a failed driver is a reason for a report
-        gpus = map(torch.cuda.get_device_properties, range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0))
+        gpus = map(
+            torch.cuda.get_device_properties, range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)
+        )
         found["gpus"] = [{"model": gpu.name, "memory": gpu.total_memory} for gpu in gpus]
     return found
 
@@ -152,8 +163,12 @@ def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]
     offset = time.time() - now
     return {
         **content,
-        "records": [{"time": _format_time(offset + r.time), **report_history.describe_record(r, clean)} for r in records],
-        "failures": [{"time": _format_time(offset + e.time), **report_history.describe_failure(e, clean)} for e in entries],
+        "records": [
+            {"time": _format_time(offset + r.time), **report_history.describe_record(r, clean)} for r in records
+        ],
+        "failures": [
+            {"time": _format_time(offset + e.time), **report_history.describe_failure(e, clean)} for e in entries
+        ],
         "last_queue": _pick(status.get("last_queue", {}), "prompts", "seconds", "alone_seconds", "shares"),
     }
 
@@ -171,11 +186,15 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
     try:
         client = endpoint_state.cluster.client()
         found["version"] = client.get("/v1", TIMEOUT_SECONDS).get("version")
-        found["pcs"] = [_describe_pc(node, clean) for node in nodes.listed(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")]
+        found["pcs"] = [
+            _describe_pc(node, clean) for node in nodes.listed(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
+        ]
         listed = client.get("/v1/summary", TIMEOUT_SECONDS).get("machines") or []
         found["states"] = {pc["name"]: pc.get("state") for pc in listed}
         found["problems"] = [clean(problem["text"]) for pc in listed for problem in pc.get("problems") or []]
-        found["agent_errors"] = [_describe_agent_error(entry, clean) for entry in agent_errors.list_agent_errors(client, TIMEOUT_SECONDS)]
+        found["agent_errors"] = [
+            _describe_agent_error(entry, clean) for entry in agent_errors.list_agent_errors(client, TIMEOUT_SECONDS)
+        ]
     except ClusterError as e:
         found["error"] = clean(str(e))
     return found
@@ -183,19 +202,39 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
 
 def _describe_pc(node: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:
     fields = "name", "kind", "model", "driver", "memory", "free", "class", "emulated_dtypes"
-    devices = [{**_pick(device, *fields), "lost": clean(device.get("lost", ""))} for device in node.get("devices") or []]
-    return {**_pick(node, "name", "version", "condition", "link"), "runs_comfyui": endpoint_state.machine.is_local(node), "devices": devices}
+    devices = [
+        {**_pick(device, *fields), "lost": clean(device.get("lost", ""))} for device in node.get("devices") or []
+    ]
+    return {
+        **_pick(node, "name", "version", "condition", "link"),
+        "runs_comfyui": endpoint_state.machine.is_local(node),
+        "devices": devices,
+    }
 
 
 def _describe_outcome(outcome: store.Outcome) -> dict[str, Any]:
-    pc = outcome.pc._replace(device=re.sub(r" (GPU-)?[0-9a-f-]{32,}", "", outcome.pc.device))  # a GPU's UUID identifies its owner
-    return {"time": _format_time(outcome.time), "pc": pc._asdict(), **_pick(vars(outcome), "model", "source", "has_passed", "error", "is_overridden")}
+    pc = outcome.pc._replace(
+        device=re.sub(r" (GPU-)?[0-9a-f-]{32,}", "", outcome.pc.device)
+    )  # a GPU's UUID identifies its owner
+    return {
+        "time": _format_time(outcome.time),
+        "pc": pc._asdict(),
+        **_pick(vars(outcome), "model", "source", "has_passed", "error", "is_overridden"),
+    }
 
 
 def _describe_check(check: dict[str, Any]) -> dict[str, Any]:
     """The texts of its problems are among the warnings, which are redacted."""
-    rows = [{**_pick(row, "name", "times", "pcs", "text", "error"), "has_failed": bool(row["problem"])} for row in check["rows"]]
-    return {"time": _format_time(check["time"]), "models": check["models"], "is_complete": not check["problem"], "rows": rows}
+    rows = [
+        {**_pick(row, "name", "times", "pcs", "text", "error"), "has_failed": bool(row["problem"])}
+        for row in check["rows"]
+    ]
+    return {
+        "time": _format_time(check["time"]),
+        "models": check["models"],
+        "is_complete": not check["problem"],
+        "rows": rows,
+    }
 
 
 def _list_failures(entry: dict[str, Any], clean: Callable[..., str]) -> list[dict[str, Any]]:
@@ -206,5 +245,12 @@ def _list_failures(entry: dict[str, Any], clean: Callable[..., str]) -> list[dic
             is_own = f"{PACK}{os.sep}" in "".join(data.get("traceback", [])[-1:])
             text = clean(data.get("exception_message", ""), [entry["prompt"][2]]) if is_own else ""
             kind = data.get("exception_type", "").rpartition(".")[2]  # a pack's module is named by its path
-            found.append({"time": _format_time(data.get("timestamp", 0) / 1000), "node": data.get("node_type"), "type": kind, "text": text})
+            found.append(
+                {
+                    "time": _format_time(data.get("timestamp", 0) / 1000),
+                    "node": data.get("node_type"),
+                    "type": kind,
+                    "text": text,
+                }
+            )
     return found

@@ -12,7 +12,25 @@ from typing import Any
 MAX_CHARACTERS = 2000
 MIN_FRAGMENT = 5  # letters of a prompt's word that are recognised after an error has truncated it
 REMOVED = "[…]"
-COMMON_WORDS = {"a", "an", "and", "at", "for", "has", "in", "is", "it", "no", "not", "of", "on", "or", "the", "to", "with"}
+COMMON_WORDS = {
+    "a",
+    "an",
+    "and",
+    "at",
+    "for",
+    "has",
+    "in",
+    "is",
+    "it",
+    "no",
+    "not",
+    "of",
+    "on",
+    "or",
+    "the",
+    "to",
+    "with",
+}
 MODEL_FILE = re.compile(r"[^\n,]{1,250}\.(safetensors|sft|gguf|ckpt|pth?)", re.IGNORECASE)
 WORD = re.compile(r"[^\W_]+")
 PRIVATE = r"""distorch(-join-)?\d+\.[\w.=+/-]{8,}
@@ -28,7 +46,9 @@ QUOTED = r"""(?<!\w)b?('(\\.|[^'\\])*('|$)|"(\\.|[^"\\])*("|$))"""  # a node may
 FLAGS = re.IGNORECASE | re.VERBOSE
 
 
-def redact(text: str, prompts: Iterable[dict[str, Any]] = (), secrets: Iterable[str] = (), keeps_quotes: bool = False) -> str:
+def redact(
+    text: str, prompts: Iterable[dict[str, Any]] = (), secrets: Iterable[str] = (), keeps_quotes: bool = False
+) -> str:
     """Removes each word that a text input of the prompts has, because an error may quote any part of such an input.
 
     keeps_quotes is for the text of a process that has never seen a prompt. It quotes only names from the code.
@@ -41,7 +61,11 @@ def redact(text: str, prompts: Iterable[dict[str, Any]] = (), secrets: Iterable[
 
     def replace(match: re.Match[str]) -> str:
         word = match[0].casefold()
-        return REMOVED if word in words or (len(word) >= MIN_FRAGMENT or not word.isascii()) and word in private else match[0]
+        return (
+            REMOVED
+            if word in words or (len(word) >= MIN_FRAGMENT or not word.isascii()) and word in private
+            else match[0]
+        )
 
     pattern = PRIVATE if keeps_quotes else f"{PRIVATE}|{QUOTED}"
     text = WORD.sub(replace, re.sub(pattern, REMOVED, text[: 2 * MAX_CHARACTERS], flags=FLAGS))

@@ -28,14 +28,20 @@ def describe_outcome(outcome: Outcome) -> str:
     return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
 
 
-def describe_gpu(name: str, outcomes: Sequence[Outcome], models: Collection[str], unchecked: Mapping[str, str], can_retry: bool) -> dict[str, Any]:
+def describe_gpu(
+    name: str, outcomes: Sequence[Outcome], models: Collection[str], unchecked: Mapping[str, str], can_retry: bool
+) -> dict[str, Any]:
     """Returns a GPU's entry. models are the latest workflow's files, and unchecked has a sentence for each without an outcome."""
     if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
         lines = [*map(describe_outcome, failures), FIX.format(name=name)]
     else:
-        current = (o for o in outcomes if o.source == "automatic" and o.model not in unchecked and (not models or o.model in models))
+        current = (
+            o
+            for o in outcomes
+            if o.source == "automatic" and o.model not in unchecked and (not models or o.model in models)
+        )
         passed = list({outcome.model: describe_outcome(outcome) for outcome in current}.values())[-MAX_MODELS:]
         state, actions = CHECKED if passed and not unchecked else UNCHECKED, [AGAIN] if can_retry else []
         lines = [*passed, *(f"{model}: {text}" for model, text in unchecked.items())] or [WAITS_FOR_PROMPT]
@@ -43,7 +49,12 @@ def describe_gpu(name: str, outcomes: Sequence[Outcome], models: Collection[str]
             lines.append(ROUNDING)
         elif any(o.source == "workflow" and (not models or o.model in models) for o in outcomes):
             lines.append(PASSED_WORKFLOW_CHECK)
-    return {"name": name, "state": state, "lines": lines, "actions": [{"id": action, "label": LABELS[action]} for action in actions]}
+    return {
+        "name": name,
+        "state": state,
+        "lines": lines,
+        "actions": [{"id": action, "label": LABELS[action]} for action in actions],
+    }
 
 
 def serve(server: Any, act: Callable[[str, str], bool]) -> None:
@@ -58,7 +69,9 @@ def serve(server: Any, act: Callable[[str, str], bool]) -> None:
             return web.Response(status=400, text='The request must be a JSON object with the fields "pc" and "action".')
         is_text = isinstance(name, str) and isinstance(action, str)
         if not (is_text and await asyncio.to_thread(act, name, action)):
-            return web.Response(status=409, text="That PC has left, or its check has changed. Wait for the tab to update.")
+            return web.Response(
+                status=409, text="That PC has left, or its check has changed. Wait for the tab to update."
+            )
         return web.json_response({})
 
     add_route(server, "POST /distorch/check-status", post)

@@ -69,7 +69,10 @@ class Store:
         """
         own = gpu.identity
         failures = (outcome for outcome in self.list_outcomes() if not outcome.has_passed)
-        return [*self.list_outcomes(own), *(each for each in failures if each.pc.includes(own) or own.includes(each.pc))]
+        return [
+            *self.list_outcomes(own),
+            *(each for each in failures if each.pc.includes(own) or own.includes(each.pc)),
+        ]
 
     def is_excluded(self, gpu: GPU) -> bool:
         """Returns whether a GPU has a failure that the user has not overridden."""
@@ -89,7 +92,12 @@ class Store:
         """Sets whether a PC is used in spite of its failures so far."""
         with self._lock:
             known = self.list_outcomes()
-            self._write([dataclasses.replace(o, is_overridden=is_overridden) if o.pc == pc and not o.has_passed else o for o in known])
+            self._write(
+                [
+                    dataclasses.replace(o, is_overridden=is_overridden) if o.pc == pc and not o.has_passed else o
+                    for o in known
+                ]
+            )
 
     def forget_failures(self, pc: Identity) -> None:
         """Also forgets the other check's pass with the same file, which would make the PC seem checked."""
@@ -115,10 +123,16 @@ class Store:
     def _write(self, outcomes: list[Outcome]) -> None:
         self._outcomes = outcomes
         try:
-            private_file.write(self._path, json.dumps({"outcomes": [outcome.to_json() for outcome in outcomes]}, indent=1))
+            private_file.write(
+                self._path, json.dumps({"outcomes": [outcome.to_json() for outcome in outcomes]}, indent=1)
+            )
             self._stamp = self._read_stamp()
         except OSError as e:
-            log.warning("distorch: cannot write %s (%s), so the checks last until ComfyUI ends; make its folder writable", self._path, e)
+            log.warning(
+                "distorch: cannot write %s (%s), so the checks last until ComfyUI ends; make its folder writable",
+                self._path,
+                e,
+            )
 
 
 def _parse(entry: Mapping[str, Any]) -> Outcome:

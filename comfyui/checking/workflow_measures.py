@@ -38,9 +38,15 @@ def describe_speed(local: Times, other: Times) -> str:
     return f"{1 / speedup:.1f} times as slow" if 1 / speedup >= MIN_SPEEDUP else "about as fast"
 
 
-def has_shared_gain(local: Times, shared: Times | None, sampling_pcs: Collection[str], other_pcs: Collection[str]) -> bool:
+def has_shared_gain(
+    local: Times, shared: Times | None, sampling_pcs: Collection[str], other_pcs: Collection[str]
+) -> bool:
     """Returns whether a rendering on the whole cluster was faster with another PC's help. shared is None if it failed."""
-    return shared is not None and local.computing >= MIN_SPEEDUP * shared.computing and any(pc in other_pcs for pc in sampling_pcs)
+    return (
+        shared is not None
+        and local.computing >= MIN_SPEEDUP * shared.computing
+        and any(pc in other_pcs for pc in sampling_pcs)
+    )
 
 
 class Difference(NamedTuple):
@@ -54,10 +60,20 @@ def measure_difference(local: Sequence[torch.Tensor], other: Sequence[torch.Tens
     """Judges the worst of some frames of equal sizes, each uint8 [height, width, 3]."""
     ratios = [_measure_psnr(a, b) for a, b in zip(local, other)]
     judged, worst = min((min(whole, region + REGION_MARGIN_DB), i) for i, (whole, region) in enumerate(ratios))
-    visibility = "not_visible" if judged >= MIN_NOT_VISIBLE_DB else "slightly_visible" if judged >= MIN_SLIGHTLY_VISIBLE_DB else CLEARLY_VISIBLE
+    visibility = (
+        "not_visible"
+        if judged >= MIN_NOT_VISIBLE_DB
+        else "slightly_visible"
+        if judged >= MIN_SLIGHTLY_VISIBLE_DB
+        else CLEARLY_VISIBLE
+    )
     whole, region = ratios[worst]
     figures = f"PSNR {whole:.1f} dB" + (f", worst region {region:.1f} dB" if judged < whole else "")
-    text = "Every pixel is equal." if math.isinf(judged) else f"The difference is {visibility.replace('_', ' ')} ({figures})."
+    text = (
+        "Every pixel is equal."
+        if math.isinf(judged)
+        else f"The difference is {visibility.replace('_', ' ')} ({figures})."
+    )
     reference = local[worst].float()
     return Difference(worst, visibility, text, float((reference - other[worst]).norm() / reference.norm().clamp(min=1)))
 
@@ -67,5 +83,7 @@ def _measure_psnr(a: torch.Tensor, b: torch.Tensor) -> tuple[float, float]:
     squares = (a.float() - b).square().mean(-1)
     rows, columns = (max(1, side // REGION_PIXELS) for side in squares.shape)
     regions = torch.nn.functional.adaptive_avg_pool2d(squares[None], (rows, columns))
-    whole, region = (10 * math.log10(255**2 / float(mean)) if mean else math.inf for mean in (squares.mean(), regions.max()))
+    whole, region = (
+        10 * math.log10(255**2 / float(mean)) if mean else math.inf for mean in (squares.mean(), regions.max())
+    )
     return whole, region

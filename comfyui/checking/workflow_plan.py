@@ -32,7 +32,13 @@ class Repetition:
 
     def list_unknown_classes(self) -> list[str]:
         """Returns the classes that may have side effects. They are repeated only with the user's consent."""
-        return sorted({self.prompt[node]["class_type"] for node in self.nodes - self.plan.moves.keys() if not self.plan.classes[node].is_pure})
+        return sorted(
+            {
+                self.prompt[node]["class_type"]
+                for node in self.nodes - self.plan.moves.keys()
+                if not self.plan.classes[node].is_pure
+            }
+        )
 
     def find_obstacle(self) -> str:
         """Names a node that must never run twice, or returns ""."""
@@ -49,12 +55,17 @@ class Repetition:
     def uses_model(self, node: str) -> bool:
         """Returns whether a node samples, decodes or upscales with a model."""
         takes_model = not self.plan.objects.isdisjoint(links(self.prompt[node]).values())
-        return takes_model and node in self.plan.sampled and not RESULT_TYPES.isdisjoint(self.plan.classes[node].outputs)
+        return (
+            takes_model and node in self.plan.sampled and not RESULT_TYPES.isdisjoint(self.plan.classes[node].outputs)
+        )
 
     def place(self, mode: Mode, excludes: Collection[str]) -> Prompt:
         """Returns the prompt with the same loaders that Run on or Also share single images would use."""
         replaced = {node: plan.replace_loader(self.prompt, node, self.plan.moves) for node in self.nodes}
-        placed = {node: place_loader(replaced[node], excludes, mode is Mode.SHARED) for node in self.nodes & self.plan.moves.keys()}
+        placed = {
+            node: place_loader(replaced[node], excludes, mode is Mode.SHARED)
+            for node in self.nodes & self.plan.moves.keys()
+        }
         return {**self.prompt, **replaced, **placed}
 
 
@@ -63,19 +74,28 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
     outputs, prompt = list(outputs), graph.drop_disabled_branches(prompt)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if plan.find_cluster_node(used):
-        raise ClusterError('this workflow has distorch\'s loaders, so ComfyUI cannot run it alone; use "Move loaders back" first')
+        raise ClusterError(
+            'this workflow has distorch\'s loaders, so ComfyUI cannot run it alone; use "Move loaders back" first'
+        )
     found = make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
     if not found.targets or found.agent_obstacle:
         cause = found.agent_obstacle or found.obstacle or "no sampler uses a model that another GPU can load"
         raise ClusterError(f"{cause}; check with another workflow")
     for file, pcs in found.remote_files.items():
-        raise ClusterError(f"{file} is only on {' and '.join(pcs)}, so ComfyUI cannot run this workflow alone; copy that file to this PC")
+        raise ClusterError(
+            f"{file} is only on {' and '.join(pcs)}, so ComfyUI cannot run this workflow alone; copy that file to this PC"
+        )
     sources = sorted({link for value in used.values() for link in links(value).values()})
-    images = [(node, socket) for node, socket in sources if found.classes[node].outputs[socket : socket + 1] == ("IMAGE",)]
+    images = [
+        (node, socket) for node, socket in sources if found.classes[node].outputs[socket : socket + 1] == ("IMAGE",)
+    ]
     candidates = [Repetition(used, found, image, _find_repeated(used, found, image[0])) for image in images]
     if not (candidates := [candidate for candidate in candidates if candidate.samplers]):
         raise ClusterError("this workflow decodes no image; add VAE Decode and Preview Image after its sampler")
-    best = min(candidates, key=lambda c: (bool(c.find_obstacle()), len(c.list_unknown_classes()), -len(c.samplers), len(c.nodes)))
+    best = min(
+        candidates,
+        key=lambda c: (bool(c.find_obstacle()), len(c.list_unknown_classes()), -len(c.samplers), len(c.nodes)),
+    )
     if obstacle := best.find_obstacle():
         raise ClusterError(f"{obstacle}; bypass it, or check with another workflow")
     return best
@@ -95,5 +115,7 @@ def _find_repeated(used: Prompt, found: Plan, last: str) -> frozenset[str]:
     repeated = {last}
     for node in reversed(used):
         if node in repeated:
-            repeated.update(link[0] for link in links(used[node]).values() if link[0] in found.sampled or carries_model(link))
+            repeated.update(
+                link[0] for link in links(used[node]).values() if link[0] in found.sampled or carries_model(link)
+            )
     return frozenset(repeated)

@@ -49,7 +49,9 @@ class Rendering:
     def __init__(self, repetition: Repetition, forwards: Forwards | None = None) -> None:
         self.outputs: dict[str, Outputs] = {}  # of the nodes that have run
         self.repetition, self.forwards = repetition, forwards
-        self._seconds: dict[str, tuple[float, float | None]] = {}  # by node: its duration, and its loading if the steps show it
+        self._seconds: dict[
+            str, tuple[float, float | None]
+        ] = {}  # by node: its duration, and its loading if the steps show it
         self._steps = StepTimer()  # of the running node
         self._start = 0.0
 
@@ -68,17 +70,25 @@ class Rendering:
             self.outputs.setdefault(node, list(result[0]))
         return result
 
-    def complete(self, prompt: graph.Prompt, make_call: Callable[[str], Call], find_input: Callable[[str], Outputs | None]) -> tuple[list[Any], Times]:
+    def complete(
+        self, prompt: graph.Prompt, make_call: Callable[[str], Call], find_input: Callable[[str], Outputs | None]
+    ) -> tuple[list[Any], Times]:
         """Runs the missing nodes, and returns the images and times. find_input returns None for a node that must run."""
 
         def run(node: str) -> Outputs:
             def call(instance: Any, inputs: Inputs, **options: Any) -> Any:
                 return self.run_node(node, make_call(node), instance, inputs, **options)
 
-            local.run_now(Evaluator(prompt, {}, call, lambda other: None if other == node else find(other), lambda *_: None).evaluate(node))
+            local.run_now(
+                Evaluator(
+                    prompt, {}, call, lambda other: None if other == node else find(other), lambda *_: None
+                ).evaluate(node)
+            )
             if self.forwards is not None and not self.forwards.gpu and node in self.repetition.list_model_loaders():
                 # It loads the replicas before the first reported step.
-                self.outputs[node][0] = list(quality_timer.TimeSampling().attach(self.outputs[node][0], [TIMER_KEY], [False]))
+                self.outputs[node][0] = list(
+                    quality_timer.TimeSampling().attach(self.outputs[node][0], [TIMER_KEY], [False])
+                )
             return self.outputs[node]
 
         def find(node: str) -> Outputs:
@@ -119,7 +129,9 @@ class Rendering:
         if self.forwards is None:
             return
         if not self.list_sampling_pcs():
-            raise ClusterError("no step was computed on the cluster; check with a workflow that has ComfyUI's own sampler")
+            raise ClusterError(
+                "no step was computed on the cluster; check with a workflow that has ComfyUI's own sampler"
+            )
         others = set().union(*self.forwards.pcs.values()) - {self.forwards.gpu}
         if self.forwards.gpu and others:
             raise ClusterError(f"{', '.join(sorted(others))} computed a part of the image; check again")

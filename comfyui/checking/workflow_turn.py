@@ -83,12 +83,17 @@ class CheckTurn(Turn):
             found = plan_check(self._item.prompt, list(self._item.outputs))
             allowed = self._item.extra_data[queued.CHECK_KEY]
             if unknown := [name for name in found.list_unknown_classes() if name not in allowed]:
-                raise ClusterError(f"{', '.join(unknown)} may have side effects; start the check in the distorch tab to allow a repetition")
+                raise ClusterError(
+                    f"{', '.join(unknown)} may have side effects; start the check in the distorch tab to allow a repetition"
+                )
         except ClusterError as e:
             self._result.problem = str(e)
             return
         self._active = Rendering(found)
-        self._wanted = {*found.nodes, *(source for node in found.nodes for source, _ in graph.links(found.prompt[node]).values())}
+        self._wanted = {
+            *found.nodes,
+            *(source for node in found.nodes for source, _ in graph.links(found.prompt[node]).values()),
+        }
         self._cached = {node: outputs for node in self._wanted if (outputs := self._find_local(node))}
         self._result.models = [found.plan.moves[node].name for node in found.list_model_loaders()]
         self._announce("Running the workflow in ComfyUI alone…")
@@ -116,7 +121,10 @@ class CheckTurn(Turn):
         except Exception as e:
             self._result.problem = _log_failure(LOCAL, e)
         finally:
-            self.is_evaluating, endpoint_state.cluster.last_image = False, last_image  # the sidebar describes only ordinary prompts
+            self.is_evaluating, endpoint_state.cluster.last_image = (
+                False,
+                last_image,
+            )  # the sidebar describes only ordinary prompts
 
     def end(self) -> None:
         if not self._result.rows and not self._result.problem:
@@ -139,13 +147,19 @@ class CheckTurn(Turn):
         def find(other: str) -> Outputs | None:
             outputs = own.outputs.get(other) or self._cached.get(other) or self._find_local(other)
             if outputs is None and not found.plan.classes[other].is_pure and other not in found.plan.moves:
-                raise Unavailable(f"{graph.describe_node(found.prompt, other)} would have to run again; free ComfyUI's node cache, and check again")
+                raise Unavailable(
+                    f"{graph.describe_node(found.prompt, other)} would have to run again; free ComfyUI's node cache, and check again"
+                )
             return outputs
 
         def keep(other: str, _: Inputs, outputs: Outputs) -> None:
             self._cached[other] = outputs
 
-        return None if node in repeated else run_now(Evaluator(found.prompt, {}, self._make_call(node), find, keep).evaluate(node))
+        return (
+            None
+            if node in repeated
+            else run_now(Evaluator(found.prompt, {}, self._make_call(node), find, keep).evaluate(node))
+        )
 
     def _compare_all(self, own: Rendering) -> None:
         found = own.repetition
@@ -162,10 +176,17 @@ class CheckTurn(Turn):
             self._announce(f"Repeating it on {gpu.name}, which may first copy the models…")
             rows.append(self._compare(own, frames, times, found.place(Mode.OTHER_PCS, gpu.excludes), gpu))
         slowdowns = [row.times.sampling / times.sampling for row in rows[1:] if row.times]
-        if len(slowdowns) == len(household.usable) and forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= routes.MIN_SHARED_SPEEDUP:
+        if (
+            len(slowdowns) == len(household.usable)
+            and forecast_shared_speedup(found.plan.forwards_per_step, slowdowns) >= routes.MIN_SHARED_SPEEDUP
+        ):
             self._announce("Repeating it on all GPUs together…")
             try:
-                rows.append(shared := self._compare(own, frames, times, found.place(Mode.SHARED, household.shared_excludes), None))
+                rows.append(
+                    shared := self._compare(
+                        own, frames, times, found.place(Mode.SHARED, household.shared_excludes), None
+                    )
+                )
             finally:
                 with contextlib.suppress(ClusterError):  # an agent would otherwise keep a second copy on ComfyUI's GPU
                     endpoint_state.cluster.free({"unload_models": True})
@@ -184,7 +205,9 @@ class CheckTurn(Turn):
             raise comfy.model_management.InterruptProcessingException
         names = {node: found.plan.moves[node].name for node in found.list_model_loaders()}
         if data is not None:
-            models = {name: references.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()}
+            models = {
+                name: references.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()
+            }
             return _Rendered(*workflow_direct.read_result(found, data), models, [data.job.gpu], [])
         forwards = Forwards(self._dispatcher, gpu.name if gpu else "")
         rendering = self._active = Rendering(found, forwards)
@@ -192,11 +215,20 @@ class CheckTurn(Turn):
         forwards.install()
         revisions = files.read_revisions(prompt)
         files.check_copies(prompt)
-        images, times = rendering.complete(prompt, self._make_call, functools.partial(self._find_input, own, found.nodes))
+        images, times = rendering.complete(
+            prompt, self._make_call, functools.partial(self._find_input, own, found.nodes)
+        )
         models = {name: revisions[node] for node, name in names.items()}
         return _Rendered(images, times, models, rendering.list_sampling_pcs(), _list_notes(rendering))
 
-    def _compare(self, own: Rendering, reference: quality_report.Frames, own_times: measures.Times, prompt: graph.Prompt, gpu: GPU | None) -> Row:
+    def _compare(
+        self,
+        own: Rendering,
+        reference: quality_report.Frames,
+        own_times: measures.Times,
+        prompt: graph.Prompt,
+        gpu: GPU | None,
+    ) -> Row:
         """Renders on one GPU, or on all if gpu is None."""
         name = gpu.name if gpu else SHARED
         try:
@@ -212,7 +244,9 @@ class CheckTurn(Turn):
         except Exception as e:
             return Row(name, problem=_log_failure(name, e))
         difference = measures.measure_difference(reference, frames)
-        if difference.visibility != measures.CLEARLY_VISIBLE:  # rounding alone can change an image clearly, so that proves nothing
+        if (
+            difference.visibility != measures.CLEARLY_VISIBLE
+        ):  # rounding alone can change an image clearly, so that proves nothing
             _store_outcome(gpu, models, difference.error)
         return Row(
             name,
@@ -222,7 +256,9 @@ class CheckTurn(Turn):
             notes=notes,
             **difference._asdict(),
             frames=quality_report.save_frames(frames),
-            differences=quality_report.save_frames(quality_report.subtract_frames(reference, frames, measures.DIFFERENCE_GAIN)),
+            differences=quality_report.save_frames(
+                quality_report.subtract_frames(reference, frames, measures.DIFFERENCE_GAIN)
+            ),
         )
 
 
@@ -232,19 +268,34 @@ def _is_finite(images: list[Any]) -> bool:
 
 def _list_notes(rendering: Rendering) -> list[str]:
     found = rendering.repetition
-    notes = [f"{found.prompt[node]['class_type']} ran in ComfyUI, so it is not checked." for node in rendering.list_local_nodes()]
-    return notes + [f"The loader's {setting} is not applied." for node, move in found.plan.moves.items() if node in found.nodes for setting in move.dropped]
+    notes = [
+        f"{found.prompt[node]['class_type']} ran in ComfyUI, so it is not checked."
+        for node in rendering.list_local_nodes()
+    ]
+    return notes + [
+        f"The loader's {setting} is not applied."
+        for node, move in found.plan.moves.items()
+        if node in found.nodes
+        for setting in move.dropped
+    ]
 
 
 def _store_outcome(gpu: GPU | None, models: dict[str, str], error: float | None) -> None:
     """models has the revision of each file. An error of None means a non-finite image, which excludes the GPU."""
     if gpu is not None:
         for model, revision in models.items():
-            store.open_store().record(store.Outcome(gpu.identity, model, revision, "workflow", error is not None, error, time.time()))
+            store.open_store().record(
+                store.Outcome(gpu.identity, model, revision, "workflow", error is not None, error, time.time())
+            )
 
 
 def _log_failure(name: str, error: Exception) -> str:
     """Returns the text for the dialog."""
     text = str(error) or type(error).__name__
-    log.warning("distorch: Check with my workflow has no result for %s: %s", name, text, exc_info=not isinstance(error, (ClusterError, RuntimeError, Unavailable)))
+    log.warning(
+        "distorch: Check with my workflow has no result for %s: %s",
+        name,
+        text,
+        exc_info=not isinstance(error, (ClusterError, RuntimeError, Unavailable)),
+    )
     return text

@@ -227,7 +227,9 @@ class _Files:
             self._check_write(path)
 
     def _is_writable(self, real: str) -> bool:
-        return any(_is_inside(real, folder) for folder in self._writable) or os.path.dirname(real) == linux.SHARED_MEMORY
+        return (
+            any(_is_inside(real, folder) for folder in self._writable) or os.path.dirname(real) == linux.SHARED_MEMORY
+        )
 
     def _is_below_writable(self, folder: str, dir_fd: int | None) -> bool:
         """Compares the folder's ancestors with the writable folders, because a descriptor has no portable path."""

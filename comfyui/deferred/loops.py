@@ -57,7 +57,9 @@ def _install() -> None:
     if inspect.iscoroutinefunction(inspect.unwrap(execution.get_output_data)):
         override("execution", "get_output_data", lambda: True, _execute_node)
     else:
-        log.warning("distorch: %s is off: another pack has replaced execution.get_output_data", boundary.Feature.LISTS.value)
+        log.warning(
+            "distorch: %s is off: another pack has replaced execution.get_output_data", boundary.Feature.LISTS.value
+        )
 
 
 def _find_deployment(owner: Any) -> Deployment | None:
@@ -70,7 +72,11 @@ def _find_deployment(owner: Any) -> Deployment | None:
         return None
     if known_code.find_in_calls([getattr(owner, name, None) for name in CONVERTERS], [owner]):
         return None
-    return None if known_code.find_in_part(owner.patcher, ("decode", "encode")) else deferred_state.prefetching_parts[module]
+    return (
+        None
+        if known_code.find_in_part(owner.patcher, ("decode", "encode"))
+        else deferred_state.prefetching_parts[module]
+    )
 
 
 def _run_loop(deployment: Deployment, loop: Callable[[], Any], probes: list[Probe]) -> Any:

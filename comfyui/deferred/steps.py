@@ -155,4 +155,6 @@ def _may_use_patches(guider: Any, options: Options) -> bool:
     functions = [*options.get("sampler_pre_cfg_function", ()), *options.get("sampler_post_cfg_function", ())]
     functions += filter(None, (options.get("sampler_cfg_function"), options.get("sampler_calc_cond_batch_function")))
     has_second_model = getattr(guider, "uncond_inner", None) is not None
-    return has_second_model or any(not is_comfyui_code(f) or "calc_cond_batch" in f.__code__.co_names for f in functions)
+    return has_second_model or any(
+        not is_comfyui_code(f) or "calc_cond_batch" in f.__code__.co_names for f in functions
+    )

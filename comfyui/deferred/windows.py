@@ -37,12 +37,16 @@ def install() -> None:
 def _execute(original: Callable, handler: Any, *args: Any, **kwargs: Any) -> Any:
     """Replaces IndexListContextHandler.execute."""
     state = forms.of(args[1]) if len(args) == ARGUMENTS and not kwargs else None
-    step = state and _is_plain_handler(original, handler, *args[:3]) and batches.begin(state, args[1], args[2], args[-1])
+    step = (
+        state and _is_plain_handler(original, handler, *args[:3]) and batches.begin(state, args[1], args[2], args[-1])
+    )
     return _execute_ahead(step, original, handler, *args) if step else original(handler, *args, **kwargs)
 
 
 @shown
-def _execute_ahead(step: batches.Queue, original: Callable, handler: Any, calc: Callable, model: Any, *args: Any) -> Any:
+def _execute_ahead(
+    step: batches.Queue, original: Callable, handler: Any, calc: Callable, model: Any, *args: Any
+) -> Any:
     options = args[-1]
     try:
         with _without_log(original):

@@ -35,7 +35,9 @@ def mark(metadata: dict[str, str] | None) -> dict[str, str]:
         config = json.loads((metadata or {}).get("config", "{}"))
         config.setdefault("transformer", {})["causal_ar"] = True
     except (AttributeError, TypeError, ValueError) as e:
-        raise ClusterError(f"the model's metadata key config is invalid ({e}); download the file again", "bad_request") from None
+        raise ClusterError(
+            f"the model's metadata key config is invalid ({e}); download the file again", "bad_request"
+        ) from None
     return {**(metadata or {}), "config": json.dumps(config)}
 
 

@@ -57,7 +57,11 @@ def read_tensor(
 def _get_range(client: Client, query: dict[str, Any], call: Call) -> Any:
     route = "/v1/files/tensor?" + urllib.parse.urlencode(query)
     try:
-        return endpoint_state.waiter.retry(lambda: client.call("GET", route, timeout=RANGE_SECONDS, patience=PATIENCE_SECONDS, call=call), lambda: client, call)
+        return endpoint_state.waiter.retry(
+            lambda: client.call("GET", route, timeout=RANGE_SECONDS, patience=PATIENCE_SECONDS, call=call),
+            lambda: client,
+            call,
+        )
     except ClusterError as e:
         if e.code == "bad_request" and query.keys() & {"dtype", "count"}:
             advice = "Large and quantised tensors need this node pack's version of distorch on every PC"

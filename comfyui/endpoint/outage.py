@@ -37,7 +37,9 @@ SETTLE_SECONDS = 30.0  # after an outage, in which the agents may still be regis
 SLEEP_SECONDS = 30.0  # a polling loop that stops for longer than this was suspended with the PC
 MAX_ATTEMPT_SECONDS = 120.0  # that one attempt adds to a wait, because the PC may have slept meanwhile
 PAUSED = "paused"  # the error code
-FARM_CLIENT = re.compile(r"distorch-[a-z2-7]{26,}")  # the client id under which every release of the farm submits prompts
+FARM_CLIENT = re.compile(
+    r"distorch-[a-z2-7]{26,}"
+)  # the client id under which every release of the farm submits prompts
 HAS_WAITED = "has_waited"  # an error's detail, so that an enclosing loop does not wait again
 NEEDED_PCS = "needed_pcs"  # an error's detail: the only PCs that have a missing file
 
@@ -48,13 +50,19 @@ def may_lack_pc(error: ClusterError) -> bool:
     """Returns whether an absent PC could be the cause of an error."""
     if faults.is_final(error):
         return False
-    return error.code in ("unavailable", "deadline", "not_found") or error.details.get("feasible") is False or "missing_node" in error.details
+    return (
+        error.code in ("unavailable", "deadline", "not_found")
+        or error.details.get("feasible") is False
+        or "missing_node" in error.details
+    )
 
 
 def name_awaited_pcs(listed: dict[str, Any], max_absent_seconds: float) -> list[str]:
     """Returns the absent PCs of GET /v1/nodes that may return soon. If no PC is present, that is all of them."""
     absent = listed.get("absent") or []
-    return [pc["name"] for pc in absent if not listed.get("nodes") or pc["measuring"] or pc["seconds"] < max_absent_seconds]
+    return [
+        pc["name"] for pc in absent if not listed.get("nodes") or pc["measuring"] or pc["seconds"] < max_absent_seconds
+    ]
 
 
 def read_limit_seconds() -> float:
@@ -63,12 +71,20 @@ def read_limit_seconds() -> float:
     with contextlib.suppress(TypeError, ValueError):
         if float(given) >= 0:
             return 60 * float(given)
-    log.warning("distorch: %s or the setting %s is %r, which is no number of minutes; %g is used", VARIABLE, SETTING, given, DEFAULT_MINUTES)
+    log.warning(
+        "distorch: %s or the setting %s is %r, which is no number of minutes; %g is used",
+        VARIABLE,
+        SETTING,
+        given,
+        DEFAULT_MINUTES,
+    )
     return 60 * DEFAULT_MINUTES
 
 
 def _list_loader_inputs(prompt: dict[str, Any]) -> list[dict[str, Any]]:
-    return [node.get("inputs", {}) for node in prompt.values() if str(node.get("class_type")).startswith("DistorchLoad")]
+    return [
+        node.get("inputs", {}) for node in prompt.values() if str(node.get("class_type")).startswith("DistorchLoad")
+    ]
 
 
 def _has_local_files(prompt: dict[str, Any]) -> bool:
@@ -80,8 +96,12 @@ def _has_local_files(prompt: dict[str, Any]) -> bool:
 def _may_farm_retry(prompt: dict[str, Any]) -> bool:
     """Returns whether the farm may run a failed prompt again, with automatic placement or with this worker's files."""
     loaders = _list_loader_inputs(prompt)
-    has_placement = any(inputs.get(name) for inputs in loaders for name in ("allocation", "clip_allocation", "virtual_vram_gb"))
-    return has_placement or (bool(loaders) and all(inputs.get("instead_of") or inputs.get("compare_files") for inputs in loaders))
+    has_placement = any(
+        inputs.get(name) for inputs in loaders for name in ("allocation", "clip_allocation", "virtual_vram_gb")
+    )
+    return has_placement or (
+        bool(loaders) and all(inputs.get("instead_of") or inputs.get("compare_files") for inputs in loaders)
+    )
 
 
 def _run_cancellably(work: Callable[[Call], T], call: Call | None) -> T:
@@ -132,7 +152,11 @@ class Waiter:
             self._is_disabled = before
 
     def retry(
-        self, attempt: Callable[[], T], find_client: Callable[[], Client], call: Call | None = None, needs_pc: Callable[[ClusterError], bool] = may_lack_pc
+        self,
+        attempt: Callable[[], T],
+        find_client: Callable[[], Client],
+        call: Call | None = None,
+        needs_pc: Callable[[ClusterError], bool] = may_lack_pc,
     ) -> T:
         """Returns the result of attempt, which is repeated during an outage.
 
@@ -151,7 +175,14 @@ class Waiter:
         finally:
             self._clear()
 
-    def _wait(self, error: ClusterError, waited: _Stopwatch, find_client: Callable[[], Client], call: Call | None, needs_pc: bool) -> bool:
+    def _wait(
+        self,
+        error: ClusterError,
+        waited: _Stopwatch,
+        find_client: Callable[[], Client],
+        call: Call | None,
+        needs_pc: bool,
+    ) -> bool:
         """Waits until the next attempt is due, or returns False if none is. It raises an error at the limit."""
         if self._is_disabled or error.details.get(HAS_WAITED) or not (error.code == PAUSED or may_lack_pc(error)):
             return False
@@ -169,7 +200,9 @@ class Waiter:
             return False
         if error.code == "deadline":  # after the PC has slept, another thread is about to record that
             _run_cancellably(_pause, call)
-        subject = _run_cancellably(lambda own: self._find_subject(error, find_client, own, limit if needs_pc else 0), call)
+        subject = _run_cancellably(
+            lambda own: self._find_subject(error, find_client, own, limit if needs_pc else 0), call
+        )
         if not subject:
             return False
         while (left := limit - waited.read()) > 0:
@@ -184,7 +217,9 @@ class Waiter:
             limit = limit if gives_back else read_limit_seconds()
         raise _give_up(error, subject, limit, gives_back) from None
 
-    def _find_subject(self, error: ClusterError, find_client: Callable[[], Client], call: Call, max_absent_seconds: float) -> str:
+    def _find_subject(
+        self, error: ClusterError, find_client: Callable[[], Client], call: Call, max_absent_seconds: float
+    ) -> str:
         """Returns what to wait for, or "" if the error is not due to an outage."""
         if error.code == PAUSED:
             pcs = (self._list_nodes(find_client, call) or {}).get("nodes") or []

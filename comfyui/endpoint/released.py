@@ -22,7 +22,9 @@ _FAULTS = {
     "compute": re.compile(rf"stage \d+ on node (\S+) \([^)]*\): (?!{_LOST_STAGE})(.+)", re.DOTALL),
     "copy": re.compile(r"([\w.-]+) (?:cannot be used )?\(no-file: [^;]*could not copy it: (.+?)(?:; that is tried|$)"),
     "device": re.compile(r"node (\S+) lost device \S+: (.+?)(?:; without that: |$)"),
-    "load": re.compile(r"\b(?!is )([\w.-]+)(?: | cannot be used \(| \(|: )failed: (.+?)(?:; without that: |\)[,;]|\)?$)"),
+    "load": re.compile(
+        r"\b(?!is )([\w.-]+)(?: | cannot be used \(| \(|: )failed: (.+?)(?:; without that: |\)[,;]|\)?$)"
+    ),
 }
 
 

@@ -35,4 +35,6 @@ class Revisions:
             return revision
         file_id = self._ids[folder, name] = find_id()
         # An older coordinator ignores the folder. If several have files of this name, only the id finds the right one.
-        return self.check_known(cluster, folder, name) or f"{file_id}:{(cluster.check(file_id) or {}).get('revision', '')}"
+        return (
+            self.check_known(cluster, folder, name) or f"{file_id}:{(cluster.check(file_id) or {}).get('revision', '')}"
+        )

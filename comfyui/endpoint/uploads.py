@@ -248,7 +248,9 @@ class _Upload:
 
     def _send_as_blobs(self) -> None:
         """Sends the files to a coordinator that has no route for uploads."""
-        problems = [f"{k}, which is {t.dtype}" for f in self.files for k, t in f.tensors.items() if t.dtype not in OLD_DTYPES]
+        problems = [
+            f"{k}, which is {t.dtype}" for f in self.files for k, t in f.tensors.items() if t.dtype not in OLD_DTYPES
+        ]
         if self.meter.total > OLD_STORE_BYTES or any(f.size > OLD_FILE_BYTES for f in self.files):
             problems.append(f"{cluster.size(self.meter.total)} of weights")
         if problems:

@@ -42,7 +42,9 @@ class ModelCall(Protocol):
 
 Scheduler = Callable[[ModelCall], Any]  # returns the result that the model's caller gets
 
-_scheduling: contextvars.ContextVar[tuple[object, Scheduler] | None] = contextvars.ContextVar("distorch_scheduling", default=None)
+_scheduling: contextvars.ContextVar[tuple[object, Scheduler] | None] = contextvars.ContextVar(
+    "distorch_scheduling", default=None
+)
 
 
 @contextlib.contextmanager

@@ -94,7 +94,11 @@ class Outcome:
         """Does the same for a job's forward, between two times. is_early is False if the job began at its turn."""
         with self._lock:
             self._is_early = is_early
-            self._place, self._ahead_start, self._ahead_end = text, min(self._ahead_start, start), max(self._ahead_end, end)
+            self._place, self._ahead_start, self._ahead_end = (
+                text,
+                min(self._ahead_start, start),
+                max(self._ahead_end, end),
+            )
             self._answers_ahead += 1
 
     def list_pcs(self) -> list[str]:

@@ -122,7 +122,11 @@ class _Deployment:
         """Updates the list. It is empty after an error, such as that of an older coordinator."""
         try:
             client = cluster.client()
-            answer = client.send("POST", self._path, body, TIMEOUT_SECONDS) if body else client.get(self._path, TIMEOUT_SECONDS)
+            answer = (
+                client.send("POST", self._path, body, TIMEOUT_SECONDS)
+                if body
+                else client.get(self._path, TIMEOUT_SECONDS)
+            )
         except ClusterError as e:
             log.debug("distorch: cannot list replicas: %s", e)
             answer = {}
@@ -238,7 +242,9 @@ def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
 
 def describe_copies() -> str:
     """Returns which PCs still copy the model of the running or latest sampling, with the remaining time, or ""."""
-    return next(filter(None, (forwards_state.replicas.find(target).copy_progress for target in last_sampling_targets())), "")
+    return next(
+        filter(None, (forwards_state.replicas.find(target).copy_progress for target in last_sampling_targets())), ""
+    )
 
 
 def count_ready(target: Target) -> int:
@@ -275,7 +281,9 @@ def assign_rows(listed: list[Replica], rows: int) -> list[str]:
     Each row goes to the replica that finishes it first (list scheduling), so a slow replica may get none. A row
     cannot leave another class, so such a replica gets none until it has been measured: see Routing.measuring.
     """
-    usable = [r for i, r in enumerate(listed) if i == 0 or r.is_ready and (r.is_measured or r.numerics == listed[0].numerics)]
+    usable = [
+        r for i, r in enumerate(listed) if i == 0 or r.is_ready and (r.is_measured or r.numerics == listed[0].numerics)
+    ]
     names = ["" if r.numerics == listed[0].numerics else r.node for r in usable]
     if not any(names):
         return [""] * rows
@@ -328,7 +336,9 @@ class Routing:
         """
         if self._demand is None or self.node or forwards_state.replicas.binding.node:
             return ""
-        return forwards_state.replicas.find(target).query(max(self._demand, forwards_state.replicas.queue_demand or self._demand))
+        return forwards_state.replicas.find(target).query(
+            max(self._demand, forwards_state.replicas.queue_demand or self._demand)
+        )
 
     def route(self, target: Target, row: int) -> dict[str, str]:
         """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""
@@ -340,7 +350,13 @@ class Routing:
             is_strict = self._is_sampling and binding.is_strict and node == binding.node
             if not node and self._demand is not None:
                 interval = RENEW_SECONDS if self._has_answer and _are_replicas_ready(target) else REPEAT_SECONDS
-                demand(target, self._demand.ready, self._demand.expected, any_class=self._demand.any_class, interval=interval)
+                demand(
+                    target,
+                    self._demand.ready,
+                    self._demand.expected,
+                    any_class=self._demand.any_class,
+                    interval=interval,
+                )
                 node = self._node_of_row(target, row)
             if not node or node in self._lost and not is_strict:
                 return {}
@@ -362,7 +378,9 @@ class Routing:
         """
         call = Call()
         if node := self._begin_trial(target):
-            threading.Thread(target=self._run_trial, args=(target, node, repeat, call), name="distorch-trial", daemon=True).start()
+            threading.Thread(
+                target=self._run_trial, args=(target, node, repeat, call), name="distorch-trial", daemon=True
+            ).start()
         try:
             yield
         except BaseException:
@@ -402,7 +420,9 @@ class Routing:
         with self._lock:
             self._has_answer = True
             numerics = metadata.get("replica_class", "")
-            is_replaced = any(node == bound and other != numerics for node, other in self._computed)  # by another GPU of the PC
+            is_replaced = any(
+                node == bound and other != numerics for node, other in self._computed
+            )  # by another GPU of the PC
             if is_replaced or bound and not any(bound in (s.node, s.device) for s in stages):
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
@@ -415,7 +435,9 @@ class Routing:
     def describe(self) -> list[str]:
         """Returns a line for each PC that computed rows of the batch in another numerics class, and one about copies."""
         with self._lock:
-            lines = [_describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())]
+            lines = [
+                _describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())
+            ]
             could_use_help = self._is_sampling and self._demand is not None and self._demand.ready > 1
         copies = describe_copies() if could_use_help else ""
         return [*lines, copies] if copies else lines

@@ -32,7 +32,12 @@ def describe_setup() -> list[str]:
     device = comfy.model_management.get_torch_device()
     read_name = getattr(getattr(torch, device.type, None), "get_device_name", str)
     version = getattr(sys.modules.get("comfyui_version"), "__version__", "")
-    return [str(read_name(device)), str(torch.__version__), version, *sorted(flag for flag in sys.argv if flag.startswith("--"))]
+    return [
+        str(read_name(device)),
+        str(torch.__version__),
+        version,
+        *sorted(flag for flag in sys.argv if flag.startswith("--")),
+    ]
 
 
 class Baselines:
@@ -76,7 +81,11 @@ class Baselines:
         try:
             private_file.write(path, json.dumps(self._seconds))
         except OSError as e:
-            log.warning("distorch: cannot store the times of ComfyUI alone in %s: %s. Check its permissions and the free disk space.", path, e)
+            log.warning(
+                "distorch: cannot store the times of ComfyUI alone in %s: %s. Check its permissions and the free disk space.",
+                path,
+                e,
+            )
 
 
 def _find_file() -> str:

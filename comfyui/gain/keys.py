@@ -16,7 +16,9 @@ from ..prompts import graph, job_planner, moves, plan
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 MODEL_EXTENSIONS = (*moves.EXTENSIONS, ".ckpt", ".pt", ".pth", ".bin", ".onnx")
 STRENGTHS = re.compile("strength|guidance|shift")  # names of inputs whose value affects the duration only if it is 0
-CHOICES = re.compile("sampler_name|dtype|precision|attention|backend|device|preset|method|mode$")  # names of menus that affect it
+CHOICES = re.compile(
+    "sampler_name|dtype|precision|attention|backend|device|preset|method|mode$"
+)  # names of menus that affect it
 MAX_DEPTH = 6  # reaches the reference latents in a conditioning
 
 
@@ -47,13 +49,17 @@ def describe_nodes(prompt: graph.Prompt, outputs: Iterable[str]) -> dict[str, Wo
             key = next(iter(sources.values())).key
         else:
             names = (name for name in inputs if not job_planner.COUNTERS.search(name))
-            key = graph.digest([kind, {name: sources[name].key if name in sources else _reduce(name, inputs[name]) for name in names}])
+            key = graph.digest(
+                [kind, {name: sources[name].key if name in sources else _reduce(name, inputs[name]) for name in names}]
+            )
         found[node] = Work(
             key=key,
             digest=graph.digest([kind, {**inputs, **{name: source.digest for name, source in sources.items()}}]),
             is_loader=is_known_loader or bool(files) and not sources,
             names_file=bool(files),
-            uses_cluster=is_cluster_loader or kind == RUN_ON_CLUSTER or any(source.uses_cluster for source in sources.values()),
+            uses_cluster=is_cluster_loader
+            or kind == RUN_ON_CLUSTER
+            or any(source.uses_cluster for source in sources.values()),
         )
     return found
 
@@ -84,4 +90,8 @@ def _list_shapes(value: Any, depth: int) -> list[list[int]]:
         return []
     if isinstance(value, dict) and hasattr(value.get("samples"), "shape"):  # also audio, and ComfyUI's nested tensors
         return [list(value["samples"].shape)]
-    return [shape for part in (value.values() if isinstance(value, dict) else value) for shape in _list_shapes(part, depth - 1)]
+    return [
+        shape
+        for part in (value.values() if isinstance(value, dict) else value)
+        for shape in _list_shapes(part, depth - 1)
+    ]

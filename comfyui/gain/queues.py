@@ -83,7 +83,9 @@ class Queues:
                 queue.cluster_samplers.add(key)
             if not node.is_delegated:  # its baseline may include a wait for the user or for a web service
                 queue.max_seconds[key] = min(node.seconds, queue.max_seconds.get(key, node.seconds))
-        samplings = [shares for node in prompt.nodes.values() if node.is_sampler for shares in node.shares or [{COMFYUI: 1.0}]]
+        samplings = [
+            shares for node in prompt.nodes.values() if node.is_sampler for shares in node.shares or [{COMFYUI: 1.0}]
+        ]
         for shares in samplings:
             for name, share in shares.items():
                 queue.shares[name] += share / len(samplings)
@@ -91,10 +93,14 @@ class Queues:
     def _summarise(self) -> Summary:
         queue = self._queue
         known = {key: seconds for key in queue.runs if (seconds := self._baselines.find(key))}
-        alone = sum(queue.runs[key] * min(seconds, queue.max_seconds.get(key, seconds)) for key, seconds in known.items())
+        alone = sum(
+            queue.runs[key] * min(seconds, queue.max_seconds.get(key, seconds)) for key, seconds in known.items()
+        )
         obstacle = queue.obstacle
         if not queue.cluster_samplers:
             obstacle = obstacle or "ComfyUI computed every prompt itself"
         elif not queue.cluster_samplers <= known.keys():
             obstacle = obstacle or UNMEASURED
-        return Summary(queue.prompts, self._clock() - queue.start, dict(queue.shares), None if obstacle else alone, obstacle)
+        return Summary(
+            queue.prompts, self._clock() - queue.start, dict(queue.shares), None if obstacle else alone, obstacle
+        )

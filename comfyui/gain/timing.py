@@ -22,7 +22,9 @@ log = logging.getLogger("distorch")
 
 MODEL_INPUTS = re.compile("model|guider|.*pipe")
 
-_RUNNING: contextvars.ContextVar[tuple[NodeTime, Baselines] | None] = contextvars.ContextVar("distorch_node", default=None)
+_RUNNING: contextvars.ContextVar[tuple[NodeTime, Baselines] | None] = contextvars.ContextVar(
+    "distorch_node", default=None
+)
 
 
 class ClusterRun(NamedTuple):
@@ -110,7 +112,9 @@ class PromptTime:
             log.debug("distorch: cannot read the input sizes of node %s: %r", name, e)
             sizes, work = [], work._replace(key=work.digest)
         is_delegated = is_precomputed or uses_model and (self.is_substituted or work.uses_cluster)
-        node = self.nodes[name] = NodeTime(work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock())
+        node = self.nodes[name] = NodeTime(
+            work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock()
+        )
         token = _RUNNING.set((node, self._baselines))
         try:
             yield

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 class HookLoras:
     """The registered hooks of a patcher as LoRAs. If reasons is not empty, only a recorded graph can apply them."""
 
-    def __init__(self, remote: RemoteModel, keys: dict[str, str], hook_patches: dict[Any, Any], fixed: list[lora.LoRA]) -> None:
+    def __init__(
+        self, remote: RemoteModel, keys: dict[str, str], hook_patches: dict[Any, Any], fixed: list[lora.LoRA]
+    ) -> None:
         """keys maps ComfyUI's names of the weights to the checkpoint's. fixed are the LoRAs that are no hooks."""
         self.reasons: list[str] = []
         self._thread = threading.local()  # conditions with different hooks are in flight together
@@ -40,7 +42,9 @@ class HookLoras:
     def select(self, hooks: Any) -> None:
         """Sets the HookGroup, or None, of this thread's next forwards."""
         # The strength of an interpolated keyframe is a tensor.
-        self._thread.strengths = {hook.hook_ref: float(hook.strength) for hook in (hooks.hooks if hooks is not None else ())}
+        self._thread.strengths = {
+            hook.hook_ref: float(hook.strength) for hook in (hooks.hooks if hooks is not None else ())
+        }
 
     def list_loras(self) -> list[lora.LoRA]:
         """Returns the LoRAs of this thread's next forward. Inactive ones have strength 0, so that one plan has all."""

@@ -44,7 +44,11 @@ def select_applicable(patches: Mapping[Any, Any], shapes: Mapping[str, Shape]) -
     """Returns the patches that a local MODEL applies. Logs a warning for each one that it accepts and skips."""
     skipped = find_skipped(patches, shapes)
     for at, reason in skipped.items():
-        log.warning("distorch: the patch of %s is skipped, as on a local MODEL: %s", at if isinstance(at, str) else at[0], reason)
+        log.warning(
+            "distorch: the patch of %s is skipped, as on a local MODEL: %s",
+            at if isinstance(at, str) else at[0],
+            reason,
+        )
     return {at: value for at, value in patches.items() if at not in skipped}
 
 

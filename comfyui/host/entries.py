@@ -126,7 +126,9 @@ def _make_entry(cls: type, name: str, run: Runner, first: Method | None = None) 
 
     def find_method(module: Any) -> Any:
         is_saved = type(module) is not cls and _find_class(vars(module).get(name)) is not cls
-        return getattr(cls if is_saved and host_state.entries.class_ids.get(module) == id(type(module)) else type(module), name)
+        return getattr(
+            cls if is_saved and host_state.entries.class_ids.get(module) == id(type(module)) else type(module), name
+        )
 
     def call_replacement(module: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Suspends the entry. The replacement may have saved it as the old method, and may also call itself."""

@@ -59,7 +59,11 @@ def on_prompt(request: dict[str, Any]) -> dict[str, Any]:
 
 def _list_copies() -> Iterator[tuple[str, os.DirEntry[str]]]:
     """Yields the hash and the entry of each copy. Symbolic links are not copies."""
-    for root in (folder_paths.get_input_directory(), folder_paths.get_output_directory(), folder_paths.get_temp_directory()):
+    for root in (
+        folder_paths.get_input_directory(),
+        folder_paths.get_output_directory(),
+        folder_paths.get_temp_directory(),
+    ):
         for folder, pattern in ((root, FLAT_COPY), (os.path.join(root, FOLDER), FOLDER_COPY)):
             entries = []
             with contextlib.suppress(OSError):

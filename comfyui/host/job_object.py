@@ -44,6 +44,8 @@ def add_process(process: Any) -> Callable[[], object]:
     kernel.CreateJobObjectW.restype = ctypes.c_void_p
     job, limits = ctypes.c_void_p(kernel.CreateJobObjectW(None, None)), _JobLimits()
     limits.flags = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE
-    kernel.SetInformationJobObject(job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits))
+    kernel.SetInformationJobObject(
+        job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits)
+    )
     kernel.AssignProcessToJobObject(job, ctypes.c_void_p(int(process._handle)))
     return lambda: kernel.CloseHandle(job)

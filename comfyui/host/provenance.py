@@ -39,7 +39,9 @@ MAX_WRAPPERS = 16  # around one function
 
 _CONSTANT_TYPES = (bool, int, float, str, tuple, list, dict, set, type(None))
 # Methods of tensors that the bytecode calls without their names.
-_OPERATORS = {f"__{kind}{name}__" for name in ("add", "sub", "mul", "truediv", "matmul", "pow") for kind in ("", "r", "i")}
+_OPERATORS = {
+    f"__{kind}{name}__" for name in ("add", "sub", "mul", "truediv", "matmul", "pow") for kind in ("", "r", "i")
+}
 _OPERATORS |= {"__neg__", "__getitem__", "__setitem__"}
 _IGNORED_METHODS = frozenset(dir(torch.nn.Module)) - {"forward", "__call__"}
 _PACKAGE_FOLDER = os.path.dirname(os.path.realpath(__file__))  # the rest of the pack lies beside it
@@ -95,7 +97,9 @@ def find_global_hooks() -> list[str]:
 class CodeWatch:
     """Watches the code that the classes of a model can reach. It holds no module of the model."""
 
-    def __init__(self, classes: Iterable[type], methods: Iterable[str] = (), strip: Callable[[Any], Any] = lambda code: code) -> None:
+    def __init__(
+        self, classes: Iterable[type], methods: Iterable[str] = (), strip: Callable[[Any], Any] = lambda code: code
+    ) -> None:
         """methods names the entry points beside forward. strip removes the wrappers of a function that do not count."""
         self._strip = strip
         classes = list(dict.fromkeys(classes))
@@ -108,7 +112,9 @@ class CodeWatch:
         # A slot that is replaced already has no baseline, so restoring it is no change.
         self._loaded = {s: _normalise(strip(v)) for s, v in zip(self._slots, values) if not _has_foreign_code(s, strip)}
         built = [(c, "__init__") for c in classes if issubclass(c, torch.nn.Module)]
-        self._constructors = [s for s in built if s[0].__module__.startswith("comfy.ldm") and _has_foreign_code(s, strip)]
+        self._constructors = [
+            s for s in built if s[0].__module__.startswith("comfy.ldm") and _has_foreign_code(s, strip)
+        ]
         read = [slot for cls, _ in built for slot in _list_constructor_slots(cls)]
         self._constructors += _list_changed(_find_literals(read))
         self._latest: tuple[object, list[str]] = None, []  # the slots' values and code, and the result for them

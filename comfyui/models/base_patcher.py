@@ -80,7 +80,9 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
             names.update(outer)
 
     def add_patches(self, patches: dict[Any, Any], *args: Any, **kwargs: Any) -> Any:
-        remote = {key: list(value) if isinstance(value, exporting.KeyPatches) else value for key, value in patches.items()}
+        remote = {
+            key: list(value) if isinstance(value, exporting.KeyPatches) else value for key, value in patches.items()
+        }
         with self._listing_keys():
             return super().add_patches(remote, *args, **kwargs)
 
@@ -88,7 +90,9 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
     def get_key_patches(self, filter_prefix: str | None = None) -> dict[str, Any]:
         originals = self._require_merger().list_originals(self.model)
         keys = [key for key in originals if key.startswith(filter_prefix or "")]
-        return exporting.share_progress({key: [(originals[key], keep_weight), *self.patches.get(key, ())] for key in keys})
+        return exporting.share_progress(
+            {key: [(originals[key], keep_weight), *self.patches.get(key, ())] for key in keys}
+        )
 
     @shown
     def model_state_dict(self, filter_prefix: str | None = None) -> Any:

@@ -84,7 +84,9 @@ def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | No
     """Returns the MODEL for an entry of the cluster's list of models. With a workload, it is deployed at once."""
     info = cluster.model(entry["id"])
     if workload and causal_loading.is_causal(info, options):
-        log.info("distorch: %s is causal and placed for its sampler's chunks, so the workload does not apply", info["name"])
+        log.info(
+            "distorch: %s is causal and placed for its sampler's chunks, so the workload does not apply", info["name"]
+        )
         workload = None
     first, pair = cluster.pair(info, entry, options)
     target = Target(cluster, _name_deployment(cluster, first, options), first, options, workload, pair)
@@ -95,7 +97,9 @@ def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | No
 
 def load_deployment(cluster: Cluster, name: str, spec: Spec, info: Spec) -> patcher.RemotePatcher:
     """Returns the MODEL of an operator's deployment. A recorded sampling deploys the same file for this client."""
-    options = {key: spec[key] for key in ("dtype", coded_state.FIELD, causal_loading.FIELD, *precision.FIELDS) if spec.get(key)}
+    options = {
+        key: spec[key] for key in ("dtype", coded_state.FIELD, causal_loading.FIELD, *precision.FIELDS) if spec.get(key)
+    }
     obstacle = f"choose the model's file, because a recorded graph would lack the LoRAs of deployment {name}"
     return _build_known(Target(cluster, name), info, options, obstacle if spec.get("loras") else "")
 
@@ -115,7 +119,9 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
 
     if not obstacle:
         try:  # ComfyUI caches the MODEL, so an obstacle would outlast the outage that caused it
-            model, deployment = endpoint_state.waiter.retry(load_recorded_form, cluster.client, needs_pc=lambda _: False)
+            model, deployment = endpoint_state.waiter.retry(
+                load_recorded_form, cluster.client, needs_pc=lambda _: False
+            )
         except Unreachable:
             raise
         except ClusterError as e:
@@ -169,7 +175,9 @@ def _run_loader(
         ) from None
 
 
-def _build_without_weights(info: Spec, given: dict[str, torch.Tensor], dtype: torch.dtype, is_causal: bool = False) -> Any:
+def _build_without_weights(
+    info: Spec, given: dict[str, torch.Tensor], dtype: torch.dtype, is_causal: bool = False
+) -> Any:
     """Returns a BaseModel on the device meta, from the names and shapes in the cluster's description of a model."""
     marked = {"metadata": causal_loading.mark(None)} if is_causal else {}
     try:

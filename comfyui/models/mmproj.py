@@ -36,7 +36,11 @@ def attach(cluster: Cluster, file: headers.File) -> None:
 def compare_with_local(file: headers.File) -> None:
     """Refuses the cluster's vision tower if another one lies beside this ComfyUI's encoder."""
     encoder = folder_paths.get_full_path(FOLDER, file.removeprefix(f"{FOLDER}/"))
-    if file.vision_tower and encoder and (name := choose(os.path.basename(encoder), os.listdir(os.path.dirname(encoder)))):
+    if (
+        file.vision_tower
+        and encoder
+        and (name := choose(os.path.basename(encoder), os.listdir(os.path.dirname(encoder))))
+    ):
         same.check(f"{posixpath.dirname(file)}/{name}", file.vision_tower.header)
 
 

@@ -74,7 +74,10 @@ def _subclass_vae(vae: Any, deployment: Deployment) -> None:
         return twin
 
     # Both run the original class's method several times, also in rehearsals, whose results must not be cached.
-    methods = {"decode": call_cache.intercept("VAE.decode", decode), "encode": call_cache.intercept("VAE.encode", encode)}
+    methods = {
+        "decode": call_cache.intercept("VAE.decode", decode),
+        "encode": call_cache.intercept("VAE.encode", encode),
+    }
     if hasattr(stock, "clone"):
         methods["clone"] = clone
     vae.__class__ = type(stock.__name__, (stock,), {**methods, **{name: tiled(name) for name in loops.TILED_METHODS}})

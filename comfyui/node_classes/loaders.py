@@ -100,7 +100,9 @@ class Loader:
 
     @classmethod
     def revision(cls, name: str) -> str:
-        return endpoint_state.revisions.resolve(endpoint_state.cluster, cls.FOLDER, name, lambda: loading.path(endpoint_state.cluster, cls.FOLDER, name).id)
+        return endpoint_state.revisions.resolve(
+            endpoint_state.cluster, cls.FOLDER, name, lambda: loading.path(endpoint_state.cluster, cls.FOLDER, name).id
+        )
 
     @classmethod
     def file_names(cls, inputs: dict[str, Any]) -> list[str]:
@@ -140,7 +142,9 @@ class Loader:
                     "refresh the menus, and choose it",
                     "bad_request",
                 )
-            reference = namesakes.check_name(endpoint_state.cluster, name, self.identify_replaced(name, inputs), self.FOLDER)
+            reference = namesakes.check_name(
+                endpoint_state.cluster, name, self.identify_replaced(name, inputs), self.FOLDER
+            )
             files.append(loading.path(endpoint_state.cluster, self.FOLDER, name, reference))
             if inputs.get("compare_files"):
                 same.check(f"{self.FOLDER}/{name}", files[-1].header)
@@ -170,7 +174,15 @@ def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any], p
     name = deployment_name(client, f"{prefix}{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
     if part in FLOAT32_PARTS:
         wanted = {**wanted, "dtype": "f32"}
-    return Deployment(Target(endpoint_state.cluster, exclusion.extend_name(name, wanted), {"id": file["id"], "name": file["name"]}, wanted), part)
+    return Deployment(
+        Target(
+            endpoint_state.cluster,
+            exclusion.extend_name(name, wanted),
+            {"id": file["id"], "name": file["name"]},
+            wanted,
+        ),
+        part,
+    )
 
 
 class LoadCLIP(Loader):
@@ -225,7 +237,10 @@ class LoadCLIP(Loader):
         for file in files:
             mmproj.refuse_images_without_tower(loaded.cond_stage_model, file)
         if encoder_dtypes.has_fp8(files):
-            wanted = {**wanted, "kernels": "dequantise=fastest"}  # it scales in the same pass, with bit-identical values
+            wanted = {
+                **wanted,
+                "kernels": "dequantise=fastest",
+            }  # it scales in the same pass, with bit-identical values
         super().attach(loaded, files, wanted)
 
 
@@ -242,7 +257,9 @@ class LoadVAE(Loader):
         except ClusterError as e:
             special = ("pixel_space", *getattr(stock, "image_taes", ()), *getattr(stock, "video_taes", ()))
             if e.code == "not_found" and os.path.splitext(name)[0] in special:
-                raise NeedsLocalModel(f"{name} is not a file of a vae folder: load it with ComfyUI's Load VAE") from None
+                raise NeedsLocalModel(
+                    f"{name} is not a file of a vae folder: load it with ComfyUI's Load VAE"
+                ) from None
             raise
 
 
@@ -307,7 +324,9 @@ class LoadControlNet(UploadingLoader):
         name = inputs.get(self.INPUT) or ""
         if not (local := self.find_local_file(name)):
             return super().find_files(inputs)
-        copies = 1 if endpoint_state.cluster.fixed_client is None else 2  # ComfyUI needs one too when it replays a child's job
+        copies = (
+            1 if endpoint_state.cluster.fixed_client is None else 2
+        )  # ComfyUI needs one too when it replays a child's job
         needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
             raise NeedsLocalModel(
@@ -408,7 +427,10 @@ class LoadCheckpoint(Loader):
         inputs["optional"].update(precision.inputs())
         for output, label in (("clip", "text encoder"), ("vae", "VAE")):
             tooltip = f"Places the {label} by hand, as allocation does for the diffusion model."
-            inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "advanced": True, "tooltip": tooltip})
+            inputs["optional"][f"{output}_allocation"] = (
+                "STRING",
+                {"default": "", "advanced": True, "tooltip": tooltip},
+            )
         inputs["optional"].update(nodes.replica_inputs())
         inputs["optional"].update(coded_state.inputs())
         inputs["hidden"].update(clip_stored_as=("STRING", {}), vae_dtype=("STRING", {}), **nodes.HIDDEN_REPLICA_INPUTS)
@@ -441,7 +463,9 @@ class LoadCheckpoint(Loader):
         """Returns the text encoder, the VAE and the image encoder. Each is None if the node or the file lacks it."""
         embeddings = folder_paths.get_folder_paths("embeddings")
         wanted = {"output_clip": "CLIP" in self.RETURN_TYPES, "output_clipvision": "CLIP_VISION" in self.RETURN_TYPES}
-        loaded = comfy.sd.load_checkpoint_guess_config(path, embedding_directory=embeddings, output_model=False, **wanted)
+        loaded = comfy.sd.load_checkpoint_guess_config(
+            path, embedding_directory=embeddings, output_model=False, **wanted
+        )
         return tuple(loaded[1:4])
 
     def _load_cluster_parts(self, file: loading.File, inputs: dict[str, Any]) -> tuple[Any, ...]:

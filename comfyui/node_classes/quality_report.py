@@ -44,7 +44,9 @@ class CompareRenderings:
 
     @shown
     def compare(self, key: list[str], name: list[str], **inputs: list[Any]) -> dict[str, Any]:
-        times = {side: node_classes_state.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)}
+        times = {
+            side: node_classes_state.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)
+        }
         if not all(times.values()):
             raise ClusterError("cannot compare: no sampling was timed; use one of ComfyUI's sampler nodes")
         exact, method = (_to_finite_frames(inputs[side], side) for side in (EXACT, METHOD))
@@ -75,7 +77,11 @@ def _to_finite_frames(batches: list[torch.Tensor], side: str) -> Frames:
 
 def to_frames(batches: list[torch.Tensor]) -> Frames:
     """Returns the pixels that Save Image would write."""
-    return [(frame[..., :3].cpu().float() * 255).clamp(0, 255).byte().expand(-1, -1, 3) for batch in batches for frame in batch]
+    return [
+        (frame[..., :3].cpu().float() * 255).clamp(0, 255).byte().expand(-1, -1, 3)
+        for batch in batches
+        for frame in batch
+    ]
 
 
 def subtract_frames(first: Frames, second: Frames, gain: int) -> Iterable[torch.Tensor]:

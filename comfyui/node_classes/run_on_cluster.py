@@ -69,7 +69,9 @@ class RunOnCluster:
         """Has ComfyUI run the node again after a refusal of changed weights."""
         # The key is the kind of input, because this method sees only which inputs are connected. With the node's id as
         # an input, ComfyUI would not reuse the output in another workflow.
-        return sum(node_classes_state.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs)
+        return sum(
+            node_classes_state.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs
+        )
 
     @shown
     @nodes.waits_for_cluster

@@ -79,7 +79,10 @@ def find_branch(prompt: Prompt, node: str) -> str:
 def drop_disabled_branches(prompt: Prompt) -> Prompt:
     """Returns a prompt in which both inputs of each constant switch are the chosen one."""
     chosen = {node: prompt[node]["inputs"][branch] for node in prompt if (branch := find_branch(prompt, node))}
-    return {**prompt, **{node: with_inputs(prompt[node], {"on_true": value, "on_false": value}) for node, value in chosen.items()}}
+    return {
+        **prompt,
+        **{node: with_inputs(prompt[node], {"on_true": value, "on_false": value}) for node, value in chosen.items()},
+    }
 
 
 def describe_node(prompt: Prompt, node: str) -> str:

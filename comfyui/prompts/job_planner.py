@@ -202,7 +202,11 @@ class JobPlanner:
     def find_own_obstacle(self, node: str, is_local_loader: bool) -> str:
         if self.sizes[node] > MAX_OWN_MODEL_BYTES or is_local_loader and "MODEL" in self.classes[node].outputs:
             return self.staying.get(node) or "loads a model in ComfyUI"
-        if self.moves and node in self.samplers and any(self.find_models(node, socket) for socket in self.sockets[node]):
+        if (
+            self.moves
+            and node in self.samplers
+            and any(self.find_models(node, socket) for socket in self.sockets[node])
+        ):
             return "passes its model on, so it would sample twice if the other PC were lost"
         if any((node, socket) in self.sampling_links for socket in self.classes[node].local_sockets):
             return "has an output that only ComfyUI can read"
@@ -214,7 +218,14 @@ class JobPlanner:
         """A lazy node may choose another input of the same type."""
         sources = list(links(self.resolve_constants(node) if node in self.moves else self.prompt[node]).values())
         others = {self.type_of(*link) for link in sources if link[0] not in self.blocked and self.is_lazy(node)}
-        return next((self.blocked[link[0]] for link in sources if link[0] in self.blocked and self.type_of(*link) not in others), "")
+        return next(
+            (
+                self.blocked[link[0]]
+                for link in sources
+                if link[0] in self.blocked and self.type_of(*link) not in others
+            ),
+            "",
+        )
 
     def is_target(self, node: str) -> bool:
         if node not in self.sampled or node not in self.needed or node in self.blocked:
@@ -222,7 +233,9 @@ class JobPlanner:
         uses_cluster = any(self.is_on_cluster(model.loader) for model in self.taken[node])
         if uses_cluster and RESULT_TYPES.intersection(self.classes[node].outputs):
             return True
-        return self.is_lazy(node) and any(other in self.samplers for other in set(ancestors(self.prompt, [node])) - self.needed)
+        return self.is_lazy(node) and any(
+            other in self.samplers for other in set(ancestors(self.prompt, [node])) - self.needed
+        )
 
     def make_child_node(self, node: str) -> Node:
         if node in self.inputs or node in self.blocked:
@@ -279,7 +292,9 @@ class JobPlanner:
 
         def describe(node: str) -> list[Any]:
             inputs = self.prompt[node]["inputs"]
-            sizes = {name: value for name, value in inputs.items() if isinstance(value, int) and not COUNTERS.search(name)}
+            sizes = {
+                name: value for name, value in inputs.items() if isinstance(value, int) and not COUNTERS.search(name)
+            }
             return [self.prompt[node]["class_type"], inputs.get("sampler_name"), node in counters or sizes]
 
         return list(map(describe, self.order))
@@ -347,8 +362,14 @@ class JobPlanner:
     def may_compute(self, node: str) -> bool:
         """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
         kinds = self.list_used_types(node)
-        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or bool(kinds & ENCODING_TYPES)
-        return has_data or "MODEL" in kinds and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
+        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or bool(
+            kinds & ENCODING_TYPES
+        )
+        return (
+            has_data
+            or "MODEL" in kinds
+            and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
+        )
 
     def resolve_constants(self, node: str) -> Node:
         """Returns a loader with links only to computed values. It omits those that only place memory."""
@@ -394,13 +415,21 @@ class JobPlanner:
             targets, obstacle = [], f"{reason}, which cannot return to ComfyUI's models"
         nodes = {node: self.make_child_node(node) for node in self.order}
         child_prompt = {node: nodes[node] for node in ancestors(nodes, targets)}
-        loaders = {node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked} or loaders
+        loaders = {
+            node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked
+        } or loaders
         files = frozenset(map(self.identify_loader, diffusion))
         conditions = max(forwards.count_conditions(self.prompt, node) for node in loaders)
         remote_loaders = [node for node in self.order if node in self.moves and node in self.remote]
         outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
-        unused = ((node, socket) for node in self.sampled for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node])
-        inputs = {node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs}
+        unused = (
+            (node, socket)
+            for node in self.sampled
+            for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node]
+        )
+        inputs = {
+            node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs
+        }
         users_loaders = {node: self.resolve_constants(node) for node in child_prompt if node in self.moves}
         shareable = self.find_shareable(child_prompt)
         job = {**child_prompt, **users_loaders}
@@ -432,7 +461,11 @@ class JobPlanner:
             targets=tuple(targets),
             shareable=shareable,
             inputs=inputs,
-            own_model_bytes=sum(self.sizes[node] for node, value in child_prompt.items() if value["class_type"] == self.prompt[node]["class_type"]),
+            own_model_bytes=sum(
+                self.sizes[node]
+                for node, value in child_prompt.items()
+                if value["class_type"] == self.prompt[node]["class_type"]
+            ),
             key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt], *self.remote]),
             obstacle=obstacle,
             replay_obstacle=next(iter(replayed.values()), ""),

@@ -67,7 +67,9 @@ FOLDERS = ("checkpoints", *dict.fromkeys(LOADER_FOLDERS.values()), LORA_FOLDER)
 # The pack's loaders run these too. But they discard the patcher, and a hand-written graph reads the file's weights.
 LOAD_FUNCTIONS = {
     MODEL_LOADER: ("comfy.sd.load_diffusion_model", "comfy.sd.load_diffusion_model_state_dict"),
-    **dict.fromkeys(CHECKPOINT_LOADERS, ("comfy.sd.load_checkpoint_guess_config", "comfy.sd.load_state_dict_guess_config")),
+    **dict.fromkeys(
+        CHECKPOINT_LOADERS, ("comfy.sd.load_checkpoint_guess_config", "comfy.sd.load_state_dict_guess_config")
+    ),
 }
 MERGE_METHOD = "comfy.model_patcher.ModelPatcher.patch_weight_to_device"  # the pack's patchers never run it
 

@@ -147,7 +147,9 @@ class _OutputPlanner(JobPlanner):
             if any(link[0] in holders and self.find_models(*link) for link in links(self.prompt[other]).values()):
                 kind = self.classes[other]
                 is_own = kind.is_builtin and not kind.is_lazy and not kind.is_output
-                if other not in in_job or not (is_own or self.is_likely_costly(other) or self.is_computing_patch(other)):
+                if other not in in_job or not (
+                    is_own or self.is_likely_costly(other) or self.is_computing_patch(other)
+                ):
                     return False
                 holders.add(other)
         return True

@@ -84,7 +84,9 @@ class Plan:
     samplers: frozenset[str] = frozenset()  # including those that stay in ComfyUI
     sampled: frozenset[str] = frozenset()  # samplers and their descendants
     moves: dict[str, Move] = dataclasses.field(default_factory=dict)  # the loaders whose models another GPU may have
-    loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)  # by sampler: those of its diffusion models
+    loaders: dict[str, frozenset[str]] = dataclasses.field(
+        default_factory=dict
+    )  # by sampler: those of its diffusion models
     files: frozenset[str] = frozenset()  # the digests of those loaders
     weights: frozenset[str] = frozenset()  # the digests of the LoRAs, merges and ControlNets of those models
     shape: str = ""  # equal for prompts that are equally much work
@@ -95,13 +97,19 @@ class Plan:
     has_one_class: bool = False  # a loader forbids other numerics classes
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
     targets: tuple[str, ...] = ()  # the nodes that the child is asked for
-    shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)  # nodes with only data, and the sockets that the child uses
-    inputs: dict[str, str] = dataclasses.field(default_factory=dict)  # shareable nodes that ComfyUI must send, with the reason
+    shareable: dict[str, frozenset[int]] = dataclasses.field(
+        default_factory=dict
+    )  # nodes with only data, and the sockets that the child uses
+    inputs: dict[str, str] = dataclasses.field(
+        default_factory=dict
+    )  # shareable nodes that ComfyUI must send, with the reason
     own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
     replay_obstacle: str = ""  # Why ComfyUI must run one of the job's costly nodes too. It completes "because of".
-    users_loaders: Prompt = dataclasses.field(default_factory=dict)  # those of moves in child_prompt, as the user has them
+    users_loaders: Prompt = dataclasses.field(
+        default_factory=dict
+    )  # those of moves in child_prompt, as the user has them
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
     guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run this plan; see output_plan
@@ -112,7 +120,9 @@ class Plan:
     # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
     remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
-    staying: dict[str, str] = dataclasses.field(default_factory=dict)  # the loaders that are not replaced, with Move.obstacle
+    staying: dict[str, str] = dataclasses.field(
+        default_factory=dict
+    )  # the loaders that are not replaced, with Move.obstacle
     # The plan of a direct job that runs all costly nodes, also with models that no agent can load. It may be None.
     output_plan: Plan | None = None
     has_unknown_work: bool = False  # That job computes more than ComfyUI's own samplers, encoders and decoders.
@@ -146,7 +156,9 @@ class Plan:
     @functools.cached_property
     def structure(self) -> str:
         """Is equal for prompts that run the same code with the same diffusion models, whatever their sizes."""
-        nodes = {(value["class_type"], str(value["inputs"].get("sampler_name"))) for value in self.child_prompt.values()}
+        nodes = {
+            (value["class_type"], str(value["inputs"].get("sampler_name"))) for value in self.child_prompt.values()
+        }
         return graph.digest([sorted(self.models), sorted(nodes)])
 
     @functools.cached_property
@@ -166,7 +178,11 @@ class Plan:
 
     def list_conditionings(self) -> list[str]:
         """Returns the nodes before the samplers that encode or change a text."""
-        return [node for node in self.child_prompt if node not in self.sampled and "CONDITIONING" in self.classes[node].outputs]
+        return [
+            node
+            for node in self.child_prompt
+            if node not in self.sampled and "CONDITIONING" in self.classes[node].outputs
+        ]
 
     def list_costly(self) -> list[str]:
         """Returns the shareable nodes that use a model."""
@@ -183,7 +199,11 @@ class Plan:
         lost = set(unavailable) - held
         done = set(ancestors(self.child_prompt, held))
         targets = [node for node in self.targets if node not in done]
-        targets = [node for node in targets if not lost or lost.isdisjoint(ancestors(self.child_prompt, [node], held.__contains__))]
+        targets = [
+            node
+            for node in targets
+            if not lost or lost.isdisjoint(ancestors(self.child_prompt, [node], held.__contains__))
+        ]
         order = ancestors(self.child_prompt, targets, held.__contains__)
         prompt = {node: make_stand_in(INPUT_NODE) if node in held else self.child_prompt[node] for node in order}
         missing = [node for node in order if node in self.inputs and node not in held]
@@ -196,7 +216,9 @@ def find_cluster_loaders(prompt: Prompt) -> Prompt:
 
 def find_cluster_node(prompt: Prompt) -> str:
     """Returns the first node with which a user has put a model on the cluster, or ""."""
-    return next((node for node, value in prompt.items() if value["class_type"].startswith((LOADER_PREFIX, RUN_ON_CLUSTER))), "")
+    return next(
+        (node for node, value in prompt.items() if value["class_type"].startswith((LOADER_PREFIX, RUN_ON_CLUSTER))), ""
+    )
 
 
 def find_plain_cluster_loaders(prompt: Prompt) -> Prompt:
@@ -213,7 +235,11 @@ def replace_loader(prompt: Prompt, node: str, found: dict[str, Move]) -> Node:
     if node in found:
         return graph.with_inputs(found[node].node or prompt[node], {})
     sources = links(prompt[node]).items()
-    names = {name: found[source].name for name, (source, socket) in sources if source in found and found[source].name_output == socket}
+    names = {
+        name: found[source].name
+        for name, (source, socket) in sources
+        if source in found and found[source].name_output == socket
+    }
     return graph.with_inputs(prompt[node], names)
 
 

@@ -125,7 +125,9 @@ def make_files(tensors: dict[str, torch.Tensor], send: Sender | None = None) -> 
         files = [BroughtFile(part) for part in ([tensors] if is_one_file else uploads.split(tensors))]
         crcs = [thread.submit(_compute_crc, file) for file in files]
         for file, crc in zip(files, crcs):
-            if (known := recording_state.brought_files.by_memory.get(_describe_memory(file))) and known.crc == crc.result():
+            if (
+                known := recording_state.brought_files.by_memory.get(_describe_memory(file))
+            ) and known.crc == crc.result():
                 file.known_digest = known.digest
             if send is not None:
                 comfy.model_management.throw_exception_if_processing_interrupted()

@@ -24,7 +24,9 @@ def compute_checksum(t: torch.Tensor) -> Hashable:
     Two different tensors have the same checksum with a probability of at most 2**-32.
     """
     t = t.contiguous()
-    return finish_checksums([t], [start_checksum(t)])[0] if is_asynchronous(t) else (t.dtype, t.shape, _sum_with_numpy(t))
+    return (
+        finish_checksums([t], [start_checksum(t)])[0] if is_asynchronous(t) else (t.dtype, t.shape, _sum_with_numpy(t))
+    )
 
 
 def is_asynchronous(t: torch.Tensor) -> bool:

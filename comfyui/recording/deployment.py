@@ -37,7 +37,9 @@ log = logging.getLogger("distorch")
 
 MAX_GRAPHS = 8  # of one request for a deployment
 MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
-OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
+OLD_COORDINATOR = (
+    "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
+)
 
 
 class NoRoom(ClusterError):
@@ -130,7 +132,11 @@ class RecordedForward(remote.Request):
     def _describe(self) -> tuple[list[Any], dict[str, torch.Tensor]]:
         """A large input is named by its blob's digest, which is computed only once for a kept one."""
         inputs = {i: given.data for i, given in enumerate(self.graph.inputs)}
-        large = {i: self.kept.get(i) or Blob({"data": data}) for i, data in inputs.items() if data.numel() >= blobs.MIN_KEPT_BYTES}
+        large = {
+            i: self.kept.get(i) or Blob({"data": data})
+            for i, data in inputs.items()
+            if data.numel() >= blobs.MIN_KEPT_BYTES
+        }
         small = {str(i): data for i, data in inputs.items() if i not in large}
         return ["recorded", self.graph.digest, [[i, blob.digest] for i, blob in large.items()]], small
 
@@ -197,7 +203,11 @@ class _History:
     """What the forwards of one branch of a run teach about the next one."""
 
     def __init__(self) -> None:
-        self.kept, self.bundled, self.predictor = blobs.KeptInputs(), blobs.BundledInputs(), Predictor(recording_state.changing_inputs)
+        self.kept, self.bundled, self.predictor = (
+            blobs.KeptInputs(),
+            blobs.BundledInputs(),
+            Predictor(recording_state.changing_inputs),
+        )
         self.has_stepped = False  # a forward has followed Deployment.begin_steps
 
 
@@ -269,7 +279,9 @@ class Branch:
         """Uploads files of weights. It is cancelled in the same way as a forward."""
         self._cancel_ahead()  # its graph lacks these files
         client, call = self.parent.target.cluster.client(), Call()
-        sent = client.threads.submit(endpoint_state.waiter.retry, lambda: uploads.send(client, files, call), lambda: client, call)
+        sent = client.threads.submit(
+            endpoint_state.waiter.retry, lambda: uploads.send(client, files, call), lambda: client, call
+        )
         try:
             for _ in interrupt.until_done([sent]):
                 if self.stop is None:

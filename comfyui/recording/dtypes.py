@@ -58,7 +58,9 @@ def choose_for_vae(gpus: Sequence[Gpu], supported: Sequence[torch.dtype]) -> tor
     return (common or native or [torch.float32])[0]
 
 
-def choose_for_diffusion(gpus: Sequence[Gpu], supported: Sequence[torch.dtype], stored: torch.dtype | None) -> torch.dtype:
+def choose_for_diffusion(
+    gpus: Sequence[Gpu], supported: Sequence[torch.dtype], stored: torch.dtype | None
+) -> torch.dtype:
     """Returns the dtype of a diffusion model's weights. stored is the file's, which is preferred.
 
     Unlike a VAE's, they keep 16 bits on GPUs that emulate them, to save memory. CPUs are too slow in float16.

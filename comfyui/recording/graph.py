@@ -21,7 +21,9 @@ VERSION = 1
 MAX_RECENT_GRAPHS = 8  # whose encoding is remembered
 
 # The arguments and the result of _encode, the newest first.
-_recent: collections.deque[tuple[dict[str, Any], list[str], tuple[bytes, str]]] = collections.deque(maxlen=MAX_RECENT_GRAPHS)
+_recent: collections.deque[tuple[dict[str, Any], list[str], tuple[bytes, str]]] = collections.deque(
+    maxlen=MAX_RECENT_GRAPHS
+)
 
 # An operation has its position in the recording order, its Call or Subgraph, and its tensor arguments.
 Operation = tuple[float, Any, Sequence["Value"]]
@@ -162,7 +164,9 @@ def _copy_inlined(ops: Sequence[Operation], outputs: Sequence[Value]) -> list[Va
     written = {v: Value(v.type, v.source) for v in find_leaves(ops, outputs) if v.writers}
 
     def translate(v: Value) -> Value:
-        return results[v.source[0]][v.index] if type(v.source) is tuple and v.source[0] in results else written.get(v, v)
+        return (
+            results[v.source[0]][v.index] if type(v.source) is tuple and v.source[0] in results else written.get(v, v)
+        )
 
     def add(op: Operation, made: list[Value]) -> None:
         _, call, given = op
@@ -186,7 +190,9 @@ class GraphCache:
 
     def __init__(self) -> None:
         # A description, its graph, and each of the graph's inputs as a constant or as an index of the described ones.
-        self._recent: collections.deque[tuple[list[Any], Graph, list[Any]]] = collections.deque(maxlen=MAX_RECENT_GRAPHS)
+        self._recent: collections.deque[tuple[list[Any], Graph, list[Any]]] = collections.deque(
+            maxlen=MAX_RECENT_GRAPHS
+        )
         self._used: set[int] = set()  # the ids of descriptions
 
     def evict_unused(self) -> None:

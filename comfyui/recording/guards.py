@@ -39,7 +39,9 @@ _CALL_METHODS = frozenset(("__call__", "__getattr__", "_compiled_call_impl"))
 _GLOBAL_HOOKS = frozenset(("_global_forward_hooks", "_global_forward_pre_hooks"))
 # Sources of values that change by themselves.
 _VOLATILE_MODULES = ("random.", "numpy.random.", "time.", "datetime.", "os.", "secrets.", "uuid.", "itertools.")
-_VOLATILE_NAMES = frozenset(("get_free_memory", "mem_get_info", "data_ptr", "tolist", "numpy", "initial_seed", "manual_seed"))
+_VOLATILE_NAMES = frozenset(
+    ("get_free_memory", "mem_get_info", "data_ptr", "tolist", "numpy", "initial_seed", "manual_seed")
+)
 # Code whose effect depends only on its arguments, by its top-level package.
 _STATELESS_PACKAGES = frozenset((
     "torch", "einops", "comfy_kitchen", "abc", "collections", "contextlib", "enum", "functools", "importlib",
@@ -220,7 +222,9 @@ class StateSnapshot(Snapshot):
             return
         elif kind is types.MethodType:  # ComfyUI undoes an object patch by assigning the bound method
             self._add((value.__func__, value.__self__))
-        elif kind is types.FunctionType and (hasattr(value, "__wrapped__") or {*value.__code__.co_freevars} <= {"__class__"}):
+        elif kind is types.FunctionType and (
+            hasattr(value, "__wrapped__") or {*value.__code__.co_freevars} <= {"__class__"}
+        ):
             self._functions.append(value)
         elif isinstance(value, torch.nn.Module) or kind.__module__.startswith("comfy.ldm") and _is_plain_object(value):
             if self._is_new(id(value)):

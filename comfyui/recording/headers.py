@@ -78,7 +78,9 @@ def download_tensors(cluster: Cluster, file: File) -> dict[str, torch.Tensor]:
     entries = file.header["tensors"]
     total = sum(math.prod(e["shape"]) * wire.DTYPES.get(e["dtype"], torch.float32).itemsize for e in entries)
     if total > comfy.model_management.get_free_memory(torch.device("cpu")):
-        raise ClusterError(f"{file} needs {memory_size(total)} of free RAM in this PC; close other programs", "unsupported")
+        raise ClusterError(
+            f"{file} needs {memory_size(total)} of free RAM in this PC; close other programs", "unsupported"
+        )
     tensors = {}
     with Meter(f"downloading {file}", total) as meter:
         for entry in entries:

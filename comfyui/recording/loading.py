@@ -129,7 +129,9 @@ class _Load(torch.overrides.TorchFunctionMode):
         self.compute_dtype: torch.dtype | None = None  # of a diffusion model whose storage has another dtype
         self.reader = Reader(cluster, dtype or torch.bfloat16)
         self.modules: dict[int, torch.nn.Module] = {}  # all that have parameters
-        self.replaced: dict[int, tuple[torch.Tensor, torch.nn.Parameter]] = {}  # old and new parameter, by the old one's id
+        self.replaced: dict[
+            int, tuple[torch.Tensor, torch.nn.Parameter]
+        ] = {}  # old and new parameter, by the old one's id
         self.joining: torch.Tensor | None = None  # any weight of the file, while a loader joins weights in place
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -144,7 +146,9 @@ class _Load(torch.overrides.TorchFunctionMode):
     def gpus(self) -> list[dtypes.Gpu]:
         return dtypes.find_gpus(_list_nodes(self.cluster), self.wanted)
 
-    def convert(self, module: torch.nn.Module, weight: torch.Tensor, built: torch.dtype, own: list[Any]) -> torch.Tensor:
+    def convert(
+        self, module: torch.nn.Module, weight: torch.Tensor, built: torch.dtype, own: list[Any]
+    ) -> torch.Tensor:
         """Returns the value of a parameter that was built in a dtype. own has all of the module's weights."""
         if self.storage is None or not self.storage.is_fp8 or built != self.storage.dtype:
             return _convert(weight, built)

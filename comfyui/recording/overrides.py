@@ -28,7 +28,9 @@ class Overrides:
         self._overrides: dict[str, list[tuple[Predicate, Callable[..., Any]]]] = {}
         self._latest: dict[str, Callable[..., Any]] = {}
 
-    def record(self, name: str, applies: Predicate, replacement: Callable[..., Any], switch: Callable[..., Any]) -> None:
+    def record(
+        self, name: str, applies: Predicate, replacement: Callable[..., Any], switch: Callable[..., Any]
+    ) -> None:
         """Adds an override. switch is the function that has all overrides of the name."""
         self._overrides.setdefault(name, []).append((applies, replacement))
         self._latest[name] = switch

@@ -210,7 +210,9 @@ class Finder:
         Waiting for each of thousands of checksums would take longer than a step, above all on a GPU that computes it.
         """
         storage = memory.untyped_storage()
-        if snapshot := recording_state.snapshots.by_checksum.get(self._history.checksums.get(storage, {}).get(dirty_flags.describe_view(memory))):
+        if snapshot := recording_state.snapshots.by_checksum.get(
+            self._history.checksums.get(storage, {}).get(dirty_flags.describe_view(memory))
+        ):
             guess = _Guess(len(self._uses), memory, checksums.start_checksum(memory))
             self._guesses.setdefault(storage, []).append(guess)
         return snapshot
@@ -230,7 +232,11 @@ class Finder:
                     raise Refused(f"a kernel that rewrites a weight of shape {list(memory.shape)} during a forward")
                 self._history.may_guess = False
                 self._changing_bytes += memory.nbytes
-                self._uses[use] = value, recording_state.snapshots.by_checksum.get(checksum) or Snapshot(memory, guessed.data.dtype, checksum)
+                self._uses[use] = (
+                    value,
+                    recording_state.snapshots.by_checksum.get(checksum)
+                    or Snapshot(memory, guessed.data.dtype, checksum),
+                )
 
     def _find_source(self, t: torch.Tensor) -> _Source | None:
         if type(t) is torch.nn.Parameter:
@@ -239,7 +245,10 @@ class Finder:
 
     def _admit_prompt_matrix(self, memory: torch.Tensor, checksum: Hashable) -> bool:
         """Returns whether a matrix with new values is taken for a part of the prompt, and counts it if so."""
-        fits = len(self._prompt_matrices) < MAX_PROMPT_MATRICES and self._changing_bytes + memory.nbytes <= MAX_CHANGING_BYTES
+        fits = (
+            len(self._prompt_matrices) < MAX_PROMPT_MATRICES
+            and self._changing_bytes + memory.nbytes <= MAX_CHANGING_BYTES
+        )
         if fits and checksum not in self._prompt_matrices and not self._sides.isdisjoint(memory.shape):
             self._prompt_matrices.add(checksum)
             self._changing_bytes += memory.nbytes

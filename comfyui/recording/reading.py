@@ -29,7 +29,9 @@ class Downloads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()  # in LRU order
+        self._cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = (
+            collections.OrderedDict()
+        )  # in LRU order
         self._forbidding = 0  # open contexts of forbidden, which threads may leave in any order
 
     @contextlib.contextmanager
@@ -74,10 +76,16 @@ def compute(root: Value, of: TensorType, weights: Sequence[Value]) -> torch.Tens
     with calls.unrecorded():
         if type(root.source) is Weight:
             assert root.source.fetch is not None
-            data = recording_state.downloads.download(root.source.fetch).to(calls.NAMED[root.type.layout.dtype]).contiguous()
+            data = (
+                recording_state.downloads.download(root.source.fetch)
+                .to(calls.NAMED[root.type.layout.dtype])
+                .contiguous()
+            )
             start = of.layout.offset * calls.NAMED[of.layout.dtype].itemsize
             span = data.view(-1).view(torch.uint8)[start : start + of.layout.bytes].to(of.device, copy=True)
             return of.layout._replace(offset=0).view(span.untyped_storage())
         fetches = {(v.source.file, v.source.name): v.source.fetch for v in weights}
-        (data,) = graph.evaluate(graph.build([root]), lambda file, name: recording_state.downloads.download(fetches[file, name]))
+        (data,) = graph.evaluate(
+            graph.build([root]), lambda file, name: recording_state.downloads.download(fetches[file, name])
+        )
         return of.layout.view(data.to(of.device).untyped_storage())

@@ -58,7 +58,9 @@ LARGE_STATE_BYTES = 8 << 20  # state that returns to ComfyUI is logged from this
 _EMPTY = {id(op) for op in (aten.empty.memory_format, aten.empty_like.default, aten.new_empty.default)}
 _EMPTY |= {id(aten.empty_strided.default), id(aten.new_empty_strided.default)}
 _ZEROS = _EMPTY | {id(aten.zeros.default), id(aten.zeros_like.default), id(aten.new_zeros.default)}
-_FILLS = {id(getattr(aten, name).default) for name in ("ones", "ones_like", "new_ones", "full", "full_like", "new_full")}
+_FILLS = {
+    id(getattr(aten, name).default) for name in ("ones", "ones_like", "new_ones", "full", "full_like", "new_full")
+}
 
 _positions = itertools.count()
 chosen: dict[tuple, Any] = {}  # the result of rewrites.choose, by the key that scan builds
@@ -162,7 +164,9 @@ def building_weights() -> Iterator[None]:
 def _can_download(tensors: Sequence[torch.Tensor]) -> bool:
     """Returns whether all Remotes among tensors can be read without a forward on the cluster."""
     roots = [root_of(t) for t in tensors if type(t) is Remote]
-    return all(root.owner is None for root in roots) and recording_state.downloads.can_download(reading.find_weights(roots))
+    return all(root.owner is None for root in roots) and recording_state.downloads.can_download(
+        reading.find_weights(roots)
+    )
 
 
 class Recorder(TorchDispatchMode):
@@ -473,7 +477,12 @@ class Recorder(TorchDispatchMode):
             return value
         if known is not None and known.is_zero and _holds_zeros(t):
             value = self._make_zeros(of)
-        elif known is not None and known.is_mask and not self.capture and (plane := masks.find_repeated_plane(t)) is not None:
+        elif (
+            known is not None
+            and known.is_mask
+            and not self.capture
+            and (plane := masks.find_repeated_plane(t)) is not None
+        ):
             single = wrap(self._find_or_copy_input(plane), type_of(plane))
             whole = self.dispatch(aten.repeat.default, (single, [*t.shape[:-2], 1, 1]), None)
             value = self.dispatch(aten.as_strided.default, (whole, of.layout.shape, of.layout.strides, 0), None)._value
@@ -491,7 +500,9 @@ class Recorder(TorchDispatchMode):
         layout, dtype = of.layout, calls.NAMED[of.layout.dtype]
         shape = layout.shape if layout == calls.contiguous_layout(layout.shape, dtype) else (layout.extent,)
         key = ("zeros", shape, dtype, of.device)
-        call = chosen.get(key) or Call(aten.zeros.default, [shape], {"dtype": dtype, "device": of.device}, type_of, of.device)
+        call = chosen.get(key) or Call(
+            aten.zeros.default, [shape], {"dtype": dtype, "device": of.device}, type_of, of.device
+        )
         chosen[key] = call
         zeros = self.record(call, [], [], self)
         return self.dispatch(aten.as_strided.default, (zeros, layout.shape, layout.strides, 0), None)._value
@@ -542,7 +553,10 @@ class Recorder(TorchDispatchMode):
         """Returns a value that is made of weights. It is computed here if they can be downloaded."""
         weights = reading.find_weights([root_of(t)])
         name = weights[0].source.name if weights else ""
-        if not recording_state.downloads.can_download(weights) and sum(v.type.layout.bytes for v in weights) > reading.MAX_SMALL_BYTES:
+        if (
+            not recording_state.downloads.can_download(weights)
+            and sum(v.type.layout.bytes for v in weights) > reading.MAX_SMALL_BYTES
+        ):
             raise Refused(f"code that reads the values of the weight {name} (by {reason})")
         if all(v.source.fetch for v in weights):
             return reading.compute(root_of(t), t._type, weights)

@@ -192,7 +192,9 @@ def _describe_call(active: Recorder, given: Sequence[Any], kwargs: dict[str, Any
     return tuple(key)
 
 
-def _capture(active: Recorder, run: Runner, module: Any, entry: _Entry, variant: _Variant, args: Any, kwargs: Any) -> Any:
+def _capture(
+    active: Recorder, run: Runner, module: Any, entry: _Entry, variant: _Variant, args: Any, kwargs: Any
+) -> Any:
     """Runs a call, and stores its replay if it has one."""
     capture = None
     with _logging_failure(module):

@@ -100,7 +100,9 @@ def _announce(run: Run, forwards: int, batch: int, options: Options) -> None:
     run.routing.expect(replicas.Demand(forwards, forwards * max(steps, 1), images > 1), images)
 
 
-def _compute_hand_written(remote: RemoteModel, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options) -> Any:
+def _compute_hand_written(
+    remote: RemoteModel, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options
+) -> Any:
     """The rows of a batch are separate forwards anyway. This overlaps conditions that ComfyUI cannot batch.
 
     With EasyCache each starts after the previous one has passed the cache, because the first decides for all.
@@ -122,7 +124,14 @@ def _compute_hand_written(remote: RemoteModel, model: Any, run: Callable[..., An
 
 
 def _compute_recorded(
-    state: forms.Forms, model: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, timestep: Any, options: Options, parts: list[_Part]
+    state: forms.Forms,
+    model: Any,
+    run: Callable[..., Any],
+    conds: list[Any],
+    x_in: Any,
+    timestep: Any,
+    options: Options,
+    parts: list[_Part],
 ) -> Any:
     """Records a graph for each part, or one for everything if there are no parts. The ControlNets are in the graphs."""
     deployment = state.deployment
@@ -133,7 +142,9 @@ def _compute_recorded(
         for sigma, bare in _find_late_steps(conds, timestep, options.get("transformer_options") or {}):
             for batch in batches:
                 with contextlib.suppress(_Announced):
-                    recording.call(_Announcer(deployment), run, batch.conds, _copy_options(bare), batch.of(sigma), batch.of(x_in))
+                    recording.call(
+                        _Announcer(deployment), run, batch.conds, _copy_options(bare), batch.of(sigma), batch.of(x_in)
+                    )
         restore_keyframes()
     state.is_first_step = False
     if not parts:
@@ -162,10 +173,17 @@ def _describe_setup(model: Any, conds: list[Any], x_in: Any, parts: list[_Part])
         return None if value is None else weakref.ref(value)
 
     def describe(cond: dict[str, Any]) -> object:
-        shapes = {name: getattr(getattr(v, "cond", v), "shape", None) for name, v in (cond.get("model_conds") or {}).items()}
+        shapes = {
+            name: getattr(getattr(v, "cond", v), "shape", None) for name, v in (cond.get("model_conds") or {}).items()
+        }
         return refer(cond.get("control")), hook_conditions.identify(cond), cond.get("area"), shapes
 
-    return refer(model.current_patcher), x_in.shape, len(parts), [[describe(c) for c in listed or []] for listed in conds]
+    return (
+        refer(model.current_patcher),
+        x_in.shape,
+        len(parts),
+        [[describe(c) for c in listed or []] for listed in conds],
+    )
 
 
 def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in: Any, options: Options) -> list[_Part]:
@@ -192,7 +210,9 @@ def has_patches(options: Options) -> bool:
     """Returns whether the options add code inside or around the model."""
     inner = options.get("transformer_options") or {}
     wrappers = inner.get("wrappers") or {}
-    is_wrapped = any(any((wrappers.get(k) or {}).values()) for k in (WrappersMP.APPLY_MODEL, WrappersMP.DIFFUSION_MODEL))
+    is_wrapped = any(
+        any((wrappers.get(k) or {}).values()) for k in (WrappersMP.APPLY_MODEL, WrappersMP.DIFFUSION_MODEL)
+    )
     return is_wrapped or "model_function_wrapper" in options or bool(refuse.in_options({**inner, "rope_options": {}}))
 
 
@@ -204,7 +224,9 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     controlled = [cond for listed in conds for cond in listed or [] if cond.get("control") is not None]
     starts = [cond["timestep_start"] for cond in controlled if "timestep_start" in cond]
     starts += [c.timestep_range[0] for cond in controlled for c in _chain(cond["control"]) if c.timestep_range]
-    patches = {name: list(filter(known_code.is_known, listed)) for name, listed in (options.get("patches") or {}).items()}
+    patches = {
+        name: list(filter(known_code.is_known, listed)) for name, listed in (options.get("patches") or {}).items()
+    }
     timed = [p for listed in patches.values() for p in listed if hasattr(p, "sigma_start") and hasattr(p, "models")]
     starts += [p.sigma_start for p in timed] + hook_conditions.find_starts(conds)
     sigmas = options["sample_sigmas"][:-1].tolist() if starts and "sample_sigmas" in options else []
@@ -212,7 +234,9 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     sources = {type(p).__module__ for p in timed}
     related = {name: [p for p in listed if type(p).__module__ in sources] for name, listed in patches.items()}
     bare = {"sample_sigmas": options.get("sample_sigmas"), "patches": {k: v for k, v in related.items() if v}}
-    return [(torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(s for s in late if s is not None)]
+    return [
+        (torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(s for s in late if s is not None)
+    ]
 
 
 class _Announced(Exception):
@@ -259,7 +283,9 @@ def _is_one_batch(conds: list[Any]) -> bool:
     return all(first.keys() == o.keys() and all(v.can_concat(o[k]) for k, v in first.items()) for o in others)
 
 
-def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.Tensor, is_ordered: bool) -> list[torch.Tensor]:
+def _overlap(
+    compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.Tensor, is_ordered: bool
+) -> list[torch.Tensor]:
     """Calls compute_part(part, stop, started) in a thread for each part, and awaits an interrupt.
 
     Returns the prediction for each list of conditions. If is_ordered is set, each call waits until the previous one has
@@ -278,7 +304,9 @@ def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.T
         finally:
             started.set()
 
-    with concurrent.futures.ThreadPoolExecutor(min(len(parts), MAX_THREADS), "distorch-cond", model_calls.make_thread_initializer()) as threads:
+    with concurrent.futures.ThreadPoolExecutor(
+        min(len(parts), MAX_THREADS), "distorch-cond", model_calls.make_thread_initializer()
+    ) as threads:
         futures, previous = [], None
         for part in parts:
             started = threading.Event()

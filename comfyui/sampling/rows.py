@@ -72,7 +72,9 @@ def row_of(tensor: torch.Tensor, row: int) -> torch.Tensor:
 
 def _is_divisible(condition: Condition) -> bool:
     values = condition.get("model_conds") or {}
-    return FRAME_COUNT not in values and all(map(_is_known, values.values())) and _has_one_hint(condition.get("control"))
+    return (
+        FRAME_COUNT not in values and all(map(_is_known, values.values())) and _has_one_hint(condition.get("control"))
+    )
 
 
 def _is_known(value: Any) -> bool:

@@ -77,7 +77,11 @@ class Manager:
         self._output: collections.deque[str] = collections.deque(maxlen=LOG_LINES)
         self._has_all_output = threading.Event()
         self._requests.put(greeting)
-        for target, pipe in ((self._write, self._process.stdin), (self._read, self._process.stdout), (self._read_log, self._process.stderr)):
+        for target, pipe in (
+            (self._write, self._process.stdin),
+            (self._read, self._process.stdout),
+            (self._read_log, self._process.stderr),
+        ):
             threading.Thread(target=target, args=(pipe,), name="distorch-setup-pipe", daemon=True).start()
 
     def ask(self, action: str = "", value: str = "") -> Reply:
@@ -98,7 +102,9 @@ class Manager:
             raise Crash(f"distorch did not answer for {REPLY_SECONDS} s.")
         if line:
             raise Crash("distorch sent an answer that this node pack cannot read.")
-        raise Crash(f"distorch stopped with exit code {self._process.returncode}" + (f": {output[-1][:300]}" if output else "."))
+        raise Crash(
+            f"distorch stopped with exit code {self._process.returncode}" + (f": {output[-1][:300]}" if output else ".")
+        )
 
     def close(self) -> None:
         """Ends the process. The job object stays open, because Windows can delete the program only after its exit."""

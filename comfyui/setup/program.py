@@ -50,7 +50,9 @@ class Crash(SetupError):
     """A failure that a restart may fix."""
 
     def __init__(self, what: str) -> None:
-        super().__init__(what.removesuffix(".") + ".", "It is restarted automatically. ComfyUI's log has its last output.")
+        super().__init__(
+            what.removesuffix(".") + ".", "It is restarted automatically. ComfyUI's log has its last output."
+        )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -106,7 +108,9 @@ def _read_manifest(folder: pathlib.Path, source: str) -> Program:
     system, arch = find_platform()
     # Windows and macOS emulate other architectures, possibly for this Python.
     if its_system != system or (system == "linux" and its_arch != arch):
-        raise SetupError(f"This {source} is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_installing())
+        raise SetupError(
+            f"This {source} is for {its_system}-{its_arch}, but this PC is {system}-{arch}.", advise_installing()
+        )
     path = folder / ("distorch.exe" if system == "windows" else "distorch")
     if not os.path.isfile(path):
         raise explain_os_error(FileNotFoundError(), str(path))
@@ -146,7 +150,11 @@ def run(*arguments: str) -> subprocess.CompletedProcess[bytes]:
     except OSError as e:
         raise explain_os_error(e, str(path)) from None
     except subprocess.TimeoutExpired:
-        fix = ALLOW_ON_MACOS if find_platform()[0] == "darwin" else "Check whether a virus scanner is waiting for your answer."
+        fix = (
+            ALLOW_ON_MACOS
+            if find_platform()[0] == "darwin"
+            else "Check whether a virus scanner is waiting for your answer."
+        )
         raise SetupError(f"{path} did not finish starting within {INSTALL_SECONDS:g} s.", fix) from None
     if done.returncode == KILLED and find_platform()[0] == "darwin":
         raise SetupError(f"macOS stopped {path}, as it does with quarantined downloads.", ALLOW_ON_MACOS)
@@ -184,7 +192,9 @@ def explain_os_error(error: OSError, path: str) -> SetupError:
     if code == GROUP_POLICY:
         return SetupError(f"A group policy blocked {path} (error {code}).", "Ask this PC's administrator to allow it.")
     if code in VIRUS_CODES:
-        return SetupError(f"A virus scanner blocked {path} (error {code}).", "If you trust its source, allow the file in the scanner.")
+        return SetupError(
+            f"A virus scanner blocked {path} (error {code}).", "If you trust its source, allow the file in the scanner."
+        )
     if code == SHARING_VIOLATION:
         return Crash(f"Another program, such as an installer, has locked {path} (error {code}).")
     if code in FORMAT_CODES or error.errno in (errno.ENOEXEC, EBADARCH):
@@ -193,7 +203,10 @@ def explain_os_error(error: OSError, path: str) -> SetupError:
         return SetupError(f"{path} is missing.", f"{RESTORE} Otherwise: {advise_installing()}")
     if isinstance(error, PermissionError):
         on_linux = "Its drive may be mounted with noexec, or the file may belong to another user. Use a folder of your own that allows programs."
-        fixes = {"windows": "Allow it in your virus scanner, and check the file's permissions.", "darwin": ALLOW_ON_MACOS}
+        fixes = {
+            "windows": "Allow it in your virus scanner, and check the file's permissions.",
+            "darwin": ALLOW_ON_MACOS,
+        }
         return SetupError(f"This PC does not allow {path} to run.", fixes.get(find_platform()[0], on_linux))
     return Crash(f"{path} could not start: {error.strerror or error}.")
 

@@ -27,7 +27,13 @@ MAX_BODY_BYTES = 1024
 SHOW_CODE = "show-code"
 ENTER_CODE = "enter-code"
 NO_STORE = {"Cache-Control": "no-store"}
-LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "127.0.0.1": "127.0.0.1", "localhost": "127.0.0.1", "::": "[::1]", "::1": "[::1]"}
+LOOPBACK_HOSTS = {
+    "0.0.0.0": "127.0.0.1",
+    "127.0.0.1": "127.0.0.1",
+    "localhost": "127.0.0.1",
+    "::": "[::1]",
+    "::1": "[::1]",
+}
 BAD_CLICK = f"The request must be a JSON object of at most {MAX_BODY_BYTES} bytes, with only the texts id and value."
 
 
@@ -106,7 +112,9 @@ def describe_comfyui() -> dict[str, Any]:
     return {
         "python": sys.executable,
         "comfyui": getattr(folder_paths, "base_path", os.path.dirname(folder_paths.__file__)),
-        "folders": {kind: [os.path.abspath(path) for path in entry[0]] for kind, entry in listed if kind != "custom_nodes"},
+        "folders": {
+            kind: [os.path.abspath(path) for path in entry[0]] for kind, entry in listed if kind != "custom_nodes"
+        },
         "comfyui_url": f"{scheme}://{host}:{args.port}" if host else "",
         "guest_command": build_guest_command(),
     }

@@ -73,12 +73,22 @@ def describe_unusable(error: SetupError) -> Screen:
     """Returns the screen of a pack that cannot offer a first click."""
     if isinstance(error, NotInstalled):
         return {"state": "failed", "title": "Install the distorch program", "text": str(error), "actions": []}
-    return add_problem({"state": "failed", "title": "PCs cannot be added here", "text": "", "actions": []}, "warning", error.what, error.fix)
+    return add_problem(
+        {"state": "failed", "title": "PCs cannot be added here", "text": "", "actions": []},
+        "warning",
+        error.what,
+        error.fix,
+    )
 
 
 def describe_failure(error: SetupError) -> Screen:
     actions = [{"id": RETRY, "label": "Try again", "style": "primary"}, {"id": GIVE_UP, "label": "Stop trying"}]
-    screen = {"state": "failed", "title": "distorch cannot run", "text": "ComfyUI keeps working on this PC alone.", "actions": actions}
+    screen = {
+        "state": "failed",
+        "title": "distorch cannot run",
+        "text": "ComfyUI keeps working on this PC alone.",
+        "actions": actions,
+    }
     return add_problem(screen, "error", error.what, error.fix)
 
 

@@ -139,7 +139,9 @@ class Supervisor:
         if self._marker:
             if source and connection.read_managed():
                 what = f"This ComfyUI uses the connection line in {source}."
-                return screens.add_problem(screen, "warning", what, "To use the PCs that are added here, remove that line.")
+                return screens.add_problem(
+                    screen, "warning", what, "To use the PCs that are added here, remove that line."
+                )
             return screen
         if source:
             return screens.describe_configured(source)
@@ -175,7 +177,9 @@ class Supervisor:
         reply = manager.ask(click.action, click.value) if click else manager.ask()
         if self._first_action and reply.screen["state"] != "starting":
             action, self._first_action = self._first_action, ""
-            is_sharing_already = action == screens.SHARE_GPU and reply.role == "second"  # the action then means "Pair again"
+            is_sharing_already = (
+                action == screens.SHARE_GPU and reply.role == "second"
+            )  # the action then means "Pair again"
             if screens.is_offered(reply.screen, action) and not is_sharing_already:
                 reply = manager.ask(action)
         screen = reply.screen
@@ -188,11 +192,16 @@ class Supervisor:
             self._forget({**screen, "actions": screens.FIRST_ACTIONS}, deletes_results=True)
             return None
         if screen["state"] == "removing" and screen.get("items"):
-            screen = {**screen, "items": [*screen["items"], f"In ComfyUI's user directory: {', '.join(marker.list_created_files())}"]}
+            screen = {
+                **screen,
+                "items": [*screen["items"], f"In ComfyUI's user directory: {', '.join(marker.list_created_files())}"],
+            }
         if self._clock() - self._started_at >= STABLE_SECONDS:
             self._crashes = 0
         if self._crashes >= REPORTED_CRASHES:
-            screen = screens.add_problem(screen, "warning", f"distorch was restarted {self._crashes} times.", "ComfyUI's log has the reasons.")
+            screen = screens.add_problem(
+                screen, "warning", f"distorch was restarted {self._crashes} times.", "ComfyUI's log has the reasons."
+            )
         try:
             self._store(reply)
         except OSError as e:  # the next poll tries again

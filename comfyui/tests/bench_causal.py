@@ -24,13 +24,17 @@ class Causal(Recorded):
             name: self._noise(*t.shape, seed=i) * (t[0].numel() ** -0.5 if t.dim() > 1 else 0.3)
             for i, (name, t) in enumerate(model.state_dict().items())
         }
-        self.comfy.utils.save_torch_file(weights, request["file"], {"config": json.dumps({"transformer": {"causal_ar": True}})})
+        self.comfy.utils.save_torch_file(
+            weights, request["file"], {"config": json.dumps({"transformer": {"causal_ar": True}})}
+        )
         return {}
 
     def load_causal(self, request):
         os.environ["DISTORCH_CONNECTION"] = request["connection"]
         self.sides["local"] = self.comfy.sd.load_diffusion_model(request["file"], {"dtype": self.torch.float32})
-        self.sides["cluster"] = self.pack.nodes.LoadDiffusionModel().load(os.path.basename(request["file"]), "f32", 0.0, "")[0]
+        self.sides["cluster"] = self.pack.nodes.LoadDiffusionModel().load(
+            os.path.basename(request["file"]), "f32", 0.0, ""
+        )[0]
         if not self.sides["cluster"].forms.is_causal:
             raise RuntimeError("the model has no hand-written causal graph")
         return {}
@@ -39,7 +43,16 @@ class Causal(Recorded):
         """Returns the time from the first chunk's last step to the second chunk's: one commit and all steps."""
         side, x, ends = request["side"], self._noise(*LATENT), []
         text = [[self._noise(1, TEXT_TOKENS, 4096), {}]]
-        arguments = self.sides[side], x, 1.0, self.comfy.samplers.ksampler("ar_video"), self.torch.tensor(SIGMAS), text, text, x * 0
+        arguments = (
+            self.sides[side],
+            x,
+            1.0,
+            self.comfy.samplers.ksampler("ar_video"),
+            self.torch.tensor(SIGMAS),
+            text,
+            text,
+            x * 0,
+        )
         self.outputs[side] = self.comfy.sample.sample_custom(
             *arguments, callback=lambda *_: ends.append(time.perf_counter()), disable_pbar=True, seed=1
         )

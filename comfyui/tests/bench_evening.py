@@ -255,7 +255,9 @@ def build_umt5() -> Tensors:
 def build_gemma() -> Tensors:
     """Returns Gemma 3 12B with fp8 in its attention and nvfp4 in its MLPs."""
     tensors = list_tensors(comfy.text_encoders.llama.Gemma3_12B({}, **EMPTY), dtype=BF16)
-    formats = {layer: {"format": "float8_e4m3fn"} for layer in quantise(tensors, r"^model\.layers.*attn", "weight_scale")}
+    formats = {
+        layer: {"format": "float8_e4m3fn"} for layer in quantise(tensors, r"^model\.layers.*attn", "weight_scale")
+    }
     for name in [name for name in tensors if re.search(r"^model\.layers.*mlp", name)]:
         rows, columns = tensors[name].shape
         tensors[name] = blank(rows, columns // 2, dtype=torch.uint8)

@@ -118,7 +118,9 @@ class GPU:
         """Returns the seconds until weights are on the GPU. The first load reads them, as dynamic VRAM does."""
         if not self.disk_rate:
             return 0.0
-        seconds = weights.size / self.settings.copy_rate(self.index) if weights.is_in_ram else self.time_read(weights.size)
+        seconds = (
+            weights.size / self.settings.copy_rate(self.index) if weights.is_in_ram else self.time_read(weights.size)
+        )
         return seconds + self.lora_seconds * merges_loras
 
     def check_memory(self, trace: tracing.Trace) -> None:

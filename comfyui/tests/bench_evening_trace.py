@@ -71,14 +71,18 @@ def trace_call(call: Callable[[], Any]) -> Trace:
 def encode_trace(trace: Trace) -> str:
     """Returns JSON, because a guest child may not load a pickle file."""
     leaves, structure = tree_flatten(trace.result)
-    described = tree_map_only(torch.Tensor, lambda t: {"shape": list(t.shape), "dtype": str(t.dtype).removeprefix("torch.")}, leaves)
+    described = tree_map_only(
+        torch.Tensor, lambda t: {"shape": list(t.shape), "dtype": str(t.dtype).removeprefix("torch.")}, leaves
+    )
     return json.dumps([trace.works, described, treespec_dumps(structure)])
 
 
 def decode_trace(text: str) -> Trace:
     works, described, structure = json.loads(text)
     leaves = [
-        torch.empty(leaf["shape"], dtype=getattr(torch, leaf["dtype"]), device="meta") if isinstance(leaf, dict) else leaf
+        torch.empty(leaf["shape"], dtype=getattr(torch, leaf["dtype"]), device="meta")
+        if isinstance(leaf, dict)
+        else leaf
         for leaf in described
     ]
     return Trace([pc_cost.Work(*work) for work in works], tree_unflatten(leaves, treespec_loads(structure)))

@@ -67,7 +67,9 @@ def main():
     write("diffusion_models/unet", unet)
     for name, channels in (("flux", 16), ("unet", 4)):
         write(f"vae/{name}_vae", comfy.taesd.taesd.TAESD(latent_channels=channels))
-    control = comfy.cldm.cldm.ControlNet(**{k: v for k, v in UNET.items() if k != "out_channels"}, hint_channels=3, **empty)
+    control = comfy.cldm.cldm.ControlNet(
+        **{k: v for k, v in UNET.items() if k != "out_channels"}, hint_channels=3, **empty
+    )
     for index in range(controlnets):
         write(f"controlnet/control_{index}", control, torch.float16)
 
@@ -76,7 +78,9 @@ def main():
         for name, weight in module.state_dict().items():
             if blocks in name and weight.ndim == 2:
                 for side, shape in (("up", (weight.shape[0], LORA_RANK)), ("down", (LORA_RANK, weight.shape[1]))):
-                    lora[f"diffusion_model.{name.removesuffix('weight')}lora_{side}.weight"] = draw(name, torch.Size(shape)) / 4
+                    lora[f"diffusion_model.{name.removesuffix('weight')}lora_{side}.weight"] = (
+                        draw(name, torch.Size(shape)) / 4
+                    )
         save(f"models/loras/{model}_style.safetensors", lora)
     latent = torch.randn((1, 16, TILED_CELLS, TILED_CELLS), generator=generator)
     save("input/tiles.latent", {"latent_tensor": latent, "latent_format_version_0": torch.tensor([])})

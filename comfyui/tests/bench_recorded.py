@@ -77,7 +77,12 @@ class Recorded:
 
     def _unet_arguments(self, sizes, side, text, dtype):
         """Returns the arguments of a step with guidance."""
-        shapes = dict(x=(2, 4, side, side), timesteps=(2,), context=(2, text, sizes["context_dim"]), y=(2, sizes["adm_in_channels"]))
+        shapes = dict(
+            x=(2, 4, side, side),
+            timesteps=(2,),
+            context=(2, text, sizes["context_dim"]),
+            y=(2, sizes["adm_in_channels"]),
+        )
         return {name: self._noise(*shape).to(dtype) for name, shape in shapes.items()}
 
     def _noise(self, *shape, seed=0):
@@ -128,7 +133,9 @@ class Recorded:
         """Builds SDXL without weights, and a narrow one that computes here."""
         recording, f16, f32 = self.pack.recording, self.torch.float16, self.torch.float32
         model, given = self._unet(SDXL, f16, "meta"), self._unet_arguments(SDXL, 128, 77, f16)
-        model.load_state_dict({k: recording.weight("0" * 64, k, t.shape, f16) for k, t in model.state_dict().items()}, assign=True)
+        model.load_state_dict(
+            {k: recording.weight("0" * 64, k, t.shape, f16) for k, t in model.state_dict().items()}, assign=True
+        )
         narrow, few = self._unet(NARROW_SDXL, f32, "cpu"), self._unet_arguments(NARROW_SDXL, 4, 1, f32)
         self.sides["sdxl"] = lambda: recording.call(self.backend, model, **given, transformer_options={})
         self.sides["narrow_sdxl"] = lambda: narrow(**few, transformer_options={})
@@ -136,7 +143,9 @@ class Recorded:
         return {"operations": len(json.loads(self.backend.graph.text)["ops"])}
 
     def write_narrow(self, request):
-        self.comfy.utils.save_torch_file(self._unet(NARROW_SDXL, self.torch.float32, "cpu").state_dict(), request["file"])
+        self.comfy.utils.save_torch_file(
+            self._unet(NARROW_SDXL, self.torch.float32, "cpu").state_dict(), request["file"]
+        )
         os.utime(request["file"], (time.time() - 86400,) * 2)  # see write_full
         return {}
 

@@ -34,7 +34,9 @@ class Case:
         self.forwards: list[dict[str, int]] = []
 
     def add(self, frame: int, commits: bool, **tensors: torch.Tensor) -> None:
-        self.tensors.update({f"forward.{len(self.forwards)}.{name}": t.contiguous().clone() for name, t in tensors.items()})
+        self.tensors.update(
+            {f"forward.{len(self.forwards)}.{name}": t.contiguous().clone() for name, t in tensors.items()}
+        )
         self.forwards.append({"frame": frame, "commits": commits})
 
     def save(self, folder: Path) -> None:
@@ -44,7 +46,10 @@ class Case:
             "name": f"wan_causal/{folder.name}",
             "model": f"../{MODEL}",
             "architecture": "wan",
-            "upstream": {"class": "comfy.ldm.wan.ar_model.CausalWanModel", "version": importlib.import_module("comfyui_version").__version__},
+            "upstream": {
+                "class": "comfy.ldm.wan.ar_model.CausalWanModel",
+                "version": importlib.import_module("comfyui_version").__version__,
+            },
             "tolerance": {"out.f32": 1e-5, "out.bf16": 2e-2},
             "chunks": {"request": self.request, "forwards": self.forwards},
         }
@@ -57,12 +62,18 @@ def write_model(path: Path) -> None:
     from comfy.ldm.wan.ar_model import CausalWanModel
 
     weights = {}
-    for name, t in CausalWanModel(**SIZES, device="meta", operations=comfy.ops.disable_weight_init).state_dict().items():
+    for name, t in (
+        CausalWanModel(**SIZES, device="meta", operations=comfy.ops.disable_weight_init).state_dict().items()
+    ):
         is_scale = t.ndim == 1 and name.endswith(".weight")
         spread = t[0].numel() ** -0.5 if t.ndim in (2, 5) else 0.2
         weights[name] = (torch.randn(t.shape) * spread + is_scale).bfloat16()
     path.parent.mkdir(parents=True, exist_ok=True)
-    save_file(weights, path, {"num_heads": str(SIZES["num_heads"]), "config": json.dumps({"transformer": {**SIZES, "causal_ar": True}})})
+    save_file(
+        weights,
+        path,
+        {"num_heads": str(SIZES["num_heads"]), "config": json.dumps({"transformer": {**SIZES, "causal_ar": True}})},
+    )
 
 
 def draw_latent(frames: int) -> torch.Tensor:
@@ -78,12 +89,20 @@ def record_sampler(patcher: Any, frames: int, chunk: int, sink: int, image: torc
     patcher.model_options["transformer_options"]["ar_config"] = {"initial_latent": image}
 
     def record(_: Any, args: tuple, kwargs: dict, out: torch.Tensor) -> None:
-        case.add(kwargs["transformer_options"]["ar_state"]["start_frame"], args[1].item() == 0, x=args[0], timestep=args[1], out=out)
+        case.add(
+            kwargs["transformer_options"]["ar_state"]["start_frame"],
+            args[1].item() == 0,
+            x=args[0],
+            timestep=args[1],
+            out=out,
+        )
 
     noise, text = draw_latent(frames), [[case.context, {}]]
     sampler = comfy.samplers.ksampler("ar_video", {"num_frame_per_block": chunk})
     with patcher.model.diffusion_model.register_forward_hook(record, with_kwargs=True):
-        comfy.sample.sample_custom(patcher, noise, 1.0, sampler, torch.tensor(SIGMAS), text, text, noise * 0, disable_pbar=True, seed=frames)
+        comfy.sample.sample_custom(
+            patcher, noise, 1.0, sampler, torch.tensor(SIGMAS), text, text, noise * 0, disable_pbar=True, seed=frames
+        )
     return case
 
 
@@ -115,7 +134,14 @@ def record_rolling(model: Any, sink: int, window: int, chunks: list[tuple[int, i
                     k, v = (torch.cat([history[layer[name]][n] for n in retained], 1) for name in "kv")
                     cache["k"][:, :end], cache["v"][:, :end], cache["end"] = apply_rope1(k, positions), v, end
             x, timestep = draw_latent(length), torch.tensor([250.0])
-            out = model.forward_block(x, timestep.expand(1, length), case.context, len(retained), caches, model.init_crossattn_caches(1, "cpu", torch.float32))
+            out = model.forward_block(
+                x,
+                timestep.expand(1, length),
+                case.context,
+                len(retained),
+                caches,
+                model.init_crossattn_caches(1, "cpu", torch.float32),
+            )
             case.add(frame, True, x=x, timestep=timestep, out=out)
             committed += length
     return case

@@ -49,7 +49,9 @@ def write_case(folder: Path, shape: list[int], widths: list[int], space: str, ch
     for i, chunk in enumerate(x.split(chunks, 2)):
         io[f"forward.{i}.x"], io[f"forward.{i}.out"] = chunk.contiguous(), pixels[i].clone()
     folder.mkdir(parents=True, exist_ok=True)
-    save_file({k: v.half() for k, v in model.state_dict().items()}, folder / "model.safetensors", {"latent_space": space})
+    save_file(
+        {k: v.half() for k, v in model.state_dict().items()}, folder / "model.safetensors", {"latent_space": space}
+    )
     save_file(io, folder / "io.safetensors")
     case = {
         "name": f"taehv/{folder.name}",

@@ -185,7 +185,9 @@ FAULTS = {
         "test_route_queue.Routes.test_a_chosen_gpu_samples_again_although_the_cache_has_another_gpus_image",
     ),
     "ignored-keywords": Fault("calls/keys.py", "type)], call.kwargs]", "type)]]", DECODING_KEY),
-    "ignored-arguments": Fault("calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY),
+    "ignored-arguments": Fault(
+        "calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY
+    ),
     "other-code": Fault(
         "executor/call_answers.py",
         'key.surroundings, result["surroundings"]',
@@ -206,7 +208,9 @@ FAULTS = {
     ),
     "own-generator": Fault("child/noise.py", "generator.set_state(drawn.state)", "pass", LATER_NOISE),
     "equal-generator": Fault("child/noise.py", " and torch.equal(generator.get_state(), drawn.state)", "", LATER_NOISE),
-    "visitors-check": Fault("../setup/route_table.py", 'status": Route(Access.OWNER)', 'status": Route(Access.ANYONE)', ACCESS),
+    "visitors-check": Fault(
+        "../setup/route_table.py", 'status": Route(Access.OWNER)', 'status": Route(Access.ANYONE)', ACCESS
+    ),
     "remote-dashboard": Fault("../setup/route_table.py", "if access is Access.LOCAL:", "if False:", ACCESS),
 }
 

@@ -22,7 +22,9 @@ LIBRARIES = ("torch", "safetensors", "comfy_kitchen", "comfy_aimdo")
 
 def load(name):
     """Imports a module of comfyui/boundary without the pack, which needs PyTorch and ComfyUI."""
-    sys.modules.setdefault("bare_boundary", types.ModuleType("bare_boundary")).__path__ = [str(HERE.parent / "boundary")]
+    sys.modules.setdefault("bare_boundary", types.ModuleType("bare_boundary")).__path__ = [
+        str(HERE.parent / "boundary")
+    ]
     return importlib.import_module(f"bare_boundary.{name}")
 
 
@@ -59,7 +61,9 @@ def format_stub(entry):
         return f"{name}: Any"
     declared = rows.list_parameters(entry.signature)
     parameters = ["self"] * (len(entry.path) - 1)
-    parameters += ["*args: Any" if p == "..." else f"{p.rstrip('=')}: Any" + " = ..." * p.endswith("=") for p in declared]
+    parameters += [
+        "*args: Any" if p == "..." else f"{p.rstrip('=')}: Any" + " = ..." * p.endswith("=") for p in declared
+    ]
     parameters += ["**kwargs: Any"] * ("..." in declared)
     result = "None" if name == "__init__" else "Any"
     return f"{entry.signature.partition('(')[0]}def {name}({', '.join(parameters)}) -> {result}: ..."
@@ -75,7 +79,9 @@ def write_stubs(folder):
     for module, scopes in modules.items():
         lines = ["from typing import Any", *scopes.pop((), {}).values()]
         for (name,), members in scopes.items():
-            members.setdefault(f"{module}.{name}.__init__", "def __init__(self, *args: Any, **kwargs: Any) -> None: ...")
+            members.setdefault(
+                f"{module}.{name}.__init__", "def __init__(self, *args: Any, **kwargs: Any) -> None: ..."
+            )
             lines += [f"class {name}:", *(f"    {line}" for line in members.values())]
         file = pathlib.Path(*module.split(".")).with_suffix(".pyi")
         (folder / file.parent).mkdir(parents=True, exist_ok=True)

@@ -81,7 +81,9 @@ class Scene(Script):
         self.patches = []
 
     def set_gpus(self, *names):
-        gpus = (make_gpu(name, key=name, model=MODELS.get(name, MODELS["loft"]), accepts_guests=False) for name in names)
+        gpus = (
+            make_gpu(name, key=name, model=MODELS.get(name, MODELS["loft"]), accepts_guests=False) for name in names
+        )
         self.household = Household(tuple(gpus))
         self.machines = {node: make_machine(node) for node in ("den", *map(find_node, names))}
 

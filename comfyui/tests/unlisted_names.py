@@ -18,7 +18,15 @@ LAYER = "torch.nn.modules.module.Module"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 NOT_OF_LIBRARIES = {
     *("_replace", "_asdict", "_fields", "_exit", "_getframe", "_handle", "_weakrefset"),  # Python's own
-    *("_function", "_hooks", "_transpose", "_torchdynamo", "_K", "_XS", "_quantization_metadata"),  # affixes and file keys
+    *(
+        "_function",
+        "_hooks",
+        "_transpose",
+        "_torchdynamo",
+        "_K",
+        "_XS",
+        "_quantization_metadata",
+    ),  # affixes and file keys
 }
 
 
@@ -43,7 +51,9 @@ def find_in_sources(sources):
                 is_store = not isinstance(node.ctx, ast.Load)
                 if (is_store and path not in replaced) or (PRIVATE.fullmatch(node.attr) and path not in prefixes):
                     found.add(path)
-            elif isinstance(node, ast.Call) and ast.unparse(node.func) == "setattr" and _find_path(node.args[0], aliases):
+            elif (
+                isinstance(node, ast.Call) and ast.unparse(node.func) == "setattr" and _find_path(node.args[0], aliases)
+            ):
                 found.add(ast.unparse(node))
             elif node not in fragments:
                 found |= {word for word in _list_words(node) if PRIVATE.fullmatch(word)} - known
@@ -61,7 +71,9 @@ def _find_definition(node):
 def _list_words(node):
     if isinstance(node, (ast.Import, ast.ImportFrom)):
         return re.findall(r"\w+", ast.unparse(node))
-    return [node.attr] if isinstance(node, ast.Attribute) else [str(node.value)] if isinstance(node, ast.Constant) else []
+    return (
+        [node.attr] if isinstance(node, ast.Attribute) else [str(node.value)] if isinstance(node, ast.Constant) else []
+    )
 
 
 def _find_aliases(nodes):
@@ -90,7 +102,14 @@ def _find_path(node, aliases):
 
 def install_replacements(pack):
     """Installs what the pack otherwise replaces at the first use of a feature."""
-    for name in ("recording.loading", "weights.exporting", "deferred.windows", "deferred.loops", "sampling.local_layers", "weights.module_copies"):
+    for name in (
+        "recording.loading",
+        "weights.exporting",
+        "deferred.windows",
+        "deferred.loops",
+        "sampling.local_layers",
+        "weights.module_copies",
+    ):
         module = importlib.import_module(f"{pack.__name__}.{name}")
         (getattr(module, "install", None) or module._install)()
 

@@ -42,7 +42,9 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if not connection.given() and not connection.is_managed():
-        if bundle.is_set_up_in_tab():  # the setup screen says what to do, and a PC that shares its GPU needs no connection
+        if (
+            bundle.is_set_up_in_tab()
+        ):  # the setup screen says what to do, and a PC that shares its GPU needs no connection
             return {"state": "no_connection"}
         return _problem(
             "no_connection",
@@ -72,7 +74,9 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     content: dict[str, Any] = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
     content["limits"] = _describe_limits(machines)
     if waiting := endpoint_state.waiter.describe():  # the node shows only two lines of it, and may be off the screen
-        content["limits"].insert(0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting})
+        content["limits"].insert(
+            0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting}
+        )
         content["waiting"] = waiting
     content["lookahead"] = lookahead_state.installation.describe()
     content["settings"] = _read_switches(content["lookahead"])
@@ -102,7 +106,10 @@ def _read_switches(lookahead: dict[str, Any]) -> dict[str, bool]:
     stored = user_settings.read()
     if stored is None:
         return dict(lookahead.get("switches") or {"uses_other_gpus": False, "prepares_next": False})
-    return {"uses_other_gpus": stored.get(gpu_rows.USE_OTHER_GPUS) is True, "prepares_next": stored.get(tab.PREPARE_NEXT) is True}
+    return {
+        "uses_other_gpus": stored.get(gpu_rows.USE_OTHER_GPUS) is True,
+        "prepares_next": stored.get(tab.PREPARE_NEXT) is True,
+    }
 
 
 def _summarise_workflow_check() -> dict[str, Any] | None:
@@ -169,7 +176,9 @@ def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> di
         label = name or own_label
         counts[label] = counts.get(label, 0.0) + count
     total = sum(counts.values())
-    shares = ", ".join(f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items())
+    shares = ", ".join(
+        f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items()
+    )
     return {
         "headline": f"{queue.prompts} prompts took {wording.describe_duration(queue.seconds, queue.alone_seconds)}",
         "detail": f"{shares}." + (f" No comparison: {queue.obstacle}." if queue.obstacle else ""),
@@ -189,7 +198,9 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
     if not image.deployment or len(ready) < 2 and gpu_count < 2:
         return {}
     try:
-        found = _request_comparison(client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready))
+        found = _request_comparison(
+            client, image.deployment, image.steps, (tuple(sorted(image.workload.items())), ready)
+        )
     except ClusterError:  # the next poll asks again
         return {}
     if not found.get("comfyui_alone"):

@@ -70,7 +70,9 @@ def _save_file(original: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
 def _add_patches(original: Any, patcher: Any, patches: Any, *args: Any, **kwargs: Any) -> Any:
     """A local model gets the weights once. With little GPU memory, it would read them in every forward."""
     if isinstance(patches, dict) and any(isinstance(value, KeyPatches) for value in patches.values()):
-        patches = {key: _download_entry(value) if isinstance(value, KeyPatches) else value for key, value in patches.items()}
+        patches = {
+            key: _download_entry(value) if isinstance(value, KeyPatches) else value for key, value in patches.items()
+        }
     return original(patcher, patches, *args, **kwargs)
 
 

@@ -71,7 +71,9 @@ class Merger:
     def list_originals(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Returns the state dict of a model without patches and hooks."""
         present = model.state_dict(keep_vars=True)
-        return {key: t if (original := self.find_original(model, key)) is None else original for key, t in present.items()}
+        return {
+            key: t if (original := self.find_original(model, key)) is None else original for key, t in present.items()
+        }
 
     def apply(self, patcher: Any) -> None:
         """Merges the patcher's LoRAs, and installs its weight wrappers and its compute dtype."""
@@ -122,7 +124,9 @@ class Merger:
 
     def _merge_all(self, patcher: Any) -> dict[str, torch.Tensor]:
         """Returns the merged weights by their keys."""
-        weights = {key: self.find_original(patcher.model, key) for key in patcher.patches if _is_patchable(patcher.model, key)}
+        weights = {
+            key: self.find_original(patcher.model, key) for key in patcher.patches if _is_patchable(patcher.model, key)
+        }
         merged = _redeclare_all(self.list_originals(patcher.model), dtype) if (dtype := patcher.weight_dtype) else {}
         weights = {key: merged.get(key, weight) for key, weight in weights.items()}
         # One file for the first patch of every weight, one for the second and so on. That is usually one for each LoRA.

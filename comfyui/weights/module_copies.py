@@ -151,7 +151,9 @@ def _is_weight(module: torch.nn.Module, key: str, t: torch.Tensor) -> bool:
 @functools.cache
 def _install() -> None:
     for name in ("load_models_gpu", "free_memory"):
-        override("comfy.model_management", name, weights_state.originals.is_redirected, weights_state.originals.call_restored)
+        override(
+            "comfy.model_management", name, weights_state.originals.is_redirected, weights_state.originals.call_restored
+        )
 
 
 class Originals:

@@ -98,7 +98,9 @@ class _Group:
     """The weights that one combination of hooks changes."""
 
     def __init__(self) -> None:
-        self.weights: dict[tuple[torch.nn.Module, str], dict[str, _Weight]] = {}  # by module and dictionary, then by name
+        self.weights: dict[
+            tuple[torch.nn.Module, str], dict[str, _Weight]
+        ] = {}  # by module and dictionary, then by name
         self.inputs: dict[tuple[_Scale | None, torch.device], torch.Tensor] = {}  # None is the number 1
         self.strengths: list[float] = []
 
@@ -109,7 +111,9 @@ class _Group:
         keys = self.inputs or dict.fromkeys((scale, w.base.device) for w in weights for scale in (None, *w.scales))
         with calls.unrecorded():
             self.inputs = {
-                (scale, device): torch.full((1,), scale.evaluate(strengths) if scale else 1.0, dtype=torch.float32, device=device)
+                (scale, device): torch.full(
+                    (1,), scale.evaluate(strengths) if scale else 1.0, dtype=torch.float32, device=device
+                )
                 for scale, device in keys
             }
         self.strengths = strengths
@@ -135,7 +139,9 @@ class HookedWeights:
 
     def select(self, patcher: Any, hooks: Any) -> None:
         """Applies a HookGroup, or None, at the strengths of its present keyframes."""
-        listed = [hook for hook in (hooks.hooks if hooks is not None else ()) if patcher.hook_patches.get(hook.hook_ref)]
+        listed = [
+            hook for hook in (hooks.hooks if hooks is not None else ()) if patcher.hook_patches.get(hook.hook_ref)
+        ]
         key = (patcher.patches_uuid, *(hook.hook_ref for hook in listed))
         if self._groups.get(key) is not self._active:
             self._remove()
@@ -149,7 +155,9 @@ class HookedWeights:
         if self._active is None:
             self._active = group
             for (module, kind), named in group.weights.items():
-                merges: dict[str, Any] = {name: functools.partial(group.merge, weight) for name, weight in named.items()}
+                merges: dict[str, Any] = {
+                    name: functools.partial(group.merge, weight) for name, weight in named.items()
+                }
                 vars(module)[kind] = _HookedTensors(vars(module)[kind], merges)
 
     def announce_strengths(self) -> None:
@@ -180,7 +188,9 @@ def _prepare(patcher: Any, hooks: list[Any]) -> _Group:
     by_key: dict[str, list[tuple[int, Patch]]] = {}
     for index, hook in enumerate(hooks):
         own = patcher.hook_patches[hook.hook_ref]
-        values = {key: tuple(p[1] for p in own[key]) for key in own if recording.is_remote(merger.find_original(model, key))}
+        values = {
+            key: tuple(p[1] for p in own[key]) for key in own if recording.is_remote(merger.find_original(model, key))
+        }
         brought = weight_patches.upload(values, merger.deployment.bring, _hide_module)
         for key, patches in own.items():
             for i, patch in enumerate(patches):
@@ -195,7 +205,9 @@ def _prepare(patcher: Any, hooks: list[Any]) -> _Group:
         path, _, name = key.rpartition(".")
         module = model.get_submodule(path)
         kind = "_parameters" if name in module._parameters else "_buffers"
-        group.weights.setdefault((module, kind), {})[name] = _prepare_weight(key, getattr(module, name), original, listed, traces)
+        group.weights.setdefault((module, kind), {})[name] = _prepare_weight(
+            key, getattr(module, name), original, listed, traces
+        )
     return group
 
 
@@ -205,7 +217,11 @@ def _hide_module(name: str) -> str:
 
 
 def _prepare_weight(
-    key: str, base: torch.Tensor, original: torch.Tensor, listed: list[tuple[int, Patch]], traces: dict[Hashable, _Trace | None]
+    key: str,
+    base: torch.Tensor,
+    original: torch.Tensor,
+    listed: list[tuple[int, Patch]],
+    traces: dict[Hashable, _Trace | None],
 ) -> _Weight:
     """listed has each patch with the index of its hook. traces is a cache."""
     tensors: list[torch.Tensor] = []
@@ -224,7 +240,9 @@ def _prepare_weight(
         traces[signature] = _trace(weight)
     if (trace := traces[signature]) is None:
         return weight
-    return weight._replace(macro=trace.macro, scales=[s._replace(alpha=alpha) for s, alpha in zip(scales, trace.alphas)])
+    return weight._replace(
+        macro=trace.macro, scales=[s._replace(alpha=alpha) for s, alpha in zip(scales, trace.alphas)]
+    )
 
 
 def _is_linear(value: Any) -> bool:

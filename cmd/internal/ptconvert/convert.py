@@ -22,7 +22,11 @@ from typing import Any, BinaryIO
 import torch
 
 MIN_VERSION = (2, 6)  # before it, a file can run code despite weights_only (CVE-2025-32434)
-GENERATOR_KEYS = ("generator_ema", "generator", "generator_lora")  # of causal models, whose makers prefer different ones
+GENERATOR_KEYS = (
+    "generator_ema",
+    "generator",
+    "generator_lora",
+)  # of causal models, whose makers prefer different ones
 USUAL_KEYS = ("state_dict", "params_ema", "params", "model_state_dict", "model", "module")  # the best first
 TRAINING_WRAPPERS = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_orig_mod")  # parts of tensor names
 DTYPES = {
@@ -48,7 +52,9 @@ def load(path: str) -> Any:
     """Returns a file's content. The file is mapped, so it may be larger than the RAM."""
     with open(path, "rb") as file:
         if file.read(4) != b"PK\x03\x04":  # recent versions refuse weights_only for the older format
-            raise Refusal("unsupported", f"only the format of PyTorch 1.6 and newer can be loaded safely; {USE_ANOTHER}")
+            raise Refusal(
+                "unsupported", f"only the format of PyTorch 1.6 and newer can be loaded safely; {USE_ANOTHER}"
+            )
     try:
         with zipfile.ZipFile(path) as archive:
             if any(name.endswith("/constants.pkl") for name in archive.namelist()):
@@ -92,7 +98,9 @@ def collect_tensors(content: dict[Any, Any]) -> tuple[dict[str, torch.Tensor], l
         elif name in tensors or name == "__metadata__":
             raise Refusal("unsupported", f"the tensor name {name} is not unique; {USE_ANOTHER}")
         elif str(t.dtype) not in DTYPES or t.layout != torch.strided or t.is_meta:
-            raise Refusal("unsupported", f"cannot store the tensor {name} ({t.dtype}, {t.layout}, {t.device}); {USE_ANOTHER}")
+            raise Refusal(
+                "unsupported", f"cannot store the tensor {name} ({t.dtype}, {t.layout}, {t.device}); {USE_ANOTHER}"
+            )
         else:
             tensors[name] = t
     return tensors, omitted

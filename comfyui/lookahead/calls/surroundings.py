@@ -76,7 +76,9 @@ class Surroundings:
         """Returns False once a reached name has got another value, or may be hidden by a new one."""
         values, sizes = self._read_state()
         functions = (reference() for reference in self._functions)
-        if any(function is not None and function.__code__ is not code for function, code in zip(functions, self._codes)):
+        if any(
+            function is not None and function.__code__ is not code for function, code in zip(functions, self._codes)
+        ):
             return False
         return sizes == self._state[1] and all(map(operator.is_, values, self._state[0]))
 
@@ -170,7 +172,9 @@ class _Search:
             elif isinstance(value, type) and is_new:
                 self._add_class(value)
                 if _is_searched(value) and not issubclass(value, torch.nn.Module) and "__init__" in vars(value):
-                    self.slots[id(value), "__init__"] = Slot(f"{value.__module__}.{value.__qualname__}", "__init__", vars(value))
+                    self.slots[id(value), "__init__"] = Slot(
+                        f"{value.__module__}.{value.__qualname__}", "__init__", vars(value)
+                    )
                     self._pending.append(vars(value)["__init__"])
             elif is_new:
                 self._pending.append(value)
@@ -197,7 +201,9 @@ def _find_code(value: Any) -> Any:
 
 def _has_foreign_layer(code: Any) -> bool:
     """Returns whether code or its wrapper is another pack's. An object counts by its class."""
-    layers = [layer if isinstance(layer, (type, types.FunctionType)) else type(layer) for layer in provenance.unwrap(code)]
+    layers = [
+        layer if isinstance(layer, (type, types.FunctionType)) else type(layer) for layer in provenance.unwrap(code)
+    ]
     foreign = (layer for layer in layers or [type(code)] if pack_code.is_of_pack(layer))
     return any(not pack_code.is_known_code(layer) and not _is_generated(layer) for layer in foreign)
 
@@ -212,7 +218,9 @@ def _is_foreign(slot: Slot) -> bool:
     if isinstance(code, types.ModuleType):
         return False
     # A node's closure in one of ComfyUI's own modules may hold any values.
-    is_of_node = slot.owner.startswith("comfy.") and isinstance(code, types.FunctionType) and provenance.is_foreign(code)
+    is_of_node = (
+        slot.owner.startswith("comfy.") and isinstance(code, types.FunctionType) and provenance.is_foreign(code)
+    )
     return _has_foreign_layer(code) or is_of_node and not _is_generated(code)
 
 

@@ -98,7 +98,9 @@ class Tracker:
         original = execution.get_output_data
 
         @functools.wraps(original)
-        async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
+        async def get_output_data(
+            prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any
+        ) -> Any:
             with self.following(find_class(obj), input_data_all) as outputs:
                 result = await original(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
                 outputs.append(result[0])
@@ -180,7 +182,9 @@ class Tracker:
             _, constants, stamps = history.loader
             if self._stamp_files({"inputs": constants}) == stamps:
                 loaded_code = frozenset(map(id, model_state.list_added_code(patcher.model)))
-                self._histories[patcher.model] = History(history.origin, history.loader, history.changed_by, history.loaded_state, loaded_code)
+                self._histories[patcher.model] = History(
+                    history.origin, history.loader, history.changed_by, history.loaded_state, loaded_code
+                )
 
     def _receive(self, name: str, cls: Any, inputs: Inputs) -> list[_Watch]:
         """Watches each model that a node may patch, because not all nodes use a clone."""

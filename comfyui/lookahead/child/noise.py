@@ -43,7 +43,9 @@ class UnknownDraw(RuntimeError):
 
 class TooManyDraws(RuntimeError):
     def __init__(self) -> None:
-        super().__init__("its sampler draws noise dozens of times per step, and that GPU's numbers differ from ComfyUI's")
+        super().__init__(
+            "its sampler draws noise dozens of times per step, and that GPU's numbers differ from ComfyUI's"
+        )
 
 
 class _DefaultGenerator:
@@ -64,7 +66,9 @@ class NoiseSupply:
         self._device = comfy.model_management.get_torch_device()
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
-        self._states: dict[Any, torch.Tensor] = {}  # It has the state of each watched generator after its latest known draw.
+        self._states: dict[
+            Any, torch.Tensor
+        ] = {}  # It has the state of each watched generator after its latest known draw.
         self._asking: set[Any] = set()  # The generators for which this call has asked ComfyUI.
         # Both GPUs have given the same numbers for these functions, counts and dtypes, so ComfyUI is not asked again.
         self._equal_draws: set[tuple[str, int, torch.dtype]] = set()
@@ -108,7 +112,9 @@ class NoiseSupply:
 
         def create(_: type, device: Any = "cpu") -> torch.Generator:
             generator = real_class(device)
-            if torch.device(device).type == self._device.type and not _is_called_by(*ROUNDING_MODULES, *COMPILER_MODULES):
+            if torch.device(device).type == self._device.type and not _is_called_by(
+                *ROUNDING_MODULES, *COMPILER_MODULES
+            ):
                 self._states[generator] = generator.get_state()
             return generator
 

@@ -115,7 +115,9 @@ class PipeClient(Client):
         }
         reply, answer = self.questions.ask(request, data, call or Call())
         if error := reply["error"]:
-            raise (Unreachable if error["is_unreachable"] else ClusterError)(error["text"], error["code"], error["details"])
+            raise (Unreachable if error["is_unreachable"] else ClusterError)(
+                error["text"], error["code"], error["details"]
+            )
         if WITHHOLD_HEADER in (headers or {}):
             raise Withheld
         return read(io.BytesIO(answer).readinto, len(answer)) if read else bytearray(answer)

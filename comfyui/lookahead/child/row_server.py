@@ -31,12 +31,16 @@ def serve(
         rounded=results.read_rounded(call),
     )
 
-    def answer_forever(guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any) -> Any:
+    def answer_forever(
+        guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any
+    ) -> Any:
         def compute(rows: steps.Rows) -> list[torch.Tensor]:
             conds = [None if name is None else guider.conds[name] for name in rows["conditions"]]
             x = rows["x"].to(noise.device)
             timestep = rows["timestep"].to(noise.device)
-            outputs = comfy.samplers.calc_cond_batch(guider.inner_model, conds, x, timestep, extra_args["model_options"])
+            outputs = comfy.samplers.calc_cond_batch(
+                guider.inner_model, conds, x, timestep, extra_args["model_options"]
+            )
             return [output.cpu() for output, listed in zip(outputs, conds) if listed is not None]
 
         if warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.

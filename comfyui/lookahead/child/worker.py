@@ -140,7 +140,9 @@ class Worker:
         """Sets each node's memory cap, records its result, shortens the final nodes, and keeps a failure's cause."""
         original = execution.get_output_data
 
-        async def get_output_data(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
+        async def get_output_data(
+            prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any
+        ) -> Any:
             name = self._job["final"].get(unique_id)
             result: Any = ([], {}, False, False)  # A final node may end early.
             self._raise_cap(memory.count_gpu_bytes(self._job["own_model_bytes"], input_data_all))
@@ -191,7 +193,9 @@ class Worker:
     def _refuse(self, node: str, reason: str, error: str = "") -> None:
         """Ends the job because of a node. reason completes a sentence that begins with that node."""
         summary = f"{self._name_node(node)} {reason}"
-        self._keep_failure(node, {"stage": failures.NODE, "summary": summary, "error": error, "traceback": "", "is_private": True})
+        self._keep_failure(
+            node, {"stage": failures.NODE, "summary": summary, "error": error, "traceback": "", "is_private": True}
+        )
 
     def _redirect_saving(self) -> None:
         """Has ComfyUI's own output nodes save into the scratch folder, because a sampler may need what they pass on."""
@@ -298,7 +302,9 @@ class Worker:
         self._sender.send(message, data)
 
     def _report_check(self, relative_error: float | None, other_cause: str) -> None:
-        self.report({"type": "repeated", "id": self._job_id, "relative_error": relative_error, "other_cause": other_cause})
+        self.report(
+            {"type": "repeated", "id": self._job_id, "relative_error": relative_error, "other_cause": other_cause}
+        )
 
     def _read(self, inbox: Inbox, jobs: queue.SimpleQueue[Any]) -> None:
         inputs: dict[str, bytes] = {}
@@ -343,7 +349,9 @@ class Worker:
         self._start_ups.run((value["class_type"] for value in prompt.values()), lambda: self._cancelled == job["id"])
         self._take_denial()  # A start-up's side effects have happened in ComfyUI.
         replicas.bind(job["replica"], strict=True, parts=True)
-        self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}  # for the run's label on the dashboard
+        self._server.prompt_queue.currently_running = {
+            0: (0, name, job["original"])
+        }  # for the run's label on the dashboard
         extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
         with user_prompt.running(self._executor, prompt) as shown:
             self._executor.execute(shown, name, extra_data, job["targets"])
@@ -357,7 +365,9 @@ class Worker:
     def _return_outputs(self, job: messages.JobRequest) -> None:
         for node, sockets in job["returned"].items():
             if (entry := self._executor.caches.outputs.get_local(node)) is not None:
-                outputs: list[list[Any]] = [listed if socket in sockets else [] for socket, listed in enumerate(entry.outputs)]
+                outputs: list[list[Any]] = [
+                    listed if socket in sockets else [] for socket, listed in enumerate(entry.outputs)
+                ]
                 if values.is_data(outputs):
                     send_in_parts(self.report, job["id"], messages.name_outputs(node), outputs)
 
@@ -371,7 +381,11 @@ class Worker:
             return {"type": "end", "id": self._job_id, "failure": None, "finished": [], "failed_node": ""}
         node = self._failed_node
         cache = self._executor.caches.outputs
-        finished = [other for other in self._job["prompt"] if self._node and other != node and cache.get_local(other) is not None]
+        finished = [
+            other
+            for other in self._job["prompt"]
+            if self._node and other != node and cache.get_local(other) is not None
+        ]
         return {"type": "end", "id": self._job_id, "failure": self._failure, "finished": finished, "failed_node": node}
 
     def _clean_up(self) -> None:
@@ -403,10 +417,14 @@ class Worker:
 
     def _on_progress(self, value: float, total: float, preview: Any, node_id: str | None = None, **_: Any) -> None:
         comfy.model_management.throw_exception_if_processing_interrupted()
-        if not self._has_listed_parts and self._job["replica"]:  # the binding applies only to the replicas that this process knows
+        if (
+            not self._has_listed_parts and self._job["replica"]
+        ):  # the binding applies only to the replicas that this process knows
             self._has_listed_parts = True
             for target in survey.find_parts(self._job["prompt"], self._executor.caches.outputs):
-                threading.Thread(target=replicas.list_replicas, args=(target,), kwargs={"refresh": True}, daemon=True).start()
+                threading.Thread(
+                    target=replicas.list_replicas, args=(target,), kwargs={"refresh": True}, daemon=True
+                ).start()
         self._report_usage(is_working=True)
         self._stepped_node = self._node
         self.report({"type": "progress", "id": self._job_id, "node": self._node, "value": value, "total": total})

@@ -72,7 +72,9 @@ class Dispatcher:
         self.clock = clock
         self.claims = claims.Claims(queue)
         self.plans = Plans(self._is_shared, input_files.digest)
-        self.effects = Effects(self.post, self.find_catalog, lambda: self.read_household().gpus, self.read_usage, queue, checks)
+        self.effects = Effects(
+            self.post, self.find_catalog, lambda: self.read_household().gpus, self.read_usage, queue, checks
+        )
         self.poller = Poller(self)
         self._scheduler = Scheduler()
         self._failed_events: set[type[events.Event]] = set()  # The core has raised an error for these.

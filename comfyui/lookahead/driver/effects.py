@@ -229,7 +229,9 @@ class Effects:
 
 def _count_copy_growth(action: actions.SendJob) -> int:
     file_bytes = files.measure_models(*action.job.own_plan.users_loaders.values())
-    return weight_copies.count_allowed_growth(file_bytes, action.job.pace.change is Change.FILES, action.direct_children)
+    return weight_copies.count_allowed_growth(
+        file_bytes, action.job.pace.change is Change.FILES, action.direct_children
+    )
 
 
 def _free_gpu(gpu: str) -> None:

@@ -98,7 +98,9 @@ class Poller:
     def read_queue(self) -> None:
         """Any thread may call it. Another one must then call wake, because its reading may overtake a newer one."""
         dispatcher = self._dispatcher
-        revision, rules, outdated = dispatcher.query(lambda state: (state.revision, state.plan_rules, _find_outdated(state)))
+        revision, rules, outdated = dispatcher.query(
+            lambda state: (state.revision, state.plan_rules, _find_outdated(state))
+        )
         with dispatcher.queue.mutex:
             first_entries = heapq.nsmallest(WINDOW, dispatcher.queue.queue, key=lambda entry: entry[:2])
             length = len(dispatcher.queue.queue)

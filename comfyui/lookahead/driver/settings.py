@@ -91,7 +91,9 @@ def _list_flags() -> dict[str, Any]:
     return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
 
 
-def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = True, gpu_uuid: str = "") -> messages.Setup:
+def describe_comfyui(
+    known: Catalog, certificate: str, lowers_integrity: bool = True, gpu_uuid: str = ""
+) -> messages.Setup:
     """Returns the first message to a child. The flags matter because the noise of some samplers depends on the device."""
     listed = folder_paths.folder_names_and_paths.items()
     trusted = known.list_trusted_packs()
@@ -99,7 +101,13 @@ def describe_comfyui(known: Catalog, certificate: str, lowers_integrity: bool = 
     # ComfyUI's folder comes first. Other packs put their folders in front of it, and many have a nodes.py.
     root = os.path.dirname(os.path.abspath(folder_paths.__file__))
     folders = {name: getattr(folder_paths, f"get_{name}_directory")() for name in FOLDERS}
-    needed = [root, *sys.path, *folders.values(), folder_paths.get_temp_directory(), *(path for _, (paths, _) in listed for path in paths)]
+    needed = [
+        root,
+        *sys.path,
+        *folders.values(),
+        folder_paths.get_temp_directory(),
+        *(path for _, (paths, _) in listed for path in paths),
+    ]
     return {
         "argv": sys.argv,
         "flags": _list_flags(),

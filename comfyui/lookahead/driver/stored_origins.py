@@ -56,7 +56,9 @@ def write(stored: StoredOrigins) -> None:
     try:
         private_file.write(find_path(), json.dumps(format_content(stored)))
     except OSError as error:
-        text = "distorch: cannot write %s (%s). Make its folder writable, so that images can be repeated after a restart"
+        text = (
+            "distorch: cannot write %s (%s). Make its folder writable, so that images can be repeated after a restart"
+        )
         log.warning(text, find_path(), error)
 
 

@@ -44,7 +44,9 @@ def write(times: StoredTimes) -> None:
     try:
         private_file.write(find_path(), json.dumps({"version": VERSION, "devices": times.devices, "times": rows}))
     except OSError as error:
-        log.warning("distorch: cannot write %s (%s). Make its folder writable to keep the GPUs' times", find_path(), error)
+        log.warning(
+            "distorch: cannot write %s (%s). Make its folder writable to keep the GPUs' times", find_path(), error
+        )
 
 
 def _parse(content: Any) -> StoredTimes:

@@ -42,7 +42,9 @@ class Fallback:
         self._substitution = substitution
         self._cache = cache
         self._local: dict[str, Outputs] = {}  # by node: its outputs with ComfyUI's models
-        self._data: dict[str, Outputs] = {}  # the outputs that the builders of models need; ComfyUI's cache may evict them
+        self._data: dict[
+            str, Outputs
+        ] = {}  # the outputs that the builders of models need; ComfyUI's cache may evict them
         objects = item.plan.objects
         moved = substitution.moved
         builders = {source for source, _ in objects if source in moved}
@@ -61,7 +63,11 @@ class Fallback:
                 if not is_moved or isinstance(e, comfy.model_management.InterruptProcessingException):
                     raise
                 self.reason = _describe_cause(e, self._substitution.placement.gpu)
-                log.warning("distorch: %s continues on ComfyUI's own model: %s", graph.describe_node(self._item.prompt, node), self.reason)
+                log.warning(
+                    "distorch: %s continues on ComfyUI's own model: %s",
+                    graph.describe_node(self._item.prompt, node),
+                    self.reason,
+                )
         if result is None:
             result = await self._run_locally(node, call, instance, inputs)
         if node in self._wanted and not any(result[2:]):
@@ -71,12 +77,21 @@ class Fallback:
     async def _run_locally(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         item = self._item
         self.reason = self.reason or "the child process could not run it"
-        evaluator = Evaluator(item.prompt, item.extra_data, functools.partial(call, is_nested=True), self._find, self._keep)
-        if node in item.plan.moves or node in self._builders and self._find_copy(node) is not None and not item.plan.classes[node].is_output:
+        evaluator = Evaluator(
+            item.prompt, item.extra_data, functools.partial(call, is_nested=True), self._find, self._keep
+        )
+        if (
+            node in item.plan.moves
+            or node in self._builders
+            and self._find_copy(node) is not None
+            and not item.plan.classes[node].is_output
+        ):
             return await evaluator.evaluate(node), {}, False, False
         changed = dict(inputs)
         for name, (source, socket) in graph.links(item.prompt[node]).items():
-            is_given = not isinstance(inputs.get(name, ()), tuple)  # ComfyUI passes (None,) for a lazy input that it has skipped
+            is_given = not isinstance(
+                inputs.get(name, ()), tuple
+            )  # ComfyUI passes (None,) for a lazy input that it has skipped
             if is_given and source in self._builders and (source, socket) in item.plan.objects:
                 changed[name] = (await evaluator.evaluate(source))[socket]
         if node in item.plan.loaders:
@@ -96,7 +111,9 @@ class Fallback:
         entry = self._cache.get_local(node)
         found = self._data.get(node) if entry is None else list(entry.outputs)
         if found is None and not self._item.plan.classes[node].is_pure:
-            raise Unavailable(f"{graph.describe_node(self._item.prompt, node)} would have to run again; queue the prompt again")
+            raise Unavailable(
+                f"{graph.describe_node(self._item.prompt, node)} would have to run again; queue the prompt again"
+            )
         return found
 
     def _keep(self, node: str, _: Inputs, outputs: Outputs) -> None:

@@ -43,7 +43,9 @@ from .turn import Turn
 
 log = logging.getLogger("distorch")
 
-NO_CACHE = "queued prompts are not sampled ahead: ComfyUI runs with --cache-none, so it would load each model for each prompt"
+NO_CACHE = (
+    "queued prompts are not sampled ahead: ComfyUI runs with --cache-none, so it would load each model for each prompt"
+)
 NODE_LISTS = ("nodes", "executed", "current_outputs")  # the fields of the executor's messages that list node ids
 
 
@@ -111,7 +113,9 @@ class Hooks:
                     self._turn.begin()
 
         @functools.wraps(get_output_data)
-        async def get_output_data_in_turn(prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any) -> Any:
+        async def get_output_data_in_turn(
+            prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any
+        ) -> Any:
             is_announced = False  # to the hooks of other packs
 
             def call(instance: Any, inputs: Any, is_nested: bool = False, **own: Any) -> Any:
@@ -233,8 +237,16 @@ class Hooks:
         if not isinstance(self._prompt, graph.Rewritten) or self._depth:
             return data
         added = self._prompt.keys() - self._prompt.original.keys()
-        lists = {name: [node for node in data[name] if node not in added] for name in NODE_LISTS if isinstance(data.get(name), list)}
-        return {**data, **lists, **({"node_id": data["node_id"].partition(".")[0]} if data.get("node_id") in added else {})}
+        lists = {
+            name: [node for node in data[name] if node not in added]
+            for name in NODE_LISTS
+            if isinstance(data.get(name), list)
+        }
+        return {
+            **data,
+            **lists,
+            **({"node_id": data["node_id"].partition(".")[0]} if data.get("node_id") in added else {}),
+        }
 
     def _drop_rewriting(self, reason: str) -> None:
         with logging_errors():
@@ -250,7 +262,9 @@ class Hooks:
         finally:
             self._depth -= 1
 
-    def _begin(self, prompt: graph.Prompt, prompt_id: str, extra_data: dict[str, Any], execute_outputs: Sequence[str]) -> RunningPrompt:
+    def _begin(
+        self, prompt: graph.Prompt, prompt_id: str, extra_data: dict[str, Any], execute_outputs: Sequence[str]
+    ) -> RunningPrompt:
         """Takes the arguments of ComfyUI's PromptExecutor.execute."""
         dispatcher = self.dispatcher
         times = self.queues.begin(prompt_id, prompt, execute_outputs)
@@ -290,7 +304,9 @@ class Hooks:
         self._note_helpers(running)
 
     @contextlib.contextmanager
-    def _running(self, executor: Any, prompt: graph.Prompt, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[graph.Prompt]:
+    def _running(
+        self, executor: Any, prompt: graph.Prompt, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Iterator[graph.Prompt]:
         self._executor = executor
         self._prompt = prompt
         self._handover.begin_prompt(prompt, executor)

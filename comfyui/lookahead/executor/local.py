@@ -110,7 +110,9 @@ class Evaluator:
         while True:
             for name in wanted:
                 await self.evaluate(sources[name][0])
-            inputs, missing, v3_data = execution.get_input_data(value["inputs"], cls, node, self, DynamicPrompt(self.prompt), self.extra_data)
+            inputs, missing, v3_data = execution.get_input_data(
+                value["inputs"], cls, node, self, DynamicPrompt(self.prompt), self.extra_data
+            )
             asked = await _ask_for_inputs(node, instance, inputs, v3_data) if is_lazy else []
             if not (wanted := [name for name in asked if name in missing and sources[name][0] not in self._outputs]):
                 break

@@ -40,7 +40,9 @@ class Served:
     def begin(self, prompt: Prompt, outputs: Iterable[str], plan: Plan | None = None) -> None:
         self._prompt = used = {node: prompt[node] for node in ancestors(prompt, outputs)}
         self._links = {link for value in used.values() for link in links(value).values()}
-        self._before_chained = set(ancestors(used, [links(value)["latent_image"][0] for value in used.values() if is_chained(value)]))
+        self._before_chained = set(
+            ancestors(used, [links(value)["latent_image"][0] for value in used.values() if is_chained(value)])
+        )
         self._renamed = set()
         self._independent = None
         if plan is not None and plan.missing_files and plan.output_plan is not None:
@@ -77,7 +79,9 @@ class Served:
         carriers: set[str] = set()
         for node, value in self._prompt.items() if served or self._holders else ():
             known = self._holders.pop(key := find_key(node), _Holder(frozenset(), False))
-            sockets = known.sockets | {socket for source, socket in plan.unused_objects if source == node and node in served}
+            sockets = known.sockets | {
+                socket for source, socket in plan.unused_objects if source == node and node in served
+            }
             inherits = any(source in carriers for source, _ in links(value).values())
             if known.has_model_in_latent or inherits or node in served and CHAINING_CLASSES.search(value["class_type"]):
                 carriers.add(node)

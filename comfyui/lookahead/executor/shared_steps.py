@@ -136,13 +136,22 @@ class SharedSampling:
         inner = options["transformer_options"]
         wrappers = inner.get("wrappers", {})
         own = {**wrappers.get(WrappersMP.CALC_COND_BATCH, {}), known_code.SHARING_WRAPPER: [self._compute_step]}
-        options = {**options, "transformer_options": {**inner, "wrappers": {**wrappers, WrappersMP.CALC_COND_BATCH: own}}}
+        options = {
+            **options,
+            "transformer_options": {**inner, "wrappers": {**wrappers, WrappersMP.CALC_COND_BATCH: own}},
+        }
         sampler = keys.bind(self._call).arguments["sampler"]
         latent: torch.Tensor = sampler.sample(guider, sigmas, {**extra_args, "model_options": options}, *args)
         return latent
 
     def _compute_step(
-        self, executor: Any, model: Any, conds: list[Any], x_in: torch.Tensor, timestep: torch.Tensor, model_options: Any
+        self,
+        executor: Any,
+        model: Any,
+        conds: list[Any],
+        x_in: torch.Tensor,
+        timestep: torch.Tensor,
+        model_options: Any,
     ) -> Any:
         """The CALC_COND_BATCH wrapper. It shares only a call with the conditions and options that the key covers."""
         known = {id(listed): name for name, listed in self._guider.conds.items()}
@@ -246,7 +255,9 @@ class SharedSampling:
             comfy.model_management.throw_exception_if_processing_interrupted()
             question = events.RowsMissing(self._node, self.partner)
             if waiting_since is not None:
-                question = events.RowsMissing(self._node, self.partner, self._saved_seconds, time.perf_counter() - waiting_since)
+                question = events.RowsMissing(
+                    self._node, self.partner, self._saved_seconds, time.perf_counter() - waiting_since
+                )
             decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
             self._job = self._dispatcher.effects.jobs.get(decision.job.id) if decision.job else None
             if decision.choice is not Choice.WAIT and waiting_since is None:

@@ -24,7 +24,9 @@ class Substituter:
         self._generation = 0  # rises when outputs of ComfyUI's own models were cached under the keys of the cluster's
         self._cached: set[str] = set()  # the digests of the nodes whose outputs with ComfyUI's loaders are cached
         self._files: frozenset[str] = frozenset()  # Plan.files of the latest prompt with a sampler
-        self._keys: dict[str, list[Any]] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
+        self._keys: dict[
+            str, list[Any]
+        ] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
         self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
     def substitute(self, item: Queued, plan: Plan, placement: Placement) -> Substitution:
@@ -56,8 +58,12 @@ class Substituter:
     def record(self, plan: Plan, found: Substitution | None, has_fallen_back: bool, cache: Any) -> None:
         """Notes what the prompt that has ended left in ComfyUI's cache."""
         names = {node: found.copies.get(node) if found and node in found.separate else node for node in plan.digests}
-        self._cached = {plan.digests[node] for node, name in names.items() if name and cache.get_local(name) is not None}
-        self.served.record(plan, found.moved - found.separate if found else (), lambda node: cache.cache_key_set.get_data_key(node))
+        self._cached = {
+            plan.digests[node] for node, name in names.items() if name and cache.get_local(name) is not None
+        }
+        self.served.record(
+            plan, found.moved - found.separate if found else (), lambda node: cache.cache_key_set.get_data_key(node)
+        )
         if has_fallen_back:
             self._generation += 1
             self._keys = {}
@@ -66,7 +72,9 @@ class Substituter:
             kept = {name for node in _list_model_nodes(plan) for name in (node, names[node]) if name}
             self._workflows[plan.files] = [cache.cache_key_set.get_data_key(name) for name in kept]
         if found is not None and found.placement.gpu:
-            self._keys[found.placement.gpu] = [cache.cache_key_set.get_data_key(node) for node in found.separate - plan.sampled]
+            self._keys[found.placement.gpu] = [
+                cache.cache_key_set.get_data_key(node) for node in found.separate - plan.sampled
+            ]
 
 
 def _list_model_nodes(plan: Plan) -> set[str]:

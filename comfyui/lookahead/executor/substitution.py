@@ -35,7 +35,9 @@ class Substitution:
     dropped: tuple[str, ...]  # the settings that the cluster's loaders lack
 
 
-def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collection[str], generation: int) -> Substitution:
+def substitute(
+    prompt: Prompt, plan: Plan, placement: Placement, cached: Collection[str], generation: int
+) -> Substitution:
     """Returns a prompt with the cluster's loaders. cached has the digests whose outputs with ComfyUI's loaders are known.
 
     A node that is not on the cluster gets its inputs from copies of the nodes with ComfyUI's loaders.
@@ -59,15 +61,23 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
             continue
         if placement.keeps_loaders and not is_on_cluster and not placement.is_forced:
             continue  # A node that shows an adopted output must neither compute it again, nor run once for each GPU.
-        local = {name: [_name_copy(source), socket] for name, (source, socket) in sources.items() if _name_copy(source) in copied}
+        local = {
+            name: [_name_copy(source), socket]
+            for name, (source, socket) in sources.items()
+            if _name_copy(source) in copied
+        }
         remaining = sources if is_on_cluster else {name: link for name, link in sources.items() if name not in local}
         replaced = replace_loader(prompt, node, replacements)
-        nodes[node] = graph.with_inputs(replaced, {} if is_on_cluster else {name: local[name] for name in local.keys() & links(replaced)})
+        nodes[node] = graph.with_inputs(
+            replaced, {} if is_on_cluster else {name: local[name] for name in local.keys() & links(replaced)}
+        )
         if node in replacements:
             is_shared = plan.mode is Mode.SHARED
             nodes[node] = place_loader(nodes[node], placement.excludes, is_shared, generation, placement.sharing)
         elif is_on_cluster and node in computing:
-            nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {placement.is_direct} {generation}"})
+            nodes[node] = graph.with_inputs(
+                nodes[node], {GPU_INPUT: f"{placement.gpu} {placement.is_direct} {generation}"}
+            )
         elif not remaining:
             continue
         derived.add(node)
@@ -82,10 +92,17 @@ def substitute(prompt: Prompt, plan: Plan, placement: Placement, cached: Collect
     else:
         copied = {_name_copy(node): copied.get(_name_copy(node), STUB) for node in separate}
     copies = {node: _name_copy(node) for node in separate if _name_copy(node) in copied}
-    keyed_as = {**{node: node for node in plan.digests if node not in separate}, **{copy: node for node, copy in copies.items()}}
-    used = plan.moves.keys() & (() if placement.is_direct else placement.on_cluster if placement.keeps_loaders else moved)
+    keyed_as = {
+        **{node: node for node in plan.digests if node not in separate},
+        **{copy: node for node, copy in copies.items()},
+    }
+    used = plan.moves.keys() & (
+        () if placement.is_direct else placement.on_cluster if placement.keeps_loaders else moved
+    )
     dropped = tuple(setting for node, move in plan.moves.items() if node in used for setting in move.dropped)
-    return Substitution(placement, {**nodes, **copied}, keyed_as, copies, frozenset(moved), frozenset(separate), dropped)
+    return Substitution(
+        placement, {**nodes, **copied}, keyed_as, copies, frozenset(moved), frozenset(separate), dropped
+    )
 
 
 def _name_copy(node: str) -> str:

@@ -135,7 +135,9 @@ class Turn(progress.ProgressHandler):
         keeps_loaders = placement is not None and placement.keeps_loaders
         gpu = placement.gpu if placement and not keeps_loaders else ""
         if data is not None or gpu:
-            self._running.replay = Replay(self._dispatcher, data, gpu, self._describe_difference(), not route.is_required)
+            self._running.replay = Replay(
+                self._dispatcher, data, gpu, self._describe_difference(), not route.is_required
+            )
             self._running.replay.install()
             if data is not None and data.results is not None and placement is not None:
                 replay = self._running.replay
@@ -269,7 +271,9 @@ class Turn(progress.ProgressHandler):
         is_separate = self._substitution is not None and node in self._substitution.separate
         held = None if is_separate else self._held.get(self._plan.digests.get(node, ""))
         outputs = held.outputs if held is not None and local.is_current(held, self._item.prompt[node], inputs) else None
-        uses_model = node in self._plan.digests and not self._plan.objects.isdisjoint(graph.links(self._item.prompt[node]).values())
+        uses_model = node in self._plan.digests and not self._plan.objects.isdisjoint(
+            graph.links(self._item.prompt[node]).values()
+        )
         with self._running.times.timing(node, inputs, uses_model, is_precomputed=outputs is not None):
             if outputs is not None:
                 return outputs, {}, False, False
@@ -383,7 +387,9 @@ class Turn(progress.ProgressHandler):
             self._stepped_node = node_id
             self._running.times.record_step(node_id, value, max_value)
         replay = self._running.replay
-        has_own_steps = replay is None or replay.job is None and replay.gpu and not (self._fallback and self._fallback.reason)
+        has_own_steps = (
+            replay is None or replay.job is None and replay.gpu and not (self._fallback and self._fallback.reason)
+        )
         if not self.is_evaluating and node_id in self._plan.loaders and has_own_steps:
             targets = replicas.last_sampling_targets()
             is_recorded = any(isinstance(target, RecordedTarget) for target in targets)
@@ -406,7 +412,9 @@ class Turn(progress.ProgressHandler):
             entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
             outputs = self._find_local(node) if entry is None else entry.outputs
             if outputs is not None and digest not in self._offered:
-                found[digest] = local.make_held(outputs, self._plan.shareable[node] if node in self._plan.inputs else ())
+                found[digest] = local.make_held(
+                    outputs, self._plan.shareable[node] if node in self._plan.inputs else ()
+                )
         self._offered.update(found)
         self._dispatcher.post(events.OutputsHeld(found))
 
@@ -416,7 +424,9 @@ class Turn(progress.ProgressHandler):
     def _compute_inputs(self, item: Queued, sampler: str) -> None:
         """Runs the nodes of a queued prompt that need a local model. That model is loaded now, and no other is in use."""
         call = functools.partial(execution.get_output_data, local.NO_PROMPT, sampler)
-        evaluator = Evaluator(item.prompt, {}, call, functools.partial(self._find_known, item), functools.partial(self._keep, item))
+        evaluator = Evaluator(
+            item.prompt, {}, call, functools.partial(self._find_known, item), functools.partial(self._keep, item)
+        )
         for node in self._dispatcher.query(lambda state: item.cut(state.held).missing):
             reason = f"the output of {graph.describe_node(item.prompt, node)} is not plain data"
             try:

@@ -163,7 +163,9 @@ class Processes(unittest.TestCase):
     def test_output_is_utf_8_whatever_the_code_page(self):
         code = "import runpy, sys; runpy.run_path(sys.argv[1])['take_pipes'](); print('\\u2705'); print('\\u98ce', file=sys.stderr)"
         command = [sys.executable, "-B", "-u", "-c", code, process.PROGRAM]
-        child = subprocess.run(command, env={**os.environ, "PYTHONIOENCODING": "cp1252"}, input=b"", capture_output=True)
+        child = subprocess.run(
+            command, env={**os.environ, "PYTHONIOENCODING": "cp1252"}, input=b"", capture_output=True
+        )
         self.assertEqual(child.stderr.decode().split(), ["\u2705", "\u98ce"])
 
     def test_killed_parent_leaves_no_child(self):

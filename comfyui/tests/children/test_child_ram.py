@@ -31,10 +31,16 @@ class PC(unittest.TestCase):
         self.available = 30 * GIB
         self.commit = math.inf
         self.copies = 0
-        self.enterContext(mock.patch.object(memory.psutil, "virtual_memory", lambda: mock.Mock(total=40 * GIB, available=self.available)))
+        self.enterContext(
+            mock.patch.object(
+                memory.psutil, "virtual_memory", lambda: mock.Mock(total=40 * GIB, available=self.available)
+            )
+        )
         self.enterContext(mock.patch.object(commit_limit, "read_free_bytes", lambda: self.commit))
         clones = [types.SimpleNamespace(model=self, loaded_ram_size=lambda: self.copies) for _ in range(2)]
-        self.patch(loaded_models=lambda: [*clones, None], free_pins=self.free_pins, ensure_pin_budget=lambda size, **_: True)
+        self.patch(
+            loaded_models=lambda: [*clones, None], free_pins=self.free_pins, ensure_pin_budget=lambda size, **_: True
+        )
 
     def patch(self, **names):
         self.enterContext(mock.patch.multiple(comfy.model_management, create=True, **names))
@@ -84,7 +90,10 @@ class Copies(PC):
 
     def test_comfyui_unpins_the_share_of_a_further_child(self):
         limits = []
-        self.patch(MAX_PINNED_MEMORY=12, ensure_pin_registerable=lambda _: limits.append(comfy.model_management.MAX_PINNED_MEMORY))
+        self.patch(
+            MAX_PINNED_MEMORY=12,
+            ensure_pin_registerable=lambda _: limits.append(comfy.model_management.MAX_PINNED_MEMORY),
+        )
         budget = memory.Budget()
         for children in (1, 1, 2, 0):
             budget.share_pinned_ram(children)
@@ -102,13 +111,17 @@ class CommitLimit(PC):
             ([r"C:\pagefile.sys 0 0"], 10, 12),
         ):
             with self.subTest(page_files):
-                self.assertEqual(commit_limit.count_free_bytes(status, page_files, lambda _, gib=disk_gib: gib * GIB), expected * GIB)
+                self.assertEqual(
+                    commit_limit.count_free_bytes(status, page_files, lambda _, gib=disk_gib: gib * GIB), expected * GIB
+                )
 
     def test_it_limits_a_new_child_and_its_copies(self):
         self.commit = GIB
         self.assertIn("this PC has 1.0 GiB", memory.Budget().find_ram_shortage())
         self.commit = 12 * GIB
-        self.assertEqual([weight_copies.count_allowed_growth(4 * GIB, is_new, 1) for is_new in (False, True)], [7 * GIB, 3 * GIB])
+        self.assertEqual(
+            [weight_copies.count_allowed_growth(4 * GIB, is_new, 1) for is_new in (False, True)], [7 * GIB, 3 * GIB]
+        )
 
     def test_gpu_memory_counts(self):
         self.assertEqual(memory.find_commit_shortage(19 * GIB, None), "")
@@ -145,7 +158,9 @@ class NoiseBuffer(unittest.TestCase):
     def ask(self, count):
         request = {"call": 1, "function": "randn", "count": count, "dtype": "float32"}
         state = torch._C.Generator().manual_seed(7).get_state().numpy().tobytes()
-        reader = threading.Thread(target=self.noise.answer, args=(request, state, lambda _, data: self.drawn.append(payload.decode(data)[0])))
+        reader = threading.Thread(
+            target=self.noise.answer, args=(request, state, lambda _, data: self.drawn.append(payload.decode(data)[0]))
+        )
         reader.start()
         reader.join()
 

@@ -60,4 +60,6 @@ class ChildStart(unittest.TestCase):
         self.assertEqual([pc["name"] for pc in rig.read_status()["readiness"]["pcs"]], [OTHER_PC])
         self.assertEqual(sum(event["kind"] == "forward" for event in rig.comfyui.read_events()), 2)
         self.assertTrue(preview.exists(), "the child has emptied ComfyUI's temporary folder")
-        rig.comfyui.wait_until("the demo model is unloaded", lambda: not rig.comfyui.request("/distorch/sidebar")["models"])
+        rig.comfyui.wait_until(
+            "the demo model is unloaded", lambda: not rig.comfyui.request("/distorch/sidebar")["models"]
+        )

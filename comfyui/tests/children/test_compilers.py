@@ -104,7 +104,9 @@ class Compilers(unittest.TestCase):
             self.assertEqual("sm_86" in str(result["started"]), is_first, result["started"])
 
     def test_other_children_cannot_compile(self):
-        child = subprocess.run(self.make_command(TRITON, has_compilers=False), capture_output=True, text=True, check=False)
+        child = subprocess.run(
+            self.make_command(TRITON, has_compilers=False), capture_output=True, text=True, check=False
+        )
         self.assertNotEqual(child.returncode, 0)
         self.assertIn("ptxas", child.stderr)
 

@@ -123,7 +123,10 @@ class Case(unittest.TestCase):
         return gaps
 
     def read_outside(self):
-        return {p.name: p.is_file() and (p.read_bytes(), p.stat().st_mode, p.stat().st_mtime) for p in self.outside.iterdir()}
+        return {
+            p.name: p.is_file() and (p.read_bytes(), p.stat().st_mode, p.stat().st_mtime)
+            for p in self.outside.iterdir()
+        }
 
     def was_contacted(self):
         return bool(select.select([self.tcp, self.udp], [], [], 0)[0])
@@ -246,7 +249,12 @@ class HarmlessActions(Case):
         self.assert_works(actions)
 
     def test_probes_of_the_standard_library_end_no_job(self):
-        actions = ["platform.platform()", "platform.processor()", "platform.architecture()", "ctypes.util.find_library('m')"]
+        actions = [
+            "platform.platform()",
+            "platform.processor()",
+            "platform.architecture()",
+            "ctypes.util.find_library('m')",
+        ]
         _, results = self.run_confined(actions)
         self.assertEqual(list(results.values()), [["", ""]] * len(actions))
 
@@ -272,12 +280,18 @@ class Compilers(Case):
         self.assert_denied(dict.fromkeys(actions, "start the program new"), self.BEFORE)
 
     def test_they_start_none_without_a_cache(self):
-        self.assert_denied({"triton['python']('')": f"start the program {pathlib.Path(sys.executable).name}"}, f"{self.BEFORE}    kernel_cache = ''")
+        self.assert_denied(
+            {"triton['python']('')": f"start the program {pathlib.Path(sys.executable).name}"},
+            f"{self.BEFORE}    kernel_cache = ''",
+        )
 
     def test_the_cache_lasts_until_it_is_too_large(self):
         kernel = "os.path.join(os.environ['TRITON_CACHE_DIR'], 'kernel')"
         for limit, is_kept in ((100, False), (100, True), (99, False)):
-            actions = [f"assert os.path.exists({kernel}) == {is_kept}", f"pathlib.Path({kernel}).write_bytes(bytes(100))"]
+            actions = [
+                f"assert os.path.exists({kernel}) == {is_kept}",
+                f"pathlib.Path({kernel}).write_bytes(bytes(100))",
+            ]
             self.assert_works(actions, f"{self.BEFORE}    confinement.compilers.MAX_CACHE_BYTES = {limit}")
 
     if LINUX:
@@ -359,7 +373,9 @@ if LINUX:
             ])
 
         def test_a_database_opens_for_reading(self):
-            read, write = (f"sqlite3.connect(database).execute('{s}')" for s in ("select * from tags", "drop table tags"))
+            read, write = (
+                f"sqlite3.connect(database).execute('{s}')" for s in ("select * from tags", "drop table tags")
+            )
             _, results = self.run_confined([read, write])
             self.assertEqual(results[read], ["", ""])
             self.assertIn("readonly", results[write][0])

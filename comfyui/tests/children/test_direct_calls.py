@@ -116,7 +116,10 @@ class Noise(unittest.TestCase):
     def test_the_rounding_of_weights_stays_on_its_gpu(self):
         module = {"__name__": "comfy.float", "torch": torch}
         with self.supply.supplying():
-            exec("generator = torch.Generator(); torch.rand(9, generator=generator); torch.randint(5, (9,), generator=generator)", module)
+            exec(
+                "generator = torch.Generator(); torch.rand(9, generator=generator); torch.randint(5, (9,), generator=generator)",
+                module,
+            )
         self.assertEqual(self.requests, [])
 
     def test_a_compilers_example_inputs_stay_on_its_gpu(self):
@@ -130,7 +133,12 @@ class Noise(unittest.TestCase):
     def test_comfyui_answers_a_bad_request_with_an_error(self):
         valid = {"call": 1, "function": "randn", "count": 4, "dtype": "float32"}
         state = seeded().get_state().numpy().tobytes()
-        for change, data in (({"function": "load"}, state), ({"dtype": "nn"}, state), ({"count": 1 << 40}, state), ({}, b"x")):
+        for change, data in (
+            ({"function": "load"}, state),
+            ({"dtype": "nn"}, state),
+            ({"count": 1 << 40}, state),
+            ({}, b"x"),
+        ):
             with self.subTest(change):
                 self.assertIn("cannot draw its noise", answer_at_once({**valid, **change}, data)[0]["error"]["text"])
 
@@ -166,7 +174,9 @@ class Calls(unittest.TestCase):
             traced.append(graph)
             return graph
 
-        scale = torch.compile(lambda x, transformer_options: x * transformer_options["scale"], backend=trace, options=options)
+        scale = torch.compile(
+            lambda x, transformer_options: x * transformer_options["scale"], backend=trace, options=options
+        )
         self.addCleanup(torch.compiler.reset)
         for factor in (2, 2, 3):
             with self.calls.running("CFGGuider.sample", f"scale {factor}"):
@@ -209,7 +219,10 @@ class Resources(unittest.TestCase):
         def find_files(name, kinds=None):
             return [] if kinds else [(name, mock.Mock(st_size=sizes[name]))]
 
-        loaders = ({"inputs": {"ckpt_name": checkpoint}}, {"inputs": {"ckpt_name": checkpoint, "text_encoder": encoder}})
+        loaders = (
+            {"inputs": {"ckpt_name": checkpoint}},
+            {"inputs": {"ckpt_name": checkpoint, "text_encoder": encoder}},
+        )
         with mock.patch.object(files, "_find_files", find_files):
             self.assertEqual(files.measure_models(*loaders), 15)
 

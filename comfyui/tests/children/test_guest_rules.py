@@ -63,7 +63,22 @@ JOB = {
 }
 HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
 ESCAPING_NAMES = ("../a", "a/../../b", "/a", "a\\..\\..\\b", "C:a", "\\\\host\\a", "a/.. /b", "")
-ODD_VALUES = (None, True, -1, 1.5, "", "../x.ckpt", "SaveImage", [], {}, [[]], ["loader", 0.0], ["absent", 0], {"a": []}, "x" * 2000)
+ODD_VALUES = (
+    None,
+    True,
+    -1,
+    1.5,
+    "",
+    "../x.ckpt",
+    "SaveImage",
+    [],
+    {},
+    [[]],
+    ["loader", 0.0],
+    ["absent", 0],
+    {"a": []},
+    "x" * 2000,
+)
 
 
 def with_node(value):
@@ -132,7 +147,9 @@ class Messages(unittest.TestCase):
                 guest.check_envelope(job if isinstance(job, dict) else {})
                 guest.check_job(job, guest.read_node_classes())
                 accepted += 1
-                self.assertLessEqual({value["class_type"] for value in job["prompt"].values()}, guest.read_node_classes())
+                self.assertLessEqual(
+                    {value["class_type"] for value in job["prompt"].values()}, guest.read_node_classes()
+                )
                 self.assertTrue(all(name.endswith(guest.FILE_EXTENSIONS) for name in job["files"]))
         self.assertTrue(0 < accepted < 2500, accepted)
 
@@ -172,7 +189,10 @@ class Setup(unittest.TestCase):
         for path in (*setup["folders"].values(), *setup["model_folders"]["loras"][0]):
             self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
         self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
-        self.assertEqual((os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]), ("GPU-ab", ["/line", "/input", "/output", "/key"]))
+        self.assertEqual(
+            (os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]),
+            ("GPU-ab", ["/line", "/input", "/output", "/key"]),
+        )
         self.assertEqual(setup["owners_folders"], ["/input", "/output", "/user"])
         self.assertEqual((setup["allows_all_nodes"], setup["kernel_cache"]), (False, ""))
         host = {"gpu_uuid": "", "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
@@ -217,7 +237,10 @@ class Rule(unittest.TestCase):
     def test_an_input_may_name_no_location_but_a_model(self):
         nested = {"options": [{"key": "a", "inputs": {"required": {"url": ("STRING",)}}}]}
         for inputs, is_accepted in (
-            ({"ckpt_name": (["a.safetensors"],), "direction": ("COMBO", {"options": ["up"]}), "font_size": "INT"}, True),
+            (
+                {"ckpt_name": (["a.safetensors"],), "direction": ("COMBO", {"options": ["up"]}), "font_size": "INT"},
+                True,
+            ),
             ({"audio": "AUDIO_RECORD"}, False),
             ({"folder": "COMBO"}, False),
             ({"config_name": "COMBO"}, False),
@@ -517,14 +540,22 @@ class Reports(unittest.TestCase):
             valid = copy.deepcopy(rng.choice((self.STEP, failed)))
             report = mutate(valid, rng)
             with contextlib.suppress(guest.Refused):
-                guest.check_report(report := {**(report if isinstance(report, dict) else {}), "type": valid["type"]}, JOB["prompt"])
+                guest.check_report(
+                    report := {**(report if isinstance(report, dict) else {}), "type": valid["type"]}, JOB["prompt"]
+                )
                 self.assertGreaterEqual(report.get("total", 0) + report.get("value", 0), 0)
                 self.assertIsInstance(failures.parse_failure(report.get("failure") or failed["failure"]).text, str)
 
 
 class Code(unittest.TestCase):
     def test_each_difference_is_named_with_its_remedy(self):
-        own = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": "", "Stack": "c"}}
+        own = {
+            "comfyui": "a",
+            "version": "0.33",
+            "distorch": "b",
+            "device": "cuda",
+            "classes": {"KSampler": "", "Stack": "c"},
+        }
         own["follows_rule"] = True
         for change, text in (
             ({}, ""),
@@ -563,7 +594,10 @@ class Code(unittest.TestCase):
 
 
 class Division(unittest.TestCase):
-    WORDS = {"words": node("OtherWildcards", secret="x"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
+    WORDS = {
+        "words": node("OtherWildcards", secret="x"),
+        "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0]),
+    }
 
     def make_request(self, plan):
         cut = plan.cut(lambda _: False).with_loaders(plan.users_loaders)
@@ -572,9 +606,13 @@ class Division(unittest.TestCase):
     def test_this_pc_runs_the_packs_that_prepare_data(self):
         plan = plan_of(unchanged(**self.WORDS))
         request = self.make_request(plan)
-        self.assertEqual((plan.guest_obstacle, guest_requests.make_data_request(request, plan)["prompt"].keys()), ("", {"words"}))
+        self.assertEqual(
+            (plan.guest_obstacle, guest_requests.make_data_request(request, plan)["prompt"].keys()), ("", {"words"})
+        )
         self.assertEqual(plan.unlisted_node, "")
-        self.assertEqual(guest_requests.make_prompt(request, plan, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab"))
+        self.assertEqual(
+            guest_requests.make_prompt(request, plan, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab")
+        )
 
     def test_comfyuis_own_nodes_need_no_part_here(self):
         plan = plan_of(unchanged())

@@ -176,7 +176,9 @@ class LatentUpscaleBy(Node):
     RETURN_TYPES = ("LATENT",)
 
     def run(self, samples, scale_by):
-        return ({"samples": torch.nn.functional.interpolate(samples["samples"], scale_factor=scale_by, mode="bicubic")},)
+        return (
+            {"samples": torch.nn.functional.interpolate(samples["samples"], scale_factor=scale_by, mode="bicubic")},
+        )
 
 
 class UpscaleModelLoader(Node):
@@ -235,7 +237,9 @@ class KSampler(Node):
         guider = comfy.samplers.CFGGuider(model)
         guider.inner_set_conds({"positive": positive, "negative": negative})
         guider.cfg = cfg
-        samples = guider.sample(noise, latent, comfy.samplers.sampler_object(sampler_name), sigmas, None, report, seed=seed)
+        samples = guider.sample(
+            noise, latent, comfy.samplers.sampler_object(sampler_name), sigmas, None, report, seed=seed
+        )
         return ({**latent_image, **make_latent(samples)},)
 
 

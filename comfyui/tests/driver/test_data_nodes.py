@@ -31,7 +31,9 @@ class Videos(unittest.TestCase):
         self.assertIn("only ComfyUI can read", plan.direct_obstacle)
 
     def test_a_loader_runs_early_only_without_a_batch_or_a_url(self):
-        self.assertEqual([self.plan_with(0, **inputs).classes["video"].is_pure for inputs in ({}, {"batch": 1})], [True, False])
+        self.assertEqual(
+            [self.plan_with(0, **inputs).classes["video"].is_pure for inputs in ({}, {"batch": 1})], [True, False]
+        )
         for inputs, expected in (
             ({"video": "clips/a.mp4"}, True),
             ({"video": "https://example.com/a.mp4"}, False),
@@ -77,7 +79,9 @@ class Failures(Script):
     SETTINGS = SWITCH_ON
 
     def make(self, seed, key):
-        return self.prompt(seed, upload=node("OtherUpload", key=key), sampler=sampler(seed=seed, latent_image=["upload", 0]))
+        return self.prompt(
+            seed, upload=node("OtherUpload", key=key), sampler=sampler(seed=seed, latent_image=["upload", 0])
+        )
 
     def fail_job(self, keys, failure=None, failed_node="upload"):
         """Begins a prompt with the upload "canvas", and fails the first job of the prompts behind it."""

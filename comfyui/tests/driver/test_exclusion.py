@@ -38,13 +38,18 @@ class ExcludedGpus(unittest.TestCase):
 
     def test_only_the_named_gpu_is_released(self):
         demo_model.release(self.client, "den/cuda:1")
-        self.assertEqual([call.args for call in self.client.call.call_args_list], [("DELETE", "/v1/deployments/second")])
+        self.assertEqual(
+            [call.args for call in self.client.call.call_args_list], [("DELETE", "/v1/deployments/second")]
+        )
 
     def test_an_excluded_gpu_does_not_choose_the_dtype(self):
         self.assertEqual(dtypes.find_gpus([DEN], {"excludes": ["den/cuda:0"]}), [{torch.float16, torch.bfloat16}])
 
     def test_a_lack_of_ram_names_the_gpu(self):
-        details = {"feasible": False, "fault": {"stage": "ram", "node": "den", "device": "cuda:1", "cause": "too little"}}
+        details = {
+            "feasible": False,
+            "fault": {"stage": "ram", "node": "den", "device": "cuda:1", "cause": "too little"},
+        }
         fault = faults.describe_fault(ClusterError("it fits nowhere", "conflict", details))
         self.assertEqual(fault.stage, faults.RAM)
         self.assertEqual(fault.summary, "den has too little RAM to run the model on cuda:1 too")

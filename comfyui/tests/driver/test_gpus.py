@@ -105,7 +105,9 @@ class Case(unittest.TestCase):
     def show_gpus(self, *numbers, hip=None, model=RTX_3090):
         """Gives ComfyUI's process the GPUs with these UUIDs. Returns a list of each GPU's reserved bytes."""
         reserved = [0] * len(numbers)
-        properties = [types.SimpleNamespace(name=model, uuid=make_uuid(number), total_memory=24 << 30) for number in numbers]
+        properties = [
+            types.SimpleNamespace(name=model, uuid=make_uuid(number), total_memory=24 << 30) for number in numbers
+        ]
         backend = types.SimpleNamespace(
             device_count=lambda: len(numbers),
             get_device_properties=lambda device: properties[device.index],

@@ -154,13 +154,19 @@ class Prepared(Script):
 class DirectObstacles(unittest.TestCase):
     def test_ram_that_holds_the_models_only_once_names_the_largest_loader(self):
         plan = plan_of(unchanged(clip=node("CLIPLoader", clip_name="t5.safetensors", type="flux")))
-        job = Job(1, Queued("", 0, {}, plan, {}), plan.cut(lambda _: False), "den/cuda:1", Purpose.QUEUED, "", mock.Mock())
+        job = Job(
+            1, Queued("", 0, {}, plan, {}), plan.cut(lambda _: False), "den/cuda:1", Purpose.QUEUED, "", mock.Mock()
+        )
         job.is_direct = True
         job.pace.change = Change.FILES
-        self.enterContext(mock.patch.object(files, "measure_models", lambda *nodes: sum(map(CATALOG.measure_models, nodes))))
+        self.enterContext(
+            mock.patch.object(files, "measure_models", lambda *nodes: sum(map(CATALOG.measure_models, nodes)))
+        )
         self.enterContext(mock.patch.multiple(memory, has_dynamic_vram=lambda: False, measure_available_ram=lambda: 0))
         outcome = Preparer(Checker(), list).prepare(actions.PrepareJob(job, {}, 0), JobData(job))
-        self.assertIn("node model (UNETLoader) must stay in ComfyUI: a second copy of the models needs 2.0 GiB", outcome.error)
+        self.assertIn(
+            "node model (UNETLoader) must stay in ComfyUI: a second copy of the models needs 2.0 GiB", outcome.error
+        )
 
 
 class Demands(Script):

@@ -302,7 +302,9 @@ class Omissions(Laptop):
 
     def test_an_embedding_must_be_local_under_its_exact_name(self):
         self.write_local("embeddings/face2.pt")
-        self.assertRegex(self.encode("a (embedding:face:1.2)"), "^face is not on this PC, .* attic, .* models/embeddings,")
+        self.assertRegex(
+            self.encode("a (embedding:face:1.2)"), "^face is not on this PC, .* attic, .* models/embeddings,"
+        )
         self.write_local("embeddings/people/face.pt")
         for text in ("a (embedding:face:1.2)", "embedding:people/face.pt, a", "embedding:face<b>", "embedding: face"):
             self.assertEqual(self.encode(text), "", text)
@@ -320,7 +322,11 @@ class Omissions(Laptop):
         self.assertEqual(self.encode("embedding:face"), "")
 
     def test_each_form_of_another_pcs_lora_is_refused_until_it_is_copied(self):
-        forms = [{"on": True, "lora": "sub\\style.safetensors"}, [("sub/style.safetensors", 1, 1)], "a <lora:style:0.5>"]
+        forms = [
+            {"on": True, "lora": "sub\\style.safetensors"},
+            [("sub/style.safetensors", 1, 1)],
+            "a <lora:style:0.5>",
+        ]
         for form in forms:
             self.assertRegex(self.describe("Stack", value=form), "style.* is only on attic, and Stack .* models/loras,")
         self.write_local("loras/sub/style.safetensors")

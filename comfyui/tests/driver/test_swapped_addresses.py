@@ -15,5 +15,8 @@ class Swapped(unittest.TestCase):
         a, b = "192.0.2.71", "192.0.2.72"
         for own, listed in ((a, (a, b)), (b, (a, b)), (b, (b, a))):
             with mock.patch.object(machine, "own_address", own.__eq__):
-                found = [endpoint_state.machine.is_local({"name": name, "address": f"{host}:7800"}) for name, host in zip(("here", "there"), listed)]
+                found = [
+                    endpoint_state.machine.is_local({"name": name, "address": f"{host}:7800"})
+                    for name, host in zip(("here", "there"), listed)
+                ]
             self.assertEqual(found, [True, False], (own, listed))

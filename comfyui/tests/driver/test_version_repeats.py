@@ -52,7 +52,12 @@ class Comparison(unittest.TestCase):
     def test_any_other_difference_is_infinite(self):
         whole = torch.arange(1000)
         pairs = [("a", "b"), (1, 1.0), ([1], [1, 1]), ({"a": 1}, {"b": 1}), (LATENT, LATENT[None]), (LATENT, None)]
-        pairs += [(LATENT, LATENT * math.nan), (0 * LATENT, LATENT), (whole, whole.clamp(min=1)), (LATENT, LATENT.double())]
+        pairs += [
+            (LATENT, LATENT * math.nan),
+            (0 * LATENT, LATENT),
+            (whole, whole.clamp(min=1)),
+            (LATENT, LATENT.double()),
+        ]
         self.assertEqual([measure_error(*pair) for pair in pairs], [math.inf] * len(pairs))
 
     def test_a_proof_within_rounding_does_not_cover_an_equal_gpu(self):

@@ -43,7 +43,9 @@ class Exceptions(Connected):
         model = self.load()
         self.connect(self.server.line(token="revoked"))
         self.check("refused line", self.load)
-        with mock.patch.object(server.Handler, "forward", lambda handler, _: handler.fail(401, "unauthenticated", "other words")):
+        with mock.patch.object(
+            server.Handler, "forward", lambda handler, _: handler.fail(401, "unauthenticated", "other words")
+        ):
             self.connect(self.server.line())
             self.check("refused line", self.sample, model)
 
@@ -96,7 +98,9 @@ class Menus(Connected):
 
 class Coordinators(unittest.TestCase):
     def error(self, status, code, message, **details):
-        return client._error(status, json.dumps({"error": {"code": code, "message": message, "details": details}}).encode(), "")
+        return client._error(
+            status, json.dumps({"error": {"code": code, "message": message, "details": details}}).encode(), ""
+        )
 
     def test_unknown_route(self):
         self.assertTrue(cluster.lacks_route(self.error(404, "not_found", "other words", unknown_route=True)))

@@ -272,4 +272,6 @@ def is_offloading(deployment: dict[str, Any]) -> bool:
 def watch(model: Any, waits: Callable[[], None]) -> Any:
     """Returns a context in which waits is called when the MODEL waits for another run."""
     target = model.remote.target
-    return unittest.mock.patch.object(target, "_report", lambda _, why="", left="": waits() if "run of studio" in why else None)
+    return unittest.mock.patch.object(
+        target, "_report", lambda _, why="", left="": waits() if "run of studio" in why else None
+    )

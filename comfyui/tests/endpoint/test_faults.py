@@ -25,15 +25,24 @@ def describe(error):
 class Descriptions(unittest.TestCase):
     def test_a_reported_fault_is_no_outage(self):
         for stage in ("copy", "load", "compute", "memory", "device", "plan", "of a newer coordinator"):
-            error = ClusterError("other words", "unavailable", {"fault": {"stage": stage, "node": "attic", "cause": "boom"}})
+            error = ClusterError(
+                "other words", "unavailable", {"fault": {"stage": stage, "node": "attic", "cause": "boom"}}
+            )
             fault = faults.describe_fault(error)
-            self.assertEqual((fault.stage, fault.node, fault.detail, fault.code), (stage, "attic", "boom", "unavailable"))
+            self.assertEqual(
+                (fault.stage, fault.node, fault.detail, fault.code), (stage, "attic", "boom", "unavailable")
+            )
             self.assertIn("attic", fault.summary)
             self.assertFalse(is_outage(error), stage)
 
     def test_outages(self):
         lost = "deployment d: stage 0 on node attic (blocks 0-3): is gone: EOF"
-        for error in (Unreachable("x", "unavailable"), ClusterError(lost, "unavailable"), ClusterError("x", "deadline"), ClusterError("x", "paused")):
+        for error in (
+            Unreachable("x", "unavailable"),
+            ClusterError(lost, "unavailable"),
+            ClusterError("x", "deadline"),
+            ClusterError("x", "paused"),
+        ):
             self.assertTrue(is_outage(error), error)
         self.assertFalse(is_outage(b"answer") or is_outage(ClusterError("x", "bad_request")))
 
@@ -41,14 +50,32 @@ class Descriptions(unittest.TestCase):
         refusal = "deployment d is infeasible: deployment d: "
         no_file = "needs 1 GB; attic cannot be used (no-file: it has no file of m, and could not copy it: timeout; that is tried again in a while)"
         for message, code, want in (
-            ("deployment d: stage 0 on node attic (blocks 0-3): KeyError: 1", "unavailable", ("compute", "attic failed while computing", "KeyError: 1")),
+            (
+                "deployment d: stage 0 on node attic (blocks 0-3): KeyError: 1",
+                "unavailable",
+                ("compute", "attic failed while computing", "KeyError: 1"),
+            ),
             (refusal + no_file, "conflict", ("copy", "attic could not copy the model", "timeout")),
-            (refusal + "no node can be used: attic (failed: no space), den (excluded)", "conflict", ("load", "attic could not load the model", "no space")),
-            ("deployment d is failed: attic: failed: stage 0 of d: no space", "conflict", ("load", "attic could not load the model", "no space")),
-            (refusal + "node attic lost device cuda:0: it hangs; without that: no node", "conflict", ("device", "attic cannot use its GPU", "it hangs")),
+            (
+                refusal + "no node can be used: attic (failed: no space), den (excluded)",
+                "conflict",
+                ("load", "attic could not load the model", "no space"),
+            ),
+            (
+                "deployment d is failed: attic: failed: stage 0 of d: no space",
+                "conflict",
+                ("load", "attic could not load the model", "no space"),
+            ),
+            (
+                refusal + "node attic lost device cuda:0: it hangs; without that: no node",
+                "conflict",
+                ("device", "attic cannot use its GPU", "it hangs"),
+            ),
             (refusal + "needs 9 GB", "conflict", ("plan", "the model does not fit on the cluster", "needs 9 GB")),
         ):
-            self.assertEqual(describe(ClusterError(message, code, {"feasible": False} if message.startswith(refusal) else {})), want)
+            self.assertEqual(
+                describe(ClusterError(message, code, {"feasible": False} if message.startswith(refusal) else {})), want
+            )
 
     def test_other_exceptions_have_no_fault(self):
         self.assertIsNone(faults.find_fault(RuntimeError("CUDA error")))
@@ -104,10 +131,14 @@ class Copies(unittest.TestCase):
             ({"seconds_left": 130, "error": "of another file"}, "attic is copying the models: 43 %, about 2 min left"),
             ({"error": "no space"}, "attic could not copy the model: no space"),
         ):
-            own = mock.Mock(**{"get.return_value": {"total_bytes": 1000, "copied_bytes": 439, "seconds_left": 0, **answer}})
+            own = mock.Mock(
+                **{"get.return_value": {"total_bytes": 1000, "copied_bytes": 439, "seconds_left": 0, **answer}}
+            )
             copy = copies.read_progress(own, "attic")
             self.assertEqual(copy.describe() if copy else "", want)
-        self.assertIsNone(copies.read_progress(mock.Mock(**{"get.side_effect": ClusterError("x", "not_found")}), "attic"))
+        self.assertIsNone(
+            copies.read_progress(mock.Mock(**{"get.side_effect": ClusterError("x", "not_found")}), "attic")
+        )
 
     def test_a_request_is_repeated_only_after_a_while(self):
         clock = mock.Mock(return_value=0.0)
@@ -116,6 +147,10 @@ class Copies(unittest.TestCase):
         with mock.patch.object(copies, "start_copies", side_effect=Unreachable("x", "unavailable")) as start:
             for seconds, node in ((0, "attic"), (1, "attic"), (1, "cellar"), (copies.REPEAT_SECONDS, "attic")):
                 clock.return_value = seconds
-                if thread := starter.start({**prompt, "2": {"class_type": "KSampler", "inputs": {"seed": seconds}}}, node):
+                if thread := starter.start(
+                    {**prompt, "2": {"class_type": "KSampler", "inputs": {"seed": seconds}}}, node
+                ):
                     thread.join()
-        self.assertEqual([call.args for call in start.call_args_list], [(prompt, "attic"), (prompt, "cellar"), (prompt, "attic")])
+        self.assertEqual(
+            [call.args for call in start.call_args_list], [(prompt, "attic"), (prompt, "cellar"), (prompt, "attic")]
+        )

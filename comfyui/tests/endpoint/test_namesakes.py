@@ -56,7 +56,10 @@ class Namesakes(unittest.TestCase):
         self.inputs = {"vae_name": self.name, "compare_files": True}
         self.prompt = {"1": {"class_type": "DistorchLoadVAE", "inputs": self.inputs}}
         self.local.mkdir(exist_ok=True)
-        paths = {"get_full_path": lambda _, name: str(self.local / name), "folder_names_and_paths": {"vae": ([str(self.local)], set())}}
+        paths = {
+            "get_full_path": lambda _, name: str(self.local / name),
+            "folder_names_and_paths": {"vae": ([str(self.local)], set())},
+        }
         self.enterContext(mock.patch.multiple(folder_paths, create=True, **paths))
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_CONNECTION=self.pcs.line))
         self.enterContext(mock.patch.object(endpoint_state, "cluster", Cluster()))
@@ -117,7 +120,9 @@ class Namesakes(unittest.TestCase):
         own = self.use(self.write("a", make_vae(10.0)))
         answers = {self.name: {"id": "other"}, own: {"id": own, "warning": f"copies of {own} differ"}}
         with mock.patch.object(endpoint_state.cluster, "check", lambda reference, _: answers[reference]):
-            self.assertRaisesRegex(NeedsLocalModel, f"copies of {self.name} differ", loaders.LoadVAE().find_files, self.inputs)
+            self.assertRaisesRegex(
+                NeedsLocalModel, f"copies of {self.name} differ", loaders.LoadVAE().find_files, self.inputs
+            )
 
     def test_files_that_need_their_names(self):
         for loader, name in ((loaders.LoadCLIP, "encoder.gguf"), (loaders.LoadUpscaleModel, "upscaler.safetensors")):
@@ -128,7 +133,9 @@ class Namesakes(unittest.TestCase):
     def test_half_of_a_pair_is_refused(self):
         self.write("b", make_model(3))
         self.use(self.write("a", make_model(4)))
-        self.enterContext(mock.patch.object(endpoint_state.cluster, "model", return_value={"pair": {"first": "a", "second": "b"}}))
+        self.enterContext(
+            mock.patch.object(endpoint_state.cluster, "model", return_value={"pair": {"first": "a", "second": "b"}})
+        )
         with self.assertRaisesRegex(RuntimeError, "half of a pair"):
             nodes.LoadDiffusionModel().load(self.name, "f32", 0.0, "", instead_of=f"diffusion_models/{self.name}")
 

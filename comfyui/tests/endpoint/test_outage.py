@@ -35,7 +35,9 @@ class Waiting(case.Connected):
         self.now, self.down_until, self.texts, self.extra, self.on_pause = 0.0, 0.0, [], {}, lambda: None
         self.running = {0: (0, "id", {}, self.extra)}
         comfyui = types.SimpleNamespace(
-            prompt_queue=types.SimpleNamespace(currently_running=self.running), last_node_id="1", send_progress_text=lambda text, _: self.texts.append(text)
+            prompt_queue=types.SimpleNamespace(currently_running=self.running),
+            last_node_id="1",
+            send_progress_text=lambda text, _: self.texts.append(text),
         )
         exchange = client.Client._once
 
@@ -175,7 +177,9 @@ class Waiting(case.Connected):
         self.refuse_forwards(300, 503, "paused", "it is paused")
         self.on_pause = lambda: setattr(self, "down_until", 200)
         listed = {"nodes": [{"name": "attic", "condition": "paused"}, {"name": "den"}]}
-        with mock.patch.object(endpoint_state.waiter, "_list_nodes", lambda *_: None if self.now < self.down_until else listed):
+        with mock.patch.object(
+            endpoint_state.waiter, "_list_nodes", lambda *_: None if self.now < self.down_until else listed
+        ):
             self.assert_right(self.sample(self.load()))
         subjects = [text.partition(",")[0] for text in self.texts if text.startswith("Waiting")]
         self.assertEqual(subjects[:2], ["Waiting for attic to resume", "Waiting for the cluster"])
@@ -199,12 +203,18 @@ class Waiting(case.Connected):
         self.extra["client_id"], self.server.absent = FARM, [absent()]
         self.running[0][2]["1"] = loader = {"class_type": "DistorchLoadDiffusionModel"}
         self.refuse_forwards(300, 409, "conflict", "5 GB short", {"feasible": False})
-        for inputs in ({"instead_of": "diffusion_models/tiny.safetensors"}, {"compare_files": True}, {"allocation": "cuda:1,*"}):
+        for inputs in (
+            {"instead_of": "diffusion_models/tiny.safetensors"},
+            {"compare_files": True},
+            {"allocation": "cuda:1,*"},
+        ):
             loader["inputs"] = inputs
             with self.assertRaises(RuntimeError) as raised:
                 self.sample(self.load())
             self.assertEqual((type(raised.exception).__name__, self.now), ("DistorchNotPlaced", 0))
-        loader["inputs"] = {name: spec[1].get("default") for name, spec in nodes.placement_inputs().items() if len(spec) > 1}
+        loader["inputs"] = {
+            name: spec[1].get("default") for name, spec in nodes.placement_inputs().items() if len(spec) > 1
+        }
         self.assert_right(self.sample(self.load()))
         self.assertIn("Waiting for attic, for up to 30 min: 5 GB short", self.texts)
 
@@ -239,7 +249,11 @@ class Waiting(case.Connected):
 
     def test_other_errors_come_at_once(self):
         self.server.absent = [absent(seconds=86400)]
-        for answer in ((409, "conflict", "words", {"feasible": False}), (503, "unavailable", "words"), (400, "bad_request", "words")):
+        for answer in (
+            (409, "conflict", "words", {"feasible": False}),
+            (503, "unavailable", "words"),
+            (400, "bad_request", "words"),
+        ):
             self.refuse_forwards(1e9, *answer)
             with self.refused("words"):
                 self.sample(self.load())
@@ -261,7 +275,9 @@ class Waiting(case.Connected):
 
         def sleep(handler, _):
             wait_for("the sampler to watch the clock", case.HANG_SECONDS, lambda: look.called)
-            with mock.patch.object(endpoint_state.waiter, "record_outage", wraps=endpoint_state.waiter.record_outage) as record:
+            with mock.patch.object(
+                endpoint_state.waiter, "record_outage", wraps=endpoint_state.waiter.record_outage
+            ) as record:
                 clock[0] += 8 * 3600
                 wait_for("the sleep to be noticed", case.HANG_SECONDS, lambda: record.called)
             handler.fail(504, "deadline", "no progress")

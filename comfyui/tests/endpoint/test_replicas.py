@@ -29,7 +29,14 @@ WAIT_SECONDS = 60  # for an event that must happen
 def listed(node: str, numerics: str, seconds: float = 1.0, is_ready: bool = True) -> dict[str, Any]:
     """Returns a replica as the coordinator lists it."""
     times = {"compute_seconds": seconds, "transfer_seconds": 0.0}
-    return {"name": node, "nodes": [node], "numerics_class": numerics, **times, "ready": is_ready, "on_demand": node != "a"}
+    return {
+        "name": node,
+        "nodes": [node],
+        "numerics_class": numerics,
+        **times,
+        "ready": is_ready,
+        "on_demand": node != "a",
+    }
 
 
 class AssignRows(unittest.TestCase):
@@ -75,7 +82,9 @@ class Sampling(case.Connected):
             sent = self.trials if branch == replicas.TRIAL_BRANCH else self.sent
             sent.append((branch, bound + "!" * (replicas.HEADER_ONLY in headers)))
             node = bound if bound in self.seconds else "a"
-            timing = json.dumps({"stages": [{"node_name": node, "device": "cpu", "compute_seconds": self.seconds[node]}]})
+            timing = json.dumps(
+                {"stages": [{"node_name": node, "device": "cpu", "compute_seconds": self.seconds[node]}]}
+            )
             return found[0], {**found[1], "timing": timing, "replica_class": self.classes[node]}
 
         return answer
@@ -114,7 +123,9 @@ class Sampling(case.Connected):
         self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 2, "expected": 6, "any_class": True})
         with self.assertLogs("distorch", "INFO") as logs:
             self.assertEqual(self.bindings(batch=4, cfg=2.0), [[""] * 3] * 4 + [["b"] * 3] * 4)
-        self.assertIn("images 2, 4 of the batch ran on b (numerics class y); to repeat that, set run_on to b", str(logs.output))
+        self.assertIn(
+            "images 2, 4 of the batch ran on b (numerics class y); to repeat that, set run_on to b", str(logs.output)
+        )
         while (sent := self.server.demands.get(timeout=WAIT_SECONDS))["ready"] == 2:
             pass  # the first batch has repeated its demand
         self.assertEqual((sent["ready"], sent["any_class"]), (8, True))
@@ -138,9 +149,14 @@ class Sampling(case.Connected):
     def test_a_measured_speed_holds_for_another_size(self) -> None:
         self.seconds["b"] = 5.0
         self.measure_replicas()
-        target, timing = self.model.remote.target, {"stages": [{"node_name": "a", "device": "cpu", "compute_seconds": 3.0}]}
+        target, timing = (
+            self.model.remote.target,
+            {"stages": [{"node_name": "a", "device": "cpu", "compute_seconds": 3.0}]},
+        )
         replicas.Routing().record(target, 0, {}, {"timing": json.dumps(timing)}, size=1)
-        self.assertEqual([(r.seconds, r.is_measured) for r in replicas.list_replicas(target)], [(3.0, True), (15.0, True)])
+        self.assertEqual(
+            [(r.seconds, r.is_measured) for r in replicas.list_replicas(target)], [(3.0, True), (15.0, True)]
+        )
 
     def test_times_follow_the_measurements_of_the_coordinator(self) -> None:
         def list_seconds(*measured: float) -> list[float]:
@@ -170,7 +186,9 @@ class Sampling(case.Connected):
         with self.assertLogs("distorch", "INFO") as logs:
             bindings = self.bindings(batch=2, callback=lambda *_: self.seconds.pop("b", None))
         self.assertEqual(bindings, [[""] * 3, ["b", "b", ""]])
-        self.assertIn("image 2 of the batch began on b (numerics class y) and continued in another class", str(logs.output))
+        self.assertIn(
+            "image 2 of the batch began on b (numerics class y) and continued in another class", str(logs.output)
+        )
 
     def test_a_replica_that_takes_the_name_of_a_removed_one_is_noticed(self) -> None:
         self.measure_replicas()
@@ -225,14 +243,21 @@ class Sampling(case.Connected):
         self.assertEqual(self.server.deployments["studio-tiny"]["numerics"], "one")
 
     def test_only_a_loader_that_mixes_numerics_asks_for_any(self) -> None:
-        loader = {"class_type": moves.MODEL_LOADER, "inputs": {"dtype": "default", "virtual_vram_gb": 0.0, "allocation": ""}}
+        loader = {
+            "class_type": moves.MODEL_LOADER,
+            "inputs": {"dtype": "default", "virtual_vram_gb": 0.0, "allocation": ""},
+        }
         for expected in ("any", "tokens", None):
             inputs = moves.place_loader(loader, (), True, sharing=moves.Sharing(expected or ""))["inputs"]
             declared = {name for group in nodes.LoadDiffusionModel.INPUT_TYPES().values() for name in group}
-            self.sample(nodes.LoadDiffusionModel().load(MODEL, **{name: inputs[name] for name in declared & inputs.keys()})[0])
+            self.sample(
+                nodes.LoadDiffusionModel().load(MODEL, **{name: inputs[name] for name in declared & inputs.keys()})[0]
+            )
             self.assertEqual(self.server.deployments.pop("studio-tiny").get("numerics"), expected)
         self.assertEqual(nodes.replica_spec("one", "", mixes_numerics=True), {"numerics": "one"})
-        vae = moves.place_loader({"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing("any"))
+        vae = moves.place_loader(
+            {"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing("any")
+        )
         self.assertNotIn("mixes_numerics", vae["inputs"])
 
 
@@ -261,7 +286,9 @@ class Rows(unittest.TestCase):
         self.assertTrue(rows.are_independent(conds))
         (selected,), absent = rows.select(conds, 5)
         got = {name: value.cond for name, value in selected["model_conds"].items()}
-        self.assertEqual((got["text"].item(), [t.item() for t in got["references"]], got["method"]), (2, [1, 0], "index"))
+        self.assertEqual(
+            (got["text"].item(), [t.item() for t in got["references"]], got["method"]), (2, [1, 0], "index")
+        )
         self.assertEqual((selected["mask"].item(), absent), (1, None))
 
     def test_unknown_conditions_keep_the_rows_together(self) -> None:

@@ -108,7 +108,9 @@ class SecondPC(unittest.TestCase):
         self.assertTrue(fault.detail.endswith("NotImplementedError: no such kernel"), fault.detail)
         (failed,) = self.list_errors("forward failed; error: " + fault.detail)
         self.assertEqual(failed["count"], 3)  # the coordinator's attempts
-        self.assertTrue(any("do_with_fault" in entry.get("traceback", "") for entry in self.list_errors("no such kernel")))
+        self.assertTrue(
+            any("do_with_fault" in entry.get("traceback", "") for entry in self.list_errors("no such kernel"))
+        )
 
     def test_out_of_memory(self):
         with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
@@ -144,7 +146,10 @@ class SecondPC(unittest.TestCase):
         prompt = {
             "1": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "vae.safetensors", "compare_files": True}},
             "2": {"class_type": "DistorchLoadCLIP", "inputs": {"clip_name": "t5.safetensors", "compare_files": True}},
-            "3": {"class_type": "DistorchLoadDiffusionModel", "inputs": {"model": "model.safetensors", "instead_of": "diffusion_models/model.safetensors"}},
+            "3": {
+                "class_type": "DistorchLoadDiffusionModel",
+                "inputs": {"model": "model.safetensors", "instead_of": "diffusion_models/model.safetensors"},
+            },
             "4": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "missing.safetensors"}},
         }
         for _ in range(2):

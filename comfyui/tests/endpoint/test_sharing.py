@@ -138,7 +138,13 @@ class Shared(case.Connected):
             self.assertEqual(sharing.Sharing(self.target, GPU).shared, [])
         for device in (torch.device("cuda", 1), torch.device("cpu")):
             self.assertEqual(sharing.Sharing(self.target, device).shared, [])
-        for device, lost, want in (("cpu", "", []), ("cuda:0", "", [("a", "cuda:0")]), ("cpu", "full", [("a", "cuda:0")])):
+        for device, lost, want in (
+            ("cpu", "", []),
+            ("cuda:0", "", [("a", "cuda:0")]),
+            ("cpu", "full", [("a", "cuda:0")]),
+        ):
             self.devices[0]["lost"] = lost
-            with mock.patch.object(self.cluster, "deployment", return_value={"plan": [{"node": "a", "device": device}]}):
+            with mock.patch.object(
+                self.cluster, "deployment", return_value={"plan": [{"node": "a", "device": device}]}
+            ):
                 self.assertEqual(sharing.Sharing(cluster.Target(self.cluster, "there"), GPU).shared, want)

@@ -74,7 +74,9 @@ class EqualCharges(unittest.TestCase):
     def test_a_hand_written_model(self):
         model = test_cluster.load()
         self.addCleanup(endpoint_state.cluster.client().close)
-        local = comfy.local_flux.Transformer({k: t.float().to("meta") for k, t in comfy.utils.load_torch_file(DEMO).items()})
+        local = comfy.local_flux.Transformer(
+            {k: t.float().to("meta") for k, t in comfy.utils.load_torch_file(DEMO).items()}
+        )
         context, extras = test_cluster.text("large red circle on blue")[0]
         inputs = [noise(1, 16, 32, 32), torch.ones(1), context, extras["pooled_output"], torch.ones(1)]
         self.assert_equal_charges(

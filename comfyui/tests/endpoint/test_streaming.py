@@ -23,7 +23,9 @@ class Reader(unittest.TestCase):
             wire.unpack(len(header).to_bytes(8, "little") + header + b"xy")
 
     def test_order_and_gaps(self) -> None:
-        entries = {name: {"dtype": "U8", "shape": [1], "data_offsets": [at, at + 1]} for name, at in (("a", 3), ("b", 1))}
+        entries = {
+            name: {"dtype": "U8", "shape": [1], "data_offsets": [at, at + 1]} for name, at in (("a", 3), ("b", 1))
+        }
         header = json.dumps(entries).encode()
         body = len(header).to_bytes(8, "little") + header + bytes(range(6))
         stream = io.BytesIO(body)

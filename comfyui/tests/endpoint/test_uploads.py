@@ -40,7 +40,9 @@ class Files(unittest.TestCase):
             self.assertTrue(torch.equal(got[name], t), name)
 
     def test_a_model_of_24_gb_is_split_between_its_blocks(self):
-        tensors = {f"blocks.{i}.mlp.{k}.weight": torch.empty(25_000_000, device="meta") for i in range(60) for k in range(4)}
+        tensors = {
+            f"blocks.{i}.mlp.{k}.weight": torch.empty(25_000_000, device="meta") for i in range(60) for k in range(4)
+        }
         files = uploads.split(dict(reversed(tensors.items())))
         self.assertEqual([name for file in files for name in file], list(tensors))
         self.assertEqual({len(file) for file in files}, {4, 8})
@@ -101,15 +103,21 @@ class OnCluster(unittest.TestCase):
         """Uploads tensors, compares function(weights, x) on the cluster and here, and returns the digests."""
         files = [uploads.WeightFile(part) for part in uploads.split(tensors)]
         uploads.send(self.client, files)
-        weights = {k: recording.weight(f"blob:{f.digest}", k, t.shape, t.dtype) for f in files for k, t in f.tensors.items()}
+        weights = {
+            k: recording.weight(f"blob:{f.digest}", k, t.shape, t.dtype) for f in files for k, t in f.tensors.items()
+        }
         wanted = {"reserve": self.find_reserve(recording.trace(function, weights, x), stages)} if stages > 1 else {}
-        backend = deployment.Deployment(clusters.Target(self.cluster, name, {"id": "", "name": name}, wanted), "diffusion")
+        backend = deployment.Deployment(
+            clusters.Target(self.cluster, name, {"id": "", "name": name}, wanted), "diffusion"
+        )
         for got, want in zip(recording.call(backend, function, weights, x), function(tensors, x), strict=True):
             self.assertTrue(torch.equal(got, want), want.dtype)
         return {f.digest for f in files}
 
     def test_weights_of_every_dtype_are_read_as_they_are(self):
-        tensors = {f"{i}.weight": (noise(7, 9).double().abs() * 9.1).to(dtype) for i, dtype in enumerate(wire.FILE_NAMES)}
+        tensors = {
+            f"{i}.weight": (noise(7, 9).double().abs() * 9.1).to(dtype) for i, dtype in enumerate(wire.FILE_NAMES)
+        }
         tensors |= {"layer.weight": CODES, "layer.weight_scale": torch.tensor(0.3), "exact": torch.tensor([2**60 + 1])}
 
         def add(weights, x):
@@ -139,7 +147,10 @@ class OnCluster(unittest.TestCase):
                 self.processes.restart()
             put(*args)
 
-        with mock.patch.object(uploads._Upload, "_put", restart_and_put), mock.patch.object(uploads, "PARALLEL_FILES", 1):
+        with (
+            mock.patch.object(uploads._Upload, "_put", restart_and_put),
+            mock.patch.object(uploads, "PARALLEL_FILES", 1),
+        ):
             self.assertEqual(self.count_sent(files), 4)  # the second file is refused once, for its lost reservation
         self.client.forget_blobs([f.digest for f in files])
         with mock.patch.object(meter, "SHOW_SECONDS", 0), self.assertLogs("distorch") as logged:
@@ -166,7 +177,10 @@ class OnCluster(unittest.TestCase):
     def test_an_upload_that_cannot_fit_changes_nothing(self):
         uploads.send(self.client, make_files(1, 1, seed=2))
         before = self.list_stored()
-        for count, code, setting in ((11, "no_space", "uploads.storage"), (21, "quota_exceeded", "uploads.client_quota")):
+        for count, code, setting in (
+            (11, "no_space", "uploads.storage"),
+            (21, "quota_exceeded", "uploads.client_quota"),
+        ):
             with self.assertRaisesRegex(ClusterError, setting) as raised:
                 uploads.send(self.client, make_files(count, 10, seed=3))
             self.assertEqual((raised.exception.code, self.list_stored()), (code, before))

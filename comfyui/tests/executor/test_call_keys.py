@@ -189,7 +189,10 @@ OBSTACLES = {
     "unknown loader": (lambda p: setattr(p.model, "model", comfy.local_flux.Model(read_weights())), "the loader of"),
     "unknown function": (lambda p: set_option(p, patch=make_foreign()), "another pack's"),
     "unknown object": (lambda p: p.options.update(control=UnknownNode()), "another pack's UnknownNode"),
-    "unknown sampler": (lambda p: p.arguments.update(sampler=comfy.samplers.KSAMPLER(make_foreign())), "another pack's"),
+    "unknown sampler": (
+        lambda p: p.arguments.update(sampler=comfy.samplers.KSAMPLER(make_foreign())),
+        "another pack's",
+    ),
     "unknown callback": (lambda p: p.arguments.update(callback=make_foreign()), "another pack's"),
     "generator": (lambda p: set_option(p, generator=torch.Generator()), "the class Generator"),
     "autocast": (lambda p: set_option(p, patch=torch.autocast("cpu")(make_scaling(1.0))), "decorate_autocast"),
@@ -240,7 +243,17 @@ class CompiledModels(unittest.TestCase):
 
         set_closure(1.0)(process)
         changes = {**DATA_CHANGES, **OTHER_CHANGES, "closure": set_closure(0.9)}
-        for name in ("model option", "block patch", "closure", "wrapper", "guider's own options", "seed", "text", "steps", "LoRA's strength"):
+        for name in (
+            "model option",
+            "block patch",
+            "closure",
+            "wrapper",
+            "guider's own options",
+            "seed",
+            "text",
+            "steps",
+            "LoRA's strength",
+        ):
             with self.subTest(name):
                 before = describe_traced_options(process.guider)
                 changes[name](process)
@@ -256,7 +269,9 @@ class CompiledModels(unittest.TestCase):
             process.loaded.is_dynamic = lambda: True
             again = comfy.local_flux.load(read_weights())
             again.parent = process.loaded
-            return process.tracker.find_history(process.run(nodes.ModelComputeDtype, lambda: again, model=process.loaded).model)
+            return process.tracker.find_history(
+                process.run(nodes.ModelComputeDtype, lambda: again, model=process.loaded).model
+            )
 
         process = Process()
         self.assertEqual(reload(process, 1).origin, process.tracker.find_history(process.loaded.model).origin)
@@ -316,7 +331,9 @@ class Keys(unittest.TestCase):
             return type("Patch", (), members)()
 
         first, second = make_patch(1.0), make_patch(0.5)
-        found = [self.compute(lambda p, last=last: set_option(p, patches=[first, second, last])) for last in (first, second)]
+        found = [
+            self.compute(lambda p, last=last: set_option(p, patches=[first, second, last])) for last in (first, second)
+        ]
         self.assertNotEqual(found[0].whole, found[1].whole)
 
     def test_no_grad_around_a_function_keeps_its_key(self):
@@ -369,7 +386,11 @@ class Keys(unittest.TestCase):
         process.model.model_options["patch"] = make_scaling(process.vae)
         call_keys = process.keys
         call_keys.compute(process.sampling)
-        references = [weakref.ref(process.model.model), weakref.ref(process.vae.first_stage_model), weakref.ref(process.difference)]
+        references = [
+            weakref.ref(process.model.model),
+            weakref.ref(process.vae.first_stage_model),
+            weakref.ref(process.difference),
+        ]
         del process
         gc.collect()
         self.assertEqual([reference() for reference in references], [None] * 3)
@@ -436,7 +457,11 @@ class Results(unittest.TestCase):
 
         self.model = types.SimpleNamespace(process_latent_out=lambda x0: x0 * 2)
         guider = types.SimpleNamespace(model_patcher=types.SimpleNamespace(model=self.model))
-        tensors = {"sigmas": torch.tensor([14.6, 0.03, 0.0]), "noise": torch.tensor([2.0, 0.0]), "latent_image": torch.zeros(2)}
+        tensors = {
+            "sigmas": torch.tensor([14.6, 0.03, 0.0]),
+            "noise": torch.tensor([2.0, 0.0]),
+            "latent_image": torch.zeros(2),
+        }
         call = call_cache.Call(keys.SAMPLING, sample, (guider,), {**tensors, **arguments})
         return call, results.capture(call, keys.Key("", ""))[1]
 
@@ -473,7 +498,10 @@ class Results(unittest.TestCase):
         gpu = types.SimpleNamespace(state=torch.zeros(1))
         gpu.get_rng_state = lambda: gpu.state
         gpu.set_rng_state = functools.partial(setattr, gpu, "state")
-        with mock.patch("torch.cuda", gpu), mock.patch("comfy.model_management.get_torch_device", lambda: torch.device("cuda")):
+        with (
+            mock.patch("torch.cuda", gpu),
+            mock.patch("comfy.model_management.get_torch_device", lambda: torch.device("cuda")),
+        ):
             call, result = self.capture(lambda _: gpu.set_rng_state(torch.ones(1)))
             self.assertEqual(results.find_other_data(call, result), "other random numbers")
             gpu.state = torch.zeros(1)
@@ -498,7 +526,9 @@ class Results(unittest.TestCase):
     def test_the_callback_gets_the_last_step(self):
         steps = []
         x0 = torch.ones(1)
-        call, result = self.capture(lambda callback: [callback(i, x0) for i in range(3)], callback=lambda *step: steps.append(step))
+        call, result = self.capture(
+            lambda callback: [callback(i, x0) for i in range(3)], callback=lambda *step: steps.append(step)
+        )
         steps.clear()
         results.apply(call, result)
         self.assertEqual(steps, [(2, x0)])

@@ -187,7 +187,9 @@ class CacheKeys(unittest.TestCase):
         built = substitution.substitute(nodes, plan, placement, (), 0)
         self.assertEqual((built.separate, built.moved), ({"text", "patch"}, set()))
         self.assertEqual({name for name in nodes if built.nodes[name] != nodes[name]}, {"text", "patch"})
-        self.assertEqual([built.keyed_as[name] for name in ("lora", "sampler", "text.local")], ["lora", "sampler", "text"])
+        self.assertEqual(
+            [built.keyed_as[name] for name in ("lora", "sampler", "text.local")], ["lora", "sampler", "text"]
+        )
         later = substitution.substitute(nodes, plan, placement, (), 1)
         self.assertNotEqual(later.nodes["text"], built.nodes["text"], "a text that ComfyUI has encoded would stay")
 

@@ -103,7 +103,10 @@ class Fallbacks(Nodes):
 
     def test_the_cause_names_the_pc_instead_of_the_deployment(self):
         causes = (
-            (ClusterError("deployment x is infeasible: none", "conflict", {"feasible": False}), "attic has left, or has"),
+            (
+                ClusterError("deployment x is infeasible: none", "conflict", {"feasible": False}),
+                "attic has left, or has",
+            ),
             (ClusterError("deployment x: run distorch resume", "paused"), "attic is paused"),
             (ClusterError("distorch, deployment x, step 1: node attic lost; retry", "unavailable"), "node attic lost"),
         )

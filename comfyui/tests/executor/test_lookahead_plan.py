@@ -47,7 +47,9 @@ class Plans(unittest.TestCase):
     def test_local_models_stay_in_comfyui(self):
         found = plan(clip=LOCAL_CLIP, vae=node("VAELoader", vae_name="ae.safetensors"))
         self.assertEqual(found.targets, ("sampler",))
-        self.assertEqual(classes(found.child_prompt), {"model": moves.MODEL_LOADER, "text": INPUT_NODE, "sampler": "KSampler"})
+        self.assertEqual(
+            classes(found.child_prompt), {"model": moves.MODEL_LOADER, "text": INPUT_NODE, "sampler": "KSampler"}
+        )
         self.assertEqual(found.cut(lambda _: False).missing, ["text"])
         self.assertEqual(found.cut("text".__eq__)[2:], (["text"], []))
 
@@ -58,13 +60,17 @@ class Plans(unittest.TestCase):
             text=node("CLIPTextEncode", clip=["lora", 1]),
             sampler=sampler(model=["lora", 0]),
         )
-        self.assertEqual((list(found.inputs), found.child_prompt["clip"]["class_type"]), (["text"], ABSENT_ENCODER_NODE))
+        self.assertEqual(
+            (list(found.inputs), found.child_prompt["clip"]["class_type"]), (["text"], ABSENT_ENCODER_NODE)
+        )
 
     def test_child_loads_only_a_small_model_between_samplers(self):
         small = plan(**second_stage(vae=node("VAELoader", vae_name="ae.safetensors")))
         self.assertEqual((small.targets, small.own_model_bytes, small.obstacle), (("sampler", "second"), 1 << 20, ""))
         large = plan(**second_stage(vae=node("VAELoader", vae_name="large.safetensors")))
-        self.assertEqual((large.targets, large.obstacle), (("sampler",), "node vae (VAELoader) loads a model in ComfyUI"))
+        self.assertEqual(
+            (large.targets, large.obstacle), (("sampler",), "node vae (VAELoader) loads a model in ComfyUI")
+        )
 
     def test_unknown_nodes_need_no_list(self):
         found = plan(
@@ -75,12 +81,16 @@ class Plans(unittest.TestCase):
             detailer=node("OtherDetailer", image=["decode", 0], pipe=["pipe", 0]),
             save=node("Save", images=["detailer", 0]),
         )
-        self.assertEqual((set(found.loaders), found.targets[-1], found.inputs), ({"sampler", "detailer"}, "detailer", {}))
+        self.assertEqual(
+            (set(found.loaders), found.targets[-1], found.inputs), ({"sampler", "detailer"}, "detailer", {})
+        )
 
     def test_pipe_with_a_seed_is_no_sampler(self):
         def plan_with(**settings):
             context = node("OtherContext", model=["model", 0], seed=["seed", 0], **settings)
-            return plan_of(unchanged(seed=node("PrimitiveInt", value=1), context=context, sampler=sampler(model=["context", 1])))
+            return plan_of(
+                unchanged(seed=node("PrimitiveInt", value=1), context=context, sampler=sampler(model=["context", 1]))
+            )
 
         self.assertEqual((plan_with().targets, list(plan_with().loaders)), (("sampler", "decode"), ["sampler"]))
         assert_only_outputs(self, plan_with(steps=4), "passes its model on")
@@ -91,13 +101,21 @@ class Plans(unittest.TestCase):
         self.assertEqual(found.inputs, {"paid": "node paid (Service) calls a web service"})
         self.assertEqual(found.cut(lambda _: False, ["paid"]).targets, [])
         between = plan(**second_stage(paid=node("Service", image=["decode", 0]), encode=before["encode"]))
-        self.assertEqual((between.targets, between.obstacle), (("sampler", "decode"), "node paid (Service) calls a web service"))
+        self.assertEqual(
+            (between.targets, between.obstacle), (("sampler", "decode"), "node paid (Service) calls a web service")
+        )
         self.assertNotIn("Service", [*classes(found.child_prompt).values(), *classes(between.child_prompt).values()])
 
     def test_obstacle_names_the_node(self):
-        patch = {"file": node("ModelPatchLoader", name="large.safetensors"), "patch": node("ApplyPatch", model=["model", 0], patch=["file", 0])}
+        patch = {
+            "file": node("ModelPatchLoader", name="large.safetensors"),
+            "patch": node("ApplyPatch", model=["model", 0], patch=["file", 0]),
+        }
         for changes, text in (
-            ({**patch, "sampler": sampler(model=["patch", 0])}, "node file (ModelPatchLoader) loads a model in ComfyUI"),
+            (
+                {**patch, "sampler": sampler(model=["patch", 0])},
+                "node file (ModelPatchLoader) loads a model in ComfyUI",
+            ),
             ({"model": node("DistorchLoadDiffusionModel", run_on="den")}, "chooses a PC"),
         ):
             with self.subTest(text):
@@ -128,7 +146,9 @@ class Plans(unittest.TestCase):
         self.assertEqual(usual.kind, seed.kind)
         self.assertNotEqual(usual.kind, steps.kind)
         self.assertNotEqual(usual.models, plan(model=node("DistorchLoadDiffusionModel", model="wan")).models)
-        self.assertEqual(*(plan(seed=node("PrimitiveInt", value=v), sampler=sampler(seed=["seed", 0])).kind for v in (1, 2)))
+        self.assertEqual(
+            *(plan(seed=node("PrimitiveInt", value=v), sampler=sampler(seed=["seed", 0])).kind for v in (1, 2))
+        )
 
     def test_weights_depend_on_the_controlnet_file_but_not_on_its_strength(self):
         def weights(file, strength):
@@ -144,24 +164,47 @@ class Moves(unittest.TestCase):
         return moves.find_moves({"model": loader, "name": node("OtherWildcards")})["model"]
 
     def test_all_loaders_move_and_compare_their_files(self):
-        nodes = plan_of(unchanged(model=node("UNETLoader", unet_name="flux\\large.safetensors", weight_dtype="default"))).child_prompt
+        nodes = plan_of(
+            unchanged(model=node("UNETLoader", unet_name="flux\\large.safetensors", weight_dtype="default"))
+        ).child_prompt
         self.assertEqual(classes(nodes), classes({name: prompt()[name] for name in nodes}))
-        self.assertEqual(nodes["clip"]["inputs"], {"clip_name1": "large_t5.safetensors", "type": "flux", "compare_files": True})
-        self.assertEqual([nodes["model"]["inputs"][k] for k in ("model", "instead_of")], ["flux/large.safetensors", "diffusion_models/flux\\large.safetensors"])
+        self.assertEqual(
+            nodes["clip"]["inputs"], {"clip_name1": "large_t5.safetensors", "type": "flux", "compare_files": True}
+        )
+        self.assertEqual(
+            [nodes["model"]["inputs"][k] for k in ("model", "instead_of")],
+            ["flux/large.safetensors", "diffusion_models/flux\\large.safetensors"],
+        )
 
     def test_settings_are_kept_or_named(self):
-        found = self.move(node("DiffusionModelLoaderKJ", model_name="a.gguf", weight_dtype="fp8_e5m2", compute_dtype="fp16", sage_attention="disabled"))
+        found = self.move(
+            node(
+                "DiffusionModelLoaderKJ",
+                model_name="a.gguf",
+                weight_dtype="fp8_e5m2",
+                compute_dtype="fp16",
+                sage_attention="disabled",
+            )
+        )
         self.assertEqual(found.obstacle, "rounds a GGUF file for weight_dtype fp8_e5m2, which your other PCs cannot do")
         found = self.move(node("ROCmDiffusionLoader", unet_name="a.sft", weight_dtype="fp8_e5m2"))
         self.assertEqual((found.node["inputs"]["stored_as"], found.dropped), ("fp8_e5m2", ()))
-        found = self.move(node("UNETLoaderDisTorch2MultiGPU", unet_name="a.sft", compute_device=["name", 0], virtual_vram_gb=4.0))
+        found = self.move(
+            node("UNETLoaderDisTorch2MultiGPU", unet_name="a.sft", compute_device=["name", 0], virtual_vram_gb=4.0)
+        )
         self.assertEqual((found.node["class_type"], found.dropped), (moves.MODEL_LOADER, ()))
 
     def test_pickled_controlnet_moves(self):
-        self.assertEqual(self.move(node("ControlNetLoader", control_net_name="tile.pth")).node["class_type"], "DistorchLoadControlNet")
+        self.assertEqual(
+            self.move(node("ControlNetLoader", control_net_name="tile.pth")).node["class_type"],
+            "DistorchLoadControlNet",
+        )
 
     def test_loader_that_the_agent_cannot_replace_is_named(self):
-        for file, text in (("large.ckpt", "loads large.ckpt, which is no safetensors"), (["name", 0], "gets its input unet_name from another node")):
+        for file, text in (
+            ("large.ckpt", "loads large.ckpt, which is no safetensors"),
+            (["name", 0], "gets its input unet_name from another node"),
+        ):
             found = plan_of(unchanged(model=node("UNETLoader", unet_name=file), name=node("OtherWildcards")))
             self.assertEqual(found.child_prompt["model"], node("UNETLoader", unet_name=file))
             self.assertEqual("name" in found.child_prompt, file != "large.ckpt")
@@ -185,15 +228,21 @@ class Substitutions(unittest.TestCase):
     def substitute(self, nodes, sent=(), without=(), previous=None, mode=Mode.OTHER_PCS, is_forced=False):
         found, before = plan_of(nodes, mode), copy.deepcopy(nodes)
         cut = found.cut(set(sent).__contains__)
-        on_cluster = frozenset(n for n, value in cut.prompt.items() if value["class_type"] != INPUT_NODE and n not in without)
+        on_cluster = frozenset(
+            n for n, value in cut.prompt.items() if value["class_type"] != INPUT_NODE and n not in without
+        )
         placement = Placement("attic", ("den",), on_cluster, is_forced)
-        made = substitution.substitute(nodes, found, placement, set(found.digests.values()) if previous is None else previous, 0)
+        made = substitution.substitute(
+            nodes, found, placement, set(found.digests.values()) if previous is None else previous, 0
+        )
         self.assertEqual(nodes, before)
         return made, found
 
     def assert_local(self, made, name):
         used = graph.ancestors(made.nodes, [name])
-        self.assertEqual([n for n in used if made.nodes[n]["class_type"].startswith("Distorch") or n not in made.keyed_as], [])
+        self.assertEqual(
+            [n for n in used if made.nodes[n]["class_type"].startswith("Distorch") or n not in made.keyed_as], []
+        )
 
     def test_samplers_keep_their_keys_and_models_have_both(self):
         nodes = unchanged(lora=node("OtherCycler", model=["model", 0]), sampler=sampler(model=["lora", 0]))
@@ -207,20 +256,31 @@ class Substitutions(unittest.TestCase):
         self.assertLessEqual({"sampler", "decode", "save"}, self.substitute(unchanged(), is_forced=True)[0].separate)
 
     def test_fixed_sampler_gets_no_text_from_the_other_pc(self):
-        for changes, sent, last in ((second_stage(), ["encode"], "encode"), ({"second": sampler(seed=2), "show": node("Save", latent=["second", 0])}, ["sampler", "decode"], "save")):
+        for changes, sent, last in (
+            (second_stage(), ["encode"], "encode"),
+            ({"second": sampler(seed=2), "show": node("Save", latent=["second", 0])}, ["sampler", "decode"], "save"),
+        ):
             made, found = self.substitute(unchanged(**changes), sent=sent)
             self.assert_local(made, last)
-            self.assertEqual((made.moved, found.cut(sent.__contains__).targets), ({"model", "clip", "text", "second"}, ["second"]))
+            self.assertEqual(
+                (made.moved, found.cut(sent.__contains__).targets), ({"model", "clip", "text", "second"}, ["second"])
+            )
 
     def test_encoder_generates_text_in_comfyui(self):
-        nodes = unchanged(enhancer=node("TextGenerate", clip=["clip", 0]), text=node("CLIPTextEncode", clip=["clip", 0], text=["enhancer", 0]))
+        nodes = unchanged(
+            enhancer=node("TextGenerate", clip=["clip", 0]),
+            text=node("CLIPTextEncode", clip=["clip", 0], text=["enhancer", 0]),
+        )
         for mode in (Mode.OTHER_PCS, Mode.SHARED):
             made, _ = self.substitute(nodes, sent=["enhancer"], mode=mode)
             self.assert_local(made, "enhancer")
         self.assertEqual(set(made.copies), {"clip"}, "ComfyUI may drop the other models of a shared workflow")
 
     def test_nodes_that_could_not_return_to_comfyui_keep_its_loaders(self):
-        piping = {"sampler": node("OtherPipe", model=["model", 0], steps=4), "decode": node("OtherDetailer", pipe=["sampler", 0])}
+        piping = {
+            "sampler": node("OtherPipe", model=["model", 0], steps=4),
+            "decode": node("OtherDetailer", pipe=["sampler", 0]),
+        }
         looping = {"loop": node("OtherLoop"), "sampler": sampler(seed=["loop", 1])}
         assert_only_outputs(self, plan_of(unchanged(**piping)), "passes its model on")
         cases = ((looping, Mode.OTHER_PCS, "begins a loop"), (piping, Mode.SHARED, "passes its model on"))
@@ -230,7 +290,9 @@ class Substitutions(unittest.TestCase):
 
     def test_sampler_that_takes_its_model_from_a_latent_keeps_comfyui_loaders(self):
         def plan_with(**inputs):
-            return plan_of(unchanged(**second_stage(second=node("SharkChainsampler_Beta", latent_image=["sampler", 0], **inputs))))
+            return plan_of(
+                unchanged(**second_stage(second=node("SharkChainsampler_Beta", latent_image=["sampler", 0], **inputs)))
+            )
 
         complete = plan_with(model=["model", 0], positive=["text", 0])
         self.assertEqual((complete.targets, complete.agent_obstacle), (("sampler", "second"), ""))
@@ -240,12 +302,19 @@ class Substitutions(unittest.TestCase):
     def test_node_that_the_child_did_not_run_gets_comfyui_models(self):
         def substitute(name, **options):
             chain = {"patch": node(name, model=["model", 0]), "sampler": sampler(model=["patch", 0])}
-            later = {"detailer": node("OtherDetailer", image=["decode", 0], model=["patch", 0]), "save": node("Save", images=["detailer", 0])}
-            return self.substitute(unchanged(**chain, **later), without=["detailer"], **options)[0].nodes["detailer"]["inputs"]
+            later = {
+                "detailer": node("OtherDetailer", image=["decode", 0], model=["patch", 0]),
+                "save": node("Save", images=["detailer", 0]),
+            }
+            return self.substitute(unchanged(**chain, **later), without=["detailer"], **options)[0].nodes["detailer"][
+                "inputs"
+            ]
 
         self.assertEqual(substitute("OtherStack"), {"image": ["decode", 0], "model": ["patch.local", 0]})
         self.assertEqual(substitute("LoraLoader", previous=set())["model"], ["patch.local", 0])
-        self.assertEqual(substitute("OtherStack", previous=set())["model"], ["patch", 0], "an unknown node would run twice")
+        self.assertEqual(
+            substitute("OtherStack", previous=set())["model"], ["patch", 0], "an unknown node would run twice"
+        )
         self.assertEqual(substitute("OtherCycler")["model"], ["patch", 0], "it would count twice")
 
     def test_output_with_the_file_name_becomes_a_constant(self):

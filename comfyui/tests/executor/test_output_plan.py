@@ -331,7 +331,9 @@ class BothPlans(unittest.TestCase):
         self.assertEqual(found.for_guest.adoptable - found.adoptable, {"resized"})
 
     def test_agents_own_obstacle_is_reported(self):
-        self.assertIn("passes its model on", plan_all(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).agent_obstacle)
+        self.assertIn(
+            "passes its model on", plan_all(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).agent_obstacle
+        )
 
     def test_output_plan_with_fewer_samplers_is_dropped(self):
         second = sampler(extra=["service", 0])

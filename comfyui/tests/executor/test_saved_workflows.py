@@ -191,7 +191,9 @@ class Widgets(unittest.TestCase):
         self.assertEqual(self.read("Other", [3, ["1", 0]]), {"widget_0": 3, "widget_1": {"__value__": ["1", 0]}})
 
     def test_button_after_a_seed_is_no_input(self):
-        self.assertEqual(self.read("Other", [7, None, 20], [("seed", "INT", None), ("steps", "INT", None)]), {"seed": 7, "steps": 20})
+        self.assertEqual(
+            self.read("Other", [7, None, 20], [("seed", "INT", None), ("steps", "INT", None)]), {"seed": 7, "steps": 20}
+        )
 
     def test_input_without_a_type(self):
         saved = {"nodes": [{"id": 1, "type": "Other", "inputs": [{"name": "a"}]}]}

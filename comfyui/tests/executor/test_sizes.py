@@ -12,7 +12,9 @@ from prompts import node
 from comfyui.prompts import sizes
 from comfyui.prompts.sizes import Size
 
-EXAMPLES = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))), "example_workflows", "api")
+EXAMPLES = os.path.join(
+    os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))), "example_workflows", "api"
+)
 IMAGE = node("EmptyLatentImage", width=832, height=1216, batch_size=2)
 VIDEO = node("WanImageToVideo", width=832, height=480, length=241, batch_size=1, start_image=["photo", 0])
 SAMPLED = node("KSampler", model=["model", 0], latent_image=["start", 0])

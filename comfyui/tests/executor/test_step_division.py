@@ -33,7 +33,9 @@ def make_condition(rows=1, **fields):
 
 
 def make_guider(options=(), conditions=(), model=None, **attributes):
-    patcher = types.SimpleNamespace(model_options={"transformer_options": {}, **dict(options)}, model=model, **attributes)
+    patcher = types.SimpleNamespace(
+        model_options={"transformer_options": {}, **dict(options)}, model=model, **attributes
+    )
     return types.SimpleNamespace(model_patcher=patcher, original_conds={"positive": [dict(conditions)]})
 
 
@@ -43,7 +45,9 @@ def make_function(file):
 
 class Division(unittest.TestCase):
     def test_one_guided_image_is_divided_by_its_conditions(self):
-        self.assertEqual(divide_step(None, [make_condition(), make_condition()], 1, 50), (Part([0], ALL), Part([1], ALL)))
+        self.assertEqual(
+            divide_step(None, [make_condition(), make_condition()], 1, 50), (Part([0], ALL), Part([1], ALL))
+        )
 
     def test_a_step_without_guidance_has_one_row(self):
         self.assertIsNone(divide_step(None, [make_condition(), None], 1, 50))
@@ -56,7 +60,12 @@ class Division(unittest.TestCase):
     def test_a_batch_stays_whole_if_its_images_have_their_own_inputs_or_are_frames(self):
         hints = types.SimpleNamespace(cond_hint_original=torch.zeros(4, 3))
         frames = [{"model_conds": {"num_video_frames": CONDConstant(4)}}]
-        for condition in (make_condition(4), make_condition(mask=torch.zeros(4, 2)), make_condition(control=hints), frames):
+        for condition in (
+            make_condition(4),
+            make_condition(mask=torch.zeros(4, 2)),
+            make_condition(control=hints),
+            frames,
+        ):
             self.assertIsNone(divide_step(None, [condition, None], 4, 50))
             self.assertEqual(divide_step(None, [condition, make_condition()], 4, 50), (Part([0], ALL), Part([1], ALL)))
 
@@ -83,7 +92,10 @@ class Patches(unittest.TestCase):
         sag = "a patch from ComfyUI's nodes_sag.py"
         of_pack = make_function("C:\\ComfyUI\\custom_nodes\\TeaCache\\source\\nodes.py")
         for guider, name in (
-            (make_guider({"transformer_options": {"threshold": 0.4}, "model_function_wrapper": of_pack}), "from TeaCache"),
+            (
+                make_guider({"transformer_options": {"threshold": 0.4}, "model_function_wrapper": of_pack}),
+                "from TeaCache",
+            ),
             (make_guider({"context_handler": object()}), "the model's context_handler"),
             (make_guider({"sampler_calc_cond_batch_function": patch}), sag),
             (make_guider({"transformer_options": {"patches_replace": {"attn1": {0: patch}}}}), sag),
@@ -99,12 +111,23 @@ class Patches(unittest.TestCase):
     def test_freeu_kernels_schedules_and_code_around_the_call_are_accepted(self):
         patch = make_function("nodes_freelunch.py")
         inner = {"patches": {"output_block_patch": [patch]}, "optimized_attention_override": patch}
-        options = {"transformer_options": inner, "sampler_post_cfg_function": [patch], "disable_cfg1_optimization": True}
+        options = {
+            "transformer_options": inner,
+            "sampler_post_cfg_function": [patch],
+            "disable_cfg1_optimization": True,
+        }
         own = {"calc_cond_batch": {"distorch_check": [patch]}, "predict_noise": {None: [patch]}}
-        self.assertEqual(steps.find_obstacle(make_guider(options, object_patches={"model_sampling": patch}, wrappers=own)), "")
+        self.assertEqual(
+            steps.find_obstacle(make_guider(options, object_patches={"model_sampling": patch}, wrappers=own)), ""
+        )
 
     def test_only_an_option_that_the_model_call_sees_changes_a_call(self):
         options = {"transformer_options": {"sample_sigmas": torch.ones(2)}}
-        perturbed = {"transformer_options": {**options["transformer_options"], "patches_replace": {"attn1": {0: print}}}}
-        described = [steps.identify_options(each) for each in (options, {**options, "sampler_post_cfg_function": [print]}, perturbed)]
+        perturbed = {
+            "transformer_options": {**options["transformer_options"], "patches_replace": {"attn1": {0: print}}}
+        }
+        described = [
+            steps.identify_options(each)
+            for each in (options, {**options, "sampler_post_cfg_function": [print]}, perturbed)
+        ]
         self.assertEqual([each == described[0] for each in described], [True, True, False])

@@ -58,7 +58,9 @@ class AccessLevels(unittest.TestCase):
 
     def setUp(self):
         self.enterContext(mock.patch.object(setup_state.owner_codes, "has_session", "valid".__eq__))
-        self.enterContext(mock.patch.object(setup_state.proxy_detector, "is_proxied", mock.AsyncMock(return_value=False)))
+        self.enterContext(
+            mock.patch.object(setup_state.proxy_detector, "is_proxied", mock.AsyncMock(return_value=False))
+        )
 
     def list_admitted(self, name):
         server = types.SimpleNamespace(routes=web.RouteTableDef())
@@ -79,7 +81,11 @@ class AccessLevels(unittest.TestCase):
 
     def test_no_module_bypasses_the_table(self):
         """A pack that cannot start cannot import the table. It serves only the tab's route, which admits anyone."""
-        users = {path for path, source in sources.read_files().items() if re.search(r'server\.routes|"routes"|\.router\b', source)}
+        users = {
+            path
+            for path, source in sources.read_files().items()
+            if re.search(r'server\.routes|"routes"|\.router\b', source)
+        }
         self.assertEqual(users, {"setup/route_table.py", "ui/turned_off.py"})
 
 

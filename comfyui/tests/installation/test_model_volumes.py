@@ -24,9 +24,13 @@ class ModelVolumes(unittest.TestCase):
             "future_kind": ["image/future_kind", "a/future_kind"],
             "custom_nodes": ["custom_nodes"],
         }
-        self.folders = {kind: ([str(self.root / path) for path in paths], {".safetensors"}) for kind, paths in folders.items()}
+        self.folders = {
+            kind: ([str(self.root / path) for path in paths], {".safetensors"}) for kind, paths in folders.items()
+        }
         self.module = types.SimpleNamespace(
-            folder_names_and_paths=self.folders, models_dir=str(self.root / "image"), get_output_directory=lambda: str(self.root / "output")
+            folder_names_and_paths=self.folders,
+            models_dir=str(self.root / "image"),
+            get_output_directory=lambda: str(self.root / "output"),
         )
 
     def start(self, *files, volumes=("a", "b")):
@@ -38,7 +42,10 @@ class ModelVolumes(unittest.TestCase):
             (self.root / name).write_text(name)
         if volumes:
             self.folders["distorch_model_volumes"] = [str(self.root / name) for name in volumes], set()
-        with mock.patch.dict(sys.modules, folder_paths=self.module), mock.patch.object(tempfile, "tempdir", str(self.root)):
+        with (
+            mock.patch.dict(sys.modules, folder_paths=self.module),
+            mock.patch.object(tempfile, "tempdir", str(self.root)),
+        ):
             runpy.run_path(str(SCRIPT))
         return pathlib.Path(self.module.models_dir)
 
@@ -64,7 +71,14 @@ class ModelVolumes(unittest.TestCase):
         self.assertEqual(self.list_paths("ipadapter"), [f"{merged.name}/ipadapter", "a/ipadapter", "b/ipadapter"])
 
     def test_models_dir_has_the_first_file_of_each_name(self):
-        merged = self.start("image/sams/x", "a/sams/x", "a/ultralytics/bbox/y", "b/ultralytics/bbox/y", "b/ultralytics/segm/z", "b/sams/x/below")
+        merged = self.start(
+            "image/sams/x",
+            "a/sams/x",
+            "a/ultralytics/bbox/y",
+            "b/ultralytics/bbox/y",
+            "b/ultralytics/segm/z",
+            "b/sams/x/below",
+        )
         found = {path.read_text() for path in merged.rglob("*") if path.is_file()}
         self.assertEqual(found, {"image/sams/x", "a/ultralytics/bbox/y", "b/ultralytics/segm/z"})
         (merged / "ultralytics/segm/download").touch()
@@ -75,4 +89,6 @@ class ModelVolumes(unittest.TestCase):
         (self.root / "a/sams/loop").symlink_to(self.root / "a")
         (self.root / "a/linked").symlink_to(self.root / "elsewhere")
         merged = self.start("elsewhere/x")
-        self.assertEqual(sorted(path.relative_to(merged).as_posix() for path in merged.rglob("*")), ["linked", "linked/x", "sams"])
+        self.assertEqual(
+            sorted(path.relative_to(merged).as_posix() for path in merged.rglob("*")), ["linked", "linked/x", "sams"]
+        )

@@ -116,7 +116,10 @@ class Terminal(unittest.TestCase):
         self.assertEqual(self.console.read_bytes(), b"secret\r\n")
 
     def test_served_file_gets_no_code(self):
-        for path in (os.devnull, *(self.root / kind / "default" / "log" for kind in ("user", "input", "output", "temp"))):
+        for path in (
+            os.devnull,
+            *(self.root / kind / "default" / "log" for kind in ("user", "input", "output", "temp")),
+        ):
             self.assertRaisesRegex(CodeError, "no terminal", self.print_to, path)
             self.assertEqual(pathlib.Path(path).read_bytes(), b"")
 

@@ -17,7 +17,10 @@ from comfyui.host import console
 class Platform(unittest.TestCase):
     def test_a_name_outside_the_code_page_is_escaped(self) -> None:
         written = io.BytesIO()
-        with io.TextIOWrapper(written, encoding="cp1252", write_through=True) as stream, contextlib.redirect_stderr(stream):
+        with (
+            io.TextIOWrapper(written, encoding="cp1252", write_through=True) as stream,
+            contextlib.redirect_stderr(stream),
+        ):
             console.escape_unencodable_characters()
             stream.write("\u732b.safetensors")
             self.assertEqual(written.getvalue(), rb"\u732b.safetensors")

@@ -48,7 +48,10 @@ os.execv(sys.executable, [sys.executable, "-c", "import os; os.wait()"])
 
 
 def reply(state, *actions, **fields):
-    return {"screen": {"state": state, "title": "", "text": "", "actions": [{"id": action} for action in actions]}, **fields}
+    return {
+        "screen": {"state": state, "title": "", "text": "", "actions": [{"id": action} for action in actions]},
+        **fields,
+    }
 
 
 class Archive(case.Connected):
@@ -58,7 +61,12 @@ class Archive(case.Connected):
         super().setUp()
         self.root, self.now = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())).resolve(), 0.0
         self.user, self.program = self.root / "user", self.root / "bin" / "distorch"
-        variables = {"DISTORCH_TEST_USER": str(self.user), "FAKE_MANAGER": str(self.root), "DISTORCH_CONNECTION": "", "DISTORCH_WAIT_MINUTES": "1"}
+        variables = {
+            "DISTORCH_TEST_USER": str(self.user),
+            "FAKE_MANAGER": str(self.root),
+            "DISTORCH_CONNECTION": "",
+            "DISTORCH_WAIT_MINUTES": "1",
+        }
         self.data_dir = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, variables, DISTORCH_DATA_DIR=self.data_dir))
         self.enterContext(mock.patch.object(bundle, "FOLDER", self.program.parent))
@@ -109,7 +117,12 @@ class Supervision(Archive):
     def test_second_comfyui_uses_the_setup_after_one_click(self):
         state = pathlib.Path(self.data_dir, data_dirs.MANAGER_STATE)
         state.parent.mkdir()
-        for content, text in (("{", "Add a PC"), ("[]", "Add a PC"), ('{"role": ""}', "Add a PC"), ('{"role": "first"}', "already set up")):
+        for content, text in (
+            ("{", "Add a PC"),
+            ("[]", "Add a PC"),
+            ('{"role": ""}', "Add a PC"),
+            ('{"role": "first"}', "already set up"),
+        ):
             state.write_text(content)
             self.assertIsNone(self.supervisor.step())
             self.assert_screen("new", text)
@@ -134,7 +147,9 @@ class Supervision(Archive):
         self.poll(reply("searching", "join"), {"join": reply("searching", "join", error="no address")})
         self.supervisor.step(Click("join", "<b>"))
         self.supervisor.step()
-        self.assertEqual((self.supervisor.describe()["error"], self.read_requests()[-1]["value"]), ("no address", "<b>"))
+        self.assertEqual(
+            (self.supervisor.describe()["error"], self.read_requests()[-1]["value"]), ("no address", "<b>")
+        )
         self.poll(reply("confirming"))
         self.assertEqual(self.supervisor.describe()["error"], "")
 
@@ -174,7 +189,9 @@ class Supervision(Archive):
 
     def test_manager_exits_at_execv(self):
         self.poll(self.ready())
-        subprocess.run([sys.executable, "-Bc", RESTART, HERE.parent, program.install_copy()], check=True, timeout=case.HANG_SECONDS)
+        subprocess.run(
+            [sys.executable, "-Bc", RESTART, HERE.parent, program.install_copy()], check=True, timeout=case.HANG_SECONDS
+        )
         self.assertEqual(self.read_requests()[-1], "closed")
 
     def test_removal_deletes_only_the_files_of_the_pack(self):
@@ -211,7 +228,9 @@ class Supervision(Archive):
         self.assertIsNone(user_settings.read())
         private_file.write(user_settings.find_file(), '{"other": 1}')
         self.supervisor.step()
-        self.assertEqual(user_settings.read(), {"other": 1, USE_OTHER_PCS: True, ROUTE: "automatic", SHARES: True, VIDEOS: True})
+        self.assertEqual(
+            user_settings.read(), {"other": 1, USE_OTHER_PCS: True, ROUTE: "automatic", SHARES: True, VIDEOS: True}
+        )
         self.assertRegex(self.supervisor.describe()["notice"]["text"], "Use my other GPUs.*Automatic")
         user_settings.write(USE_OTHER_PCS, False)
         self.assertNotIn("notice", self.supervisor.describe())
@@ -271,7 +290,12 @@ class BadPrograms(Archive):
 
     def test_blocked_program_waits_for_a_click(self):
         self.supervisor.step(Click("add-pc"))
-        for code, text in ((4551, "Smart App Control"), (1260, "group policy"), (225, "virus scanner"), (None, "does not allow")):
+        for code, text in (
+            (4551, "Smart App Control"),
+            (1260, "group policy"),
+            (225, "virus scanner"),
+            (None, "does not allow"),
+        ):
             error = PermissionError(errno.EACCES, "denied")
             error.winerror = code
             with mock.patch.object(subprocess, "Popen", side_effect=error):
@@ -329,13 +353,17 @@ class Connections(Archive):
         connection.set_managed(self.server.line(token="revoked"))
         self.assertIn("restart ComfyUI", sidebar.describe(self.cluster)["problem"]["fix"])
         paused = {"severity": "note", "check": "pause", "text": "", "fix": "Run `distorch resume`."}
-        fixes = self.list_fixes({"name": "den", "state": "ready"}, {"name": "{attic}", "state": "missing", "problems": [paused]})
+        fixes = self.list_fixes(
+            {"name": "den", "state": "ready"}, {"name": "{attic}", "state": "missing", "problems": [paused]}
+        )
         self.assertEqual([("{attic}" in fix, "`" in fix) for fix in fixes], [(True, False)] * 2)
 
     def test_fault_of_an_own_gpu_is_left_to_the_setup_screen(self):
         connection.set_managed(self.server.line())
         hidden = {"severity": "warning", "check": "card", "text": "It does not use its RTX 3060."}
-        fixes = self.list_fixes(*({"name": name, "state": "ready", "problems": [dict(hidden)]} for name in ("den", "attic")))
+        fixes = self.list_fixes(
+            *({"name": name, "state": "ready", "problems": [dict(hidden)]} for name in ("den", "attic"))
+        )
         self.assertEqual(fixes, ["Open the distorch tab or page on attic, which shows the fix."])
 
     def test_starting_pc_does_not_report_itself_as_missing(self):
@@ -343,14 +371,20 @@ class Connections(Archive):
         self.assertEqual(self.list_fixes({"name": "den", "state": "missing"}, {"name": "attic", "state": "ready"}), [])
 
     def list_fixes(self, *machines):
-        with mock.patch.dict(os.environ, DISTORCH_LOCAL_NODES="den"), mock.patch.object(Client, "get", return_value={"machines": list(machines)}):
+        with (
+            mock.patch.dict(os.environ, DISTORCH_LOCAL_NODES="den"),
+            mock.patch.object(Client, "get", return_value={"machines": list(machines)}),
+        ):
             return [limit["fix"] for limit in sidebar.describe(self.cluster)["limits"]]
 
 
 class Routes(unittest.TestCase):
     def setUp(self):
         self.handlers, self.app = {}, types.SimpleNamespace(frozen=False, on_startup=[])
-        table = {method: lambda path, method=method: lambda f: self.handlers.update({(method, path): f}) for method in ("get", "post")}
+        table = {
+            method: lambda path, method=method: lambda f: self.handlers.update({(method, path): f})
+            for method in ("get", "post")
+        }
         self.server = types.SimpleNamespace(app=self.app, routes=types.SimpleNamespace(**table))
         web = types.SimpleNamespace(Response=lambda status, text: status, json_response=lambda *_, **__: 200)
         self.enterContext(mock.patch.dict(sys.modules, aiohttp=mock.Mock(web=web)))
@@ -360,7 +394,9 @@ class Routes(unittest.TestCase):
 
     def send(self, method, body=b'{"id": "join", "value": " den "}', **fields):
         fields = {"remote": "127.0.0.1", "headers": OWN, "content_type": "application/json", **fields}
-        request = types.SimpleNamespace(read=mock.AsyncMock(return_value=body), version=(1, 1), transport=mock.Mock(), **fields)
+        request = types.SimpleNamespace(
+            read=mock.AsyncMock(return_value=body), version=(1, 1), transport=mock.Mock(), **fields
+        )
         request.transport.get_extra_info.return_value = ("127.0.0.1", 0)
         return asyncio.run(self.handlers[method, "/distorch/setup"](request))
 
@@ -389,7 +425,9 @@ class Routes(unittest.TestCase):
             self.assertIn("another PC", guard.find_refusal(peer, OWN))
         refused = {
             "proxy": [{name: ""} for name in ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via", "CF-Connecting-IP")],
-            "host name": [{"Host": host} for host in ("", "den:8188", "127.0.0.1.example", "localhost@example", "0.0.0.0")],
+            "host name": [
+                {"Host": host} for host in ("", "den:8188", "127.0.0.1.example", "localhost@example", "0.0.0.0")
+            ],
             "website": [{"Origin": "null"}, {"Origin": "http://127.0.0.1:81"}, {"Sec-Fetch-Site": "same-site"}],
         }
         for reason, changes in refused.items():
@@ -402,7 +440,11 @@ class Routes(unittest.TestCase):
         for listen, url in (("0.0.0.0,::", "http://127.0.0.1:81"), ("::1", "http://[::1]:81"), ("192.0.2.7", "")):
             sys.modules["comfy.cli_args"] = mock.Mock(args=mock.Mock(listen=listen, port=81, tls_keyfile=None))
             found = routes.describe_comfyui()
-            self.assertEqual((found["comfyui_url"], found["folders"], found["python"]), (url, {"vae": [str(HERE)]}, sys.executable))
+            self.assertEqual(
+                (found["comfyui_url"], found["folders"], found["python"]), (url, {"vae": [str(HERE)]}, sys.executable)
+            )
         python, *_, child, flag, description = found["guest_command"]
         expected = os.path.join(folder_paths.get_user_directory(), "distorch-guest.json")
-        self.assertEqual((python, os.path.isfile(child), flag, description), (sys.executable, True, "--guest", expected))
+        self.assertEqual(
+            (python, os.path.isfile(child), flag, description), (sys.executable, True, "--guest", expected)
+        )

@@ -34,11 +34,15 @@ PREDICT, FORWARD = server.predict, server.Handler.forward
 
 
 def noise(frames, batch=1, side=4):
-    return torch.cat([torch.randn(1, 16, frames, side, side, generator=torch.Generator().manual_seed(i)) for i in range(batch)])
+    return torch.cat(
+        [torch.randn(1, 16, frames, side, side, generator=torch.Generator().manual_seed(i)) for i in range(batch)]
+    )
 
 
 def sample(model, x, chunk=1, cfg=1.0, sigmas=(1, 0.5, 0), text=None, callback=None):
-    sampler = types.SimpleNamespace(sampler_function=causal_wan.sample_ar_video, extra_options={"num_frame_per_block": chunk})
+    sampler = types.SimpleNamespace(
+        sampler_function=causal_wan.sample_ar_video, extra_options={"num_frame_per_block": chunk}
+    )
     text = text or server.condition()
     return Guider(model, text, text, cfg).sample(x, torch.tensor(sigmas), sampler=sampler, callback=callback)
 
@@ -78,7 +82,9 @@ class FakeCluster(case.Connected):
         config = causal_wan.Config(tensors, "", file.header.pop("metadata", None))
         config.set_inference_dtype(dtype, None)
         model = config.get_model(tensors, device="meta")
-        model.diffusion_model.load_state_dict(config.process_unet_state_dict(self.backend.weights("m1", tensors)), assign=True)
+        model.diffusion_model.load_state_dict(
+            config.process_unet_state_dict(self.backend.weights("m1", tensors)), assign=True
+        )
         return model
 
     def forward(self, handler, body):
@@ -88,7 +94,11 @@ class FakeCluster(case.Connected):
                 self.states.clear()
             self.requests += 1
             self.states[cache, causal.NO_STATE] = 0.0
-            return FORWARD(handler, body) if (cache, reads) in self.states else handler.fail(409, "missing_state", "any text")
+            return (
+                FORWARD(handler, body)
+                if (cache, reads) in self.states
+                else handler.fail(409, "missing_state", "any text")
+            )
 
     def predict(self, tensors):
         cache, reads, commits, *_ = read_header(tensors)
@@ -139,7 +149,10 @@ class FakeCluster(case.Connected):
                 raise outage.Unreachable("away", "unavailable")
             return post(*args)
 
-        with mock.patch.object(endpoint_state.waiter, "_wait", return_value=True) as wait, mock.patch.object(remote.Request, "_post", fail_first_replay):
+        with (
+            mock.patch.object(endpoint_state.waiter, "_wait", return_value=True) as wait,
+            mock.patch.object(remote.Request, "_post", fail_first_replay),
+        ):
             self.assertTrue(torch.equal(sample(self.causal, noise(3)), want))
         wait.assert_called_once()
         self.assertEqual(read_header(self.server.forwards[-1][1])[3:], read_header(self.server.forwards[last][1])[3:])
@@ -175,8 +188,12 @@ class FakeCluster(case.Connected):
 
     def test_easycache_and_later_texts_have_no_effect_as_in_comfyui(self):
         model = self.causal.clone()
-        model.add_wrapper_with_key(WrappersMP.DIFFUSION_MODEL, easycache.KEY, lambda *args, **kwargs: self.fail("it ran"))
-        model.model_options["model_function_wrapper"] = lambda apply, a: apply(*a[:2], {**a[2], "context": a[2]["context"] * a[1]})
+        model.add_wrapper_with_key(
+            WrappersMP.DIFFUSION_MODEL, easycache.KEY, lambda *args, **kwargs: self.fail("it ran")
+        )
+        model.model_options["model_function_wrapper"] = lambda apply, a: apply(
+            *a[:2], {**a[2], "context": a[2]["context"] * a[1]}
+        )
         self.assertTrue(torch.equal(sample(model, noise(2)), sample(self.causal, noise(2))))
 
     def test_a_marked_file_needs_no_input_and_other_samplers_are_recorded(self):
@@ -213,7 +230,9 @@ class DemoCluster(test_cluster.Cluster):
         tensors, metadata = wire.unpack(bytearray(demo.read_bytes()))
         config = json.loads(metadata["config"])
         del config["transformer"]["causal_ar"]
-        pathlib.Path(self.models, "unmarked.safetensors").write_bytes(wire.pack(tensors, {**metadata, "config": json.dumps(config)}))
+        pathlib.Path(self.models, "unmarked.safetensors").write_bytes(
+            wire.pack(tensors, {**metadata, "config": json.dumps(config)})
+        )
 
 
 class RealAgents(unittest.TestCase):
@@ -233,7 +252,9 @@ class RealAgents(unittest.TestCase):
             def kill(step, _):
                 steps.append(step)
                 if len(steps) == 5:
-                    cluster.agents[endpoint_state.cluster.deployment(model.remote.target.part)["plan"][0]["node"]].kill()
+                    cluster.agents[
+                        endpoint_state.cluster.deployment(model.remote.target.part)["plan"][0]["node"]
+                    ].kill()
 
             with self.assertLogs(level="WARNING") as logs:
                 self.assertTrue(torch.equal(sample(model, x, chunk=2, text=text, callback=kill), want))

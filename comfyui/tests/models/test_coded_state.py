@@ -27,7 +27,9 @@ class StateBits(test_recorded.WithBothForms):
 
     def test_it_is_off_in_saved_workflows_and_new_nodes(self) -> None:
         optional = nodes.LoadDiffusionModel.INPUT_TYPES()["optional"]
-        self.assertEqual((list(optional)[-3:-1], optional["state_bits"][1]["default"]), (["run_on", "state_bits"], "off"))
+        self.assertEqual(
+            (list(optional)[-3:-1], optional["state_bits"][1]["default"]), (["run_on", "state_bits"], "off")
+        )
         self.assertEqual(self.loaded().remote.target.wanted, {})
         self.assertEqual(self.loaded(state_bits="3").remote.target.wanted, {"state_bits": 3})
         with self.refused("state_bits '5' is unknown"):
@@ -43,7 +45,10 @@ class StateBits(test_recorded.WithBothForms):
 
     def test_older_coordinators_are_refused(self) -> None:
         model = self.loaded(state_bits="3")
-        for text, code in (('json: unknown field "state_bits"', "bad_request"), ("there is no route POST", "not_found")):
+        for text, code in (
+            ('json: unknown field "state_bits"', "bad_request"),
+            ("there is no route POST", "not_found"),
+        ):
             with (
                 mock.patch.object(self.cluster.client(), "send", side_effect=nodes.ClusterError(text, code)),
                 self.refused("too old for state_bits"),

@@ -38,7 +38,9 @@ from comfyui.recording.graph import Graph, Input
 
 
 def make_target():
-    return Target(mock.Mock(), "flux", {"id": "first"}, {"dtype": "bf16"}, pair={"with": {"id": "other"}, "second": False})
+    return Target(
+        mock.Mock(), "flux", {"id": "first"}, {"dtype": "bf16"}, pair={"with": {"id": "other"}, "second": False}
+    )
 
 
 class Digests(unittest.TestCase):
@@ -64,8 +66,17 @@ class Digests(unittest.TestCase):
     def forward(self, kind=remote.Forward, *args):
         model = types.SimpleNamespace(target=make_target(), _lock=contextlib.nullcontext(), _conditionings=[])
         model.conditioning = lambda row: remote.RemoteModel.conditioning(model, row)
-        row = remote.Row({"x": torch.zeros(1, 2, 4), "timestep": torch.ones(1)}, {"context": torch.zeros(1, 3)}, {"sink": 1}, 0, 0, 0)
-        return kind(*args, model, None, row, [("a", types.SimpleNamespace(strength=1.0)), ("b", types.SimpleNamespace(strength=1.0))], remote.Run())
+        row = remote.Row(
+            {"x": torch.zeros(1, 2, 4), "timestep": torch.ones(1)}, {"context": torch.zeros(1, 3)}, {"sink": 1}, 0, 0, 0
+        )
+        return kind(
+            *args,
+            model,
+            None,
+            row,
+            [("a", types.SimpleNamespace(strength=1.0)), ("b", types.SimpleNamespace(strength=1.0))],
+            remote.Run(),
+        )
 
     def test_each_field_of_a_hand_written_forward_counts(self):
         changes = {
@@ -118,14 +129,21 @@ class FinalNodes(unittest.TestCase):
     def setUp(self):
         self.cluster, self.kept, self.naming = mock.Mock(**{"call.return_value": b"video"}), [], pipe_client.Naming()
         self.enterContext(mock.patch("ssl.SSLContext"))
-        self.client = pipe_client.PipeClient("", pipe_client.Questions(lambda message, data: parent.start(message, data, lambda _, body, *__: self.kept.append(body))))
+        self.client = pipe_client.PipeClient(
+            "",
+            pipe_client.Questions(
+                lambda message, data: parent.start(message, data, lambda _, body, *__: self.kept.append(body))
+            ),
+        )
         self.addCleanup(self.client.close)
         self.reply = mock.Mock(wraps=self.client.questions.receive)
         parent = relay.Relay(lambda: self.cluster, self.reply)
 
     def forward(self, digest):
         request = mock.Mock(deployment.RecordedForward, graph=mock.Mock(digest=digest), of=remote.Run())
-        return self.naming.run(request, lambda: self.client.call("POST", "/v1/deployments/vae/recorded", headers=request.own_headers))
+        return self.naming.run(
+            request, lambda: self.client.call("POST", "/v1/deployments/vae/recorded", headers=request.own_headers)
+        )
 
     def decode(self, *digests, rows=1, count=1):
         """Returns whether the node ran to its end."""
@@ -135,14 +153,19 @@ class FinalNodes(unittest.TestCase):
 
     def test_only_comfyui_gets_the_answer_of_a_known_decoder(self):
         self.assertEqual([self.decode("whole") for _ in range(3)], [True, False, False])
-        self.assertEqual((self.kept, self.reply.call_args.args[1], self.cluster.call.call_args.args[3]), ([b"video"] * 3, b"", {}))
+        self.assertEqual(
+            (self.kept, self.reply.call_args.args[1], self.cluster.call.call_args.args[3]), ([b"video"] * 3, b"", {})
+        )
         self.assertEqual(self.forward("whole"), b"video", "another node needs its answer")
 
     def test_tiles_and_new_sizes_run_to_their_end(self):
         self.assertTrue(all(self.decode(*digests) for digests in (["small"], ["large"], ["tile"] * 2, ["tile"] * 2)))
 
     def test_longer_batch_or_list_runs_to_its_end(self):
-        self.assertEqual([self.decode("whole"), self.decode("whole", "whole", rows=2), self.decode("whole", "whole", count=2)], [True] * 3)
+        self.assertEqual(
+            [self.decode("whole"), self.decode("whole", "whole", rows=2), self.decode("whole", "whole", count=2)],
+            [True] * 3,
+        )
 
     def test_outage_before_a_forward_is_reported(self):
         for code in ("not_found", "unavailable"):
@@ -195,7 +218,9 @@ class Replays(case.Connected):
         self.job = Job(1, item, item.cut({}), "attic", Purpose.QUEUED, "", Pace(0.0), Phase.FINISHED)
         self.answers = Answers()
         self.dispatcher = FixedDecisions()
-        self.usual = self.enterContext(mock.patch.object(replicas, "list_replicas", return_value=[replicas.Replica(("den",), "", 1, True)]))
+        self.usual = self.enterContext(
+            mock.patch.object(replicas, "list_replicas", return_value=[replicas.Replica(("den",), "", 1, True)])
+        )
 
     @contextlib.contextmanager
     def child(self):
@@ -206,7 +231,10 @@ class Replays(case.Connected):
             parent.start(message, bytes(data), lambda key, answer, *rest: self.answers.add(key, answer, *rest))
 
         client = self.cluster.fixed_client = pipe_client.PipeClient(real.connection.ca, pipe_client.Questions(send))
-        parent, forwards_state.forward_cache.handler = relay.Relay(lambda: real, client.questions.receive), pipe_client.Naming()
+        parent, forwards_state.forward_cache.handler = (
+            relay.Relay(lambda: real, client.questions.receive),
+            pipe_client.Naming(),
+        )
         try:
             yield routes
         finally:
@@ -246,7 +274,10 @@ class Replays(case.Connected):
         later = [key for key, answer in self.answers._answers.items() if answer.number >= 4]
         for usual, node in (("", ""), ("another class", "attic")):
             self.usual.return_value = [replicas.Replica(("den",), usual, 1, True)]
-            with mock.patch.dict(self.answers._answers), mock.patch.object(replicas.Routing, "route", autospec=True, return_value={}) as route:
+            with (
+                mock.patch.dict(self.answers._answers),
+                mock.patch.object(replicas.Routing, "route", autospec=True, return_value={}) as route,
+            ):
                 for key in later:
                     del self.answers._answers[key]
                 self.replay()
@@ -278,7 +309,12 @@ class Replays(case.Connected):
 
     def test_child_cannot_use_other_routes(self):
         with self.child():
-            for method, path in (("POST", "/v1/free"), ("POST", "/v1/prompts"), ("GET", "/v1/tokens"), ("DELETE", "/v1/deployments/there")):
+            for method, path in (
+                ("POST", "/v1/free"),
+                ("POST", "/v1/prompts"),
+                ("GET", "/v1/tokens"),
+                ("DELETE", "/v1/deployments/there"),
+            ):
                 with self.subTest(path), self.assertRaisesRegex(ClusterError, "may not use") as caught:
                     self.cluster.client().call(method, path)
                 self.assertEqual(caught.exception.code, "forbidden")
@@ -292,7 +328,9 @@ def read_all(fill, length):
 
 class Stores(unittest.TestCase):
     def setUp(self):
-        self.enterContext(mock.patch.multiple(answers, MAX_RAM_BYTES=10, MAX_BYTES=40, MAX_RECENT_BYTES=40, CHUNK_BYTES=4))
+        self.enterContext(
+            mock.patch.multiple(answers, MAX_RAM_BYTES=10, MAX_BYTES=40, MAX_RECENT_BYTES=40, CHUNK_BYTES=4)
+        )
         self.folder = self.enterContext(tempfile.TemporaryDirectory())
         self.answers = Answers(self.folder)
         self.addCleanup(self.answers.close)
@@ -331,7 +369,10 @@ class Stores(unittest.TestCase):
         self.add("s", to=first)
         first.close()
         same, replaced = Answers(None, recent, copy.copy(revisions)), Answers(None, recent, {"clip": "second"})
-        self.assertEqual((same.find("t", read_all)[1], same.find("s", read_all), replaced.find("t", read_all)), (b"t" * 10, None, None))
+        self.assertEqual(
+            (same.find("t", read_all)[1], same.find("s", read_all), replaced.find("t", read_all)),
+            (b"t" * 10, None, None),
+        )
         for key in "uvwx":
             recent.add((key,), b"0" * 10)
         self.assertIsNone(same.find("t", read_all))

@@ -17,7 +17,10 @@ from comfyui.recording import dtypes, loading
 
 F16, BF16, F32 = torch.float16, torch.bfloat16, torch.float32
 NODES = [
-    {"name": name, "devices": [{"name": "cpu", "kind": "cpu"}, {"name": "cuda:0", "kind": "cuda", "emulated_dtypes": slow}]}
+    {
+        "name": name,
+        "devices": [{"name": "cpu", "kind": "cpu"}, {"name": "cuda:0", "kind": "cuda", "emulated_dtypes": slow}],
+    }
     for name, slow in (("rtx40", []), ("rtx20", ["bf16"]), ("gtx16", ["bf16", "f16"]))
 ]
 
@@ -51,11 +54,17 @@ class Kernels(unittest.TestCase):
         comfy._fp16_linear_wanted = comfy.malloc_graph_enabled = comfy.make_prefetch_queue = lambda: True
         comfy.optimized_attention_masked, comfy.NVIDIA_MEMORY_CONV_BUG_WORKAROUND = comfy.optimized_attention, False
         modules = dict.fromkeys((loading.ATTENTION, "comfy.ops", "comfy.model_prefetch"), comfy)
-        with mock.patch.dict(sys.modules, modules), mock.patch("comfyui.host.provenance.changes_formula", return_value=False):
+        with (
+            mock.patch.dict(sys.modules, modules),
+            mock.patch("comfyui.host.provenance.changes_formula", return_value=False),
+        ):
             loading._override_kernels()
 
             def choose():
-                found = [f(preferred_attention="int8") for f in (comfy.optimized_attention, comfy.optimized_attention_for_device())]
+                found = [
+                    f(preferred_attention="int8")
+                    for f in (comfy.optimized_attention, comfy.optimized_attention_for_device())
+                ]
                 return [*found, comfy._fp16_linear_wanted(), comfy.malloc_graph_enabled(), comfy.make_prefetch_queue()]
 
             self.assertTrue(all(choose()))

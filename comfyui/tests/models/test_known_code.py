@@ -93,7 +93,11 @@ class RowsAndConditions(test_recorded.WithBothForms):
 
     def test_code_that_sees_no_part_of_a_step_is_no_obstacle(self):
         self.model.add_wrapper_with_key(WrappersMP.CALC_COND_BATCH, "other", watched(pass_on))
-        with watching(samplers.Guider, "sample"), watching(ModelPatcher, "load"), watching(model_base.Flux, "conditions"):
+        with (
+            watching(samplers.Guider, "sample"),
+            watching(ModelPatcher, "load"),
+            watching(model_base.Flux, "conditions"),
+        ):
             self.assertEqual(self.count_graphs(self.model, Control()), 4)
 
     def test_late_steps_are_not_traced_with_unknown_code(self):
@@ -108,7 +112,11 @@ class RowsAndConditions(test_recorded.WithBothForms):
     def test_a_lora_applies_if_a_pack_loads_the_model(self):
         model, up, down = self.patched(), torch.ones(server.HIDDEN, 2) / 8, torch.ones(2, 64) / 8
         model.add_patches({test_recorded.LAYER: LoRAAdapter(up, down)})
-        methods = {"load": lambda p: p.partially_load("cpu"), "partially_load": lambda *_: 0, "patch_model": lambda p, _: p.model}
+        methods = {
+            "load": lambda p: p.partially_load("cpu"),
+            "partially_load": lambda *_: 0,
+            "patch_model": lambda p, _: p.model,
+        }
         with mock.patch.multiple(ModelPatcher, create=True, **methods):
             got = self.sample(model, steps=1)
         torch.testing.assert_close(got, self.expected(self.tensors["img_in.weight"] + up @ down))
@@ -186,7 +194,9 @@ class Parts(unittest.TestCase):
         plain, patched = vae.patcher, vae.patcher.clone()
         patched.attachments = plain.attachments
         patched.add_patches({"decoder.weight": LoRAAdapter(up, down)})
-        with mock.patch.multiple(ModelPatcher, create=True, patch_model=patch_model, load=mock.Mock(), partially_load=mock.Mock()):
+        with mock.patch.multiple(
+            ModelPatcher, create=True, patch_model=patch_model, load=mock.Mock(), partially_load=mock.Mock()
+        ):
             for load in (lambda p: p.partially_load("cpu"), lambda p: p.patch_model(load_weights=False)):
                 for patcher, weight in ((patched, self.weight + up @ down), (plain, self.weight)):
                     load(patcher)

@@ -145,7 +145,11 @@ class Patches(unittest.TestCase):
         plan = self.plan("LoraLoaderModelOnly", "fp8_e5m2")
         self.assertEqual(plan.child_prompt["model"]["inputs"]["weight_dtype"], "fp8_e5m2")
         self.assertRegex(plan.agent_obstacle, r"node model \(UNETLoader\) .* random numbers .* weight_dtype fp8_e5m2")
-        others = {"LoraLoaderModelOnly": "default", "LoraLoaderBypassModelOnly": "fp8_e5m2", "ModelSamplingFlux": "fp8_e5m2"}
+        others = {
+            "LoraLoaderModelOnly": "default",
+            "LoraLoaderBypassModelOnly": "fp8_e5m2",
+            "ModelSamplingFlux": "fp8_e5m2",
+        }
         for name, weight_dtype in others.items():
             plan = self.plan(name, weight_dtype)
             self.assertEqual((bool(plan.targets), plan.agent_obstacle), (True, ""))

@@ -89,7 +89,9 @@ class PickledControlNets(unittest.TestCase):
         self.addCleanup(folder.cleanup)
         self.path, self.free_ram = pathlib.Path(folder.name, "tile.pth"), mock.Mock(return_value=2 << 30)
         self.path.write_bytes(b"1")
-        paths = mock.Mock(get_full_path=lambda *_: str(self.path), get_filename_list=lambda _: ["tile.pth", "b.safetensors"])
+        paths = mock.Mock(
+            get_full_path=lambda *_: str(self.path), get_filename_list=lambda _: ["tile.pth", "b.safetensors"]
+        )
         for patcher in (
             mock.patch.object(endpoint_state, "cluster", FakeCluster({})),
             mock.patch.object(loaders, "folder_paths", paths),
@@ -156,8 +158,13 @@ class Loading(unittest.TestCase):
             encoder.load_state_dict(read(cluster)[0])
         for layer in encoder:
             layer.comfy_cast_weights = True
-        with mock.patch.object(endpoint_state, "cluster", cluster), mock.patch.object(loaders.LoadCLIP, "connect") as connect:
-            loaders.LoadCLIP().attach(mock.Mock(cond_stage_model=encoder), [loading.path(cluster, "vae", "a.safetensors")], {})
+        with (
+            mock.patch.object(endpoint_state, "cluster", cluster),
+            mock.patch.object(loaders.LoadCLIP, "connect") as connect,
+        ):
+            loaders.LoadCLIP().attach(
+                mock.Mock(cond_stage_model=encoder), [loading.path(cluster, "vae", "a.safetensors")], {}
+            )
         self.assertEqual([layer.weight.dtype for layer in encoder], [torch.float16, torch.float32, torch.float16])
         graph = recording.trace(lambda: torch.nn.functional.linear(torch.ones(2, WIDTH), encoder[1].weight.float()))
         self.assertNotIn("_to_copy", str(graph.text))
@@ -185,8 +192,17 @@ class Loading(unittest.TestCase):
             read(gguf("gemma3"))
 
     def test_the_mmproj_file_is_beside_its_encoder(self):
-        names = ["Qwen-7B-mmproj-BF16.gguf", "Qwen-7B-tuned-mmproj.gguf", "vl/mmproj-qwen-7b-f16.gguf", "x/mmproj-F16.gguf"]
-        for encoder, expected in {"Qwen-7B-UD-Q4_K_XL.gguf": names[0], "vl/Qwen-7B.Q8_0.gguf": names[2], "x/Qwen-7B.gguf": None}.items():
+        names = [
+            "Qwen-7B-mmproj-BF16.gguf",
+            "Qwen-7B-tuned-mmproj.gguf",
+            "vl/mmproj-qwen-7b-f16.gguf",
+            "x/mmproj-F16.gguf",
+        ]
+        for encoder, expected in {
+            "Qwen-7B-UD-Q4_K_XL.gguf": names[0],
+            "vl/Qwen-7B.Q8_0.gguf": names[2],
+            "x/Qwen-7B.gguf": None,
+        }.items():
             self.assertEqual(mmproj.choose(encoder, names), expected)
 
     def test_a_quantised_encoder_with_float32_norms_has_16_bits(self):
@@ -196,7 +212,9 @@ class Loading(unittest.TestCase):
             ("Q8_0", torch.bfloat16, torch.bfloat16),
             ("F8_E4M3", torch.bfloat16, torch.bfloat16),
         ):
-            cluster = FakeCluster({"weight": torch.ones(WIDTH, WIDTH), "bias": torch.ones(WIDTH)}, {"weight": stored}, format="gguf")
+            cluster = FakeCluster(
+                {"weight": torch.ones(WIDTH, WIDTH), "bias": torch.ones(WIDTH)}, {"weight": stored}, format="gguf"
+            )
             with loading.loading(cluster):
                 layer = torch.nn.Linear(WIDTH, WIDTH)
                 layer.load_state_dict(read(cluster)[0])
@@ -206,7 +224,9 @@ class Loading(unittest.TestCase):
 
     def test_gguf_blocks_that_cross_rows(self):
         tensors = {"kernel": torch.randn(8, 32, 3, 3), "narrow": torch.randn(4, 320), "whole": torch.randn(4, 320)}
-        found = read(FakeCluster(tensors, {"kernel": "Q8_0", "narrow": "Q4_K", "whole": "Q8_0"}, format="gguf"), torch.float32)[0]
+        found = read(
+            FakeCluster(tensors, {"kernel": "Q8_0", "narrow": "Q4_K", "whole": "Q8_0"}, format="gguf"), torch.float32
+        )[0]
         backend = LocalBackend({"id1": tensors})
         made = recording.call(backend, lambda: {name: t + 0 for name, t in found.items()})
         self.assertTrue(all(torch.equal(made[name], t) for name, t in tensors.items()))
@@ -259,7 +279,11 @@ class Nodes(unittest.TestCase):
         self.cluster.header["id"] = "id2"
         self.assertNotEqual(before, loaders.LoadVAE.IS_CHANGED(vae_name="a.safetensors"))
         self.assertTrue(math.isnan(loaders.LoadVAE.IS_CHANGED(vae_name="b.safetensors")))
-        messages = {"b.safetensors": "no file b.safetensors", loaders.NO_FILES: "into a vae folder", "pixel_space": "ComfyUI's Load VAE"}
+        messages = {
+            "b.safetensors": "no file b.safetensors",
+            loaders.NO_FILES: "into a vae folder",
+            "pixel_space": "ComfyUI's Load VAE",
+        }
         for name, message in messages.items():
             with self.assertRaisesRegex(RuntimeError, message):
                 self.load(vae_name=name)

@@ -23,7 +23,11 @@ class Menu(unittest.TestCase):
         self.assertEqual(self.menu(cluster.Listing([{"name": cluster.DEMO, "id": "d"}])), [cluster.DEMO])
 
     def test_a_model_is_listed_by_its_path_alone(self) -> None:
-        rows = [("diffusion_models", "flux/dev.sft", "f"), ("diffusion_models", "x.sft", "a"), ("checkpoints", "x.sft", "b")]
+        rows = [
+            ("diffusion_models", "flux/dev.sft", "f"),
+            ("diffusion_models", "x.sft", "a"),
+            ("checkpoints", "x.sft", "b"),
+        ]
         files = [{"folder": folder, "name": name, "id": file_id} for folder, name, file_id in rows]
         listing = cluster.Listing([{"name": "dev.sft", "id": "f"}], files=files)
         self.assertEqual(self.menu(listing), ["flux/dev.sft", "x.sft", "checkpoints/x.sft", cluster.DEMO])
@@ -69,7 +73,12 @@ class Loading(unittest.TestCase):
     def test_waits_are_described_without_internal_terms(self) -> None:
         client, target = mock.Mock(), cluster.Target(mock.Mock(), "studio-klein")
         client.uploading.locked.return_value = False
-        deployment = {"spec": {"model": "klein.safetensors"}, "plan": [{"node": "den"}], "message": "stage 1", "seconds_left": 0}
+        deployment = {
+            "spec": {"model": "klein.safetensors"},
+            "plan": [{"node": "den"}],
+            "message": "stage 1",
+            "seconds_left": 0,
+        }
         for more, expected in (
             ({"state": "placing"}, "Choosing where to load klein"),
             ({"state": "waiting"}, "Waiting for another prompt to finish, because klein needs its memory"),
@@ -89,7 +98,9 @@ class Loading(unittest.TestCase):
         target.cluster.deployment.side_effect = waiting
         self.enterContext(mock.patch.object(cluster.Target, "owned", True))
         self.enterContext(mock.patch.object(endpoint_state, "machine"))
-        self.enterContext(mock.patch.object(target, "_acquire", side_effect=[*busy, *waiting, {"name": "klein", "state": "ready"}]))
+        self.enterContext(
+            mock.patch.object(target, "_acquire", side_effect=[*busy, *waiting, {"name": "klein", "state": "ready"}])
+        )
         with self.assertLogs("distorch", "INFO") as logs:
             target._await({}, [], call, "run", {})
         self.assertEqual((shown, len(logs.output)), ([f"about {left} s left" for left in (9, 8, 7, 6)], 2))

@@ -198,15 +198,22 @@ class Changes(Case):
     def test_a_gpu_computes_the_checksum_of_the_cpu(self):
         for count in (1, 6, 2 * checksums.ROW_WORDS, 5 * checksums.ROW_WORDS + 1):
             t = noise(count + 1).bfloat16()[1:]
-            self.assertEqual(checksums.finish_checksums([t], [checksums.start_checksum(t)]), [checksums.compute_checksum(t)])
+            self.assertEqual(
+                checksums.finish_checksums([t], [checksums.start_checksum(t)]), [checksums.compute_checksum(t)]
+            )
 
     def test_uploaded_copies_leave_the_ram(self):
         own, folder = layer(1), self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         self.enterContext(mock.patch("folder_paths.get_temp_directory", return_value=folder, create=True))
-        with mock.patch.object(pack_weights, "MIN_SPILLED_BYTES", 0), mock.patch.object(recording_state.snapshots.spiller, "submit", operator.call):
+        with (
+            mock.patch.object(pack_weights, "MIN_SPILLED_BYTES", 0),
+            mock.patch.object(recording_state.snapshots.spiller, "submit", operator.call),
+        ):
             self.sample(lambda h, x: own(h))
         file = recording_state.brought_files.find(self.graphs[0].files[1])
-        self.assertEqual(len({t.untyped_storage() for t in (*file.tensors.values(), *(s.data for s in file.snapshots))}), 1)
+        self.assertEqual(
+            len({t.untyped_storage() for t in (*file.tensors.values(), *(s.data for s in file.snapshots))}), 1
+        )
         self.assertEqual(blobs.BroughtFile(file.tensors).digest, file.digest)
 
 

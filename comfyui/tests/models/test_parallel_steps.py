@@ -41,7 +41,9 @@ def sample_in_sequence(*args, **kwargs):
 def with_momentum(model):
     """Adds a guidance function that keeps state, as APG does."""
     model, seen = model.clone(), []
-    model.model_options["sampler_post_cfg_function"] = [lambda args: seen.append(args["denoised"]) or sum(seen[-2:]) / 2]
+    model.model_options["sampler_post_cfg_function"] = [
+        lambda args: seen.append(args["denoised"]) or sum(seen[-2:]) / 2
+    ]
     return model
 
 
@@ -112,7 +114,9 @@ class HandWritten(windows.HandWrittenCase):
     def test_code_with_state_runs_in_sequence_and_is_named(self):
         cached, wrapped, masked, windowed = (self.model.clone() for _ in range(4))
         cached.model_options["transformer_options"]["easycache"] = object()
-        wrapped.add_wrapper_with_key(WrappersMP.APPLY_MODEL, "other", lambda call, *args, **kwargs: call(*args, **kwargs))
+        wrapped.add_wrapper_with_key(
+            WrappersMP.APPLY_MODEL, "other", lambda call, *args, **kwargs: call(*args, **kwargs)
+        )
         masked.model_options["denoise_mask_function"] = with_momentum
         windowed.model_options["context_handler"] = context_windows.IndexListContextHandler()
         scheduled = server.condition()
@@ -137,7 +141,10 @@ class HandWritten(windows.HandWrittenCase):
                 mm.interrupted.set()
             return forward.call.cancelled.wait() if forward.step else run(forward)
 
-        with mock.patch.object(remote.Forward, "run", wait_for_cancel), self.assertRaises(mm.InterruptProcessingException):
+        with (
+            mock.patch.object(remote.Forward, "run", wait_for_cancel),
+            self.assertRaises(mm.InterruptProcessingException),
+        ):
             sample(self.model)
         self.assertEqual([forward.call.cancelled.is_set() for forward in self.forwards], [False, True, True])
 

@@ -41,7 +41,9 @@ class Precision(case.Connected):
         """Adds the route for shared deployments to the fake cluster."""
         spec = body.get("spec", body)
         if not self.knows_precision and (field := next((f for f in precision.FIELDS if f in spec), None)):
-            raise nodes.ClusterError(f'the spec is not valid for this route: json: unknown field "{field}"', "bad_request")
+            raise nodes.ClusterError(
+                f'the spec is not valid for this route: json: unknown field "{field}"', "bad_request"
+            )
         if path.partition("?")[0] != "/v1/deployments":
             return self.send(method, path, body, *rest)
         self.specs.append(spec)
@@ -83,7 +85,11 @@ class Precision(case.Connected):
         dequantised = "int8=reference,fp8=reference,mxfp8=reference,nvfp4=reference"
         cases: list[tuple[dict[str, str], test_speed.Node, dict[str, str]]] = [
             ({}, sage, {"kernels": "attention=fastest"}),
-            ({}, lambda m: test_speed.patch_forward(m, test_speed.wan_sageattn_forward), {"kernels": "attention=fastest"}),
+            (
+                {},
+                lambda m: test_speed.patch_forward(m, test_speed.wan_sageattn_forward),
+                {"kernels": "attention=fastest"},
+            ),
             ({"kernels": "norm=kitchen"}, sage, {"kernels": "norm=kitchen,attention=fastest"}),
             ({"kernels": "attention=reference"}, sage, {}),
             ({"precision": "comfyui"}, pytorch, {"kernels": "attention=reference"}),
@@ -126,7 +132,9 @@ class Precision(case.Connected):
 
     def test_one_line_says_that_exact_is_much_slower(self) -> None:
         describe = server.Server.deployment
-        with mock.patch.object(server.Server, "deployment", lambda *args: {**describe(*args), "notes": ["other", SLOW]}):
+        with mock.patch.object(
+            server.Server, "deployment", lambda *args: {**describe(*args), "notes": ["other", SLOW]}
+        ):
             self.assertEqual(self.notices(self.loaded()), [SLOW + "; set precision to comfyui in the loader"])
 
     def test_a_deployment_keeps_its_precision(self) -> None:

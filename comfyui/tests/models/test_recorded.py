@@ -134,9 +134,17 @@ class Recorded(WithBothForms):
 
     def test_samplings_have_equal_setups_until_a_patch_or_a_shape_changes(self):
         model = self.patched()
-        for sampled, options in ((model, {}), (model, {}), (model, {"cfg": 2.0}), (model, {"batch": 2}), (self.patched(), {})):
+        for sampled, options in (
+            (model, {}),
+            (model, {}),
+            (model, {"cfg": 2.0}),
+            (model, {"batch": 2}),
+            (self.patched(), {}),
+        ):
             self.sample(sampled, steps=2, **options)
-        self.assertEqual([setup == self.backend.setups[0] for setup in self.backend.setups], [True, True, False, False, False])
+        self.assertEqual(
+            [setup == self.backend.setups[0] for setup in self.backend.setups], [True, True, False, False, False]
+        )
 
     def test_a_patch_that_appears_later_restarts_the_sampling(self):
         def patch_late(apply, args):

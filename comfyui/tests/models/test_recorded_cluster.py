@@ -28,7 +28,9 @@ class Cluster(test_cluster.Cluster):
     names = "a", "b", "c"
 
     def start(self):
-        with unittest.mock.patch.dict(os.environ, DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable):
+        with unittest.mock.patch.dict(
+            os.environ, DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable
+        ):
             super().start()
 
     def write_models(self):
@@ -104,7 +106,10 @@ class RecordedOnCluster(unittest.TestCase):
             return sum(gates, model(x, self.context))
 
         forward = deployment.RecordedForward
-        with backend.running(run), unittest.mock.patch.object(forward, "_post", autospec=True, side_effect=forward._post) as post:
+        with (
+            backend.running(run),
+            unittest.mock.patch.object(forward, "_post", autospec=True, side_effect=forward._post) as post,
+        ):
             for seed in range(5):
                 x = noise(1, 4, 8, 8, seed=seed)
                 if seed == 3:
@@ -209,7 +214,9 @@ class RecordedOnCluster(unittest.TestCase):
                     layers[3][0].neg_(), layers[5][1].neg_()
                 x = noise(2, WIDTH, seed=step)
                 with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
-                    self.assertTrue(torch.equal(recording.call(backend, adapted, self.model, x), adapted(self.local, x)))
+                    self.assertTrue(
+                        torch.equal(recording.call(backend, adapted, self.model, x), adapted(self.local, x))
+                    )
                 if step in (2, 3):
                     sent = [c.args[2] for c in call.call_args_list if c.args[0] in ("POST", "PUT")]
                     self.assertLess(sum(map(len, sent)), 2 * x.nbytes)
@@ -224,7 +231,9 @@ class RecordedOnCluster(unittest.TestCase):
         for seed, tokens in enumerate((77, 77, 77, 60)):
             run, text = remote.Run(), noise(tokens, WIDTH, seed=seed)
             with backend.running(run), torch.inference_mode():
-                self.assertTrue(torch.equal(recording.call(backend, attend, self.model, text), attend(self.local, text)))
+                self.assertTrue(
+                    torch.equal(recording.call(backend, attend, self.model, text), attend(self.local, text))
+                )
             epochs.append(self.cluster.deployment(backend.target.part)["epoch"])
             self.cluster.client().call("DELETE", f"/v1/runs/{run.id}")
         self.assertEqual(len(set(epochs[1:])), 1)  # the second prompt needs more memory for inputs
@@ -236,7 +245,9 @@ class RecordedOnCluster(unittest.TestCase):
         with self.assertRaisesRegex(ClusterError, "index"):
             recording.call(backend, torch.nn.functional.embedding, torch.tensor([16]), weight)
         with self.assertRaisesRegex(ClusterError, "absent"):
-            recording.call(backend, torch.add, recording.weight(self.file["id"], "absent", (32,), torch.float32), noise(32))
+            recording.call(
+                backend, torch.add, recording.weight(self.file["id"], "absent", (32,), torch.float32), noise(32)
+            )
         self.assert_step(backend, 0)
 
     def test_a_token_without_the_scope_gives_the_fix(self):

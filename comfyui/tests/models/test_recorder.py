@@ -34,7 +34,11 @@ def noise(*shape, seed=0):
 class Block(torch.nn.Module):
     def __init__(self, width):
         super().__init__()
-        self.norm, self.qkv, self.out = torch.nn.LayerNorm(width), torch.nn.Linear(width, 3 * width), torch.nn.Linear(width, width)
+        self.norm, self.qkv, self.out = (
+            torch.nn.LayerNorm(width),
+            torch.nn.Linear(width, 3 * width),
+            torch.nn.Linear(width, width),
+        )
 
     def forward(self, x, context):
         q, k, v = self.qkv(self.norm(torch.cat([context, x], 1))).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
@@ -62,7 +66,9 @@ class Model(torch.nn.Module):
 
 def remote_twin(model, file):
     twin = copy.deepcopy(model)
-    twin.load_state_dict({k: recording.weight(file, k, t.shape, t.dtype) for k, t in model.state_dict().items()}, assign=True)
+    twin.load_state_dict(
+        {k: recording.weight(file, k, t.shape, t.dtype) for k, t in model.state_dict().items()}, assign=True
+    )
     return twin
 
 
@@ -162,9 +168,15 @@ class Recording(Case):
             return y
 
         patterns = [writes_into_real, changes_input_later, changes_layout, uses_masks, draws, rotates]
-        patterns += [adds_to_repeated_weight, lambda w: torch.einsum("ab->ba", w)[1:3], lambda w: noise(8).type_as(w).expand_as(w) * w]
+        patterns += [
+            adds_to_repeated_weight,
+            lambda w: torch.einsum("ab->ba", w)[1:3],
+            lambda w: noise(8).type_as(w).expand_as(w) * w,
+        ]
         patterns += [lambda w: torch.stack([w * 1, w * 1.0, w * 0.0, w * -0.0]).view(torch.int32)]
-        patterns += [lambda w: torch.cat(torch.broadcast_tensors(noise(8), w)).half().masked_fill(noise(8) > 0, -torch.inf)]
+        patterns += [
+            lambda w: torch.cat(torch.broadcast_tensors(noise(8), w)).half().masked_fill(noise(8) > 0, -torch.inf)
+        ]
         for pattern in patterns:
             with self.subTest(pattern.__name__):
                 self.assert_like_local(pattern)
@@ -175,7 +187,13 @@ class Recording(Case):
             total += (noise(8) @ w).sum()
             return read(total) * (w * noise(8))
 
-        reads = [float, lambda t: t.item(), lambda t: t.tolist(), lambda t: float(t.numpy()), lambda t: torch.tensor([t])]
+        reads = [
+            float,
+            lambda t: t.item(),
+            lambda t: t.tolist(),
+            lambda t: float(t.numpy()),
+            lambda t: torch.tensor([t]),
+        ]
         for i, read in enumerate(reads):
             with self.subTest(i):
                 self.assert_like_local(lambda w, read=read: read((noise(8) @ w).sum()) * (w * noise(8)), graphs=2)
@@ -302,7 +320,9 @@ class Weights(Case):
         twin = copy.deepcopy(layer.to(OTHER_DEVICE))
         self.assertEqual((twin.weight.device, isinstance(twin.weight, torch.nn.Parameter)), (OTHER_DEVICE, True))
         self.assertEqual(operations(recording.trace(twin.cpu(), noise(8))), ["linear.default"])
-        self.assertTrue(torch.equal(self.call(twin.double(), noise(8).double()), F.linear(noise(8).double(), self.real.double())))
+        self.assertTrue(
+            torch.equal(self.call(twin.double(), noise(8).double()), F.linear(noise(8).double(), self.real.double()))
+        )
         self.assertEqual(layer.weight.dtype, torch.float32)
 
     def test_expanded_tensors_move_with_the_model_and_stay_expanded(self):
@@ -365,7 +385,10 @@ class Refusals(Case):
             (reads_often, "more than 2 times", 2),
         ):
             line = function.__code__.co_firstlineno + offset
-            with self.subTest(cause), self.assertRaisesRegex(recording.Refused, f"{cause}.*{re.escape(__file__)}, line {line}"):
+            with (
+                self.subTest(cause),
+                self.assertRaisesRegex(recording.Refused, f"{cause}.*{re.escape(__file__)}, line {line}"),
+            ):
                 self.call(function, self.w)
 
     def test_wrong_shapes_give_the_error_of_pytorch(self):
@@ -456,6 +479,8 @@ class Prediction(Case):
 
     def test_only_unchanged_inputs_stay_kept(self):
         kept, context = blobs.KeptInputs(), noise(2048, 8)
-        chosen = [kept.choose(recording.trace(lambda i=i: noise(2048, 8, seed=i) @ self.w + context)) for i in (1, 2, 3)]
+        chosen = [
+            kept.choose(recording.trace(lambda i=i: noise(2048, 8, seed=i) @ self.w + context)) for i in (1, 2, 3)
+        ]
         self.assertEqual([list(c) for c in chosen], [[0, 1], [1], [1]])
         self.assertIs(chosen[0][1], chosen[2][1])

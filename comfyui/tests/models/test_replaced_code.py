@@ -194,7 +194,10 @@ class Model(case.Connected):
             self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, graphs))
 
     def test_text_that_is_changed_without_a_wrapper_needs_the_recorded_form(self):
-        with mock.patch.multiple(model_base, Flux=model_base.Flux3), mock.patch.object(test_recorded, "SmallModel", Preparing):
+        with (
+            mock.patch.multiple(model_base, Flux=model_base.Flux3),
+            mock.patch.object(test_recorded, "SmallModel", Preparing),
+        ):
             remote = self.load_model().remote
         remote.run = Run()
         text, _ = remote.preprocess_conds(noise(1, 2, 3))

@@ -21,7 +21,9 @@ def use_all_methods(w):
     y = y.reshape(numpy.int64(2), 8).flatten().expand(2, 16).reshape(torch.Size((4, 8)))
     y = y.to(torch.bfloat16).float().to(dtype=torch.float32).to("cpu") + w[:4].to(y)
     y += y * y - w[4:] * 0.5
-    return torch.stack([y * 1, y * 1.0, y * 0.0, y * -0.0, 2 * y, 1 + y, y + noise(8), y.to(torch.float32, copy=True)]).view(torch.int32)
+    return torch.stack(
+        [y * 1, y * 1.0, y * 0.0, y * -0.0, 2 * y, 1 + y, y + noise(8), y.to(torch.float32, copy=True)]
+    ).view(torch.int32)
 
 
 class Shortcuts(Case):
@@ -64,7 +66,12 @@ class Shortcuts(Case):
     def test_numpy_scalar_is_not_taken_for_an_equal_integer(self):
         def multiply(w):
             counts = (w * 100).to(torch.int32)
-            return counts * 2, counts * numpy.float64(2), (w * 0).view(torch.int32), (w * numpy.float64(-0.0)).view(torch.int32)
+            return (
+                counts * 2,
+                counts * numpy.float64(2),
+                (w * 0).view(torch.int32),
+                (w * numpy.float64(-0.0)).view(torch.int32),
+            )
 
         for _ in range(3):  # the first calls learn
             got = self.call(multiply, self.w)
@@ -82,7 +89,9 @@ class Shortcuts(Case):
                 return y + w
 
         for _ in range(2):
-            self.assertEqual(operations(recording.trace(add_twice, self.w)), ["add.Tensor", "sub.Tensor", "clone.default"])
+            self.assertEqual(
+                operations(recording.trace(add_twice, self.w)), ["add.Tensor", "sub.Tensor", "clone.default"]
+            )
 
     def test_no_collection_visits_the_recorded_values(self):
         def long_chain(w):

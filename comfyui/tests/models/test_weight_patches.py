@@ -34,7 +34,10 @@ class Patches(test_recorded.WithBothForms):
 
     def test_hand_written_forwards_have_the_strength_of_their_step_and_condition(self):
         self.sample(self.model, cfg=2.0, positive=self.hooked(0.0, 1.0, torch.tensor(0.5)))
-        found = {(int(m["branch"]), int(m["step"])): [u["strength"] for u in json.loads(m["loras"])] for m, *_ in self.server.forwards}
+        found = {
+            (int(m["branch"]), int(m["step"])): [u["strength"] for u in json.loads(m["loras"])]
+            for m, *_ in self.server.forwards
+        }
         self.assertEqual([found[key] for key in sorted(found)], [[0], [1], [0.5], [0], [0], [0]])
 
     def test_recorded_hook_changes_only_its_sampling(self):
@@ -110,7 +113,9 @@ class Reads(unittest.TestCase):
 
     def test_only_linear_algebra_on_an_activation_is_computed_here(self):
         backend = LocalBackend({"file": {"table": self.real}})
-        found = recording.call(backend, lambda x: torch.linalg.eigh(self.weight[:8] * x)[0] * self.weight[0], torch.ones(8))
+        found = recording.call(
+            backend, lambda x: torch.linalg.eigh(self.weight[:8] * x)[0] * self.weight[0], torch.ones(8)
+        )
         torch.testing.assert_close(found, torch.linalg.eigh(self.real[:8])[0] * self.real[0])
         with self.assertRaisesRegex(recording.Refused, "the operation aten.cholesky_inverse"):
             recording.call(backend, lambda x: torch.cholesky_inverse(self.weight[:8] * x), torch.ones(8))
@@ -146,11 +151,17 @@ class Reads(unittest.TestCase):
     def test_refusal_names_the_node_of_the_code_or_else_the_running_node(self):
         prompt = {"3": {"class_type": "KSampler"}, "7": {"class_type": "Patch"}}
         running = mock.Mock()
-        running.PromptServer.instance.configure_mock(last_node_id="3", **{"prompt_queue.currently_running": {0: (0, "", prompt)}})
-        with mock.patch.dict(sys.modules, server=running, nodes=types.SimpleNamespace(NODE_CLASS_MAPPINGS={"Patch": Reads})):
+        running.PromptServer.instance.configure_mock(
+            last_node_id="3", **{"prompt_queue.currently_running": {0: (0, "", prompt)}}
+        )
+        with mock.patch.dict(
+            sys.modules, server=running, nodes=types.SimpleNamespace(NODE_CLASS_MAPPINGS={"Patch": Reads})
+        ):
             self.assertRegex(str(recording.Refused("it")), r"line \d+, of node 7, Patch\)")
             self.assertIn("(node 3, KSampler)", str(refuse.cannot_copy()))
             running.PromptServer.instance.last_node_id = None  # a prompt without a client id
-            running.global_progress_registry.nodes = {k: {"state": mock.Mock(value=v)} for k, v in (("3", "running"), ("7", "finished"))}
+            running.global_progress_registry.nodes = {
+                k: {"state": mock.Mock(value=v)} for k, v in (("3", "running"), ("7", "finished"))
+            }
             sys.modules["comfy_execution.progress"] = running
             self.assertIn("(node 3, KSampler)", str(refuse.cannot_copy()))

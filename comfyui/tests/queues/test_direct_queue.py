@@ -44,7 +44,9 @@ class DirectQueue(unittest.TestCase):
         cls.rig = Rig(has_two_gpus=True)
         cls.addClassCleanup(cls.rig.close)
         cls.comfyui = cls.rig.comfyui
-        cls.rig.wait_for_status("the GPU has passed its test job", lambda status: status["readiness"]["state"] == "ready")
+        cls.rig.wait_for_status(
+            "the GPU has passed its test job", lambda status: status["readiness"]["state"] == "ready"
+        )
 
     def setUp(self):
         self.rig.warm_up(make_ancestral_prompt())
@@ -84,7 +86,9 @@ class DirectQueue(unittest.TestCase):
         self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values), self.comfyui.read_log())
 
     def test_a_packs_sampler_is_served_with_node_outputs(self):
-        prompts = [make_prompt(sampler=make_sampler("SamplerWithModel", sampler_name="euler_ancestral")) for _ in range(3)]
+        prompts = [
+            make_prompt(sampler=make_sampler("SamplerWithModel", sampler_name="euler_ancestral")) for _ in range(3)
+        ]
         self.run_chosen(prompts[0])
         _, served = self.rig.run_queue(prompts[1:])
         self.assert_from_second_gpu(served)
@@ -124,7 +128,11 @@ class DirectQueue(unittest.TestCase):
         kept = node("PassModel", model=["adapter", 0])
         second = make_sampler("AdaptedSampler", model=["kept", 0], latent_image=["sampler", 0], denoise=0.5)
         save = node("SaveLatent", samples=["second", 0], filename_prefix="image")
-        prompts = [make_adapted_prompt(), make_adapted_prompt(kept=kept, second=second, save=save), make_adapted_prompt()]
+        prompts = [
+            make_adapted_prompt(),
+            make_adapted_prompt(kept=kept, second=second, save=save),
+            make_adapted_prompt(),
+        ]
         self.assertEqual(self.serve_adapted(prompts), [0, 1, 0])
 
     def test_comfyui_runs_a_skipped_patch_after_a_miss(self):

@@ -306,7 +306,9 @@ class GuestChanges(GuestScene):
         agent = self.rig.cluster.agents[OTHER_PC]
         agent.send_signal(signal.SIGSTOP)
         try:
-            self.comfyui.wait_until("the coordinator has lost the PC", lambda: OTHER_PC not in self.rig.cluster.list_ready())
+            self.comfyui.wait_until(
+                "the coordinator has lost the PC", lambda: OTHER_PC not in self.rig.cluster.list_ready()
+            )
             self.rig.find_pcs()
         finally:
             agent.send_signal(signal.SIGCONT)

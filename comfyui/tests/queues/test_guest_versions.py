@@ -124,7 +124,9 @@ class OtherVersionOnUnequalGPU(Scene):
     def test_another_formula_of_a_sampler_is_named(self) -> None:
         self.update_other_pc(SAMPLING, SAMPLING + b" * 1.5")
         sampler = {"model": ["lora", 0], "negative": ["other", 0], "cfg": 2.0}
-        self.repeat_twice(lambda _: make_guest_prompt(other=node("Text", text="a dot"), sampler=make_sampler(**sampler)))
+        self.repeat_twice(
+            lambda _: make_guest_prompt(other=node("Text", text="a dot"), sampler=make_sampler(**sampler))
+        )
         self.assertIn("(KSampler) gives another result in its ComfyUI", self.read_engine())
         self.assertIn("or its GPU rounds too differently", self.read_engine())
 

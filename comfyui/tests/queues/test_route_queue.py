@@ -28,7 +28,9 @@ class Routes(Scene):
             self.choose(route)
             prompt = make_prompt()
             result = self.comfyui.run(prompt)
-            self.assert_counts(result, *{"here": (STEPS, 0), "together": (0, STEPS), OTHER_PC: (0, self.REMOTE_STEPS)}[route])
+            self.assert_counts(
+                result, *{"here": (STEPS, 0), "together": (0, STEPS), OTHER_PC: (0, self.REMOTE_STEPS)}[route]
+            )
             (names,) = re.findall(r"(?m)^Made on (.+) in [\d.]+ m?s$", result.text)
             if route == "together":  # The coordinator may leave a GPU out.
                 gpus = [gpu for gpu, pc in zip(gpus, (THIS_PC, OTHER_PC)) if pc in names]

@@ -67,7 +67,9 @@ class Partner:
         self.addCleanup(self.comfyui.request, "/distorch/next", {})
         self.comfyui.wait_until("the child has loaded", lambda: self.rig.plan(0.5) and self.count_loads() > before)
         self.rig.settle()
-        self.assertEqual(self.list_gpus(self.comfyui.run(prompt)), ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.assertEqual(
+            self.list_gpus(self.comfyui.run(prompt)), ["this GPU", self.rig.helper], self.comfyui.read_log()
+        )
         self.assertEqual(self.count_loads(), before + 1)
 
     def count_loads(self):
@@ -104,7 +106,9 @@ class DirectChild(Partner, unittest.TestCase):
 
     def test_both_samplers_of_a_prompt_are_shared(self):
         second = make_sampler(model=["lora", 0], cfg=2.0, negative=["bad", 0], latent_image=["sampler", 0], denoise=0.5)
-        prompt = make_guided_prompt(second=second, save=node("SaveLatent", samples=["second", 0], filename_prefix="image"))
+        prompt = make_guided_prompt(
+            second=second, save=node("SaveLatent", samples=["second", 0], filename_prefix="image")
+        )
         result = self.comfyui.run(prompt)
         self.assertEqual(self.list_gpus(result), 2 * ["this GPU", self.rig.helper], self.comfyui.read_log())
         self.assert_like_alone(prompt, result)

@@ -40,7 +40,9 @@ class VideoGroups(Scene):
         self.assert_local(self.comfyui.run(make_video()))
         self.assert_local(self.run_shared(make_video(strength=0.6)))  # That step had another LoRA strength.
         self.assert_local(self.run_shared(make_video(), factor=1.2))
-        self.assertRegex(" ".join(self.rig.plan()["status"]["returned"]), "stays on one GPU.* which rounding does not explain")
+        self.assertRegex(
+            " ".join(self.rig.plan()["status"]["returned"]), "stays on one GPU.* which rounding does not explain"
+        )
         self.assert_local(self.run_shared(make_video()))
 
         self.comfyui.request("/distorch/retry", {})

@@ -32,7 +32,21 @@ from world import DEMO, FLAGS, MODEL
 LIMIT = 0.5  # the documented one
 ROUNDING = LIMIT / 5  # a correct PC must stay well below the limit
 # With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has. unet is a recorded model.
-FAMILIES = ("chroma", "flux2", "hunyuan_video", "krea2", "ltx2", "ltxv", "lumina2", "mochi", "qwen_image", "sd35", "wan_t2v", "z_image", "unet")
+FAMILIES = (
+    "chroma",
+    "flux2",
+    "hunyuan_video",
+    "krea2",
+    "ltx2",
+    "ltxv",
+    "lumina2",
+    "mochi",
+    "qwen_image",
+    "sd35",
+    "wan_t2v",
+    "z_image",
+    "unet",
+)
 EXACT_GUIDANCE = 4.0  # ComfyUI computes in f32 on a CPU, and the cluster in bf16. Both embed this value equally.
 DTYPES = {"bf16": torch.bfloat16, "fp8": torch.float8_e4m3fn}
 FAULTY_ATTENTION = """
@@ -66,7 +80,11 @@ class AutomaticCheck(Base):
         env = {"DISTORCH_LOCAL_NODES": "a,b", "DISTORCH_TEST_FAMILIES": " ".join(FAMILIES)}
         cls.comfy = world.boot("automatic-check", [*FLAGS, "--cache-classic", "--bf16-unet"], env=env)
         cls.agents.callback(cls.comfy.stop)
-        cls.input, cls.models, cls.store = cls.comfy.base / "input", cls.comfy.base / "models", cls.comfy.base / "user" / "distorch-checks.json"
+        cls.input, cls.models, cls.store = (
+            cls.comfy.base / "input",
+            cls.comfy.base / "models",
+            cls.comfy.base / "user" / "distorch-checks.json",
+        )
         (cls.comfy.base / "user" / "distorch-lookahead.txt").write_text("DistorchTestPaced\nDistorchTestFamilyText\n")
         cls.comfy.post("/settings", {SWITCH: True})
         cls.comfy.get("/distorch/sidebar")  # reads the setting, and so starts the child
@@ -97,18 +115,28 @@ class AutomaticCheck(Base):
         wait_for("the other PC", WAIT_SECONDS, lambda: self.status()["other_pcs"] == [ATTIC], 0.2)
 
     def prompt(
-        self, seed: int = 1, change: Change | None = None, file: str = MODEL, family: str = "", weight_dtype: str = "default", guidance: float = EXACT_GUIDANCE
+        self,
+        seed: int = 1,
+        change: Change | None = None,
+        file: str = MODEL,
+        family: str = "",
+        weight_dtype: str = "default",
+        guidance: float = EXACT_GUIDANCE,
     ) -> Graph:
         g = Graph()
         g.tag, g.recipe = f"p{next(NUMBERS)}", {"change": change}
         model = g.add("UNETLoader", unet_name=file, weight_dtype=weight_dtype)
         if family:
-            positive, negative = (g.add("DistorchTestFamilyText", family=family, seed=text, extra="") for text in (1, 2))
+            positive, negative = (
+                g.add("DistorchTestFamilyText", family=family, seed=text, extra="") for text in (1, 2)
+            )
             latent = [positive[0], 1]
         else:
             positive, negative = (g.add("DistorchDemoText", prompt=text) for text in (TEXT, ""))
             latent = g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
-        positive, negative = (g.add("FluxGuidance", conditioning=text, guidance=guidance) for text in (positive, negative))
+        positive, negative = (
+            g.add("FluxGuidance", conditioning=text, guidance=guidance) for text in (positive, negative)
+        )
         g.sampler = g.add(
             "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative, latent_image=latent,
             seed=seed, steps=8 if change is pace else 1, cfg=2.0, sampler_name="euler", scheduler="simple", denoise=1.0,
@@ -159,7 +187,9 @@ class AutomaticCheck(Base):
         self.assertEqual(self.log().count("passed the automatic check"), 1)
 
     def test_a_node_may_copy_the_options(self) -> None:
-        self.assert_passes(self.prompt(change=lambda g, model: g.add("DistorchTestDriftingLora", model=model, change="copy")))
+        self.assert_passes(
+            self.prompt(change=lambda g, model: g.add("DistorchTestDriftingLora", model=model, change="copy"))
+        )
 
     def test_b_wrong_kernel(self) -> None:
         self.fault.write_text("wrong")
@@ -167,9 +197,13 @@ class AutomaticCheck(Base):
         wrong = self.image(served)
         self.assertRegex("".join(served.texts), SERVED)
         state, text = self.wait_for_check()
-        report.row("automatic check: a wrong attention kernel", f"{self.read_error():.3f}", f"> {LIMIT}", state == "excluded")
+        report.row(
+            "automatic check: a wrong attention kernel", f"{self.read_error():.3f}", f"> {LIMIT}", state == "excluded"
+        )
         self.assertEqual(state, "excluded", text)
-        runs = self.queue([served.graph, self.prompt(5, pace)]) + self.queue([self.prompt(5, pace)], extra_data={"distorch_run_on": ATTIC})
+        runs = self.queue([served.graph, self.prompt(5, pace)]) + self.queue(
+            [self.prompt(5, pace)], extra_data={"distorch_run_on": ATTIC}
+        )
         (right,) = {self.image(run)[0] for run in runs}
         self.assertNotEqual(right, wrong[0], "ComfyUI's cache has kept the excluded PC's result")
 
@@ -193,13 +227,26 @@ class AutomaticCheck(Base):
         state, text = self.check(self.prompt())
         self.assertEqual((state, "NaN" in text), ("excluded", True), text)
         url, use = f"http://127.0.0.1:{self.comfy.port}", {"pc": ATTIC, "action": "use"}
-        for body, headers, code in ((use, {"X-Forwarded-For": "192.0.2.1"}, 403), ([], {}, 400), ({**use, "pc": "cellar"}, {}, 409)):
+        for body, headers, code in (
+            (use, {"X-Forwarded-For": "192.0.2.1"}, 403),
+            ([], {}, 400),
+            ({**use, "pc": "cellar"}, {}, 409),
+        ):
             with self.assertRaises(urllib.error.HTTPError) as caught:
-                urllib.request.urlopen(urllib.request.Request(f"{url}/distorch/check-status", json.dumps(body).encode(), headers))
+                urllib.request.urlopen(
+                    urllib.request.Request(f"{url}/distorch/check-status", json.dumps(body).encode(), headers)
+                )
             self.assertEqual(caught.exception.code, code)
         self.fault.write_text("")
         settings = json.dumps({"url": url, "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder))})
-        done = subprocess.run(["node", pathlib.Path(__file__).with_suffix(".mjs")], input=settings, text=True, capture_output=True, timeout=600, check=False)
+        done = subprocess.run(
+            ["node", pathlib.Path(__file__).with_suffix(".mjs")],
+            input=settings,
+            text=True,
+            capture_output=True,
+            timeout=600,
+            check=False,
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def test_e_other_inputs_in_the_child(self) -> None:
@@ -211,10 +258,15 @@ class AutomaticCheck(Base):
 
     def test_e_other_lora_in_the_child(self) -> None:
         name = "final_layer.linear"
-        save_file({f"diffusion_model.{name}.diff": -load_file(DEMO / MODEL)[f"{name}.weight"]}, self.models / "loras" / "negating.safetensors")
+        save_file(
+            {f"diffusion_model.{name}.diff": -load_file(DEMO / MODEL)[f"{name}.weight"]},
+            self.models / "loras" / "negating.safetensors",
+        )
 
         def change(g: Graph, model: list[Any]) -> list[Any]:
-            return add_lora(g, model, g.add("DistorchTestDriftingNumber", comfyui=0.1, child=2.0), "negating.safetensors")
+            return add_lora(
+                g, model, g.add("DistorchTestDriftingNumber", comfyui=0.1, child=2.0), "negating.safetensors"
+            )
 
         self.assert_inconclusive(self.prompt(change=change), "a LoRA")
         self.assert_passes(self.prompt())
@@ -246,26 +298,47 @@ class AutomaticCheck(Base):
             metadata = file.metadata()
         for name, dtype in DTYPES.items():
             path = self.models / "diffusion_models" / name_file(family, name)
-            save_file({key: t.to(dtype if t.ndim == 2 and key.endswith("weight") else torch.bfloat16) for key, t in load_file(source).items()}, path, metadata)
-            self.addCleanup(shutil.copyfile(path, source.with_name("copy.part")).replace(source.with_name(path.name)).unlink)
+            save_file(
+                {
+                    key: t.to(dtype if t.ndim == 2 and key.endswith("weight") else torch.bfloat16)
+                    for key, t in load_file(source).items()
+                },
+                path,
+                metadata,
+            )
+            self.addCleanup(
+                shutil.copyfile(path, source.with_name("copy.part")).replace(source.with_name(path.name)).unlink
+            )
 
     def test_f_families(self) -> None:
         cluster, families = self.world.cluster, ("", *FAMILIES)
         for family in families:
             self.write_family(family)
-        cluster.wait_until("the files on all agents", lambda: cluster.copies(name_file(families[-1], "fp8")) == len(cluster.agents))
+        cluster.wait_until(
+            "the files on all agents", lambda: cluster.copies(name_file(families[-1], "fp8")) == len(cluster.agents)
+        )
         for dtype in DTYPES:
             errors = {}
             for family in families:
                 with self.subTest(family=family, dtype=dtype):
-                    errors[family or "flux"] = self.assert_passes(self.prompt(file=name_file(family, dtype), family=family))
+                    errors[family or "flux"] = self.assert_passes(
+                        self.prompt(file=name_file(family, dtype), family=family)
+                    )
                 cluster.undeploy_all()
             worst = max(errors, key=errors.get)
-            report.row(f"automatic check: largest error of {len(errors)} families in {dtype} ({worst})", f"{errors[worst]:.3f}", str(LIMIT))
+            report.row(
+                f"automatic check: largest error of {len(errors)} families in {dtype} ({worst})",
+                f"{errors[worst]:.3f}",
+                str(LIMIT),
+            )
         self.reset()
         state, text = self.check(self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5))
         self.assertEqual(state, "checked", text)
-        report.row("automatic check: flux2 in fp8 with guidance 3.5, which only bf16 rounds", f"{self.read_error():.3f}", str(LIMIT))
+        report.row(
+            "automatic check: flux2 in fp8 with guidance 3.5, which only bf16 rounds",
+            f"{self.read_error():.3f}",
+            str(LIMIT),
+        )
 
 
 def name_file(family: str, dtype: str) -> str:

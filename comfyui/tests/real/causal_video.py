@@ -39,11 +39,33 @@ def add_sampling(g: Graph, model: list, patch=None, chunk=1, image=False, cfg=1.
     latent = g.add("EmptyARVideoLatent", **size)
     if image:
         start = g.add("EmptyImage", width=64, height=48, batch_size=1, color=0x3070C0)
-        model = g.add("ARVideoI2V", model=model, vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors"), start_image=start, **size)
-    sampler = g.add("SamplerARVideo", num_frame_per_block=chunk) if chunk else g.add("KSamplerSelect", sampler_name="euler")
-    sigmas = g.add("SplitSigmas", sigmas=g.add("BasicScheduler", model=model, scheduler="simple", steps=STEPS, denoise=1.0), step=steps)
+        model = g.add(
+            "ARVideoI2V",
+            model=model,
+            vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors"),
+            start_image=start,
+            **size,
+        )
+    sampler = (
+        g.add("SamplerARVideo", num_frame_per_block=chunk) if chunk else g.add("KSamplerSelect", sampler_name="euler")
+    )
+    sigmas = g.add(
+        "SplitSigmas",
+        sigmas=g.add("BasicScheduler", model=model, scheduler="simple", steps=STEPS, denoise=1.0),
+        step=steps,
+    )
     texts = {"positive": encode(g, TEXT), "negative": encode(g, "blur" + " " * next(_prompts))}
-    sampled = g.add("SamplerCustom", model=model, add_noise=True, noise_seed=7, cfg=cfg, sampler=sampler, sigmas=sigmas, latent_image=latent, **texts)
+    sampled = g.add(
+        "SamplerCustom",
+        model=model,
+        add_noise=True,
+        noise_seed=7,
+        cfg=cfg,
+        sampler=sampler,
+        sigmas=sigmas,
+        latent_image=latent,
+        **texts,
+    )
     return g.save(sampled, "causal")
 
 
@@ -57,7 +79,9 @@ class CausalVideo(unittest.TestCase):
         models.mkdir()
         for file in (DECODER, *(world.comfy.base / "models/diffusion_models" / name for name in (CAUSAL, UNMARKED))):
             shutil.copy(file, models)
-        cls.cluster = Cluster(world.cluster.distorch, world.folder / "causal", [models], "--comfy-listen", f"127.0.0.1:{free_port()}")
+        cls.cluster = Cluster(
+            world.cluster.distorch, world.folder / "causal", [models], "--comfy-listen", f"127.0.0.1:{free_port()}"
+        )
         cls.addClassCleanup(cls.cluster.stop)
         for name in "ab":
             cls.cluster.agent(name, "2GB")
@@ -69,7 +93,9 @@ class CausalVideo(unittest.TestCase):
         self.addCleanup(lambda: self.world.connect(self.world.comfy, self.world.line))
 
     def load(self, g: Graph, **inputs) -> list:
-        return g.add(self.world.loader, **{"model": CAUSAL, "dtype": "f32", "virtual_vram_gb": 0.0, "allocation": "", **inputs})
+        return g.add(
+            self.world.loader, **{"model": CAUSAL, "dtype": "f32", "virtual_vram_gb": 0.0, "allocation": "", **inputs}
+        )
 
     def queue(self, loader=None, **how):
         g = Graph()
@@ -143,19 +169,39 @@ class CausalVideo(unittest.TestCase):
 
     def test_stream_of_a_text_equals_that_of_its_saved_conditioning(self):
         g, out = Graph(), self.world.folder / "stream.y4m"
-        saved = g.add("DistorchSaveConditioning", model=self.load(g), positive=encode(g, TEXT), filename_prefix="fox")[0]
+        saved = g.add("DistorchSaveConditioning", model=self.load(g), positive=encode(g, TEXT), filename_prefix="fox")[
+            0
+        ]
         file = self.comfy.base / "output" / self.comfy.run(g).outputs[saved]["conditioning"][0]["filename"]
         self.cluster.command("comfy", "add", f"http://127.0.0.1:{self.comfy.port}", "--name", "encoder")
         self.addCleanup(self.cluster.command, "comfy", "remove", "encoder")
-        self.cluster.wait_until("the worker", lambda: json.loads(self.cluster.command("comfy", "list", "-o", "json"))["workers"][0]["state"] == "idle")
+        self.cluster.wait_until(
+            "the worker",
+            lambda: json.loads(self.cluster.command("comfy", "list", "-o", "json"))["workers"][0]["state"] == "idle",
+        )
 
         def stream(*prompt) -> bytes:
             out.unlink(missing_ok=True)
-            self.cluster.command("stream", "--model", CAUSAL, "--decoder", DECODER.name, "--width=64", "--height=48", "--frames=9", "--out", out, *prompt)
+            self.cluster.command(
+                "stream",
+                "--model",
+                CAUSAL,
+                "--decoder",
+                DECODER.name,
+                "--width=64",
+                "--height=48",
+                "--frames=9",
+                "--out",
+                out,
+                *prompt,
+            )
             return out.read_bytes()
 
         want = stream("--conditioning", file)
-        self.assertEqual([stream("--text-encoder", ENCODER, "--prompt", text) == want for text in (TEXT, "a hen", TEXT)], [True, False, True])
+        self.assertEqual(
+            [stream("--text-encoder", ENCODER, "--prompt", text) == want for text in (TEXT, "a hen", TEXT)],
+            [True, False, True],
+        )
 
     def test_with_a_killed_agent(self):
         """The last check, because the agent stays lost."""
@@ -170,6 +216,11 @@ class CausalVideo(unittest.TestCase):
         agent.kill()
         gate.unlink()
         is_equal = self.latent(run, saved).equal(want)
-        row("causal WAN: an agent killed before the fourth chunk", "equal" if is_equal else "-", "bit-identical", is_equal)
+        row(
+            "causal WAN: an agent killed before the fourth chunk",
+            "equal" if is_equal else "-",
+            "bit-identical",
+            is_equal,
+        )
         self.assertTrue(is_equal)
         self.assertIn("rebuilt from the finished chunks", "".join(run.texts))

@@ -42,7 +42,13 @@ PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")
 CONTROLNET_FILES, CONTROLNET_BYTES = re.compile(r"control_v11\w+\.pth"), 1_450_000_000  # ControlNet 1.1 in float32.
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
-OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE", "GUIDER"}  # Those that the sample's costly nodes return or reach.
+OBJECT_TYPES = {
+    "MODEL",
+    "CLIP",
+    "VAE",
+    "DETAILER_PIPE",
+    "GUIDER",
+}  # Those that the sample's costly nodes return or reach.
 MEDIA_OUTPUTS = {"videos": re.compile("Video|Animat"), "sounds": re.compile("Audio")}  # In the classes of output nodes.
 TEMPLATES_PACKAGE = "comfyui_workflow_templates_json"
 LABELS = configparser.ConfigParser(allow_no_value=True, delimiters=["="], interpolation=None)
@@ -67,15 +73,27 @@ def import_planner(checkout):
 
 def make_class(name, described):
     """Returns a class for a node that this ComfyUI lacks, as far as the saved workflow describes it."""
-    members = {"RETURN_TYPES": tuple(described["outputs"]), "OUTPUT_NODE": described["is_output"], "API_NODE": described["is_api"]}
+    members = {
+        "RETURN_TYPES": tuple(described["outputs"]),
+        "OUTPUT_NODE": described["is_output"],
+        "API_NODE": described["is_api"],
+    }
     members["RELATIVE_PYTHON_MODULE"] = "comfy_extras.newer" if described["is_builtin"] else "custom_nodes.other"
     members["INPUT_TYPES"] = dict  # Its schema is unknown.
     return type(name, (), {**members, **({"check_lazy_status": lambda self: []} if described["lazy_inputs"] else {})})
 
 
 def measure(node, sizes):
-    texts = [(name, value) for name, value in node["inputs"].items() if isinstance(value, str) and files.MODEL_FILE.fullmatch(value)]
-    names = [pathlib.PureWindowsPath(value).name for name, value in texts if "lora" not in f"{name} {node['class_type']}".lower()]
+    texts = [
+        (name, value)
+        for name, value in node["inputs"].items()
+        if isinstance(value, str) and files.MODEL_FILE.fullmatch(value)
+    ]
+    names = [
+        pathlib.PureWindowsPath(value).name
+        for name, value in texts
+        if "lora" not in f"{name} {node['class_type']}".lower()
+    ]
     return sum(sizes.get(name) or guess_size(node, name) for name in names)
 
 
@@ -242,7 +260,9 @@ def print_direct_shares(workflows):
     for medium, listed in sorted(served.items()):
         columns = [hit for hit, _ in listed], [hit for hit, has_effect in listed if not has_effect]
         shares = [f"{sum(column)} of {len(column)} ({sum(column) / max(1, len(column)):.1%})" for column in columns]
-        print(f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} of those without side effects")
+        print(
+            f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} of those without side effects"
+        )
     for medium, hits in sorted(on_guests.items()):
         print(f"{medium} on a guest with all installed nodes: {sum(hits)} of {len(hits)} ({sum(hits) / len(hits):.1%})")
     print(f"CPU time of a plan: median {statistics.median(milliseconds):.1f} ms, maximum {max(milliseconds):.1f} ms")
@@ -283,7 +303,10 @@ def print_guest_shares(workflows):
 def list_workflows(folder):
     if (folder / TEMPLATES_PACKAGE).exists():
         return saved_workflows.list_templates(folder)
-    return [(str(file.relative_to(folder)), 1, json.loads(file.read_text(encoding="utf-8"))) for file in sorted(folder.glob("*/*.json"))]
+    return [
+        (str(file.relative_to(folder)), 1, json.loads(file.read_text(encoding="utf-8")))
+        for file in sorted(folder.glob("*/*.json"))
+    ]
 
 
 if __name__ == "__main__":

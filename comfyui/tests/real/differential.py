@@ -33,8 +33,32 @@ from PIL import Image
 NAMES = ["a", "two words", "\u732b", "a#b&c", "50%", "a+b", "x:y", "CON", "it's", "a (1)", ".hidden", "A"]
 SUBFOLDERS = ["", "", "job", "job/", "a/b", "./c", "d e", "../out"]
 PREFIXES = ["p", "sub/p", "%date:yyyy-MM-dd%/a", "portraits\\face", "\u732b", "a b", "q?", "%width%x%height%"]
-VIEWS = [{}, {"channel": "rgb"}, {"channel": "a"}, {"preview": "jpeg;90"}, {"preview": "webp"}, {"filename": "absent.png"}]
-VALUES = [math.nan, math.inf, -math.inf, "nan", "-inf", "7", "x", 1.5, -1, 10**30, True, None, {}, [], ["9", 0], ["1", 5]]
+VIEWS = [
+    {},
+    {"channel": "rgb"},
+    {"channel": "a"},
+    {"preview": "jpeg;90"},
+    {"preview": "webp"},
+    {"filename": "absent.png"},
+]
+VALUES = [
+    math.nan,
+    math.inf,
+    -math.inf,
+    "nan",
+    "-inf",
+    "7",
+    "x",
+    1.5,
+    -1,
+    10**30,
+    True,
+    None,
+    {},
+    [],
+    ["9", 0],
+    ["1", 5],
+]
 ROUNDS = 30
 
 Graph = dict[str, dict[str, Any]]
@@ -115,7 +139,9 @@ class Client:
         # Intended difference: the farm returns the subfolder normalised.
         subfolder = os.path.normpath(answer.get("subfolder", ""))
         self.note(route, name, fields.get("subfolder"), status, answer.get("name"), subfolder, answer.get("type"))
-        return {"filename": answer["name"], "subfolder": answer["subfolder"], "type": answer["type"]} if answer else None
+        return (
+            {"filename": answer["name"], "subfolder": answer["subfolder"], "type": answer["type"]} if answer else None
+        )
 
     def execute(self, graph: Graph, is_ordered: bool = True) -> list[dict[str, str]]:
         """Logs a prompt's errors or outputs, and returns its images."""
@@ -169,7 +195,9 @@ def exercise_files(client: Client, rng: random.Random) -> None:
 
 def exercise_folders(client: Client, rng: random.Random) -> None:
     """Uploads images and captions into a new folder, and loads it, its parent or a missing one."""
-    parent = f"set {rng.randrange(1 << 32)}"  # ComfyUI's cache would not notice new files in a folder that it has loaded.
+    parent = (
+        f"set {rng.randrange(1 << 32)}"  # ComfyUI's cache would not notice new files in a folder that it has loaded.
+    )
     folder = rng.choice([parent, f"{parent}/{rng.choice(NAMES)}"])
     for name in rng.sample(NAMES, rng.randint(1, 3)):
         client.upload("/upload/image", name + ".png", random_png(rng), {"subfolder": folder})
@@ -195,7 +223,9 @@ def exercise_values(client: Client, rng: random.Random) -> None:
         "4": node("PreviewAny", source=["3", 0]),
     }
     graph["1"]["is_changed"] = [math.nan]
-    key, name = rng.choice([("1", "width"), ("1", "color"), ("2", "images"), ("3", "value"), ("3", "value"), ("4", "source")])
+    key, name = rng.choice(
+        [("1", "width"), ("1", "color"), ("2", "images"), ("3", "value"), ("3", "value"), ("4", "source")]
+    )
     graph[key]["inputs"][name] = rng.choice(VALUES)
     if rng.random() < 0.1:
         del graph[key]["inputs"][name]
@@ -216,8 +246,22 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
     farm = Client(processes.free_port())
     at = [f"127.0.0.1:{processes.free_port()}" for _ in range(4)]
     up = [
-        distorch, "up", "--no-mdns", "--no-agent", "--data-dir", folder / "data", "--comfy-listen", f"127.0.0.1:{farm.port}",
-        "--listen", at[0], "--etcd-listen", at[1], "--etcd-peer-listen", at[2], "--health-listen", at[3],
+        distorch,
+        "up",
+        "--no-mdns",
+        "--no-agent",
+        "--data-dir",
+        folder / "data",
+        "--comfy-listen",
+        f"127.0.0.1:{farm.port}",
+        "--listen",
+        at[0],
+        "--etcd-listen",
+        at[1],
+        "--etcd-peer-listen",
+        at[2],
+        "--health-listen",
+        at[3],
     ]
     coordinator = processes.Process("coordinator", up, folder / "coordinator.log", env, comfyui)
     stack.callback(coordinator.stop)
@@ -225,15 +269,31 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
         wait_for_api(server, server.port)
     wait_for_api(coordinator, farm.port)
     for index in (1, 2):
-        command = [str(distorch), "comfy", "add", f"http://127.0.0.1:{servers[index].port}", "--name", f"worker-{index}"]
-        subprocess.run([*command, "--data-dir", str(folder / "data"), "--coordinator", at[0]], env=env, check=True, stdout=subprocess.DEVNULL)
+        command = [
+            str(distorch),
+            "comfy",
+            "add",
+            f"http://127.0.0.1:{servers[index].port}",
+            "--name",
+            f"worker-{index}",
+        ]
+        subprocess.run(
+            [*command, "--data-dir", str(folder / "data"), "--coordinator", at[0]],
+            env=env,
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
     wait_for(lambda: len(farm.get("/system_stats").get("devices", [])) == 2, "the workers to connect")
     return Client(servers[0].port), farm
 
 
 def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
     """Prints the first difference of each case, and returns the number of cases that differ."""
-    cases = [(exercise, f"{seed}/{n}") for n in range(rounds) for exercise in (exercise_files, exercise_folders, exercise_values)]
+    cases = [
+        (exercise, f"{seed}/{n}")
+        for n in range(rounds)
+        for exercise in (exercise_files, exercise_folders, exercise_values)
+    ]
     failures, exercises_with_images = 0, set()
     with contextlib.ExitStack() as stack:
         reference, farm = start_servers(stack, comfyui.resolve(), distorch.resolve())
@@ -246,11 +306,20 @@ def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
                 exercises_with_images.add(exercise)
             if reference.log != farm.log:
                 failures += 1
-                want, got = next(pair for pair in zip([*reference.log, "end"], [*farm.log, "end"], strict=False) if pair[0] != pair[1])
-                print(f"{exercise.__name__} {case_seed}: {reference.log[0]}\n  ComfyUI: {want}\n  farm:    {got}", flush=True)
+                want, got = next(
+                    pair
+                    for pair in zip([*reference.log, "end"], [*farm.log, "end"], strict=False)
+                    if pair[0] != pair[1]
+                )
+                print(
+                    f"{exercise.__name__} {case_seed}: {reference.log[0]}\n  ComfyUI: {want}\n  farm:    {got}",
+                    flush=True,
+                )
     print(f"{len(cases) - failures} of {len(cases)} cases are equal")
     # Two refusals are equal too, for example if this ComfyUI lacks a node class.
-    if rounds >= ROUNDS and (idle := {exercise.__name__ for exercise, _ in cases if exercise not in exercises_with_images}):
+    if rounds >= ROUNDS and (
+        idle := {exercise.__name__ for exercise, _ in cases if exercise not in exercises_with_images}
+    ):
         raise AssertionError(f"ComfyUI made no image in {sorted(idle)}, so no pixels were compared; check its version")
     return failures
 
@@ -262,7 +331,9 @@ class Differential(unittest.TestCase):
 
     def test_farm_answers_like_comfyui(self) -> None:
         """Compares the cases of the first seed."""
-        self.assertEqual(compare(self.options.comfyui, self.options.distorch, 1, ROUNDS), 0, "cases differ; the output has them")
+        self.assertEqual(
+            compare(self.options.comfyui, self.options.distorch, 1, ROUNDS), 0, "cases differ; the output has them"
+        )
 
 
 def main() -> int:

@@ -175,7 +175,9 @@ class Farm(unittest.TestCase):
         out, workflow = self.api.base.with_name("out"), self.api.base.with_name("workflow.json")
         workflow.write_text(json.dumps(demo_workflow(self.world, 0)), encoding="utf-8")
         self.api.post("/history", {"clear": True})
-        command = self.api.command_line("comfy", "submit", workflow, "--seeds", f"101..{100 + BATCH_SIZE}", "--out", out)
+        command = self.api.command_line(
+            "comfy", "submit", workflow, "--seeds", f"101..{100 + BATCH_SIZE}", "--out", out
+        )
         submit = Process("comfy submit", command, out.with_suffix(".log"), self.api.env)
         self.addCleanup(submit.stop)
         submit.wait_for(BATCH_SECONDS, lambda: len(self.api.get("/history")) >= 4)
@@ -196,5 +198,7 @@ class Farm(unittest.TestCase):
         self.assertEqual(sum(runs), BATCH_SIZE, "a running prompt was not adopted")
         delivered = sorted(read_pixels(path.read_bytes()) for path in out.glob("*.png"))
         expected = sorted(pixels for seed in seeds for pixels in self.pixels_on_one(demo_workflow(self.world, seed)))
-        row("images of a batch whose coordinator is killed", str(len(delivered)), str(BATCH_SIZE), delivered == expected)
+        row(
+            "images of a batch whose coordinator is killed", str(len(delivered)), str(BATCH_SIZE), delivered == expected
+        )
         self.assertTrue(delivered == expected, f"{len(delivered)} images differ from those of one ComfyUI")

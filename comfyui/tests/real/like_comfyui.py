@@ -34,7 +34,9 @@ def write_int8(path: pathlib.Path) -> None:
     description = json.dumps({"format": "int8_tensorwise", "convrot": True, "convrot_groupsize": GROUP}).encode()
     for name, weight in list(tensors.items()):
         if "_blocks." in name and weight.dim() == 2:
-            codes, params = TensorWiseINT8Layout.quantize(weight.float(), per_channel=True, convrot=True, convrot_groupsize=GROUP)
+            codes, params = TensorWiseINT8Layout.quantize(
+                weight.float(), per_channel=True, convrot=True, convrot_groupsize=GROUP
+            )
             tensors[name], tensors[name + "_scale"] = codes, params.scale
             tensors[name.removesuffix("weight") + "comfy_quant"] = torch.tensor(list(description), dtype=torch.uint8)
     save_file(tensors, path)
@@ -63,12 +65,16 @@ class LikeComfyUI(unittest.TestCase):
 
     def sample_remotely(self, **inputs: str) -> Latents:
         """Samples in f32, in which ComfyUI computes a quantised file on a CPU."""
-        return sample(self.world.comfy, self.world.loader, model=FILE, dtype="f32", virtual_vram_gb=0.0, allocation="", **inputs)
+        return sample(
+            self.world.comfy, self.world.loader, model=FILE, dtype="f32", virtual_vram_gb=0.0, allocation="", **inputs
+        )
 
     def start_cluster(self) -> Cluster:
         """Connects ComfyUI to a cluster whose agent computes with ComfyUI's Python, until the test ends."""
         world = self.world
-        cluster = Cluster(world.cluster.distorch, world.folder / "int8-cluster", [world.comfy.base / "models" / "diffusion_models"])
+        cluster = Cluster(
+            world.cluster.distorch, world.folder / "int8-cluster", [world.comfy.base / "models" / "diffusion_models"]
+        )
         del cluster.env["DISTORCH_TEST_RATES"]  # an agent with fixed rates tries no fused kernels
         self.addCleanup(cluster.stop)
         cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=str(world.python))
@@ -98,8 +104,15 @@ class LikeComfyUI(unittest.TestCase):
             row(f"int8 file, {steps} steps, {what}: median, worst", f"{statistics.median(found):.2e}, {max(found):.2e}")
             return found
 
-        runs = {"ComfyUI's two attention modes": split, "precision comfyui": like, "the same with fused norms": fused, "precision exact": exact}
-        (_, first, _, first_exact), (modes, ours, ours_fused, _) = ([report(*run, n) for run in runs.items()] for n in (1, STEPS))
+        runs = {
+            "ComfyUI's two attention modes": split,
+            "precision comfyui": like,
+            "the same with fused norms": fused,
+            "precision exact": exact,
+        }
+        (_, first, _, first_exact), (modes, ours, ours_fused, _) = (
+            [report(*run, n) for run in runs.items()] for n in (1, STEPS)
+        )
         # The smallest difference flips some int8 roundings, and those flip more. After many steps all runs are therefore
         # about equally far apart, and the order of two medians is chance. One step still shows which arithmetic ran.
         self.assertLessEqual(max(statistics.median(ours), statistics.median(ours_fused)), max(modes))

@@ -44,7 +44,10 @@ class Household(Base):
     def setUpClass(cls):
         super().setUpClass()
         world, models = cls.world, cls.world.folder / "models"
-        subprocess.run([sys.executable, "-B", HERE.parent / "bench_evening.py", world.checkout, models, "dense", "vae/ae"], check=True)
+        subprocess.run(
+            [sys.executable, "-B", HERE.parent / "bench_evening.py", world.checkout, models, "dense", "vae/ae"],
+            check=True,
+        )
         cls.agents.callback((models / "vae" / VAE).unlink)
         cls.agents.enter_context(patches.torch_agent(world.cluster, ATTIC))
         packs = {file.name: file for file in (HERE / "packs").glob("*.py")}
@@ -67,7 +70,9 @@ class Household(Base):
         super().setUp()
 
     def tearDown(self):
-        self.assertNotIn("ComfyUI computes the workflow with", self.log(), "cold or held prompts have returned a workflow")
+        self.assertNotIn(
+            "ComfyUI computes the workflow with", self.log(), "cold or held prompts have returned a workflow"
+        )
 
     def start_attic(self):
         cluster = self.world.cluster
@@ -162,10 +167,17 @@ class OtherPCs(Household):
         for run in runs:
             g, history = run.graph, self.comfy.get(f"/history/{self.comfy.finish(run).id}")[run.id]
             for found in (history["prompt"][2], json.loads(self.image(run)[1]["prompt"])):
-                self.assertEqual({n: (v["class_type"], v["inputs"]) for n, v in found.items()}, {n: tuple(v.values()) for n, v in g.items()})
-            self.assertLessEqual({*run.first("execution_cached")[2]["nodes"], *(e[2]["node"] for e in run.all("executing"))}, {*g, None})
+                self.assertEqual(
+                    {n: (v["class_type"], v["inputs"]) for n, v in found.items()},
+                    {n: tuple(v.values()) for n, v in g.items()},
+                )
+            self.assertLessEqual(
+                {*run.first("execution_cached")[2]["nodes"], *(e[2]["node"] for e in run.all("executing"))}, {*g, None}
+            )
             if not self.is_served(run):
-                self.assertIn(g.loader[0], run.first("execution_cached")[2]["nodes"], "ComfyUI has loaded its model again")
+                self.assertIn(
+                    g.loader[0], run.first("execution_cached")[2]["nodes"], "ComfyUI has loaded its model again"
+                )
         self.assertIn(ahead[1].graph.loader[0], ahead[1].first("execution_cached")[2]["nodes"])
         nodes = {node for d in self.world.cluster.deployments() for node in self.world.cluster.plan_nodes(d["name"])}
         self.assertEqual(nodes, {ATTIC})
@@ -204,15 +216,24 @@ class OtherPCs(Household):
         self.assertEqual((self.comfy.base / "user" / "wrapper.log").read_text(), "imported\n")
         (failed,) = self.status()["packs"]["failed"]
         self.assertRegex(failed, "^installer tried to start the program")
-        runs = self.queue_behind_held(self.six(habit=lambda g, inputs: inputs.update(seed=g.add("InstalledSeed", seed=inputs["seed"]))))
+        runs = self.queue_behind_held(
+            self.six(habit=lambda g, inputs: inputs.update(seed=g.add("InstalledSeed", seed=inputs["seed"])))
+        )
         self.wait_for_note("(InstalledSeed) belongs to installer")
         self.assert_like_comfyui(runs)
 
     def test_c_unknown_nodes_switch_and_detailer(self):
         def habit(g, inputs):
-            model = g.add("HabitLoraStack", model=inputs["model"], clip=g.add("DistorchTestLoadEncoder"), strength=inputs["seed"] % 7 / 10)
+            model = g.add(
+                "HabitLoraStack",
+                model=inputs["model"],
+                clip=g.add("DistorchTestLoadEncoder"),
+                strength=inputs["seed"] % 7 / 10,
+            )
             disabled = g.add("HabitForbidden", seed=inputs["seed"])
-            seed = g.add("ComfySwitchNode", switch=False, on_false=g.add("HabitSeed", seed=inputs["seed"]), on_true=disabled)
+            seed = g.add(
+                "ComfySwitchNode", switch=False, on_false=g.add("HabitSeed", seed=inputs["seed"]), on_true=disabled
+            )
             first = g.add("KSampler", **{**inputs, "model": model, "seed": seed})
             return g.add("HabitDetailer", model=model, text=inputs["positive"], latent=first, log="")
 
@@ -227,7 +248,13 @@ class OtherPCs(Household):
         log = f"{self.make_folder()}/log"
 
         def habit(g, inputs):
-            return g.add("HabitDetailer", model=inputs["model"], text=inputs["positive"], latent=g.add("KSampler", **inputs), log=log)
+            return g.add(
+                "HabitDetailer",
+                model=inputs["model"],
+                text=inputs["positive"],
+                latent=g.add("KSampler", **inputs),
+                log=log,
+            )
 
         runs, ahead = self.serve(habit)
         self.wait_for_note("(HabitDetailer) tried to write")
@@ -235,12 +262,16 @@ class OtherPCs(Household):
         self.image(runs[-1])
         self.assertEqual((self.output / log).read_text(), "detailed\n" * len(runs))
         for run in ahead:
-            self.assertEqual([run.graph.tag in self.journal(event, "comfyui") for event in ("replay", "local")], [True, True])
+            self.assertEqual(
+                [run.graph.tag in self.journal(event, "comfyui") for event in ("replay", "local")], [True, True]
+            )
 
     def test_e_counting_node(self):
         def make_habit():
             counter = f"counter{next(NUMBERS)}"
-            return lambda g, inputs: inputs.update(model=g.add("HabitCountedModel", model=inputs["model"], seed=inputs["seed"], counter=counter))
+            return lambda g, inputs: inputs.update(
+                model=g.add("HabitCountedModel", model=inputs["model"], seed=inputs["seed"], counter=counter)
+            )
 
         runs, _ = self.serve(make_habit())
         self.release()
@@ -252,13 +283,20 @@ class OtherPCs(Household):
     def test_e_unseeded_node(self):
         runs, _ = self.serve(lambda g, inputs: inputs.update(seed=g.add("HabitUnseeded", seed=inputs["seed"])))
         self.release()
-        drawn = [output["drawn"][0] for run in runs for output in self.comfy.finish(run).outputs.values() if "drawn" in output]
+        drawn = [
+            output["drawn"][0]
+            for run in runs
+            for output in self.comfy.finish(run).outputs.values()
+            if "drawn" in output
+        ]
         self.assertFalse(any(map(self.is_served, runs)))
         self.assert_like_comfyui(runs, [{"seed": seed} for seed in drawn])
 
     def test_e_node_that_reads_earlier_images(self):
         start = len(os.listdir(self.output / "ahead"))
-        runs, _ = self.serve(lambda g, inputs: inputs.update(seed=g.add("HabitCountImages", seed=inputs["seed"], folder="ahead")))
+        runs, _ = self.serve(
+            lambda g, inputs: inputs.update(seed=g.add("HabitCountImages", seed=inputs["seed"], folder="ahead"))
+        )
         self.assert_like_comfyui(runs, [{"seed": start + i} for i in range(len(runs))])
 
     def test_e_miss_after_hits(self):
@@ -273,14 +311,22 @@ class OtherPCs(Household):
         runs, (first, *_) = self.serve(habit)
         self.release()
         self.image(runs[-1])
-        self.assertEqual([first.graph.tag in self.journal(event, "comfyui") for event in ("replay", "end")], [True, True])
+        self.assertEqual(
+            [first.graph.tag in self.journal(event, "comfyui") for event in ("replay", "end")], [True, True]
+        )
         (repeated,) = self.queue([self.prompt(**first.graph.recipe)], extra_data={"distorch_run_on": ATTIC})
         self.assertTrue(torch.equal(self.latent(repeated), self.latent(first)))
         self.assert_like_comfyui(runs)
 
     def test_f_native_write(self):
         folder = self.make_folder()
-        runs = self.queue_behind_held(self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitNativeWrite", seed=inputs["seed"], folder=folder))))
+        runs = self.queue_behind_held(
+            self.six(
+                habit=lambda g, inputs: inputs.update(
+                    seed=g.add("HabitNativeWrite", seed=inputs["seed"], folder=folder)
+                )
+            )
+        )
         self.wait_for_note("(HabitNativeWrite) fails in the child process")
         self.assertIn("(HabitNativeWrite) failed", self.log())
         self.release()
@@ -302,7 +348,9 @@ class OtherPCs(Household):
         threading.Thread(target=service.serve_forever, daemon=True).start()
         self.addCleanup(service.shutdown)
         url = f"http://127.0.0.1:{service.server_port}"
-        runs = self.queue_behind_held(self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitWebService", seed=inputs["seed"], url=url))))
+        runs = self.queue_behind_held(
+            self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitWebService", seed=inputs["seed"], url=url)))
+        )
         self.wait_for_note("(HabitWebService) fails in the child process")
         self.assertIn("(HabitWebService) tried to", self.log())
         self.release()
@@ -312,7 +360,9 @@ class OtherPCs(Household):
 
     def test_f_forbidden_node(self):
         children = self.children()
-        runs = self.queue_behind_held(self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitForbidden", seed=inputs["seed"]))))
+        runs = self.queue_behind_held(
+            self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitForbidden", seed=inputs["seed"])))
+        )
         self.wait_for_note("(HabitForbidden) sets DISTORCH_LOOKAHEAD to False")
         self.assert_like_comfyui(runs)
         self.assertEqual(self.children(), children)
@@ -321,7 +371,9 @@ class OtherPCs(Household):
         tag = f"first{next(NUMBERS)}"
 
         def habit(g, inputs):
-            model = g.add("HabitKeyedById", model=g.add("DistorchTestPaced", model=g.loader, tag=tag, milliseconds=MILLISECONDS))
+            model = g.add(
+                "HabitKeyedById", model=g.add("DistorchTestPaced", model=g.loader, tag=tag, milliseconds=MILLISECONDS)
+            )
             inputs.update(latent_image=g.add("KSampler", **{**inputs, "model": model, "seed": 7}), denoise=0.5)
 
         runs, ahead = self.serve(habit)
@@ -350,13 +402,21 @@ class OtherPCs(Household):
     def test_g_model_of_a_served_sampler_is_connected_later(self):
         def habit(g, inputs):
             g.inputs = inputs
-            return g.add("HabitPassingSampler", model=inputs["model"], text=inputs["positive"], latent=inputs["latent_image"], seed=inputs["seed"])
+            return g.add(
+                "HabitPassingSampler",
+                model=inputs["model"],
+                text=inputs["positive"],
+                latent=inputs["latent_image"],
+                seed=inputs["seed"],
+            )
 
         served = self.serve_one(self.six(habit=habit))
         self.assertTrue(self.is_served(served))
         g = copy.deepcopy(served.graph)
         g.latent = g.save(g.add("KSampler", **{**g.inputs, "model": [g.sampler[0], 1]}), f"{g.tag}-second")
-        self.assertTrue(torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": g.recipe["seed"]}]))))
+        self.assertTrue(
+            torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": g.recipe["seed"]}])))
+        )
         self.assertIn("(HabitPassingSampler) runs again in ComfyUI", self.log())
 
     def prepare_next(self, seed):
@@ -391,11 +451,17 @@ class OtherPCs(Household):
         self.assert_like_comfyui([run, *runs])
 
     def test_i_page(self):
-        settings = {"url": f"http://127.0.0.1:{self.comfy.port}", "prompt": self.prompt(1), "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder))}
+        settings = {
+            "url": f"http://127.0.0.1:{self.comfy.port}",
+            "prompt": self.prompt(1),
+            "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder)),
+        }
         self.comfy.post("/settings", {SWITCH: False})
         self.addCleanup(self.comfy.post, "/settings", {"distorch.prepareNext": False})
         script = pathlib.Path(__file__).with_suffix(".mjs")
-        done = subprocess.run(["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False)
+        done = subprocess.run(
+            ["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         self.assertIn(f"sampled ahead on {ATTIC}", self.log())
         self.assertGreater(self.last_queue()["prompts"], 1)
@@ -424,7 +490,9 @@ class OtherPCs(Household):
         self.image(run)
         self.assertRegex(self.log(), r"\((KSampler|VAEDecode)\) continues on ComfyUI's own model")
         self.assertIn("continued on ComfyUI's own model", self.status()["note"])
-        self.assertEqual((os.listdir(self.output / folder), len(list((self.output / "ahead").glob(f"{g.tag}_*")))), (["0.pt"], 1))
+        self.assertEqual(
+            (os.listdir(self.output / folder), len(list((self.output / "ahead").glob(f"{g.tag}_*")))), (["0.pt"], 1)
+        )
         self.assertLess(distance(self.latent(run), self.latent(*self.run_alone([g.recipe]))), ROUNDING)
 
     def test_k_refused_file(self):
@@ -485,7 +553,9 @@ class OtherPCs(Household):
         def habit(g, inputs):
             for is_first in (True, False):
                 latent = inputs["latent_image"] if is_first else g.add("KSampler", **inputs)
-                pipe, _ = g.add("HabitContext", model=inputs["model"], latent=latent, seed=g.add("HabitSeed", seed=inputs["seed"]))
+                pipe, _ = g.add(
+                    "HabitContext", model=inputs["model"], latent=latent, seed=g.add("HabitSeed", seed=inputs["seed"])
+                )
                 inputs.update(model=[pipe, 0], latent_image=[pipe, 1], seed=[pipe, 2], denoise=1.0 if is_first else 0.5)
 
         runs, ahead = self.serve(habit)
@@ -510,7 +580,13 @@ class OtherPCs(Household):
                 image=g.add("EmptyImage", width=128, height=128, batch_size=1, color=255), strength=strength,
             )  # fmt: skip
             model = g.add("DistorchTestPaced", model=model, tag=f"unet-{g.tag}", milliseconds=5 * MILLISECONDS)
-            changes = {"model": model, "positive": controlled, "negative": text, "latent_image": [text[0], 1], "steps": 4}
+            changes = {
+                "model": model,
+                "positive": controlled,
+                "negative": text,
+                "latent_image": [text[0], 1],
+                "steps": 4,
+            }
             g.controlled = g.save(g.add("KSampler", **{**inputs, **changes}), f"unet-{g.tag}")
 
         self.image(*self.queue([self.prompt(0, habit=habit)]))
@@ -518,7 +594,14 @@ class OtherPCs(Household):
         runs, (served, *_) = self.serve(habit, count=1)
         self.release()
         self.image(runs[-1])
-        self.assertEqual([f"unet-{served.graph.tag}" in self.journal(event, "comfyui") for event in ("replay", "end", "local")], [True, False, False])
-        alone = self.run_alone([served.graph.recipe, {**served.graph.recipe, "habit": lambda g, inputs: habit(g, inputs, 0.0)}])
-        found, expected, uncontrolled = (self.comfy.finish(run).latent(self.comfy, run.graph.controlled) for run in (served, *alone))
+        self.assertEqual(
+            [f"unet-{served.graph.tag}" in self.journal(event, "comfyui") for event in ("replay", "end", "local")],
+            [True, False, False],
+        )
+        alone = self.run_alone(
+            [served.graph.recipe, {**served.graph.recipe, "habit": lambda g, inputs: habit(g, inputs, 0.0)}]
+        )
+        found, expected, uncontrolled = (
+            self.comfy.finish(run).latent(self.comfy, run.graph.controlled) for run in (served, *alone)
+        )
         self.assertLess(distance(found, expected), min(ROUNDING, distance(uncontrolled, expected) / 4))

@@ -23,5 +23,10 @@ class Overlap(unittest.TestCase):
         world = self.world
         command = [sys.executable, "-B", CASES, world.checkout, world.cluster.distorch, world.folder / "overlap"]
         is_equal = subprocess.run(command, env={**os.environ, **LIKE_WORKERS}, check=False).returncode == 0
-        row("tiles, lists, windows and parallel steps on two replicas", "equal" if is_equal else "-", "bit-identical", is_equal)
+        row(
+            "tiles, lists, windows and parallel steps on two replicas",
+            "equal" if is_equal else "-",
+            "bit-identical",
+            is_equal,
+        )
         self.assertTrue(is_equal)

@@ -105,7 +105,9 @@ def parallel_steps(is_recorded: bool, cfg: float, samplers: tuple[str, ...], ste
 
         model = WAN.load(side) if is_recorded else WAN.load_unpatched(side)
         if is_recorded:
-            harness.assert_identical(sample(model), harness.flatten(sample(WAN.load(harness.Side()))), "beside a local MODEL")
+            harness.assert_identical(
+                sample(model), harness.flatten(sample(WAN.load(harness.Side()))), "beside a local MODEL"
+            )
         return lambda: sample(model)
 
     return WAN.shrink, prepare
@@ -155,7 +157,9 @@ class Household:
         self.pack = importlib.import_module("comfyui")
         # Small models repay no replica, and on loopback the planner would use both agents for each forward.
         demand, spec = self.pack.forwards.replicas.demand, self.pack.cluster.Target._spec
-        self.pack.forwards.replicas.demand = lambda target, ready, _, **rest: demand(target, ready, MANY_FORWARDS, **rest)
+        self.pack.forwards.replicas.demand = lambda target, ready, _, **rest: demand(
+            target, ready, MANY_FORWARDS, **rest
+        )
         self.pack.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
 
     def start_new_agents(self, count: int):

@@ -65,7 +65,18 @@ def generate(model, steps):
     x, empty, forwards = harness.noise(OPTIONS.images, 3, 32, 32, seed=1), [[torch.zeros(1, 1, 1), {}]], []
     with model.model.diffusion_model.unet.register_forward_hook(lambda *_: forwards.append(1)):
         images = comfy.sample.sample(
-            model, x, steps, 1.0, OPTIONS.sampler, "normal", empty, empty, x * 0, sigmas=sigmas, disable_pbar=True, seed=1
+            model,
+            x,
+            steps,
+            1.0,
+            OPTIONS.sampler,
+            "normal",
+            empty,
+            empty,
+            x * 0,
+            sigmas=sigmas,
+            disable_pbar=True,
+            seed=1,
         )
     return images.clamp(-1, 1), len(forwards)
 
@@ -86,7 +97,10 @@ def generate_with_easycache(model, steps, wanted_forwards):
 def measure(model, steps):
     exact, forwards = generate(model, steps)
     fewer, rounds = generate(model, steps // 2 + 1)
-    results = {"parallel steps": (generate(ParallelSteps().patch(model)[0], steps)[0], rounds), "fewer steps": (fewer, rounds)}
+    results = {
+        "parallel steps": (generate(ParallelSteps().patch(model)[0], steps)[0], rounds),
+        "fewer steps": (fewer, rounds),
+    }
     if not OPTIONS.quick:
         results["EasyCache"] = generate_with_easycache(model, steps, rounds)
         results["fp8 weights"] = generate(load_model(round_to_fp8), steps)
@@ -94,7 +108,9 @@ def measure(model, steps):
     methods = []
     for name, (images, cost) in results.items():
         psnr = 10 * torch.log10(4 / (images - exact).square().mean((1, 2, 3)).clamp_min(1e-14))
-        methods.append({"name": name, "speedup": forwards / cost, "mean": float(psnr.mean()), "worst": float(psnr.min())})
+        methods.append(
+            {"name": name, "speedup": forwards / cost, "mean": float(psnr.mean()), "worst": float(psnr.min())}
+        )
     return {"steps": steps, "images": OPTIONS.images, "methods": methods}
 
 

@@ -215,7 +215,9 @@ class UNet(Case):
                 "SAG": node("sag", "SelfAttentionGuidance", 0.5, 2.0),
                 "FreeU": node("freelunch", "FreeU_V2", 1.3, 1.4, 0.9, 0.2),
                 "ToMe": node("tomesd", "TomePatchModel", 0.3),
-                "Deep Shrink": node("model_downscale", "PatchModelAddDownscale", 1, 2.0, 0.0, 0.35, True, "bicubic", "bicubic"),
+                "Deep Shrink": node(
+                    "model_downscale", "PatchModelAddDownscale", 1, 2.0, 0.0, 0.35, True, "bicubic", "bicubic"
+                ),
                 "IPAdapter": changed(ip_adapter),
                 "scaled weights": node("attention_multiply", "UNetSelfAttentionMultiply", 1.2, 1.0, 0.8, 1.0),
             }.items()
@@ -230,7 +232,9 @@ class UNet(Case):
             for name, patch in {
                 "LoRA": with_lora(pair),
                 "another strength": with_lora(pair, -0.5),
-                "two LoRAs": lambda m: with_lora(pair)(with_lora({**pair, **lora("input_blocks.1.0.in_layers.2", 32, 288)})(m)),
+                "two LoRAs": lambda m: with_lora(pair)(
+                    with_lora({**pair, **lora("input_blocks.1.0.in_layers.2", 32, 288)})(m)
+                ),
                 "DoRA": with_lora(lora(layer, 64, 64, dora_scale=1 + noise(64, 1) / 10)),
                 "OFT": with_lora(oft),
                 "bypass": with_lora(pair, load=comfy.sd.load_bypass_lora_for_models),
@@ -294,7 +298,10 @@ class UNet(Case):
             "a method": lambda _: mock.patch.object(attention.FeedForward, "forward", lambda _, x: x),
             "a function": lambda _: mock.patch.object(attention, "optimized_attention", lambda q, *_, **__: q),
         }.items():
-            with self.subTest(name), mock.patch.object(self.remote.forms.deployment, "module_cache", reuse.ModuleCache()):
+            with (
+                self.subTest(name),
+                mock.patch.object(self.remote.forms.deployment, "module_cache", reuse.ModuleCache()),
+            ):
                 expected = sample(self.local, local, change)
                 self.assertEqual(torch.equal(expected, unchanged), name == "nothing")
                 torch.testing.assert_close(sample(self.remote, remote, change), expected, rtol=0, atol=0)
@@ -307,7 +314,9 @@ class UNet(Case):
             expected = self.sample(self.local)
         with mock.patch.object(batching, "MAX_BATCH_BYTES", 0):
             torch.testing.assert_close(self.sample(self.remote), expected, rtol=0, atol=0)
-        self.assertRegex(endpoint_state.cluster.last[self.remote.forms.deployment.target.part], f"^{2 * STEPS} model calls")
+        self.assertRegex(
+            endpoint_state.cluster.last[self.remote.forms.deployment.target.part], f"^{2 * STEPS} model calls"
+        )
 
     def test_refusals(self):
         def patched(function):
@@ -358,7 +367,11 @@ class Flux(Case):
                 ("a replaced layer", changed(replace_layer), "replaced object diffusion_model.img_in"),
                 ("a LoRA beside a patch", lambda m: with_lora(pair)(skip_layers(m)), "guidance"),
                 ("a bypass LoRA beside a patch", lambda m: bypass(skip_layers(m)), "guidance"),
-                ("EasyCache beside a patch", lambda m: node("easycache", "EasyCacheNode", 3.0, 0.1, 0.95, False)(skip_layers(m)), "guidance"),
+                (
+                    "EasyCache beside a patch",
+                    lambda m: node("easycache", "EasyCacheNode", 3.0, 0.1, 0.95, False)(skip_layers(m)),
+                    "guidance",
+                ),
             ]
         )
         after, form = self.sample_remote(self.remote)
@@ -395,7 +408,11 @@ class Flux(Case):
     def test_a_scheduled_lora_has_one_plan_in_both_forms(self):
         pair = lora("double_blocks.1.img_attn.qkv", 384, 128) | lora("single_blocks.2.linear2", 128, 640)
         hooks, keyframes = comfy.hooks.create_hook_lora(pair, 0.9, 0.0), comfy.hooks.HookKeyframeGroup()
-        for strength, start in ((0.0, 0.0), (1.0, 0.2), torch.tensor((-0.3, 0.6))):  # interpolated keyframes are tensors
+        for strength, start in (
+            (0.0, 0.0),
+            (1.0, 0.2),
+            torch.tensor((-0.3, 0.6)),
+        ):  # interpolated keyframes are tensors
             keyframes.add(comfy.hooks.HookKeyframe(strength, start))
         hooks.set_keyframes_on_hooks(keyframes)
         for form, patch, tolerance, backend in (

@@ -44,5 +44,7 @@ class Patches(unittest.TestCase):
         world = self.world
         command = [sys.executable, "-B", CASES, world.checkout, world.cluster.distorch, world.folder / "patches"]
         is_equal = subprocess.run(command, env={**os.environ, **LIKE_WORKERS}, check=False).returncode == 0
-        row("patches, ControlNets and LoRAs on recorded models", "equal" if is_equal else "-", "bit-identical", is_equal)
+        row(
+            "patches, ControlNets and LoRAs on recorded models", "equal" if is_equal else "-", "bit-identical", is_equal
+        )
         self.assertTrue(is_equal)

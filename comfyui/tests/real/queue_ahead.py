@@ -62,7 +62,19 @@ class Base(unittest.TestCase):
         self.addCleanup(self.release)
         self.addCleanup(self.comfy.post, "/queue", {"clear": True})
 
-    def prompt(self, seed, tag=None, text=TEXT, is_local=False, latent=None, lora=None, dtype="f32", is_paced=True, file=MODEL, **loader):
+    def prompt(
+        self,
+        seed,
+        tag=None,
+        text=TEXT,
+        is_local=False,
+        latent=None,
+        lora=None,
+        dtype="f32",
+        is_paced=True,
+        file=MODEL,
+        **loader,
+    ):
         """Returns a prompt that saves an image. A new tag keeps ComfyUI's cache from answering it."""
         if loader.get("model") == UNET:
             return self.recorded_prompt(seed, is_paced)
@@ -74,18 +86,32 @@ class Base(unittest.TestCase):
         g.tag = tag or f"p{next(NUMBERS)}"
         model = g.add("DistorchTestPaced", model=model, tag=g.tag, milliseconds=MILLISECONDS * is_paced)
         words = g.add("CLIPTextEncode", clip=clip, text=text) if is_local else g.add("DistorchDemoText", prompt=text)
-        start = g.add("LoadLatent", latent=latent) if latent else g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
+        start = (
+            g.add("LoadLatent", latent=latent)
+            if latent
+            else g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
+        )
         g.sampler = g.add(
             "KSampler", model=model, positive=g.add("FluxGuidance", conditioning=words, guidance=3.5), negative=words,
             latent_image=start, seed=seed, steps=STEPS, cfg=1.0, sampler_name="euler_ancestral", scheduler="simple",
             denoise=0.5 if latent else 1.0)
         if is_local:
-            image = g.add("VAEDecode", samples=g.sampler, vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors"))
+            image = g.add(
+                "VAEDecode", samples=g.sampler, vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors")
+            )
         else:
             image = g.add("DistorchDemoPicture", samples=g.sampler, enlarge=1)
         g.output = g.add("SaveImage", images=image, filename_prefix=f"ahead/{g.tag}")[0]
         g.latent = g.save(g.sampler, g.tag) if self.saves_latents else None
-        g.recipe = {"seed": seed, "text": text, "is_local": is_local, "latent": latent, "lora": lora, "dtype": dtype, "file": file}
+        g.recipe = {
+            "seed": seed,
+            "text": text,
+            "is_local": is_local,
+            "latent": latent,
+            "lora": lora,
+            "dtype": dtype,
+            "file": file,
+        }
         return g
 
     def recorded_prompt(self, seed, is_paced):
@@ -135,7 +161,11 @@ class Base(unittest.TestCase):
         lines = []
         for file in (self.comfy.base / "temp").glob("**/journal"):
             with contextlib.suppress(FileNotFoundError):  # its child has ended
-                lines += [line.split() for line in file.read_text(encoding="utf-8").splitlines(keepends=True) if line.endswith("\n")]
+                lines += [
+                    line.split()
+                    for line in file.read_text(encoding="utf-8").splitlines(keepends=True)
+                    if line.endswith("\n")
+                ]
         return sorted((line for line in lines if float(line[4]) > self.journal_start), key=lambda line: float(line[4]))
 
     def journal(self, event, process):
@@ -143,7 +173,9 @@ class Base(unittest.TestCase):
 
     def wait_for_child(self, event, count=1):
         """Returns the tags of the prompts that have reached an event in a child."""
-        wait_for(f"{count} prompts to {event} in a child", WAIT_SECONDS, lambda: len(self.journal(event, "child")) >= count)
+        wait_for(
+            f"{count} prompts to {event} in a child", WAIT_SECONDS, lambda: len(self.journal(event, "child")) >= count
+        )
         return self.journal(event, "child")
 
     def status(self):
@@ -180,7 +212,9 @@ class Base(unittest.TestCase):
     def wait_for_ready_children(self, count):
         """A child imports ComfyUI at a low CPU priority, which takes a minute on a busy machine."""
         try:
-            wait_for(f"{count} children to start", CHILD_START_SECONDS, lambda: self.count_ready_children() >= count, 0.2)
+            wait_for(
+                f"{count} children to start", CHILD_START_SECONDS, lambda: self.count_ready_children() >= count, 0.2
+            )
         except TimeoutError as e:
             raise TimeoutError(f"{e}, with {self.describe_state()}") from None
 
@@ -320,7 +354,9 @@ class QueueAhead(Base):
     def test_d_replaced_input_file(self):
         def write(seed):
             latent = torch.randn(1, 16, SIDE // 8, SIDE // 8, generator=torch.Generator().manual_seed(seed))
-            save_file({"latent_tensor": latent, "latent_format_version_0": torch.tensor([])}, self.input / "start.latent")
+            save_file(
+                {"latent_tensor": latent, "latent_format_version_0": torch.tensor([])}, self.input / "start.latent"
+            )
 
         write(1)
         runs = self.queue_behind_held(self.six(latent="start.latent"))
@@ -412,7 +448,9 @@ class QueueAhead(Base):
         self.addCleanup((folder / SECOND_MODEL).unlink)
         self.addCleanup(self.world.cluster.undeploy_all)
         self.load_replicas(1, file=SECOND_MODEL)
-        runs = self.queue_behind_held([self.prompt(seed, file=file) for seed in range(4) for file in (MODEL, SECOND_MODEL)])
+        runs = self.queue_behind_held(
+            [self.prompt(seed, file=file) for seed in range(4) for file in (MODEL, SECOND_MODEL)]
+        )
         done = {entry["id"] for entry in self.wait_for_results(2)}
         self.assert_right_images(runs)
         self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
@@ -453,7 +491,12 @@ class QueueAhead(Base):
         first, *_ = self.queue_behind_held(prompts)
         (name,), children = self.wait_for_machines(1), self.children()
         cluster.stop_agent(name)
-        wait_for("the job to fail", WAIT_SECONDS, lambda: not any(entry["machine"] for entry in self.status()["prompts"][1:]), 0.2)
+        wait_for(
+            "the job to fail",
+            WAIT_SECONDS,
+            lambda: not any(entry["machine"] for entry in self.status()["prompts"][1:]),
+            0.2,
+        )
         cluster.reset_agent(name, "1GB")
         self.assertEqual((self.wait_for_machines(1), self.children()), ({name}, children))
         self.comfy.post("/queue", {"clear": True})
@@ -538,4 +581,6 @@ class QueueAhead(Base):
         runs = self.queue_behind_held(self.six(model=UNET))
         done = {entry["id"] for entry in self.wait_for_results(2)}
         self.assert_right_images(runs)
-        self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
+        self.assertEqual(
+            {run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set()
+        )

@@ -33,5 +33,7 @@ class SidebarTab(unittest.TestCase):
         script = pathlib.Path(__file__).with_suffix(".mjs")
         self.addCleanup(world.connect, world.comfy, world.line)
         self.addCleanup(self.undeploy_own)
-        done = subprocess.run(["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False)
+        done = subprocess.run(
+            ["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)

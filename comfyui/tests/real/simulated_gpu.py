@@ -19,7 +19,9 @@ class SimulatedGPU(unittest.TestCase):
         world = self.world
         options = ["--comfyui", world.checkout, "--distorch", world.cluster.distorch, "--keep", world.folder / "gpu"]
         is_equal = subprocess.call([sys.executable, pathlib.Path(__file__).with_name("gpu"), *options]) == 0
-        row("recorded models in a ComfyUI with a simulated GPU", "equal" if is_equal else "-", "bit-identical", is_equal)
+        row(
+            "recorded models in a ComfyUI with a simulated GPU", "equal" if is_equal else "-", "bit-identical", is_equal
+        )
         self.assertTrue(is_equal)
 
     def test_a_shared_prompt_frees_comfyuis_model(self):

@@ -27,8 +27,18 @@ class Templates(unittest.TestCase):
         command = [sys.executable, HERE / "coverage_of_workflows.py", self.world.checkout, object_info, folder]
         printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
         *_, adopted_count, adopted_share, count, share = printed.splitlines()
-        row(f"runs of templates with every sampler ahead ({count})", f"{float(share):.1%}", f"≥ {MIN_SHARE:.0%}", float(share) >= MIN_SHARE)
+        row(
+            f"runs of templates with every sampler ahead ({count})",
+            f"{float(share):.1%}",
+            f"≥ {MIN_SHARE:.0%}",
+            float(share) >= MIN_SHARE,
+        )
         adopted = float(share) * float(adopted_share)
-        row(f"runs of templates without a replay ({adopted_count})", f"{adopted:.1%}", f"≥ {MIN_ADOPTED_SHARE:.0%}", adopted >= MIN_ADOPTED_SHARE)
+        row(
+            f"runs of templates without a replay ({adopted_count})",
+            f"{adopted:.1%}",
+            f"≥ {MIN_ADOPTED_SHARE:.0%}",
+            adopted >= MIN_ADOPTED_SHARE,
+        )
         self.assertGreaterEqual(float(share), MIN_SHARE, printed)
         self.assertGreaterEqual(adopted, MIN_ADOPTED_SHARE, printed)

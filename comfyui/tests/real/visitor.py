@@ -115,7 +115,9 @@ class Visitor(unittest.TestCase):
         self.assertNotRegex(str([messages, logs, answers]), f"{code[1]}-?{code[2]}")
 
         token = json.loads(self.click("enter-code", code[1] + code[2])[1])["token"]
-        self.assertEqual(self.send("GET", "/api/distorch/setup", headers={**VISITOR, "X-Distorch-Owner": token})[0], 200)
+        self.assertEqual(
+            self.send("GET", "/api/distorch/setup", headers={**VISITOR, "X-Distorch-Owner": token})[0], 200
+        )
         self.assertIn("works only once", self.click("enter-code", code[1] + code[2])[1])
 
     def test_every_route_refuses_bad_bodies(self):

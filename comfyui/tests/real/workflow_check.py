@@ -27,7 +27,9 @@ class WorkflowCheck(other_pcs.Household):
 
     def setUp(self):
         Base.setUp(self)
-        self.comfy.post("/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False})  # a check needs no child process
+        self.comfy.post(
+            "/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False}
+        )  # a check needs no child process
         wait_for("the offer", WAIT_SECONDS, lambda: self.status()["other_pcs"], 0.2)
 
     def start(self, g, allowed=None):
@@ -61,7 +63,14 @@ class WorkflowCheck(other_pcs.Household):
     def hold_on_attic(self):
         """Returns a check whose repetition waits after its first step until release."""
         (self.input / "hold-cluster").touch()
-        run = self.start(self.prompt(5, habit=lambda g, inputs: inputs.update(model=g.add("DistorchTestClusterFault", model=inputs["model"], fault="hold"))))
+        run = self.start(
+            self.prompt(
+                5,
+                habit=lambda g, inputs: inputs.update(
+                    model=g.add("DistorchTestClusterFault", model=inputs["model"], fault="hold")
+                ),
+            )
+        )
         wait_for("the repetition", WAIT_SECONDS, lambda: self.journal("start", "comfyui").count(run.graph.tag) == 2)
         return run
 
@@ -79,7 +88,10 @@ class WorkflowCheck(other_pcs.Household):
         self.assertEqual((attic["problem"], attic["pcs"], attic["notes"]), ("", [ATTIC], []))
         self.assertLess(attic["error"], other_pcs.ROUNDING)
         self.assertGreater(min(attic["times"].values()), 0)
-        self.assertEqual((os.listdir(self.output / folder), self.count_saved(g), len(self.journal("encode", "comfyui"))), (["0.pt"], 1, 1))
+        self.assertEqual(
+            (os.listdir(self.output / folder), self.count_saved(g), len(self.journal("encode", "comfyui"))),
+            (["0.pt"], 1, 1),
+        )
         self.assertEqual(self.journal("local", "comfyui"), [g.tag])
         self.assertEqual(self.pixels(local["frames"][0]), self.saved(run))
         self.assertNotEqual(self.pixels(attic["frames"][0]), self.saved(run))
@@ -87,12 +99,21 @@ class WorkflowCheck(other_pcs.Household):
         self.assertEqual((outcome["pc"]["name"], outcome["model"], outcome["has_passed"]), (ATTIC, MODEL, True))
 
         again = self.result(self.start(g))["rows"][0]  # ComfyUI's cache has every node
-        self.assertEqual((self.journal("local", "comfyui"), os.listdir(self.output / folder), self.count_saved(g)), ([g.tag] * 2, ["0.pt"], 1))
+        self.assertEqual(
+            (self.journal("local", "comfyui"), os.listdir(self.output / folder), self.count_saved(g)),
+            ([g.tag] * 2, ["0.pt"], 1),
+        )
         self.assertEqual(self.pixels(again["frames"][0]), self.saved(run))
-        self.assertEqual(self.pixels(attic["frames"][0]), self.saved(*self.queue([g], extra_data={"distorch_run_on": ATTIC})))
+        self.assertEqual(
+            self.pixels(attic["frames"][0]), self.saved(*self.queue([g], extra_data={"distorch_run_on": ATTIC}))
+        )
 
     def test_b_bad_requests(self):
-        for body, reason in (([], "API format"), ({"prompt": {}}, "empty or has errors"), ({"prompt": Base.prompt(self, 1)}, "Move loaders back")):
+        for body, reason in (
+            ([], "API format"),
+            ({"prompt": {}}, "empty or has errors"),
+            ({"prompt": Base.prompt(self, 1)}, "Move loaders back"),
+        ):
             with self.assertRaises(urllib.error.HTTPError) as caught:
                 self.comfy.post(f"{ROUTE}/plan", body)
             self.assertIn(reason, caught.exception.read().decode())
@@ -104,7 +125,10 @@ class WorkflowCheck(other_pcs.Household):
         self.assertEqual(self.comfy.get("/distorch/report")["failed_prompts"][-1]["type"], "ValueError")
 
     def test_b_recorded_model_with_a_controlnet(self):
-        unet, controlnet = (self.comfy.base / "models" / name for name in ("diffusion_models/checked.safetensors", "controlnet/tile.pth"))
+        unet, controlnet = (
+            self.comfy.base / "models" / name
+            for name in ("diffusion_models/checked.safetensors", "controlnet/tile.pth")
+        )
         controlnet.parent.mkdir(exist_ok=True)
         g = Graph()
         g.add("WriteSmallUNet", unet=str(unet), controlnet=str(controlnet))
@@ -113,10 +137,20 @@ class WorkflowCheck(other_pcs.Household):
         self.agents.callback((self.world.folder / "models" / unet.name).unlink)
 
         def habit(g, inputs):
-            text, image = g.add("DistorchTestFamilyText", family="unet", seed=1, extra=""), g.add("EmptyImage", width=128, height=128, batch_size=1, color=255)
+            text, image = (
+                g.add("DistorchTestFamilyText", family="unet", seed=1, extra=""),
+                g.add("EmptyImage", width=128, height=128, batch_size=1, color=255),
+            )
             net = g.add("ControlNetLoader", control_net_name=controlnet.name)
-            inputs.update(model=g.add("UNETLoader", unet_name=unet.name, weight_dtype="default"), negative=text, latent_image=[text[0], 1], steps=4)
-            inputs.update(positive=g.add("ControlNetApply", conditioning=text, control_net=net, image=image, strength=1.0))
+            inputs.update(
+                model=g.add("UNETLoader", unet_name=unet.name, weight_dtype="default"),
+                negative=text,
+                latent_image=[text[0], 1],
+                steps=4,
+            )
+            inputs.update(
+                positive=g.add("ControlNetApply", conditioning=text, control_net=net, image=image, strength=1.0)
+            )
 
         g = self.prompt(1, habit=habit)
         g[g.decode[0]] = {"class_type": "HabitLatentImage", "inputs": {"samples": g.sampler}}
@@ -152,7 +186,9 @@ class WorkflowCheck(other_pcs.Household):
             "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder)),
         }
         script = pathlib.Path(__file__).with_suffix(".mjs")
-        done = subprocess.run(["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False)
+        done = subprocess.run(
+            ["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def test_e_refused_file_is_no_result(self):
@@ -165,7 +201,12 @@ class WorkflowCheck(other_pcs.Household):
 
     def test_f_non_finite_image_is_stored_as_a_failure(self):
         self.addCleanup((self.comfy.base / "user" / "distorch-checks.json").unlink)
-        g = self.prompt(6, habit=lambda g, inputs: inputs.update(model=g.add("DistorchTestClusterFault", model=inputs["model"], fault="nan")))
+        g = self.prompt(
+            6,
+            habit=lambda g, inputs: inputs.update(
+                model=g.add("DistorchTestClusterFault", model=inputs["model"], fault="nan")
+            ),
+        )
         g[g.decode[0]] = {"class_type": "DistorchDemoPicture", "inputs": {"samples": g.sampler, "enlarge": 1}}
         self.assert_no_result(self.start(g), "NaN")
         self.assertFalse(self.comfy.get("/distorch/report")["outcomes"][-1]["has_passed"])

@@ -45,13 +45,22 @@ from comfyui.ui import sidebar
 PACK = pathlib.Path(comfyui.__file__).parent
 SWITCH = ("checking", "gain", "lookahead", "prompts", "setup", "sharing.py")
 # A mismatch of the first three turns the switch off. The switch works without the others, and the tab names them.
-FEATURES_OF_SWITCH = (Feature.PACK, Feature.MODELS, Feature.LOOKAHEAD, Feature.NODE_OUTPUTS, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
+FEATURES_OF_SWITCH = (
+    Feature.PACK,
+    Feature.MODELS,
+    Feature.LOOKAHEAD,
+    Feature.NODE_OUTPUTS,
+    Feature.BUFFER_RELEASE,
+    Feature.VRAM_HEADROOM,
+)
 
 
 def read_sources():
     """Returns the pack's source texts, by their paths within the pack."""
     paths = (file.relative_to(PACK) for file in PACK.rglob("*.py"))
-    return {path: (PACK / path).read_text(encoding="utf-8") for path in paths if path.parts[0] not in ("tests", "boundary")}
+    return {
+        path: (PACK / path).read_text(encoding="utf-8") for path in paths if path.parts[0] not in ("tests", "boundary")
+    }
 
 
 @contextlib.contextmanager
@@ -90,12 +99,16 @@ class Table(unittest.TestCase):
         recorded = json.loads(signatures.RECORDED.read_text(encoding="utf-8"))
         self.assertLessEqual({"0.3.64", comfyui_version.__version__}, set(recorded))
         for version, found in recorded.items():
-            self.assertEqual(signatures.list_mismatches(version, found), [], "after a new entry, run signatures.py record")
+            self.assertEqual(
+                signatures.list_mismatches(version, found), [], "after a new entry, run signatures.py record"
+            )
 
     def test_main_is_read_and_never_imported(self):
         entries = declare(Feature.TILES, Use.READ, "", "main", "start_comfyui(asyncio_loop=)", "prompt_worker(queue)")
         with checked(entries):
-            self.assertRegex(boundary.notices[Feature.TILES], r"because main.prompt_worker takes \(q, [^,]*\) instead of")
+            self.assertRegex(
+                boundary.notices[Feature.TILES], r"because main.prompt_worker takes \(q, [^,]*\) instead of"
+            )
             self.assertNotIn("start_comfyui", boundary.notices[Feature.TILES])
         self.assertNotIn("main", sys.modules)
 
@@ -156,7 +169,9 @@ class Pack(unittest.TestCase):
         self.assertEqual(unlisted, {}, "add these names to boundary/table.py; the switch needs Feature.LOOKAHEAD")
 
     def test_each_flag_that_a_child_sets_is_listed(self):
-        flags = {f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS, *launch.CAPPED_FLAGS)}
+        flags = {
+            f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS, *launch.CAPPED_FLAGS)
+        }
         self.assertEqual(flags - unlisted_names.list_names("REPLACED"), set())
 
     def test_each_way_to_reach_a_public_name_is_found(self):
@@ -222,7 +237,10 @@ class Pack(unittest.TestCase):
 
 class TurnedOff(case.Connected):
     def test_models_are_refused_by_name(self):
-        with without("comfy.model_patcher.ModelPatcher._load_list"), self.refused("loading models", "_load_list is missing"):
+        with (
+            without("comfy.model_patcher.ModelPatcher._load_list"),
+            self.refused("loading models", "_load_list is missing"),
+        ):
             self.load()
 
     def test_hand_written_graphs_run_without_recording(self):
@@ -249,7 +267,10 @@ class TurnedOff(case.Connected):
         self.assertIn("stay together because of the changed sampling code", str(notify.call_args_list))
 
     def test_the_sidebar_names_the_feature(self):
-        with without("comfy.utils.tiled_scale_multidim"), mock.patch.object(self.cluster.client(), "get", return_value={}):
+        with (
+            without("comfy.utils.tiled_scale_multidim"),
+            mock.patch.object(self.cluster.client(), "get", return_value={}),
+        ):
             (text,) = sidebar.describe(self.cluster)["turned_off"]
         self.assertRegex(text, "^Sending tiles, batches and lists .* comfy.utils.tiled_scale_multidim is missing")
 
@@ -267,7 +288,12 @@ class TurnedOff(case.Connected):
             (Feature.UNLOAD, lambda: unload.follow_queue(queue, None), queue, "get_flags"),
             (Feature.WINDOWS, windows.install.__wrapped__, handler, "execute"),
             (Feature.LISTS, loops._install.__wrapped__, execution, "get_output_data"),
-            (Feature.REUSE, lambda: self.enterContext(reuse.ModuleCache().attach(mock.Mock())), torch.nn.Module, "_call_impl"),
+            (
+                Feature.REUSE,
+                lambda: self.enterContext(reuse.ModuleCache().attach(mock.Mock())),
+                torch.nn.Module,
+                "_call_impl",
+            ),
         ):
             with self.subTest(feature), turned_off(feature):
                 before = getattr(owner, name)

@@ -131,7 +131,9 @@ class Layers(unittest.TestCase):
             "host/typed.py": "if TYPE_CHECKING:\n    from ..ui import sidebar",
             "host/inner/nested.py": "from ... import ui",
         }
-        self.assertEqual(find_upward_imports({**files, "host/own.py": "from . import ui"}), {(path, "ui") for path in files})
+        self.assertEqual(
+            find_upward_imports({**files, "host/own.py": "from . import ui"}), {(path, "ui") for path in files}
+        )
 
 
 class Lookahead(unittest.TestCase):
@@ -188,7 +190,11 @@ class Lookahead(unittest.TestCase):
         self.assertEqual(set(Reason) - used, set())
 
     def test_no_line_of_the_core_is_too_long(self):
-        core = {path: source.splitlines() for path, source in self.files.items() if path.startswith((f"{CORE}/", f"{VIEW}/"))}
+        core = {
+            path: source.splitlines()
+            for path, source in self.files.items()
+            if path.startswith((f"{CORE}/", f"{VIEW}/"))
+        }
         lines = ((path, number, line) for path in core for number, line in enumerate(core[path], 1))
         self.assertEqual([f"{path}:{number}" for path, number, line in lines if len(line) > MAX_COLUMNS], [])
 
@@ -201,5 +207,8 @@ class Lookahead(unittest.TestCase):
 class ReportedNames(unittest.TestCase):
     def test_exceptions_keep_their_released_modules(self):
         """ComfyUI reports an exception as module.Class."""
-        names = [f"{cls.__module__}.{cls.__qualname__}" for cls in (uploads.Changed, values.Malformed, values.DistorchLiveObject)]
+        names = [
+            f"{cls.__module__}.{cls.__qualname__}"
+            for cls in (uploads.Changed, values.Malformed, values.DistorchLiveObject)
+        ]
         self.assertEqual(names, ["comfyui.uploads.Changed", "comfyui.values.Malformed", "builtins.DistorchLiveObject"])

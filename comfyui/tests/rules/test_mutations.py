@@ -16,4 +16,7 @@ class Table(unittest.TestCase):
                 source = (mutations.PACK / "lookahead" / fault.file).read_text(encoding="utf-8")
                 compile(fault.apply(source), fault.file, "exec")
                 loader = unittest.TestLoader()
-                self.assertEqual((loader.loadTestsFromName(selection.add_folder(fault.test)).countTestCases(), loader.errors), (1, []))
+                self.assertEqual(
+                    (loader.loadTestsFromName(selection.add_folder(fault.test)).countTestCases(), loader.errors),
+                    (1, []),
+                )

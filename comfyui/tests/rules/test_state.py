@@ -41,7 +41,10 @@ EXCEPTIONS = {
         "__init__.py:NODE_CLASS_MAPPINGS",
         "__init__.py:NODE_DISPLAY_NAME_MAPPINGS",
     ),
-    "the recorder uses only its order or identity": ("recording/recorder.py:_positions", "recording/recorder.py:OUTSIDE"),
+    "the recorder uses only its order or identity": (
+        "recording/recorder.py:_positions",
+        "recording/recorder.py:OUTSIDE",
+    ),
     "it is the time of ComfyUI's start": ("lookahead/driver/planning/sources.py:START_TIME",),
     "a child sets it once, at its start": ("lookahead/child/worker.py:sharing.Sharing.is_enabled",),
 }
@@ -93,11 +96,21 @@ def find_state(source: str, modules: Container[str] = ()) -> set[str]:
     found = {name for name, value in list_assignments(tree) if is_stateful(value)}
     found |= {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
     for node in tree.body:
-        if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple) and isinstance(node.value, ast.Tuple):
-            found |= {ast.unparse(name) for name, value in zip(node.targets[0].elts, node.value.elts) if is_stateful(value)}
+        if (
+            isinstance(node, ast.Assign)
+            and isinstance(node.targets[0], ast.Tuple)
+            and isinstance(node.value, ast.Tuple)
+        ):
+            found |= {
+                ast.unparse(name) for name, value in zip(node.targets[0].elts, node.value.elts) if is_stateful(value)
+            }
     outside_classes = ast.Module([node for node in tree.body if not isinstance(node, ast.ClassDef)], [])
-    shared = {name for name, _ in list_assignments(outside_classes)} | {n.name for n in tree.body if isinstance(n, ast.ClassDef)}
-    shared |= {a.asname or a.name for node in nodes if isinstance(node, ast.ImportFrom) and node.level for a in node.names}
+    shared = {name for name, _ in list_assignments(outside_classes)} | {
+        n.name for n in tree.body if isinstance(n, ast.ClassDef)
+    }
+    shared |= {
+        a.asname or a.name for node in nodes if isinstance(node, ast.ImportFrom) and node.level for a in node.names
+    }
     for function in (node for node in nodes if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))):
         for changed in list_changed(function):
             owner, *path = changed.split(".")
@@ -110,7 +123,11 @@ def find_state(source: str, modules: Container[str] = ()) -> set[str]:
 
 def list_declared() -> list[tuple[str, str]]:
     """Returns each declared object: the name of its state.py in startup.py, and its own name."""
-    aliases = [file.replace("/", "_").removesuffix(".py") for file in sources.read_files() if re.fullmatch(r"\w+/state\.py", file)]
+    aliases = [
+        file.replace("/", "_").removesuffix(".py")
+        for file in sources.read_files()
+        if re.fullmatch(r"\w+/state\.py", file)
+    ]
     return [(alias, name) for alias in aliases for name in getattr(startup, alias).__annotations__]
 
 
@@ -146,11 +163,15 @@ class State(unittest.TestCase):
 
     def test_one_module_looks_up_the_server(self) -> None:
         lookup = re.compile(r"PromptServer\b.*\binstance")
-        self.assertEqual([file for file, source in sources.read_files().items() if lookup.search(source)], ["host/running_prompt.py"])
+        self.assertEqual(
+            [file for file, source in sources.read_files().items() if lookup.search(source)], ["host/running_prompt.py"]
+        )
 
     def test_loading_the_pack_again_keeps_the_state(self) -> None:
         before = {(alias, name): getattr(getattr(startup, alias), name) for alias, name in list_declared()}
-        with mock.patch.multiple(startup, cfg_split=mock.DEFAULT, console=mock.DEFAULT, heap=mock.DEFAULT, interrupt=mock.DEFAULT):
+        with mock.patch.multiple(
+            startup, cfg_split=mock.DEFAULT, console=mock.DEFAULT, heap=mock.DEFAULT, interrupt=mock.DEFAULT
+        ):
             startup.start()
         for (alias, name), value in before.items():
             self.assertIs(getattr(getattr(startup, alias), name), value, name)

@@ -36,7 +36,9 @@ class Checks(Script):
     def read_cluster(self):
         latest = self.state.latest
         self.household = dataclasses.replace(self.household, excluded=self.checker.list_excluded(self.household.gpus))
-        self.facts["checks"] = self.checker.list_due(self.household, latest.plan.files if latest else frozenset(), self.state.pool.direct_gpus)
+        self.facts["checks"] = self.checker.list_due(
+            self.household, latest.plan.files if latest else frozenset(), self.state.pool.direct_gpus
+        )
         super().read_cluster()
 
     def prepare(self, action):

@@ -79,7 +79,9 @@ class Exceptions(unittest.TestCase):
                 world.settings = dataclasses.replace(world.settings, route="a")
                 break_events(world, lambda event, kind=kind: isinstance(event, kind))
                 seconds = world.run_queue(household.make_queue("p", [household.Model("model")] * 2))
-                self.assertLess(seconds, 60 + (stalls.DIRECT_LIMITS[Awaited.CANCELLATION] if kind is events.JobEnded else 0))
+                self.assertLess(
+                    seconds, 60 + (stalls.DIRECT_LIMITS[Awaited.CANCELLATION] if kind is events.JobEnded else 0)
+                )
                 self.assertIn("internal error", " ".join(getattr(action, "text", "") for action in world.actions))
 
 
@@ -100,7 +102,9 @@ class Driver(unittest.TestCase):
     def test_a_prompt_does_not_wait_for_a_failed_action(self):
         effects = self.dispatcher.effects
         has_continued = threading.Event()
-        effects.guests = mock.Mock(**{"close.side_effect": KeyError("a bug"), "unload": lambda gpu: has_continued.set()})
+        effects.guests = mock.Mock(
+            **{"close.side_effect": KeyError("a bug"), "unload": lambda gpu: has_continued.set()}
+        )
         effects.submit(actions.CloseGuest("attic"))
         effects.submit(actions.UnloadGuest("attic"))
         effects.start()

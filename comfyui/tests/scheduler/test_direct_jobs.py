@@ -89,7 +89,9 @@ class LowRAM(SecondGPU):
         self.assertEqual(len(self.state.pool), 1)
         self.facts["is_ram_exhausted"] = True
         self.tick()
-        self.assertEqual([each.reason for each in self.list_actions(actions.StopChild)], ["other programs need its RAM"])
+        self.assertEqual(
+            [each.reason for each in self.list_actions(actions.StopChild)], ["other programs need its RAM"]
+        )
         self.facts.update(is_ram_low=False, is_ram_exhausted=False)
         self.wait(60)
         self.assertEqual(len(self.state.pool), 0)
@@ -325,7 +327,9 @@ class Refusals(SecondGPU):
             self.report(events.ChildStartFailed(self.child, Failure("gpu", "it cannot open it", "it has opened first")))
         self.assert_agent_takes_over("it has opened first")
         self.assertEqual(self.list_children(), ["second", "second", ""])
-        self.assertEqual([start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True])
+        self.assertEqual(
+            [start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True]
+        )
 
     def test_a_failed_data_node_becomes_an_input_of_the_agents_jobs(self):
         words = {"words": node("OtherWildcards"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}

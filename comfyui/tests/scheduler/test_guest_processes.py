@@ -85,8 +85,13 @@ class GuestProcesses(Script):
         self.tick()
         self.state.pool.start_process(self.now, self.state.pool.find_own("annex"), "another guest has one")
         question = events.GPUChosen(self.household.gpus[0], is_gpu_full=True)
-        cases = {"plain": (self.prompt(1), actions.Choice.WAIT), "data": (self.with_pack_text(2), actions.Choice.FREE_MEMORY)}
+        cases = {
+            "plain": (self.prompt(1), actions.Choice.WAIT),
+            "data": (self.with_pack_text(2), actions.Choice.FREE_MEMORY),
+        }
         for name, (nodes, first) in cases.items():
             self.take_prompt(nodes, name, {RUN_ON_KEY: "attic"})
-            self.assertEqual([self.ask(question, actions.Decision).choice for _ in range(2)], [first, actions.Choice.WAIT])
+            self.assertEqual(
+                [self.ask(question, actions.Decision).choice for _ in range(2)], [first, actions.Choice.WAIT]
+            )
             self.end()

@@ -25,7 +25,15 @@ ATTIC = scenes.OTHER_GPU
 
 class Division(unittest.TestCase):
     def test_each_gpu_gets_rows_by_its_speed(self):
-        for parts, percent, count in ((2, 50, 1), (4, 50, 2), (4, 28, 1), (8, 28, 2), (4, 72, 3), (2, 99, 1), (1, 50, 0)):
+        for parts, percent, count in (
+            (2, 50, 1),
+            (4, 50, 2),
+            (4, 28, 1),
+            (8, 28, 2),
+            (4, 72, 3),
+            (2, 99, 1),
+            (1, 50, 0),
+        ):
             self.assertEqual(divide(parts, percent).other_parts, count, (parts, percent))
         self.assertEqual((divide(4, 50).speedup, divide(2, 20).speedup), (2.0, 0.5))
 
@@ -137,7 +145,11 @@ class Sharing(Household):
             self.assertEqual(self.list_jobs(Purpose.ROWS), [], slowdown)
 
     def test_the_users_choices_keep_the_steps_here(self):
-        for changes in ({"route": options.THIS_GPU}, {"route": options.UNCHOSEN, "shares_images": None}, {"shares_images": False}):
+        for changes in (
+            {"route": options.THIS_GPU},
+            {"route": options.UNCHOSEN, "shares_images": None},
+            {"shares_images": False},
+        ):
             self.start()
             self.configure(**changes)
             self.run_image()
@@ -207,7 +219,10 @@ class BeforeRun(Household):
         self.edit(GUIDED, 10)
         epoch = self.world.scheduler.state.epoch
         self.world.post(events.CacheEmptied())
-        self.assertEqual(self.world.scheduler.state.pool.find_loaded(ATTIC, epoch).files, self.list_jobs(Purpose.PRELOAD)[0].plan.files)
+        self.assertEqual(
+            self.world.scheduler.state.pool.find_loaded(ATTIC, epoch).files,
+            self.list_jobs(Purpose.PRELOAD)[0].plan.files,
+        )
         self.assertEqual(self.world.scheduler.state.epoch, epoch)
 
     def test_scrolling_through_the_models_loads_only_the_last_one(self):
@@ -215,7 +230,9 @@ class BeforeRun(Household):
         for number in range(40):
             self.edit(GUIDED._replace(name=f"model {number}"), 0.6)
         self.world.wait(60)
-        self.assertEqual([job.plan for job in self.list_jobs(Purpose.PRELOAD)], [self.world.scheduler.state.preview.plan])
+        self.assertEqual(
+            [job.plan for job in self.list_jobs(Purpose.PRELOAD)], [self.world.scheduler.state.preview.plan]
+        )
 
     def test_a_glance_at_a_large_model_does_not_delay_run(self):
         for slowdown in (0.3, 1.2):
@@ -232,7 +249,9 @@ class BeforeRun(Household):
         self.world.post(events.FreeRequested({"unload_models": True, "free_memory": True}))
         self.world.wait(60)
         state = self.world.scheduler.state
-        self.assertEqual((len(self.list_jobs(Purpose.PRELOAD)), state.pool.find_loaded(ATTIC, state.epoch).files), (1, set()))
+        self.assertEqual(
+            (len(self.list_jobs(Purpose.PRELOAD)), state.pool.find_loaded(ATTIC, state.epoch).files), (1, set())
+        )
 
     def test_unload_models_lasts(self):
         self.start()

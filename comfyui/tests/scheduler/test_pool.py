@@ -115,7 +115,9 @@ class FirstChild(Script):
         for _ in range(2):
             self.report(events.ChildExited(self.child, -11))
         self.report(events.RetryRequested())
-        self.assertEqual([start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True])
+        self.assertEqual(
+            [start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True]
+        )
 
 
 class Overload(Script):

@@ -440,7 +440,9 @@ class Speed(Routes):
         self.expect_times(26, 4)
 
         def make():
-            return self.prompt(0, lora=node("OtherStack", model=["model", 0]), sampler=sampler(model=["lora", 0], seed=self.now))
+            return self.prompt(
+                0, lora=node("OtherStack", model=["model", 0]), sampler=sampler(model=["lora", 0], seed=self.now)
+            )
 
         self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
         self.assertEqual([(job.purpose, job.is_direct) for job in self.list_sent()], [(Purpose.ROUTED, False)])
@@ -496,7 +498,9 @@ class DirectJobs(Routes):
             self.configure(allows_direct_jobs=is_direct)
             self.run_image()
             self.run_image(dict(picked))
-            self.assertEqual((self.history["samplers"]["sampler"]["engine"], not self.history["warning"]), (engine, is_direct))
+            self.assertEqual(
+                (self.history["samplers"]["sampler"]["engine"], not self.history["warning"]), (engine, is_direct)
+            )
 
     def test_comfyui_computes_if_the_job_fails_before_the_prompt_begins(self):
         self.expect_times(26, 4)
@@ -545,7 +549,9 @@ class Menu(Routes):
         self.assertEqual([self.run_image(), self.run_image(**OTHER_MODEL)], [HERE, ATTIC])
         shown = self.read_tab()["route"]
         self.assertEqual((shown["choice"], shown["is_for_model"]), ("attic/GPU-1", True))
-        self.assertEqual([each["label"] for each in shown["choices"]], ["Automatic", "This GPU only", "attic", "All together"])
+        self.assertEqual(
+            [each["label"] for each in shown["choices"]], ["Automatic", "This GPU only", "attic", "All together"]
+        )
 
     def test_this_gpu_only_also_keeps_a_queue_here(self):
         self.configure(route="here")
@@ -638,7 +644,9 @@ class Memory(Routes):
 
     def test_a_node_that_cannot_start_again_names_the_next_prompts_gpu(self):
         self.reach_turn()
-        self.assertRegex(self.exhaust("it passes its model on").text, "passes its model on. The next one starts on attic")
+        self.assertRegex(
+            self.exhaust("it passes its model on").text, "passes its model on. The next one starts on attic"
+        )
         self.end(is_success=False)
         self.assertEqual(self.run_image(), ATTIC)
 
@@ -673,7 +681,9 @@ class InterruptedGuest(Routes):
 
     def test_a_prompt_that_only_a_guest_can_compute_gets_one_more_job(self):
         make = self.plans._make
-        self.plans._make = lambda *given: dataclasses.replace(make(*given), remote_files={"large.safetensors": (ATTIC,)})
+        self.plans._make = lambda *given: dataclasses.replace(
+            make(*given), remote_files={"large.safetensors": (ATTIC,)}
+        )
         self.take_prompt(self.prompt(1))
         for _ in range(3):
             self.ask(events.TurnReached(), actions.Decision)
@@ -696,12 +706,18 @@ class PickedImages(Routes):
         return picked
 
     def add_upscaler(self, picked):
-        return {**picked, "up": node("VAEEncode", pixels=["decode", 0], vae=["vae", 0]), "save": node("Save", images=["up", 0])}
+        return {
+            **picked,
+            "up": node("VAEEncode", pixels=["decode", 0], vae=["vae", 0]),
+            "save": node("Save", images=["up", 0]),
+        }
 
     def test_a_sampling_returns_to_its_gpu_also_after_a_restart(self):
         picked = self.make_on_attic()
         self.assertEqual(self.run_image(self.add_upscaler(picked)), ATTIC)
-        self.assertEqual(self.history["samplers"], {"sampler": {"route": "elsewhere", "gpus": [ATTIC], "engine": "agent"}})
+        self.assertEqual(
+            self.history["samplers"], {"sampler": {"route": "elsewhere", "gpus": [ATTIC], "engine": "agent"}}
+        )
         self.restart()
         self.post(events.SettingsRead(self.settings))
         question = events.RouteAsked(self.find_item(Entry(0, "1", dict(picked), {}, ["save"])))

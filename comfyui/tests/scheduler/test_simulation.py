@@ -154,7 +154,9 @@ class Defaults(Simulated):
         world = self.make_world(1.0, 1.0)
         run(world, "first", [MODEL] * 6)
         jobs = [sent.job for sent in list_actions(world, actions.SendJob) if sent.job.purpose.is_for_prompt]
-        self.assertEqual({(job.gpu, job.is_direct, job.is_guest) for job in jobs}, {("a", True, False), ("b", True, True)})
+        self.assertEqual(
+            {(job.gpu, job.is_direct, job.is_guest) for job in jobs}, {("a", True, False), ("b", True, True)}
+        )
 
     def test_single_images_move_to_a_faster_gpu_and_a_picked_one_returns(self):
         world = self.make_world(0.2)
@@ -288,7 +290,9 @@ class Changes(Simulated):
     def test_a_first_decoding_is_no_stall(self):
         world = World(household.draw(38))  # Only jobs that have loaded it have computed its second queue's model.
         world.run()
-        self.assertNotIn("slower than forecast", " ".join(each.reason for each in list_actions(world, actions.CancelJob)))
+        self.assertNotIn(
+            "slower than forecast", " ".join(each.reason for each in list_actions(world, actions.CancelJob))
+        )
 
 
 class Failures(unittest.TestCase):
@@ -374,7 +378,11 @@ class Restart(Simulated):
     def test_wrong_times_cost_nothing_and_are_corrected(self):
         for factor in (0.001, 1000):
             with self.subTest(factor=factor):
-                values = {key: tuple(factor * value for value in known) for key, known in self.stored.values.items() if key.gpu}
+                values = {
+                    key: tuple(factor * value for value in known)
+                    for key, known in self.stored.values.items()
+                    if key.gpu
+                }
                 world = World(self.household, self.stored._replace(values={**self.stored.values, **values}))
                 self.assertGreaterEqual(run(world, "next", [MODEL] * 12)[1].count("a"), 3)
                 self.assertAlmostEqual(self.read_step(world), 2.0)

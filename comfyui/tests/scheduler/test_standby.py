@@ -31,7 +31,9 @@ class AfterSharing(test_routes.Routes):
         self.restore_local_time()
 
     def change_gpu(self, **fields):
-        self.household = dataclasses.replace(self.household, gpus=(dataclasses.replace(self.household.gpus[0], **fields),))
+        self.household = dataclasses.replace(
+            self.household, gpus=(dataclasses.replace(self.household.gpus[0], **fields),)
+        )
 
     def set_free(self, free_bytes):
         self.change_gpu(free_bytes=free_bytes)
@@ -296,4 +298,6 @@ class TwoPCs(AfterSharing):
         self.share_image()
         closed_before = self.count(actions.CloseGuest)
         self.run_too_large()
-        self.assertEqual((self.count(actions.CloseGuest), self.count(actions.StartStandbyGuest)), (closed_before + 1, 1))
+        self.assertEqual(
+            (self.count(actions.CloseGuest), self.count(actions.StartStandbyGuest)), (closed_before + 1, 1)
+        )

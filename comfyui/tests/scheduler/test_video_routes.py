@@ -31,7 +31,9 @@ class VideoRoutes(test_routes.Routes):
 
     def prompt(self, seed, **changes):
         latent = node("VAEEncode", width=832, height=480, length=81)
-        return super().prompt(seed, latent=latent, sampler=sampler(seed=seed, cfg=1.0, latent_image=["latent", 0]), **changes)
+        return super().prompt(
+            seed, latent=latent, sampler=sampler(seed=seed, cfg=1.0, latent_image=["latent", 0]), **changes
+        )
 
     def post(self, event):
         if isinstance(event, (events.Tick, events.RouteAsked)) and self.settings is not None:
@@ -84,7 +86,9 @@ class VideoRoutes(test_routes.Routes):
         self.assertEqual(self.place_next(), Sharing("tokens", keeps_parts=True, has_single_forwards=True))
         item = self.state.running.item
         nodes = substitution.substitute(item.prompt, item.plan, self.placement, (), 0).nodes
-        replaced = {name: value["inputs"] for name, value in nodes.items() if value["class_type"].startswith("Distorch")}
+        replaced = {
+            name: value["inputs"] for name, value in nodes.items() if value["class_type"].startswith("Distorch")
+        }
         self.assertEqual((replaced.keys(), item.plan.moves.keys()), ({"model"}, {"model", "clip", "vae"}))
         self.assertTrue(replaced["model"]["mixes_tokens"] and replaced["model"]["has_single_forwards"])
 
@@ -121,11 +125,19 @@ class Rules(unittest.TestCase):
     def test_a_latent_with_a_length_other_than_one_is_a_video(self):
         for length, expected in ((81, True), (["computed", 0], True), (1, False)):
             latent = node("EmptyVideo", width=64, height=64, length=length)
-            prompt = {"computed": node("Math"), "latent": latent, "sampler": node("KSampler", latent_image=["latent", 0])}
+            prompt = {
+                "computed": node("Math"),
+                "latent": latent,
+                "sampler": node("KSampler", latent_image=["latent", 0]),
+            }
             self.assertEqual(sizes.is_video(prompt, "sampler"), expected, length)
 
     def test_the_limit_follows_the_data_types_and_kernels(self):
-        classes = ("torch/2.9/sm_86/f16", "torch/2.9/sm_86/f16+attention=sage-2/tokens2", "torch/f16+torch/bf16/tokens2")
+        classes = (
+            "torch/2.9/sm_86/f16",
+            "torch/2.9/sm_86/f16+attention=sage-2/tokens2",
+            "torch/f16+torch/bf16/tokens2",
+        )
         limits = [rounding.find_limit(40, rounding.Arithmetic(), rounding.parse_class(each)) for each in classes]
         self.assertEqual([round(limit, 3) for limit in limits], [0.015, 0.064, 0.086])
         coarsest = rounding.Arithmetic(True, True, True)

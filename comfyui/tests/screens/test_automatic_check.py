@@ -19,7 +19,14 @@ from comfyui.checking import model_changes, status, store, verdict
 from comfyui.lookahead.core import gpus as core_gpus
 from comfyui.lookahead.driver.hardware import gpus
 
-GPU = {"name": "cuda:0", "kind": "cuda", "model": "RTX 3060", "uuid": "GPU-1", "driver": "580.1", "class": ["torch/2.9/bf16"]}
+GPU = {
+    "name": "cuda:0",
+    "kind": "cuda",
+    "model": "RTX 3060",
+    "uuid": "GPU-1",
+    "driver": "580.1",
+    "class": ["torch/2.9/bf16"],
+}
 NODE = {"name": "attic", "version": "0.2.0", "devices": [GPU]}
 ATTIC = gpus.identify_pc(NODE)
 FAILURE = store.Outcome(ATTIC, "flux.safetensors", "1", "automatic", False, 1.4, 0.0)
@@ -44,18 +51,34 @@ class Verdicts(unittest.TestCase):
 
     def test_only_a_gross_error_without_another_cause_fails(self) -> None:
         for has_other_cause, gross in ((False, "FAILED"), (True, "INCONCLUSIVE")):
-            self.assertEqual([verdict.judge(error, has_other_cause).name for error in (0.0, 0.5, 0.51, None)], ["PASSED", "PASSED", gross, gross])
+            self.assertEqual(
+                [verdict.judge(error, has_other_cause).name for error in (0.0, 0.5, 0.51, None)],
+                ["PASSED", "PASSED", gross, gross],
+            )
 
 
 class ModelChanges(unittest.TestCase):
     def make(self, strength: float = 1.0, value: float = 1.0, multiplier: float = 1.0, **members: Any) -> Any:
         schedule = types.SimpleNamespace(timestep=lambda sigma: sigma * multiplier, percent_to_sigma=float)
-        patches = {"weight": [(strength, types.SimpleNamespace(weights=(torch.full((9, 9), value), None)), 1.0, None, None)]}
-        members = {"object_patches": {"model_sampling": schedule}, "injections": {}, "weight_wrapper_patches": {}, **members}
+        patches = {
+            "weight": [(strength, types.SimpleNamespace(weights=(torch.full((9, 9), value), None)), 1.0, None, None)]
+        }
+        members = {
+            "object_patches": {"model_sampling": schedule},
+            "injections": {},
+            "weight_wrapper_patches": {},
+            **members,
+        }
         return types.SimpleNamespace(model=types.SimpleNamespace(model_sampling=schedule), patches=patches, **members)
 
     def test_digest_covers_loras_and_the_schedule(self) -> None:
-        patchers = [self.make(), self.make(), self.make(strength=0.9), self.make(value=2.0), self.make(multiplier=1000.0)]
+        patchers = [
+            self.make(),
+            self.make(),
+            self.make(strength=0.9),
+            self.make(value=2.0),
+            self.make(multiplier=1000.0),
+        ]
         digests = [model_changes.digest_data(patcher, torch.ones(1)) for patcher in patchers]
         self.assertEqual(list(map(digests.index, digests)), [0, 0, 2, 3, 4])
 
@@ -81,7 +104,9 @@ class Stores(unittest.TestCase):
     def test_outcome_applies_to_one_device_driver_and_version(self) -> None:
         self.assertEqual(store.Store(self.path).list_outcomes(ATTIC), [FAILURE])
         self.assertTrue(is_excluded(store.Store(self.path)))
-        devices = [{**GPU, **change} for change in ({"uuid": "GPU-2"}, {"driver": "590.1"}, {"class": ["torch/2.10/bf16"]})]
+        devices = [
+            {**GPU, **change} for change in ({"uuid": "GPU-2"}, {"driver": "590.1"}, {"class": ["torch/2.10/bf16"]})
+        ]
         for change in ({"name": "cellar"}, {"version": "0.3.0"}, *({"devices": [device]} for device in devices)):
             self.assertFalse(is_excluded(self.store, gpus.identify_pc({**NODE, **change})), change)
 
@@ -96,7 +121,10 @@ class Stores(unittest.TestCase):
     def test_passed_workflow_check_is_named_for_its_model(self) -> None:
         passed = dataclasses.replace(FAILURE, source="workflow", has_passed=True)
         for model, is_named in ((passed.model, True), ("other", False)):
-            self.assertEqual(status.PASSED_WORKFLOW_CHECK in status.describe_gpu("attic", [passed], [model], {}, False)["lines"], is_named)
+            self.assertEqual(
+                status.PASSED_WORKFLOW_CHECK in status.describe_gpu("attic", [passed], [model], {}, False)["lines"],
+                is_named,
+            )
 
     def test_full_store_keeps_failures(self) -> None:
         with mock.patch.object(store, "MAX_OUTCOMES", 2):

@@ -50,7 +50,9 @@ class Gain(unittest.TestCase):
         for name, seconds in (others or {}).items():
             with times.timing(name, {}, name in ("text", "decode"), False):
                 self.now += seconds
-        with times.timing("sampler", {"model": [], "latent": [{"samples": torch.empty(1, 4, side, side)}]}, True, False):
+        with times.timing(
+            "sampler", {"model": [], "latent": [{"samples": torch.empty(1, 4, side, side)}]}, True, False
+        ):
             for _ in range(samplings):
                 for done, seconds in enumerate(steps, 1):
                     self.now += seconds
@@ -83,7 +85,10 @@ class Gain(unittest.TestCase):
         self.assertIsNone(self.run_prompt([1], on=ATTIC))
 
     def test_another_data_type_is_other_work(self) -> None:
-        first, second = (keys.describe_nodes({"1": node("ModelComputeDtype", dtype=dtype)}, ["1"])["1"].key for dtype in ("fp32", "bf16"))
+        first, second = (
+            keys.describe_nodes({"1": node("ModelComputeDtype", dtype=dtype)}, ["1"])["1"].key
+            for dtype in ("fp32", "bf16")
+        )
         self.assertNotEqual(first, second)
 
     def test_only_successful_local_prompts_are_baselines(self) -> None:
@@ -99,21 +104,30 @@ class Gain(unittest.TestCase):
     def test_baseline_is_stored_by_model_size_steps_and_gpu(self) -> None:
         self.run_prompt()
         self.restart()
-        moved = {"model": node("DistorchLoadDiffusionModel", model="large.safetensors"), "text": node("CLIPTextEncode", clip=["clip", 0], text="b")}
+        moved = {
+            "model": node("DistorchLoadDiffusionModel", model="large.safetensors"),
+            "text": node("CLIPTextEncode", clip=["clip", 0], text="b"),
+        }
         self.assertEqual(self.run_prompt(on=ATTIC, changes=moved), 4)
         self.assertIsNone(self.run_prompt(on=ATTIC, side=4))
         self.assertIsNone(self.run_prompt([1] * 3, on=ATTIC))
-        self.assertIsNone(self.run_prompt(on=ATTIC, changes={"model": node("UNETLoader", unet_name="other.safetensors")}))
+        self.assertIsNone(
+            self.run_prompt(on=ATTIC, changes={"model": node("UNETLoader", unet_name="other.safetensors")})
+        )
         self.restart()
         with mock.patch.object(torch.cpu, "get_device_name", lambda _: "RTX 5090", create=True):
             self.assertIsNone(self.run_prompt(on=ATTIC))
 
     def test_guidance_and_reference_images_are_other_work(self) -> None:
-        one, two, three = (keys.describe_nodes(unchanged(sampler=sampler(cfg=cfg)), ["save"])["sampler"].key for cfg in (1.0, 2.0, 3.0))
+        one, two, three = (
+            keys.describe_nodes(unchanged(sampler=sampler(cfg=cfg)), ["save"])["sampler"].key for cfg in (1.0, 2.0, 3.0)
+        )
         self.assertEqual((one == two, two == three), (False, True))
         extra = {"reference_latents": [torch.empty(1, 4, 2, 2)]}
         guider = types.SimpleNamespace(original_conds={"positive": [extra]})
-        self.assertEqual(keys.list_sizes({"positive": [[[torch.empty(1, 7, 2), extra]]], "guider": [guider]}), [[1, 4, 2, 2]] * 2)
+        self.assertEqual(
+            keys.list_sizes({"positive": [[[torch.empty(1, 7, 2), extra]]], "guider": [guider]}), [[1, 4, 2, 2]] * 2
+        )
 
     def test_damaged_file_is_replaced(self) -> None:
         self.file.write_text("[1")

@@ -48,7 +48,9 @@ def node(number, kind, *values, **more):
 def run(workflow, *commands, faster_here=None, file_copy=None):
     """Returns the workflow and the message after each command."""
     files = [{"folder": folder, "name": name, "id": name} for folder, names in CLUSTER_FILES.items() for name in names]
-    with mock.patch.object(endpoint_state.cluster, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
+    with mock.patch.object(
+        endpoint_state.cluster, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)
+    ):
         definitions = {name: {"input": c.INPUT_TYPES()} for name, c in NODE_CLASS_MAPPINGS.items() if "Load" in name}
     definitions.update({name: {"input": {"required": inputs}} for name, inputs in STOCK.items()})
     case = {"definitions": definitions, "workflow": {"links": [], **workflow}, "commands": commands}
@@ -91,7 +93,11 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual(summary(back["workflow"]), summary(workflow))
 
     def test_a_part_that_is_faster_in_comfyui_stays(self):
-        loaders = [node(1, "UNETLoader", "flux/dev.sft"), node(2, "CLIPLoader", "l.sft", "wan"), node(3, "VAELoader", "ae.sft")]
+        loaders = [
+            node(1, "UNETLoader", "flux/dev.sft"),
+            node(2, "CLIPLoader", "l.sft", "wan"),
+            node(3, "VAELoader", "ae.sft"),
+        ]
         advised, forced = run({"nodes": loaders}, THERE, ALL, faster_here={"dev.sft": ["vae"]})
         kinds = [n["type"] for n in advised["workflow"]["nodes"]]
         self.assertEqual(kinds, ["DistorchLoadDiffusionModel", "DistorchLoadCLIP", "VAELoader"])
@@ -105,14 +111,18 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual((result["workflow"], result["toast"]["summary"]), (workflow, "No loader was moved"))
 
     def test_the_one_time_copy_is_stated(self):
-        (moved,) = run(checkpoint_workflow(), THERE, faster_here={"all.sft": []}, file_copy="attic can help after a copy")
+        (moved,) = run(
+            checkpoint_workflow(), THERE, faster_here={"all.sft": []}, file_copy="attic can help after a copy"
+        )
         self.assertEqual(moved["toast"]["detail"], "all.sft: attic can help after a copy.")
 
     def test_a_checkpoint_leaves_its_faster_parts_in_comfyui(self):
         workflow = checkpoint_workflow()
         there, again, back, _, forced = run(workflow, THERE, THERE, BACK, THERE, ALL, faster_here={"all.sft": ["vae"]})
         moved, _, local = there["workflow"]["nodes"]
-        self.assertEqual((moved["type"], local["type"], local["id"]), ("DistorchLoadCheckpoint", "CheckpointLoaderSimple", 3))
+        self.assertEqual(
+            (moved["type"], local["type"], local["id"]), ("DistorchLoadCheckpoint", "CheckpointLoaderSimple", 3)
+        )
         self.assertEqual([link[1] for link in there["workflow"]["links"]], [1, 1, 3])
         self.assertEqual([o["links"] for o in moved["outputs"] + local["outputs"]], [[0], [1], [], [], [], [2]])
         self.assertIn("A second loader keeps its VAE in ComfyUI", there["toast"]["detail"])
@@ -125,14 +135,20 @@ class MoveLoaders(unittest.TestCase):
         workflow["links"].append([9, 2, 0, 1, 0])
         for parts, kind, text in (
             (["vae"], "DistorchLoadCheckpoint", "A separate ComfyUI loader for its VAE"),
-            (["text_encoder", "diffusion", "vae"], "CheckpointLoaderSimple", "its diffusion model is expected to be faster"),
+            (
+                ["text_encoder", "diffusion", "vae"],
+                "CheckpointLoaderSimple",
+                "its diffusion model is expected to be faster",
+            ),
         ):
             (result,) = run(workflow, THERE, faster_here={"all.sft": parts})
             self.assertEqual([n["type"] for n in result["workflow"]["nodes"]], [kind, "Consumer"])
             self.assertIn(text, result["toast"]["detail"])
 
     def test_names_of_earlier_releases_move_back(self):
-        (back,) = run({"nodes": [node(1, "DistorchLoadCLIP", "text_encoders/l.sft", "xxl.sft", "(none)", "(none)", "flux")]}, BACK)
+        (back,) = run(
+            {"nodes": [node(1, "DistorchLoadCLIP", "text_encoders/l.sft", "xxl.sft", "(none)", "(none)", "flux")]}, BACK
+        )
         self.assertEqual(back["workflow"]["nodes"][0]["widgets_values"], ["l.sft", "t5\\xxl.sft", "flux"])
 
     def test_placement_survives_a_round_trip(self):
@@ -170,21 +186,39 @@ class MoveLoaders(unittest.TestCase):
             connect(inner, -10, 3, "COMBO", name)
             instance = node(1, "sub", value, widgets_values_named={"file": value})
             moved = run({"nodes": [instance], "definitions": {"subgraphs": [inner]}}, THERE)[0]["workflow"]
-            self.assertEqual((moved["nodes"], moved["definitions"]["subgraphs"][0]["nodes"][0]["type"]), ([instance], kind))
+            self.assertEqual(
+                (moved["nodes"], moved["definitions"]["subgraphs"][0]["nodes"][0]["type"]), ([instance], kind)
+            )
 
     def test_reasons_for_loaders_that_stay(self):
         cases = [
-            (THERE, node(1, "VAELoader", "local.sft", title="Mine"), "Mine (#1) stays: the cluster has no file local.sft."),
+            (
+                THERE,
+                node(1, "VAELoader", "local.sft", title="Mine"),
+                "Mine (#1) stays: the cluster has no file local.sft.",
+            ),
             (THERE, node(1, "UNETLoader", "krea/dev.sft"), "the cluster has no file krea/dev.sft"),
-            (THERE, node(1, "VAELoader", "old.pth"), 'only ComfyUI reads. Add the node "Run on the cluster (distorch)"'),
+            (
+                THERE,
+                node(1, "VAELoader", "old.pth"),
+                'only ComfyUI reads. Add the node "Run on the cluster (distorch)"',
+            ),
             (THERE, node(1, "UNETLoader", "self_forcing.pt"), "or convert it as the manual describes"),
             (THERE, node(1, "VAELoader", "taesdxl"), "taesdxl needs ComfyUI's own loader"),
             (THERE, node(1, "StyleModelLoader", "redux.sft"), "distorch has no such loader"),
             (THERE, node(1, "GGUFLoaderKJ", "dev.sft", "vace.gguf"), "it merges vace.gguf into the model"),
             (THERE, node(1, "VaeGGUF", "pig.gguf"), "converts the tensors of pig.gguf differently from the cluster"),
-            (THERE, node(1, "DiffusionModelLoaderKJ", "dev.sft", inputs=[{"name": "extra_state_dict", "link": 1}]), "extra_state_dict"),
+            (
+                THERE,
+                node(1, "DiffusionModelLoaderKJ", "dev.sft", inputs=[{"name": "extra_state_dict", "link": 1}]),
+                "extra_state_dict",
+            ),
             (BACK, node(1, "DistorchLoadVAE", "remote.sft"), "ComfyUI's VAELoader lists no file remote.sft"),
-            (BACK, node(1, "DistorchLoadVAE", "ae.sft", inputs=[{"name": "allocation", "link": 1}]), "input allocation"),
+            (
+                BACK,
+                node(1, "DistorchLoadVAE", "ae.sft", inputs=[{"name": "allocation", "link": 1}]),
+                "input allocation",
+            ),
         ]
         for command, loader, reason in cases:
             (result,) = run({"nodes": [loader]}, command)
@@ -197,7 +231,9 @@ def connect(graph, origin, target, kind, name="clip", origin_slot=0):
     number = len(graph.setdefault("links", [])) + 1
     by_id = {n["id"]: n for n in graph["nodes"]}
     inputs = by_id.get(target, {"inputs": []})["inputs"]
-    link = dict(id=number, origin_id=origin, origin_slot=origin_slot, target_id=target, target_slot=len(inputs), type=kind)
+    link = dict(
+        id=number, origin_id=origin, origin_slot=origin_slot, target_id=target, target_slot=len(inputs), type=kind
+    )
     graph["links"].append(link if "id" in graph else list(link.values()))
     inputs.append({"name": name, "type": kind, "link": number})
     outputs = by_id.get(origin, {}).setdefault("outputs", [])
@@ -234,7 +270,11 @@ class GeneratedText(unittest.TestCase):
         for graph, origin, target in ((through, -10, 5), (through, 5, -20), (enhancer, -10, 6)):
             connect(graph, origin, target, "CLIP")
         links = [(1, 2, "CLIP"), (2, 3, "CLIP")]
-        self.assert_stays(self.move(node(2, "through"), node(3, "enhancer"), links=links, definitions={"subgraphs": [through, enhancer]}))
+        self.assert_stays(
+            self.move(
+                node(2, "through"), node(3, "enhancer"), links=links, definitions={"subgraphs": [through, enhancer]}
+            )
+        )
 
     def test_to_an_input_that_is_connected_later(self):
         generator = node(2, "TextGenerate", inputs=[{"name": "clip", "type": "CLIP", "link": None}])
@@ -266,13 +306,18 @@ class OtherPacks(unittest.TestCase):
         workflow = {"nodes": [node(1, "DiffusionModelLoaderKJ", "dev.sft", "default", "fp16", False, "auto", 2)]}
         there, back = run(workflow, THERE, BACK)
         self.assertEqual(there["workflow"]["nodes"][0]["widgets_values"][:2], ["dev.sft", "f16"])
-        self.assertTrue(there["toast"]["detail"].endswith("moved. It no longer uses sage_attention auto, newer_setting 2."))
+        self.assertTrue(
+            there["toast"]["detail"].endswith("moved. It no longer uses sage_attention auto, newer_setting 2.")
+        )
         self.assertEqual((summary(back["workflow"]), back["toast"]["detail"]), (summary(workflow), ""))
 
     def test_an_encoder_of_two_folders(self):
         workflow = {"nodes": [node(1, "LTXAVTextEncoderLoader", "l.sft", "all.sft", "cpu")]}
         there, back = run(workflow, THERE, BACK)
-        self.assertEqual(summary(there["workflow"]), [(1, "DistorchLoadLTXTextEncoder", [1, 7], ["l.sft", "all.sft", "default", 0, ""])])
+        self.assertEqual(
+            summary(there["workflow"]),
+            [(1, "DistorchLoadLTXTextEncoder", [1, 7], ["l.sft", "all.sft", "default", 0, ""])],
+        )
         self.assertEqual(summary(back["workflow"]), summary(workflow))
 
     def test_the_output_with_the_name_becomes_a_node(self):
@@ -280,7 +325,9 @@ class OtherPacks(unittest.TestCase):
         connect(workflow, 1, 2, "STRING", "modelname", origin_slot=3)
         there, back = run(workflow, THERE, BACK)
         loader, _, text = there["workflow"]["nodes"]
-        self.assertEqual((len(loader["outputs"]), text["type"], text["widgets_values"]), (3, "PrimitiveString", ["all.sft"]))
+        self.assertEqual(
+            (len(loader["outputs"]), text["type"], text["widgets_values"]), (3, "PrimitiveString", ["all.sft"])
+        )
         self.assertEqual(there["workflow"]["links"], [[1, 3, 0, 2, 0, "STRING"]])
         self.assertEqual((summary(back["workflow"]), back["workflow"]["links"]), (summary(workflow), workflow["links"]))
 
@@ -298,19 +345,35 @@ class OtherPacks(unittest.TestCase):
         self.assertEqual(types_of(back), ["CheckpointLoaderSimple", "DualCLIPLoader"])
 
     def test_a_missing_loader_that_stays_becomes_the_plain_one(self):
-        workflow = {"nodes": [node(1, "UNETLoaderMultiGPU", "absent.sft", "fp8_e4m3fn", "cuda:1"), node(2, "DiffControlNetLoaderMultiGPU", "diff.sft", "cpu")]}
+        workflow = {
+            "nodes": [
+                node(1, "UNETLoaderMultiGPU", "absent.sft", "fp8_e4m3fn", "cuda:1"),
+                node(2, "DiffControlNetLoaderMultiGPU", "diff.sft", "cpu"),
+            ]
+        }
         connect(workflow, 1, 2, "MODEL", "model")
         (result,) = run(workflow, THERE)
-        self.assertEqual(summary(result["workflow"]), [(1, "UNETLoader", [1, 7], ["absent.sft", "fp8_e4m3fn"]), (2, "DiffControlNetLoader", [2, 7], ["diff.sft"])])
+        self.assertEqual(
+            summary(result["workflow"]),
+            [
+                (1, "UNETLoader", [1, 7], ["absent.sft", "fp8_e4m3fn"]),
+                (2, "DiffControlNetLoader", [2, 7], ["diff.sft"]),
+            ],
+        )
         self.assertEqual(result["workflow"]["nodes"][1]["inputs"][0]["name"], "model")
-        self.assertIn("stays as ComfyUI's UNETLoader: the cluster has no file absent.sft. It no longer uses device cuda:1.", result["toast"]["detail"])
+        self.assertIn(
+            "stays as ComfyUI's UNETLoader: the cluster has no file absent.sft. It no longer uses device cuda:1.",
+            result["toast"]["detail"],
+        )
 
     def test_the_plain_loader_gets_the_settings_of_a_missing_one(self):
         _, back = run({"nodes": [node(1, "UNETLoaderMultiGPU", "flux/dev.sft", "fp8_e4m3fn", "cuda:1")]}, THERE, BACK)
         self.assertEqual(summary(back["workflow"]), [(1, "UNETLoader", [1, 7], ["flux/dev.sft", "fp8_e4m3fn"])])
 
     def test_a_device_selector_is_disconnected(self):
-        workflow = {"nodes": [node(1, "VAELoaderMultiGPU", "ae.sft", "cuda:0"), node(2, "DeviceSelectorMultiGPU", "cuda:1")]}
+        workflow = {
+            "nodes": [node(1, "VAELoaderMultiGPU", "ae.sft", "cuda:0"), node(2, "DeviceSelectorMultiGPU", "cuda:1")]
+        }
         connect(workflow, 2, 1, "COMBO", "device")
         (result,) = run(workflow, THERE)
         self.assertEqual((types_of(result), result["workflow"]["links"]), (["DistorchLoadVAE"], []))

@@ -83,7 +83,10 @@ class Line(unittest.TestCase):
                 self.assertEqual(run.summarise(), expected)
 
     def test_a_forecast_is_labelled(self) -> None:
-        self.assertEqual(self.line([beside_comfyui(BOTH, 0)], ("den",)), "den 63 %, attic 37 %; expected to be too large for ComfyUI alone")
+        self.assertEqual(
+            self.line([beside_comfyui(BOTH, 0)], ("den",)),
+            "den 63 %, attic 37 %; expected to be too large for ComfyUI alone",
+        )
 
     def test_this_machine_computed_everything(self) -> None:
         self.assertEqual(self.line([beside_comfyui(DEN, 0.1)], ("den",)), "den 100 %; this machine computed everything")

@@ -21,7 +21,16 @@ from comfyui.host import user_settings
 from comfyui.lookahead import state as lookahead_state
 from comfyui.lookahead.core.gpus import Identity
 
-PROMPT = {"1": {"inputs": {"text": "My aunt on a\nlighthouse, 灯台の猫", "more": {"list": ["zebra"]}, "unet_name": "flux.safetensors", "clip": ["2", 0]}}}
+PROMPT = {
+    "1": {
+        "inputs": {
+            "text": "My aunt on a\nlighthouse, 灯台の猫",
+            "more": {"list": ["zebra"]},
+            "unet_name": "flux.safetensors",
+            "clip": ["2", 0],
+        }
+    }
+}
 
 
 class Redaction(unittest.TestCase):
@@ -44,11 +53,24 @@ class Report(case.Connected):
         super().setUp()
         entry, self.token = (0, "id", PROMPT, {"api_key_comfy_org": "hunter2"}), connection.find().token
         error = {"node_type": "KSampler", "exception_type": "/home/ann/pack.Oops", "current_inputs": {"text": "zebra"}}
-        own = {**error, "exception_message": "attic refused zebra", "traceback": [f'File "{report.PACK / "errors.py"}"']}
-        foreign = {**error, "exception_message": "generated walrus", "traceback": [*own["traceback"], 'File "/home/ann/pack.py"']}
-        history = {"id": {"prompt": entry, "status": {"messages": [("execution_error", own), ("execution_error", foreign)]}}}
+        own = {
+            **error,
+            "exception_message": "attic refused zebra",
+            "traceback": [f'File "{report.PACK / "errors.py"}"'],
+        }
+        foreign = {
+            **error,
+            "exception_message": "generated walrus",
+            "traceback": [*own["traceback"], 'File "/home/ann/pack.py"'],
+        }
+        history = {
+            "id": {"prompt": entry, "status": {"messages": [("execution_error", own), ("execution_error", foreign)]}}
+        }
         self.queue = types.SimpleNamespace(queue=[], currently_running={0: entry}, history=history)
-        rows = [Row("attic", text="Every pixel is equal.", frames=[{"filename": "me.png"}]), Row("loft", problem="zebra")]
+        rows = [
+            Row("attic", text="Every pixel is equal.", frames=[{"filename": "me.png"}]),
+            Row("loft", problem="zebra"),
+        ]
         self.reporter = report.Reporter(self.queue, [dataclasses.asdict(Result("id", 0, rows=rows))])
 
     def warn(self, text):
@@ -57,8 +79,16 @@ class Report(case.Connected):
     def test_content(self):
         self.warn(f"cannot encode my aunt with {self.token}")
         pc = Identity("attic", "RTX 3060 GPU-12345678-aaaa-bbbb-cccc-1234567890ab", "580.1", "0.2")
-        self.enterContext(mock.patch.object(store.Store, "list_outcomes", return_value=[store.Outcome(pc, "flux", "r", "automatic", True, 0.01, 0)]))
-        self.enterContext(mock.patch.object(user_settings, "read", return_value={"other.key": "hunter2", "distorch.useOtherPCs": True}))
+        self.enterContext(
+            mock.patch.object(
+                store.Store, "list_outcomes", return_value=[store.Outcome(pc, "flux", "r", "automatic", True, 0.01, 0)]
+            )
+        )
+        self.enterContext(
+            mock.patch.object(
+                user_settings, "read", return_value={"other.key": "hunter2", "distorch.useOtherPCs": True}
+            )
+        )
         found = self.reporter.describe()
         text = json.dumps(found)
         for wanted in ("cannot encode", "attic refused", "Oops", "RTX 3060", "580.1", "Every pixel", "useOtherPCs"):
@@ -71,7 +101,9 @@ class Report(case.Connected):
         for _ in range(report.MAX_ERRORS + 1):
             self.warn("bad zebra")
         self.queue.currently_running, self.queue.history = {}, {}
-        self.assertEqual([warning["text"] for warning in self.reporter.describe()["warnings"]], ["bad […]"] * report.MAX_ERRORS)
+        self.assertEqual(
+            [warning["text"] for warning in self.reporter.describe()["warnings"]], ["bad […]"] * report.MAX_ERRORS
+        )
 
     def test_routes_have_no_key_file_or_word_of_a_prompt(self):
         routes = {"private.safetensors": "attic/GPU-1234", "other.safetensors": "here", "damaged": []}
@@ -79,7 +111,10 @@ class Report(case.Connected):
         times = [{"label": "On attic", "seconds": 3.5, "is_measured": False}]
         shown = {"route": "here", "reason": "attic has failed: bad zebra", "warning": "", "times": times}
         status = lookahead_state.installation.describe()
-        status["route"] = {"model": "private.safetensors", "next": {**shown, "files": [{"name": "private.safetensors"}]}}
+        status["route"] = {
+            "model": "private.safetensors",
+            "next": {**shown, "files": [{"name": "private.safetensors"}]},
+        }
         self.enterContext(mock.patch.object(user_settings, "read", return_value=stored))
         self.enterContext(mock.patch.object(lookahead_state.installation, "describe", return_value=status))
         content = self.reporter.describe()
@@ -87,7 +122,10 @@ class Report(case.Connected):
         self.assertEqual(content["route"], {**shown, "reason": "attic has failed: bad […]"})
 
     def test_installed_packs(self):
-        classes = {name: types.SimpleNamespace(RELATIVE_PYTHON_MODULE=name) for name in ("custom_nodes.GGUF", "comfy_extras.flux")}
+        classes = {
+            name: types.SimpleNamespace(RELATIVE_PYTHON_MODULE=name)
+            for name in ("custom_nodes.GGUF", "comfy_extras.flux")
+        }
         with mock.patch.dict("sys.modules", nodes=types.SimpleNamespace(NODE_CLASS_MAPPINGS=classes)):
             self.assertEqual(self.reporter.describe()["comfyui"]["installed_packs"], ["GGUF"])
 

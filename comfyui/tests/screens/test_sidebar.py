@@ -44,10 +44,15 @@ class Sidebar(case.Connected):
         self.sample_on("b")
         self.answer_plans("a")
         self.assertEqual(self.describe()["limits"], [])
-        problems = [{"severity": "note", "text": "b has moved."}, {"severity": "broken", "text": "b is blocked.", "fix": "Allow it."}]
+        problems = [
+            {"severity": "note", "text": "b has moved."},
+            {"severity": "broken", "text": "b is blocked.", "fix": "Allow it."},
+        ]
         with mock.patch.dict(MACHINES[1], condition="unreachable", problems=problems):
             content = self.describe()
-        self.assertEqual([(p["what"], p["fix"]) for p in content["limits"]], [("b is blocked.", "Allow it."), ("b has moved.", "")])
+        self.assertEqual(
+            [(p["what"], p["fix"]) for p in content["limits"]], [("b is blocked.", "Allow it."), ("b has moved.", "")]
+        )
         self.assertEqual(content["comparison"], {})
 
     def test_missing_machine_has_a_fix(self):
@@ -92,11 +97,19 @@ class Sidebar(case.Connected):
     def test_finished_queue(self):
         self.assertNotIn("last_queue", self.describe())
         self.enterContext(mock.patch.object(endpoint_state.machine, "is_local", lambda machine: machine["name"] == "a"))
-        for alone, obstacle, ratio, reason in ((30.0, "", ", 1.5 times as fast as ComfyUI alone", ""), (None, "it failed", "", " No comparison: it failed.")):
+        for alone, obstacle, ratio, reason in (
+            (30.0, "", ", 1.5 times as fast as ComfyUI alone", ""),
+            (None, "it failed", "", " No comparison: it failed."),
+        ):
             summary = queues.Summary(8, 20.0, {queues.COMFYUI: 5.0, "a": 1.0, "b": 2.0}, alone, obstacle)
-            with mock.patch.object(lookahead_state.installation, "describe", return_value={"last_queue": dataclasses.asdict(summary)}):
+            with mock.patch.object(
+                lookahead_state.installation, "describe", return_value={"last_queue": dataclasses.asdict(summary)}
+            ):
                 found = self.describe()["last_queue"]
-            self.assertEqual((found["headline"], found["detail"]), (f"8 prompts took 20 s{ratio}", f"a sampled 6 (75 %), b sampled 2 (25 %).{reason}"))
+            self.assertEqual(
+                (found["headline"], found["detail"]),
+                (f"8 prompts took 20 s{ratio}", f"a sampled 6 (75 %), b sampled 2 (25 %).{reason}"),
+            )
 
     def answer_plans(self, node):
         layouts = {"distorch": {"image_seconds": 9, "queue_image_seconds": 5}, "comfyui_alone": {"image_seconds": 10}}
@@ -110,8 +123,12 @@ class Sidebar(case.Connected):
         with mock.patch.object(Client, "send", autospec=True, side_effect=Client.send) as send:
             self.describe()
             shown = self.describe()["comparison"]
-        self.assertEqual([call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there&steps=3"])
-        self.assertEqual(shown["title"], "Expected for this model, at 20 steps", "an older coordinator counts its own steps")
+        self.assertEqual(
+            [call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there&steps=3"]
+        )
+        self.assertEqual(
+            shown["title"], "Expected for this model, at 20 steps", "an older coordinator counts its own steps"
+        )
         self.assertEqual((shown["text"], [row["time"] for row in shown["rows"]]), ("A queue gains.", [9, 5, 10]))
         self.assertEqual(shown["options"], [{"text": "It changes the output.", "detail": "Pass --x. Look."}])
 
@@ -146,7 +163,9 @@ class Sidebar(case.Connected):
             "/v1/files/comparison?id=f1&comfyui=a": {"comparison": found},
         }
         get = Client.get
-        with mock.patch.object(Client, "get", lambda client, path, *args: answers.get(path) or get(client, path, *args)):
+        with mock.patch.object(
+            Client, "get", lambda client, path, *args: answers.get(path) or get(client, path, *args)
+        ):
             self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": ["text_encoder"]})
             found["file_copy"] = {"text": "b can help after a copy"}
             self.assertEqual(page.compare("pony.sft")["file_copy"], "b can help after a copy")

@@ -39,7 +39,11 @@ class Nodes(unittest.TestCase):
 
     def test_controlnet_moves(self):
         control = node("ControlNetApply", conditioning=["text", 0], control_net=["net", 0])
-        found = choose(net=node("ControlNetLoader", control_net_name="a.safetensors"), control=control, sampler=sampler(positive=["control", 0]))
+        found = choose(
+            net=node("ControlNetLoader", control_net_name="a.safetensors"),
+            control=control,
+            sampler=sampler(positive=["control", 0]),
+        )
         self.assertEqual(found.nodes, {*USUAL, "net", "control"})
 
     def test_last_image_without_unknown_nodes_is_compared(self):
@@ -71,12 +75,24 @@ class Measures(unittest.TestCase):
         self.assertEqual(texts, ["2.0 times as fast", "about as fast", "2.0 times as slow"])
 
     def test_sharing_needs_a_measured_gain_with_another_pc(self):
-        cases = (Times(99, 2, 1), ["den", "attic"]), (Times(0, 2, 1), ["den"]), (Times(0, 2, 1.9), ["attic"]), (None, [])
-        self.assertEqual([measures.has_shared_gain(Times(0, 3, 1), times, pcs, {"attic"}) for times, pcs in cases], [True, False, False, False])
+        cases = (
+            (Times(99, 2, 1), ["den", "attic"]),
+            (Times(0, 2, 1), ["den"]),
+            (Times(0, 2, 1.9), ["attic"]),
+            (None, []),
+        )
+        self.assertEqual(
+            [measures.has_shared_gain(Times(0, 3, 1), times, pcs, {"attic"}) for times, pcs in cases],
+            [True, False, False, False],
+        )
 
     def test_worst_frame_and_region_decide(self):
         grey = torch.full((256, 256, 3), 100, dtype=torch.uint8)
-        for side, change, text in ((256, 2, "not visible (PSNR 42.1 dB)"), (256, 3, "slightly visible"), (16, 30, "clearly visible (PSNR 42.7 dB, worst region 18.6")):
+        for side, change, text in (
+            (256, 2, "not visible (PSNR 42.1 dB)"),
+            (256, 3, "slightly visible"),
+            (16, 30, "clearly visible (PSNR 42.7 dB, worst region 18.6"),
+        ):
             changed = grey.clone()
             changed[:side, :side] += change
             found = measures.measure_difference([grey, grey], [grey, changed])
@@ -85,9 +101,20 @@ class Measures(unittest.TestCase):
         self.assertEqual(measures.measure_difference([0 * grey], [0 * grey])[2:], ("Every pixel is equal.", 0))
 
     def test_thresholds_equal_the_coordinators(self):
-        source = "".join(file.read_text(encoding="utf-8") for file in pathlib.Path(__file__).parents[3].glob("internal/models/quality/*.go"))
-        for name in ("MIN_NOT_VISIBLE_DB", "MIN_SLIGHTLY_VISIBLE_DB", "REGION_MARGIN_DB", "REGION_PIXELS", "DIFFERENCE_GAIN"):
-            self.assertEqual(re.findall(rf"(?i)\t{name.replace('_', '')} += (\d+)", source), [str(getattr(measures, name))])
+        source = "".join(
+            file.read_text(encoding="utf-8")
+            for file in pathlib.Path(__file__).parents[3].glob("internal/models/quality/*.go")
+        )
+        for name in (
+            "MIN_NOT_VISIBLE_DB",
+            "MIN_SLIGHTLY_VISIBLE_DB",
+            "REGION_MARGIN_DB",
+            "REGION_PIXELS",
+            "DIFFERENCE_GAIN",
+        ):
+            self.assertEqual(
+                re.findall(rf"(?i)\t{name.replace('_', '')} += (\d+)", source), [str(getattr(measures, name))]
+            )
 
 
 class Renderings(unittest.TestCase):
@@ -95,8 +122,12 @@ class Renderings(unittest.TestCase):
         """A node's first run loads for 10 s. Each of four steps takes 2 s, and decoding 1 s."""
         found = choose()
         elapsed = []
-        self.enterContext(mock.patch.object(workflow_rendering, "time", types.SimpleNamespace(perf_counter=lambda: sum(elapsed))))
-        self.enterContext(mock.patch.object(sys.modules["nodes"], "NODE_CLASS_MAPPINGS", make_node_classes(found.prompt)))
+        self.enterContext(
+            mock.patch.object(workflow_rendering, "time", types.SimpleNamespace(perf_counter=lambda: sum(elapsed)))
+        )
+        self.enterContext(
+            mock.patch.object(sys.modules["nodes"], "NODE_CLASS_MAPPINGS", make_node_classes(found.prompt))
+        )
         rendering = workflow_rendering.Rendering(found, types.SimpleNamespace(gpu="attic", pcs=pcs))
 
         def make_call(name):
@@ -115,6 +146,9 @@ class Renderings(unittest.TestCase):
         self.assertEqual(self.render({"sampler": {"attic"}}), (["decode"], Times(40, 8, 1), ["decode"]))
 
     def test_image_of_another_pc_is_no_result(self):
-        for pcs, text in (({"decode": {"attic"}}, "no step was computed"), ({"sampler": {"attic"}, "decode": {"den"}}, "den computed")):
+        for pcs, text in (
+            ({"decode": {"attic"}}, "no step was computed"),
+            ({"sampler": {"attic"}, "decode": {"den"}}, "den computed"),
+        ):
             with self.assertRaisesRegex(ClusterError, text):
                 self.render(pcs)

@@ -137,7 +137,9 @@ def main():
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; the default is all")
     parser.add_argument("--households", type=int, help=f"of each part; the default is 200, except {HOUSEHOLDS}")
     parser.add_argument("--seed", type=int, default=1, help="of the first household")
-    parser.add_argument("--variant", choices=figures.household.VARIANTS, default="default", help="of the households' settings")
+    parser.add_argument(
+        "--variant", choices=figures.household.VARIANTS, default="default", help="of the households' settings"
+    )
     arguments = parser.parse_args()
     if arguments.households is not None and arguments.households < 1:
         parser.error("--households must be at least 1")

@@ -67,7 +67,9 @@ class Children:
         return [child for child in self._running if child in self._with_process]
 
     def read_starting_guests(self):
-        return {gpu: self._count_heartbeats(gpu) for gpu, time in self._guests_ready_at.items() if time > self._world.now}
+        return {
+            gpu: self._count_heartbeats(gpu) for gpu, time in self._guests_ready_at.items() if time > self._world.now
+        }
 
     def _count_heartbeats(self, gpu):
         return int(self._frozen_guests.get(gpu, self._world.now) / HEARTBEAT_SECONDS)
@@ -307,7 +309,10 @@ class Children:
         if job.purpose is Purpose.PRELOAD:
             return
         if job.purpose is Purpose.ROWS:  # The executor plays its further answers.
-            yield work.step_seconds[0] / 2 if load_seconds else MESSAGE_SECONDS, events.JobStepped(job.id, SAMPLER, 1, 2)
+            yield (
+                work.step_seconds[0] / 2 if load_seconds else MESSAGE_SECONDS,
+                events.JobStepped(job.id, SAMPLER, 1, 2),
+            )
             while True:
                 yield HEARTBEAT_SECONDS / 10, active
         if job.purpose is Purpose.CHECK:

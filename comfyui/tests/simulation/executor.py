@@ -106,7 +106,9 @@ class Executor:
         """ComfyUI wakes at a job's next message."""
         world = self._world
         until_message = world.children.next_messages.get(job.id if job else None, -1.0) - world.now
-        yield from self._sleep(POLL_SECONDS if until_message < 0 else min(POLL_SECONDS, until_message + MESSAGE_SECONDS))
+        yield from self._sleep(
+            POLL_SECONDS if until_message < 0 else min(POLL_SECONDS, until_message + MESSAGE_SECONDS)
+        )
 
     def _await_job(self, question):
         while (decision := self._ask(question)).choice is Choice.WAIT:
@@ -255,7 +257,10 @@ class Executor:
                 yield from self._sleep(own_seconds / 2)
                 saved_seconds += own_seconds / 2 if job else 0.0
                 while job and (world.now < due or job.is_done or world.children.is_unresponsive(job)):
-                    if self._ask(events.RowsMissing(SAMPLER, partner, saved_seconds, waited_seconds)).choice is not Choice.WAIT:
+                    if (
+                        self._ask(events.RowsMissing(SAMPLER, partner, saved_seconds, waited_seconds)).choice
+                        is not Choice.WAIT
+                    ):
                         job = None
                         break
                     seconds = min(POLL_SECONDS, due - world.now) + 1e-9 if world.now < due else POLL_SECONDS
@@ -266,7 +271,11 @@ class Executor:
                 else:
                     has_replaced_partner = True
                     yield from self._sleep(own_seconds / 2)
-                world.post(events.StepMade(SAMPLER, done, len(own.step_seconds), gpus=[gpus[0].name, *[partner.gpu] * bool(job)]))
+                world.post(
+                    events.StepMade(
+                        SAMPLER, done, len(own.step_seconds), gpus=[gpus[0].name, *[partner.gpu] * bool(job)]
+                    )
+                )
         finally:
             world.post(events.SharingEnded(partner))
         yield from self._sleep(own.tail_seconds)

@@ -97,7 +97,9 @@ class Invariants:
         if place is None or not history:
             return
         entry = history["samplers"][SAMPLER]
-        named = entry["gpus"][0] if entry["route"] == "elsewhere" else {"here": HERE, "together": TOGETHER}[entry["route"]]
+        named = (
+            entry["gpus"][0] if entry["route"] == "elsewhere" else {"here": HERE, "together": TOGETHER}[entry["route"]]
+        )
         named = HERE if partner and named == TOGETHER else named
         require(named == place, f"the history of {item.id} names the GPU that has sampled it")
         digest = item.plan.digests[SAMPLER]
@@ -189,7 +191,9 @@ class Invariants:
         require(job.id not in self._job_ids, "each job has a new id")
         require(job.reason, "each job has a reason")
         require(self._is_usable(job.gpu), "a job goes only to a GPU that is present and not excluded")
-        require(self._settings.allows_direct_jobs or not job.is_direct, "no direct job starts while that setting is off")
+        require(
+            self._settings.allows_direct_jobs or not job.is_direct, "no direct job starts while that setting is off"
+        )
         if job.purpose.is_for_prompt and not job.purpose.is_awaited:
             require(self._settings.samples_ahead, "nothing is sampled ahead while that setting is off")
             require(self._settings.route != options.THIS_GPU, "This GPU only starts no job")

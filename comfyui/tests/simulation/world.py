@@ -103,7 +103,9 @@ class World:
     def run(self):
         """Returns the seconds of each of the household's queues."""
         durations = []
-        for queue, pause in itertools.zip_longest(self.household.queues, self.household.pauses, fillvalue=PAUSE_SECONDS):
+        for queue, pause in itertools.zip_longest(
+            self.household.queues, self.household.pauses, fillvalue=PAUSE_SECONDS
+        ):
             durations.append(self.run_queue(queue))
             self.wait(pause)
         return durations
@@ -218,7 +220,9 @@ class World:
         self.loaded[gpu.name] = process, model
 
     def unload(self, process, gpu=None):
-        self.loaded = {name: held for name, held in self.loaded.items() if held[0] != process or gpu not in (None, name)}
+        self.loaded = {
+            name: held for name, held in self.loaded.items() if held[0] != process or gpu not in (None, name)
+        }
 
     def _find_copy_seconds(self, gpu, model):
         copied_at = self._copied_at.get((gpu.name, model), self.now + model.copy_seconds)

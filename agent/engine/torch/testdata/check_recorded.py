@@ -26,10 +26,14 @@ WORKER = pathlib.Path(__file__).parent.parent / "worker"
 sys.path.insert(0, str(WORKER))
 sys.modules["operations_source"] = types.ModuleType("operations_source")
 vars(sys.modules["operations_source"])["TEXT"] = (WORKER / "operations.txt").read_text()
-attention, calls, heap, pieces, recorded = map(importlib.import_module, ("attention", "calls", "heap", "pieces", "recorded"))
+attention, calls, heap, pieces, recorded = map(
+    importlib.import_module, ("attention", "calls", "heap", "pieces", "recorded")
+)
 gpu_rules = importlib.import_module("gpu_rules")
 aten = torch.ops.aten
-CPU = types.SimpleNamespace(id="cpu", torch=torch.device("cpu"), product_dtype=lambda d: d, attention=lambda *_: "flash")
+CPU = types.SimpleNamespace(
+    id="cpu", torch=torch.device("cpu"), product_dtype=lambda d: d, attention=lambda *_: "flash"
+)
 CPU.rules = gpu_rules.Rules()
 SLOT_BYTES = 1 << 14  # of each input and output
 
@@ -89,7 +93,10 @@ class Case(TorchDispatchMode):
         """Computes the piece between guard bytes, and fails if it changes anything but its output."""
         text = json.dumps(piece or self.piece)
         segment = {"compute": "F32", "kernels": "", "roles": [""], "codes": [0], "arena": arena}
-        segment.update(weights=[self.weight.shape], dtypes=[{torch.float32: "F32", torch.float16: "F16"}.get(self.weight.dtype, "BF16")])
+        segment.update(
+            weights=[self.weight.shape],
+            dtypes=[{torch.float32: "F32", torch.float16: "F16"}.get(self.weight.dtype, "BF16")],
+        )
         segment["recorded"] = {"piece": text, "prepare": [], "inputs": [self.inputs.numel()], "output": SLOT_BYTES}
         program = recorded.Program(segment, device)
         whole = torch.full((4 * SLOT_BYTES + self.inputs.numel(),), 0xFF, dtype=torch.uint8)
@@ -194,18 +201,33 @@ class Test(unittest.TestCase):
     def test_values_are_dropped_after_their_last_use(self) -> None:
         case = Case(lambda w: w.sin().t().cos().exp(), self.w)
         case.run(arena=512)
-        self.assertEqual([s.dropped for s in next(reversed(recorded.EXECUTABLES.entries.values()))[0].steps], [(0,), (1,), (2,), (3,)])
+        self.assertEqual(
+            [s.dropped for s in next(reversed(recorded.EXECUTABLES.entries.values()))[0].steps],
+            [(0,), (1,), (2,), (3,)],
+        )
         self.refused(case, "need 512 bytes at once, but the segment has 511", arena=511)
 
     def test_a_carried_value_is_copied_only_into_a_buffer_that_lacks_it(self) -> None:
         worker = importlib.import_module("worker")
         case = Case(lambda w, x: x, self.w, self.x)
-        segment = {"compute": "F32", "kernels": "", "roles": [""], "codes": [0], "arena": 0, "weights": [[8, 8]], "dtypes": ["F32"]}
+        segment = {
+            "compute": "F32",
+            "kernels": "",
+            "roles": [""],
+            "codes": [0],
+            "arena": 0,
+            "weights": [[8, 8]],
+            "dtypes": ["F32"],
+        }
         segment["recorded"] = {"piece": json.dumps(case.piece), "prepare": [], "inputs": [192], "output": 192}
-        session = types.SimpleNamespace(device=CPU, m=None, empty=None, mirror=recorded.Mirror(), markers=worker.markers.Markers())
+        session = types.SimpleNamespace(
+            device=CPU, m=None, empty=None, mirror=recorded.Mirror(), markers=worker.markers.Markers()
+        )
         session.programs, session.device = {1: recorded.Program(segment, CPU)}, mock.Mock(torch=CPU.torch)
         process = worker.Worker.__new__(worker.Worker)
-        process.buffers = {b: worker.Buffer(session, torch.full((256,), b, dtype=torch.uint8), host=b == 4) for b in (1, 2, 3, 4)}
+        process.buffers = {
+            b: worker.Buffer(session, torch.full((256,), b, dtype=torch.uint8), host=b == 4) for b in (1, 2, 3, 4)
+        }
 
         def count_copies(source: int, target: int) -> int:
             copy_ = mock.Mock(side_effect=torch.Tensor.copy_)
@@ -256,8 +278,12 @@ class Test(unittest.TestCase):
         ):
             self.refused(zeros, pattern, {("calls", 0, "kwargs", key): value})
         huge = {"tensor": ["float32", [1 << 30], [0], 0]}
-        self.refused(Case(lambda w: w.unbind()[0].clone(), w), "more than 4096 results", {("calls", 0, "args", 0): huge})
-        self.refused(Case(lambda w: w[0].dot(w[0]), w), "expand a broadcast operand", {("calls", 2, "args"): [huge, huge]})
+        self.refused(
+            Case(lambda w: w.unbind()[0].clone(), w), "more than 4096 results", {("calls", 0, "args", 0): huge}
+        )
+        self.refused(
+            Case(lambda w: w[0].dot(w[0]), w), "expand a broadcast operand", {("calls", 2, "args"): [huge, huge]}
+        )
         with mock.patch.object(pieces, "MAX_FLOPS", 1000):
             self.refused(Case(lambda w: w @ w, w), "'matmul.default': .* FLOPs")
 
@@ -303,7 +329,10 @@ class Test(unittest.TestCase):
             (lambda w, q, kv, mask: sdpa(q[None], kv[:1, :1], kv[:1, 1:], is_causal=True), torch.zeros(1)),
         ):
             case = Case(function, self.w, q, kv, mask)
-            with mock.patch.object(attention, "PART_BYTES", 64), mock.patch.object(F, "scaled_dot_product_attention", wraps=sdpa) as spy:
+            with (
+                mock.patch.object(attention, "PART_BYTES", 64),
+                mock.patch.object(F, "scaled_dot_product_attention", wraps=sdpa) as spy,
+            ):
                 torch.testing.assert_close(case.run(device=math_only), case.want)
             self.assertGreater(spy.call_count, 2)
 
@@ -311,7 +340,11 @@ class Test(unittest.TestCase):
         attend = mock.Mock(side_effect=F.scaled_dot_product_attention)
         kernel = attention.Int8Attention("test", 128, attend)
         for is_causal in (False, True):
-            case = Case(lambda w, q, c=is_causal: F.scaled_dot_product_attention(q, q, q, is_causal=c), self.w, torch.randn(1, 2, 5, 4))
+            case = Case(
+                lambda w, q, c=is_causal: F.scaled_dot_product_attention(q, q, q, is_causal=c),
+                self.w,
+                torch.randn(1, 2, 5, 4),
+            )
             with mock.patch("kernels.load_set", return_value={"attention": kernel}):
                 torch.testing.assert_close(case.run(), case.want)
             self.assertEqual([call.kwargs for call in attend.call_args_list], [{"scale": 0.5}])
@@ -328,14 +361,36 @@ class Test(unittest.TestCase):
 
     def test_mutated_pieces_are_refused_or_stay_in_their_memory(self) -> None:
         rng, refused, rounds = random.Random(27), 0, 1000
-        odd = [None, True, -1, 0, 1, 2, 7, 64, 1 << 31, 1 << 70, 0.5, "", "int8", "cpu", [], [0], {}, {"device": 0}, {"float": "nan"}]
+        odd = [
+            None,
+            True,
+            -1,
+            0,
+            1,
+            2,
+            7,
+            64,
+            1 << 31,
+            1 << 70,
+            0.5,
+            "",
+            "int8",
+            "cpu",
+            [],
+            [0],
+            {},
+            {"device": 0},
+            {"float": "nan"},
+        ]
         cases = [(case, list(paths(case.piece))) for case in examples()[:3]]
         names = sorted(calls.ALLOWED)
         for _ in range(rounds):
             case, places = rng.choice(cases)
             path = rng.choice(places)
             old = get(case.piece, path)
-            similar = rng.choice(names) if path[-1] == "op" else old + rng.choice((-1, 1)) if type(old) is int else [old]
+            similar = (
+                rng.choice(names) if path[-1] == "op" else old + rng.choice((-1, 1)) if type(old) is int else [old]
+            )
             new = rng.choice([similar, similar, rng.choice(odd), get(case.piece, rng.choice(places))])
             try:
                 case.run(changed(case.piece, {path: new}))
@@ -355,7 +410,9 @@ class Test(unittest.TestCase):
         case.run()
         with Settings():
             case.run()
-        self.assertEqual([seen[name] for name in ("scatter_add.default", "index_put_.default", "add.Tensor")], [True, True, False])
+        self.assertEqual(
+            [seen[name] for name in ("scatter_add.default", "index_put_.default", "add.Tensor")], [True, True, False]
+        )
         self.assertFalse(torch._C._get_deterministic_fill_uninitialized_memory())
 
 
@@ -410,7 +467,11 @@ class GPURules(unittest.TestCase):
         for function, weight, x in (
             (lambda w, x, b: F.conv1d(x, w, b, padding=40), (4, 4, 7), (2, 4, 30)),
             (lambda w, x, b: F.conv2d(x, w, b, padding=1), (4, 4, 3, 3), (4, 17, 9)),
-            (lambda w, x, b: F.conv2d(x.transpose(2, 3), w, None, (1, 2), (3, 1), (1, 2), 2), (4, 2, 5, 3), (2, 4, 23, 9)),
+            (
+                lambda w, x, b: F.conv2d(x.transpose(2, 3), w, None, (1, 2), (3, 1), (1, 2), 2),
+                (4, 2, 5, 3),
+                (2, 4, 23, 9),
+            ),
             (lambda w, x, b: F.conv2d(x, w, b, padding="same"), (4, 4, 4, 2), (1, 4, 11, 9)),
             (lambda w, x, b: F.conv3d(x, w, b, padding="valid"), (4, 3, 3, 3, 3), (1, 3, 5, 8, 13)),
             (lambda w, x, b: F.conv_transpose1d(x, w, None, 2), (3, 4, 16), (2, 3, 40)),

@@ -204,7 +204,11 @@ def process_report(pc: PC) -> list[str]:
     for gpu in range(len(pc.settings().gpus)):
         lines += [f"GPU {gpu_row(pc, gpu)['pci.bus_id']}", "    Processes"]
         for row in process_rows(pc, gpu):
-            memory = f"{row['used_memory']} MiB" if isinstance(row["used_memory"], int) else "Not available in WDDM driver model"
+            memory = (
+                f"{row['used_memory']} MiB"
+                if isinstance(row["used_memory"], int)
+                else "Not available in WDDM driver model"
+            )
             values = {"Process ID": row["pid"], "Type": "C", "Name": row["process_name"], "Used GPU Memory": memory}
             lines += [f"        {label} : {value}" for label, value in values.items()]
     return lines
@@ -259,7 +263,9 @@ def create(pc: PC, system: str, arguments: list[str]) -> None:
     pc.save("settings", settings)
     run = shlex.join([sys.executable, "-I", str(Path(__file__).resolve())])
     folder, python = shlex.quote(str(pc.folder)), shlex.quote(sys.executable)
-    programs = {"python": f'case $3 in *\'boot["modules"]\'*) exec {run} worker {folder} "$3";; esac\nexec {python} "$@"'}
+    programs = {
+        "python": f'case $3 in *\'boot["modules"]\'*) exec {run} worker {folder} "$3";; esac\nexec {python} "$@"'
+    }
     if not settings.model(0).is_amd:
         programs["nvidia-smi"] = f'exec {run} nvidia-smi {folder} "$@"'
     for name, script in programs.items():

@@ -50,7 +50,9 @@ class Cuda:
         self.current = 0  # the device that was named last
         self.timing: Any = pc_speed if self.settings.mflops else streams
         self.Event = self.timing.Event
-        self.gpus = [pc_speed.GPU(self.settings, gpu, machine.folder / f"busy-{gpu}-{os.getpid()}") for gpu in self.visible]
+        self.gpus = [
+            pc_speed.GPU(self.settings, gpu, machine.folder / f"busy-{gpu}-{os.getpid()}") for gpu in self.visible
+        ]
 
     def index(self, device: Any = None) -> int:
         index = device if device is None or isinstance(device, int) else torch.device(device).index

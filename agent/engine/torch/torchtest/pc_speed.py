@@ -79,7 +79,9 @@ class GPU:
         self.compute, self.copy = Engine(), Engine()
         self.busy_fd = os.open(busy_file, os.O_WRONLY | os.O_CREAT, 0o600)
 
-    def occupy(self, command: dict[str, Any], programs: dict[int, Any], buffers: dict[int, Any], issued_at: float) -> None:
+    def occupy(
+        self, command: dict[str, Any], programs: dict[int, Any], buffers: dict[int, Any], issued_at: float
+    ) -> None:
         """Adds the time of a worker's command."""
         if command["op"] == "run":
             program = programs[command["p"]]
@@ -87,7 +89,11 @@ class GPU:
                 self.seconds[program] = pc_cost.compute_seconds(list_work(program), self.rates)
             self.compute.occupy(issued_at, self.seconds[program])
         elif command["op"] in ("copy", "pack"):
-            size, source = (command["n"], command["f"][0]) if command["op"] == "copy" else (programs[command["p"]].packed, command["f"])
+            size, source = (
+                (command["n"], command["f"][0])
+                if command["op"] == "copy"
+                else (programs[command["p"]].packed, command["f"])
+            )
             hosts = buffers[source].host + buffers[command["d"][0]].host
             if hosts < 2:
                 self.copy.occupy(issued_at, size / self.copy_rate if hosts else 2 * size / self.rates.bytes_per_second)

@@ -45,7 +45,9 @@ def dequantise(codes: torch.Tensor, scales: Any) -> torch.Tensor:
     return torch.as_tensor(out, dtype=torch.float64)
 
 
-def scaled_mm(a: torch.Tensor, b: torch.Tensor, *, scale_a: Any, scale_b: Any, bias: Any, output_dtype: torch.dtype, **_: Any) -> torch.Tensor:
+def scaled_mm(
+    a: torch.Tensor, b: torch.Tensor, *, scale_a: Any, scale_b: Any, bias: Any, output_dtype: torch.dtype, **_: Any
+) -> torch.Tensor:
     """Stands in for torch.nn.functional.scaled_mm with tiled block scales."""
     assert bias is None or bias.dtype == output_dtype != torch.float32, "cuBLAS adds a bias only in 16 bits"
     out = torch.empty(a.shape[0], b.shape[1], dtype=output_dtype)
@@ -67,10 +69,14 @@ class Counter(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        inputs, outputs = ([t for t in tree_leaves(tree) if isinstance(t, torch.Tensor)] for tree in ((args, kwargs), out))
+        inputs, outputs = (
+            [t for t in tree_leaves(tree) if isinstance(t, torch.Tensor)] for tree in ((args, kwargs), out)
+        )
         known = {t.untyped_storage().data_ptr() for t in inputs}
         fresh = [t.untyped_storage() for t in outputs if t.numel() and t.untyped_storage().data_ptr() not in known]
-        self.allocated = [a for a in self.allocated if not a[0].expired()] + [(StorageWeakRef(s), s.nbytes()) for s in fresh]
+        self.allocated = [a for a in self.allocated if not a[0].expired()] + [
+            (StorageWeakRef(s), s.nbytes()) for s in fresh
+        ]
         self.counts["Peak"] = max(self.counts["Peak"], sum(n for _, n in self.allocated))
         if fresh or func._schema.is_mutable:
             touched = {id(t): t for t in inputs + outputs}
@@ -79,7 +85,9 @@ class Counter(TorchDispatchMode):
         return out
 
 
-def int8_linear(x: Any, weight: Any, scales: Any, bias: Any, out_dtype: Any, convrot: bool, convrot_groupsize: int) -> Any:
+def int8_linear(
+    x: Any, weight: Any, scales: Any, bias: Any, out_dtype: Any, convrot: bool, convrot_groupsize: int
+) -> Any:
     """Calls the eager int8_linear, after checking that the CUDA back end would use its main kernels."""
     assert x.shape[0] > 2 and weight.shape[0] % 32 == 0 and scales.numel() == weight.shape[0]
     assert all(t.is_contiguous() and t.data_ptr() % 16 == 0 for t in (x, weight, scales))
@@ -89,7 +97,9 @@ def int8_linear(x: Any, weight: Any, scales: Any, bias: Any, out_dtype: Any, con
         return REAL_INT8_LINEAR(x, weight, scales, bias, out_dtype, convrot, convrot_groupsize)
 
 
-def int8_linear_by_rows(x: Any, weight: Any, scales: Any, bias: Any, out_dtype: Any, convrot: bool, convrot_groupsize: int) -> Any:
+def int8_linear_by_rows(
+    x: Any, weight: Any, scales: Any, bias: Any, out_dtype: Any, convrot: bool, convrot_groupsize: int
+) -> Any:
     """Is an int8_linear that is not batch-invariant."""
     return REAL_INT8_LINEAR(x, weight, scales, bias, out_dtype, convrot, convrot_groupsize) + x.shape[0] / 64
 
@@ -111,7 +121,9 @@ def changed_library(fault: str) -> Iterator[None]:
     changes: dict[str, Any] = {
         "missing": mock.patch.dict(sys.modules, comfy_kitchen=None),
         "old": mock.patch("importlib.metadata.version", return_value="0.2.8"),
-        "renamed parameter": mock.patch.object(eager, "int8_linear", lambda x, weight, scales, bias, out_dtype, rotate: x),
+        "renamed parameter": mock.patch.object(
+            eager, "int8_linear", lambda x, weight, scales, bias, out_dtype, rotate: x
+        ),
         "no back end": mock.patch.object(kernels, "kitchen_backend", return_value="cuda"),
         "falls back": mock.patch.object(kernels, "kitchen_backend", return_value="alias"),
         "depends on rows": mock.patch.object(eager, "int8_linear", int8_linear_by_rows),
@@ -122,7 +134,12 @@ def changed_library(fault: str) -> Iterator[None]:
     comfy_kitchen.registry.register("alias", eager, {"int8_linear": None})
     ampere = mock.patch.object(torch.cuda, "get_device_capability", return_value=(8, 6))
     kernels.import_kitchen.cache_clear()
-    with mock.patch.dict(kernels.LOADED, clear=True), mock.patch.object(eager, "int8_linear", REAL_INT8_LINEAR), ampere, changes[fault]:
+    with (
+        mock.patch.dict(kernels.LOADED, clear=True),
+        mock.patch.object(eager, "int8_linear", REAL_INT8_LINEAR),
+        ampere,
+        changes[fault],
+    ):
         try:
             yield
         finally:

@@ -28,7 +28,11 @@ def can_run(backend: str, device: torch.device, dtype: torch.dtype, head_size: i
         q = torch.empty((1, 128, 2, head_size), dtype=dtype, device=device).transpose(1, 2)
         mask = torch.empty((1, 1, 128, 128), dtype=dtype, device=device) if masked else None
         arguments = (q, q, q, mask, 0.0, False)
-        params = cuda.SDPAParams(*arguments, False) if hasattr(cuda.SDPAParams, "enable_gqa") else cuda.SDPAParams(*arguments)  # type: ignore[call-arg]
+        params = (
+            cuda.SDPAParams(*arguments, False)
+            if hasattr(cuda.SDPAParams, "enable_gqa")
+            else cuda.SDPAParams(*arguments)
+        )  # type: ignore[call-arg]
         return bool(getattr(cuda, f"can_use_{backend}_attention")(params))
 
 

@@ -221,7 +221,9 @@ def check_arguments(base: str, named: dict[str, Any], operands: Sequence[Layout]
     if named.get("dropout_p"):
         raise RefusedError("dropout is not allowed")
     statistics = named.get("running_mean") is not None or named.get("running_var") is not None
-    if statistics and (named.get("training") or named.get("use_input_stats")):  # The schema does not declare this write.
+    if statistics and (
+        named.get("training") or named.get("use_input_stats")
+    ):  # The schema does not declare this write.
         raise RefusedError("updating running statistics is not allowed")
     if base == "einsum" and len(operands) > MAX_EINSUM_OPERANDS:
         raise RefusedError(f"it has more than {MAX_EINSUM_OPERANDS} operands")
@@ -315,7 +317,9 @@ _avoid_dynamo_import()
 def derive(call: Callable[[list[torch.Tensor]], Any], operands: Sequence[Layout]) -> list[Result]:
     """Returns the results of a call on tensors without memory."""
     given = [
-        torch.empty(MAX_ELEMENTS, dtype=layout.dtype, device=META).as_strided(layout.shape, layout.strides, layout.offset)
+        torch.empty(MAX_ELEMENTS, dtype=layout.dtype, device=META).as_strided(
+            layout.shape, layout.strides, layout.offset
+        )
         for layout in operands
     ]
     owners = {tensor.untyped_storage()._cdata: number for number, tensor in enumerate(given)}
@@ -373,7 +377,9 @@ def check_call(name: Any, encoded: dict[str, Any]) -> Call:
         Result(parse_layout(layout), None if alias is None else integer(alias, len(operands), "the tensor of a view"))
         for layout, alias in encoded["results"]
     ]
-    compare_results(stated, derive(lambda given: operation(*fill(args, given, META), **fill(kwargs, given, META)), operands))
+    compare_results(
+        stated, derive(lambda given: operation(*fill(args, given, META), **fill(kwargs, given, META)), operands)
+    )
     writes = find_writes(operation, named)
     if (encoded.get("writes") or []) != writes:
         raise RefusedError(f"the graph states writes into {brief(encoded.get('writes'))}, but it writes into {writes}")
@@ -381,4 +387,6 @@ def check_call(name: Any, encoded: dict[str, Any]) -> Call:
     flops = 0 if is_view else count_flops(base, named, operands, [result.layout for result in stated])
     copy_bytes = 0 if is_view else count_copy_bytes(base, operation, operands)
     results = () if writes else tuple(stated)
-    return Call(name, operation, args, kwargs, named, tuple(operands), results, tuple(writes), tuple(ranges), flops, copy_bytes)
+    return Call(
+        name, operation, args, kwargs, named, tuple(operands), results, tuple(writes), tuple(ranges), flops, copy_bytes
+    )

@@ -32,12 +32,18 @@ def system() -> str:
 
 def is_out_of_memory(err: Exception) -> bool:
     """Reports whether an exception means that a device's memory or RAM is short. The agent relies on this answer."""
-    return isinstance(err, MemoryError) or "OutOfMemory" in type(err).__name__ or any(text in str(err) for text in MEMORY_ERRORS)
+    return (
+        isinstance(err, MemoryError)
+        or "OutOfMemory" in type(err).__name__
+        or any(text in str(err) for text in MEMORY_ERRORS)
+    )
 
 
 def is_device_error(err: Exception) -> bool:
     """Reports whether an exception comes from a GPU's driver, after which its context may be unusable."""
-    return type(err).__name__ == "AcceleratorError" or any(text in str(err).partition("\n")[0] for text in DEVICE_ERRORS)
+    return type(err).__name__ == "AcceleratorError" or any(
+        text in str(err).partition("\n")[0] for text in DEVICE_ERRORS
+    )
 
 
 def pin(flat: torch.Tensor, device: torch.device) -> bool:

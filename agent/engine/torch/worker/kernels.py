@@ -84,7 +84,9 @@ def import_kitchen() -> tuple[Any, str]:
     try:
         return importlib.import_module("comfy_kitchen"), importlib.metadata.version("comfy-kitchen")
     except Exception as err:  # It fails in other ways too, for example with an older PyTorch.
-        raise UnavailableError(f"cannot import comfy-kitchen ({err}); let distorch use ComfyUI's Python, which has it") from err
+        raise UnavailableError(
+            f"cannot import comfy-kitchen ({err}); let distorch use ComfyUI's Python, which has it"
+        ) from err
 
 
 def kitchen_backend(device: torch.device) -> str:
@@ -114,9 +116,13 @@ def kitchen_function(name: str, device: torch.device, keywords: Sequence[str] = 
     try:
         function = kitchen.registry.get_implementation(name, backend=backend)
     except Exception as err:  # Its exception types differ between versions.
-        raise UnavailableError(f"comfy-kitchen {version} has no {name} in its {backend} back end ({err}); update ComfyUI") from err
+        raise UnavailableError(
+            f"comfy-kitchen {version} has no {name} in its {backend} back end ({err}); update ComfyUI"
+        ) from err
     if backend != "eager" and ".eager" in getattr(function, "__module__", ""):
         raise UnavailableError(f"comfy-kitchen {version} falls back to its eager back end for {name}; update ComfyUI")
     if keywords and (missing := [k for k in keywords if k not in inspect.signature(function).parameters]):
-        raise UnavailableError(f"{name} of comfy-kitchen {version} has no parameter {missing[0]}; update distorch on this machine")
+        raise UnavailableError(
+            f"{name} of comfy-kitchen {version} has no parameter {missing[0]}; update distorch on this machine"
+        )
     return function, f"comfy-kitchen-{version}-{backend}"

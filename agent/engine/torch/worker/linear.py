@@ -86,7 +86,14 @@ class Layout:
         codes, scales = self.sections()
         at = round_up(codes, SECTION_ALIGN)
         scalars = flat[self.size() - 3 * SCALAR_BYTES : self.size()].view(torch.float32).view(3, -1)[:, 0]
-        return Packed(self, flat[:codes].view(self.padded_features, -1), flat[at : at + scales], scalars[0], scalars[1], scalars[2])
+        return Packed(
+            self,
+            flat[:codes].view(self.padded_features, -1),
+            flat[at : at + scales],
+            scalars[0],
+            scalars[1],
+            scalars[2],
+        )
 
     def pack(self, flat: Tensor, raw: Tensor, dtype: str, scale: float, input_scale: float) -> None:
         """Packs a weight from the blocks of model/tensor, which are in raw on the same device."""
@@ -163,7 +170,15 @@ class Int8(Product):
         """See Product."""
         group = w.layout.group
         codes, scales = w.codes.view(torch.int8), w.scales.view(torch.float32)
-        out: Tensor = self.linear(x, codes, scales, bias=bias, out_dtype=x.dtype, convrot=group > 1, convrot_groupsize=group if group > 1 else FUSED_GROUP)
+        out: Tensor = self.linear(
+            x,
+            codes,
+            scales,
+            bias=bias,
+            out_dtype=x.dtype,
+            convrot=group > 1,
+            convrot_groupsize=group if group > 1 else FUSED_GROUP,
+        )
         return out
 
     def temporary(self, layout: Layout, rows: int, itemsize: int) -> int:
@@ -203,7 +218,9 @@ class FP8(Float):
         """See Float."""
         codes = self.quantise(x, w.input_scale, torch.float8_e4m3fn)
         weight = w.codes.view(torch.float8_e4m3fn).t()
-        out: Tensor = self.scaled_mm(codes, weight, scale_a=w.input_scale, scale_b=w.weight_scale, bias=bias, out_dtype=x.dtype)
+        out: Tensor = self.scaled_mm(
+            codes, weight, scale_a=w.input_scale, scale_b=w.weight_scale, bias=bias, out_dtype=x.dtype
+        )
         return out
 
     def temporary(self, layout: Layout, rows: int, itemsize: int) -> int:
@@ -237,7 +254,12 @@ class MXFP8(Microscaled):
         codes, scales = self.quantise(x, pad_32x=x.shape[0] % 32 != 0)
         weight_scales = w.scales.view(torch.float8_e8m0fnu).view(w.layout.scale_shape(w.layout.features))
         out: Tensor = self.scaled_mm(
-            codes, w.codes.view(torch.float8_e4m3fn), block_scale_a=scales, block_scale_b=weight_scales, bias=bias, out_dtype=x.dtype
+            codes,
+            w.codes.view(torch.float8_e4m3fn),
+            block_scale_a=scales,
+            block_scale_b=weight_scales,
+            bias=bias,
+            out_dtype=x.dtype,
         )
         return out
 
@@ -298,7 +320,9 @@ def probe(role: str, product: Product, device: torch.device) -> Product:
 def load_int8(device: torch.device) -> Product:
     """Loads int8=kitchen."""
     require_capability("int8", device, (7, 5), "an RTX 20")
-    linear, library = kernels.kitchen_function("int8_linear", device, ("bias", "out_dtype", "convrot", "convrot_groupsize"))
+    linear, library = kernels.kitchen_function(
+        "int8_linear", device, ("bias", "out_dtype", "convrot", "convrot_groupsize")
+    )
     turing = is_nvidia(device) and torch.cuda.get_device_capability(device) < (8, 0)
     return Int8(library, 1, TURING_MIN_ROWS if turing else MIN_ROWS, device.type == "cuda", linear, turing)
 
@@ -332,9 +356,13 @@ def load_mxfp8(device: torch.device) -> Product:
     """Loads mxfp8=kitchen. Only comfy-kitchen's eager back end has the product, which is one call of cuBLAS."""
     require_blackwell("mxfp8", device)
     if not hasattr(torch.nn.functional, "scaled_mm"):
-        raise kernels.UnavailableError(f"mxfp8 needs PyTorch 2.10 or later, and this is {torch.__version__}; update ComfyUI")
+        raise kernels.UnavailableError(
+            f"mxfp8 needs PyTorch 2.10 or later, and this is {torch.__version__}; update ComfyUI"
+        )
     quantise, library = kernels.kitchen_function("quantize_mxfp8", device, ("pad_32x",))
-    scaled_mm, _ = kernels.kitchen_function("scaled_mm_mxfp8", torch.device("cpu"), ("block_scale_a", "block_scale_b", "bias", "out_dtype"))
+    scaled_mm, _ = kernels.kitchen_function(
+        "scaled_mm_mxfp8", torch.device("cpu"), ("block_scale_a", "block_scale_b", "bias", "out_dtype")
+    )
     return probe("mxfp8", MXFP8(library, 1, MIN_ROWS, device.type == "cuda", quantise, scaled_mm), device)
 
 

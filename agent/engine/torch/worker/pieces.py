@@ -104,7 +104,9 @@ def check_piece(encoded: Any, limits: Limits) -> Piece:
     table = [check_call(call) for call in parts["calls"]]
     for call in table:
         if call.copy_bytes > max(MIN_COPY_BYTES, COPY_FACTOR * limits.live_bytes):
-            raise RefusedError(f"operation {call.name!r}: it would expand a broadcast operand to {call.copy_bytes} bytes")
+            raise RefusedError(
+                f"operation {call.name!r}: it would expand a broadcast operand to {call.copy_bytes} bytes"
+            )
     weights = [calls.integer(i, len(limits.weights), "the index of a weight") for i in parts["weights"]]
     inputs = [check_input(item, limits) for item in parts["inputs"]]
     layouts = [limits.weights[i] for i in weights] + [item.layout for item in inputs]

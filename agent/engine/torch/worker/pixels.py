@@ -38,7 +38,9 @@ def plan_strips(x: Sequence[int], out: Sequence[int], dtype: torch.dtype, device
     return Strips(rows, via, 2 * operands * via.itemsize + 4096)  # The library may copy each operand to another layout.
 
 
-def conv3x3(x: Tensor, weight: Tensor, bias: Tensor | None, out: Tensor, rows: int, via: torch.dtype, uses_library: bool) -> None:
+def conv3x3(
+    x: Tensor, weight: Tensor, bias: Tensor | None, out: Tensor, rows: int, via: torch.dtype, uses_library: bool
+) -> None:
     """Writes the convolution of x [F,h,w,C] into out [F,H,W,N]."""
     _, height, width, channels = x.shape
     scale = out.shape[1] // height

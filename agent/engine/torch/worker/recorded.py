@@ -98,7 +98,9 @@ class Executable:
                 self.outputs.append((value, slice(offset, offset + layout.end), layout.extent))
         self.unmoved = frozenset(c for c in self.carried if c.binding == 0 and c.source == c.target)
 
-    def run(self, weights: Sequence[Any], inputs: Sequence[Tensor], output: Tensor, present: Container[Carried] = ()) -> None:
+    def run(
+        self, weights: Sequence[Any], inputs: Sequence[Tensor], output: Tensor, present: Container[Carried] = ()
+    ) -> None:
         """Computes the piece. weights follows piece.weights. The inputs and the output are flat uint8 tensors.
 
         The output already has the carried values in present.
@@ -142,7 +144,9 @@ def read_range_checks(checks: list[tuple[str, IndexRange, Tensor]]) -> None:
     if checks:
         for (name, valid, _), failed in zip(checks, torch.stack([flag for _, _, flag in checks]).tolist()):
             if failed:
-                raise RefusedError(f"operation {name!r}: an index is outside the range from {valid.first} to {valid.last}")
+                raise RefusedError(
+                    f"operation {name!r}: an index is outside the range from {valid.first} to {valid.last}"
+                )
 
 
 def find_anchors(piece: pieces.Piece) -> dict[int, int]:
@@ -242,7 +246,11 @@ def simple_step(kernel: Any, operands: Sequence[int], value: int, layout: Layout
     has_gaps = layout.extent != layout.elements
     # For one operand, itemgetter returns a sequence only if it is given a slice.
     first = operands[0] if operands else 0
-    select = operator.itemgetter(*operands) if len(operands) > 1 else operator.itemgetter(slice(first, first + len(operands)))
+    select = (
+        operator.itemgetter(*operands)
+        if len(operands) > 1
+        else operator.itemgetter(slice(first, first + len(operands)))
+    )
 
     def run(values: list[Any]) -> None:
         out = kernel(*select(values))
@@ -323,11 +331,16 @@ class Program(program.Block):
         piece = executable.piece
         if i in coded or [piece.layouts[value].is_like(layout) for value, _ in piece.outputs] != [True]:
             raise RefusedError(f"the piece that prepares weight {i} must have the one output {layout}")
-        return EXECUTABLES.get((executable, i), len(text), lambda: Executable(pieces.overwrite_in_place(piece, i), self))
+        return EXECUTABLES.get(
+            (executable, i), len(text), lambda: Executable(pieces.overwrite_in_place(piece, i), self)
+        )
 
     def part_bytes(self) -> int:
         """Returns the temporaries of the kernels that work in parts on this device."""
-        if self.codes.keys() - self.layouts.keys() or recorded_kernels.product_dtype(self.device, self.compute) != self.compute:
+        if (
+            self.codes.keys() - self.layouts.keys()
+            or recorded_kernels.product_dtype(self.device, self.compute) != self.compute
+        ):
             return 3 * emulation.PART_BYTES
         return attention.PART_BYTES if self.device.attention(self.compute) == "math" else 0
 
@@ -342,7 +355,9 @@ class Program(program.Block):
             if i in self.layouts or i in self.codes:
                 return self.weight(packed, i)
             dtype, shape, strides, _ = self.plain[i]
-            return typed[dtype].as_strided(shape, strides, typed[dtype].storage_offset() + self.weights[i][1] // dtype.itemsize)
+            return typed[dtype].as_strided(
+                shape, strides, typed[dtype].storage_offset() + self.weights[i][1] // dtype.itemsize
+            )
 
         return [weight(i) for i in executable.piece.weights]
 

@@ -25,8 +25,14 @@ UNINITIALISED = ("empty", "empty_like", "empty_strided", "new_empty", "new_empty
 BINDINGS = {
     **{f"{name}.Tensor": getattr(torch, name) for name in ("add", "sub", "mul", "div")},
     **{f"{name}.Tensor": getattr(Tensor, name) for name in ("add_", "mul_")},
-    **{f"{name}.default": getattr(torch, name) for name in ("addcmul", "cat", "stack", "layer_norm", "rms_norm", "group_norm")},
-    **{f"{name}.default": getattr(torch._C._nn, name) for name in ("linear", "gelu", "silu", "scaled_dot_product_attention")},
+    **{
+        f"{name}.default": getattr(torch, name)
+        for name in ("addcmul", "cat", "stack", "layer_norm", "rms_norm", "group_norm")
+    },
+    **{
+        f"{name}.default": getattr(torch._C._nn, name)
+        for name in ("linear", "gelu", "silu", "scaled_dot_product_attention")
+    },
 }
 
 
@@ -123,7 +129,12 @@ def choose_attention(call: Call, device: Any, int8_kernel: Any) -> Kernel | None
     is_regular = len(q.shape) == 4 and k.shape == v.shape and (q.shape[0], size) == (k.shape[0], k.shape[-1])
     is_regular = is_regular and len(k.shape) == 4 and q.strides[-1] == k.strides[-1] == v.strides[-1] == 1
     has_equal_heads = is_regular and q.shape[1] == k.shape[1]
-    if int8_kernel and has_equal_heads and q.dtype != torch.float64 and int8_kernel.supports(size, is_masked or is_causal):
+    if (
+        int8_kernel
+        and has_equal_heads
+        and q.dtype != torch.float64
+        and int8_kernel.supports(size, is_masked or is_causal)
+    ):
         numbers = [named[name].number for name in ("query", "key", "value")]
         return lambda *tensors: int8_kernel.attend(*(tensors[i] for i in numbers), scale=scale)
     via, is_too_wide = product_dtype(device, q.dtype), size > (device.rules.max_fused_head_size or size)
@@ -139,7 +150,9 @@ def choose_attention(call: Call, device: Any, int8_kernel: Any) -> Kernel | None
         given = [calls.fill(named.get(name), tensors, device.torch) for name in ("query", "key", "value", "attn_mask")]
         if is_causal:
             given[3] = torch.ones(q.shape[-2], k.shape[-2], dtype=torch.bool, device=device.torch).tril_()
-        return attend_in_parts(*given, shape=shape, scale=scale, parts=parts, via=via, force_math=is_too_wide).view(result.shape)
+        return attend_in_parts(*given, shape=shape, scale=scale, parts=parts, via=via, force_math=is_too_wide).view(
+            result.shape
+        )
 
     return run
 

@@ -61,7 +61,9 @@ def limit_own_gpu_memory(limit_bytes: int) -> None:
     """Makes a child run out of memory before it takes more than ComfyUI has reserved."""
     device = comfy.model_management.get_torch_device()
     if device.type == "cuda":
-        torch.cuda.set_per_process_memory_fraction(min(1.0, limit_bytes / comfy.model_management.get_total_memory(device)), device)
+        torch.cuda.set_per_process_memory_fraction(
+            min(1.0, limit_bytes / comfy.model_management.get_total_memory(device)), device
+        )
 
 
 def measure_own_ram() -> int:

@@ -75,7 +75,9 @@ class RecentParts:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._bodies: dict[tuple[str, ...], bytes] = {}  # by the revisions of the job's files and the key; the oldest first
+        self._bodies: dict[
+            tuple[str, ...], bytes
+        ] = {}  # by the revisions of the job's files and the key; the oldest first
 
     def add(self, name: tuple[str, ...], body: bytes) -> None:
         with self._lock:
@@ -167,7 +169,11 @@ class Answers:
             answer = self._answers.get(key)
             if answer is None:
                 earlier = self._recent.find((*self._revisions, key))
-                return None if earlier is None else (Answer(-1, None, 0.0, 0.0, len(earlier), 0, earlier), _read_bytes(earlier, read))
+                return (
+                    None
+                    if earlier is None
+                    else (Answer(-1, None, 0.0, 0.0, len(earlier), 0, earlier), _read_bytes(earlier, read))
+                )
             self._latest_used = max(self._latest_used, answer.number)
             if isinstance(answer.place, bytes):
                 return answer, _read_bytes(answer.place, read)

@@ -90,7 +90,9 @@ def _list_references(loader: graph.Node) -> Iterator[tuple[str, str]]:
         classes.append(loaders.LoadCheckpoint)
     for cls in classes:
         for name in filter(None, cls.file_names(inputs)):
-            reference = namesakes.check_name(endpoint_state.cluster, name, cls.identify_replaced(name, inputs), cls.FOLDER)
+            reference = namesakes.check_name(
+                endpoint_state.cluster, name, cls.identify_replaced(name, inputs), cls.FOLDER
+            )
             yield cls.FOLDER, reference
             if cls is loaders.LoadCLIP and cls.needs_name(name):
                 if tower := models_state.towers.find_name(endpoint_state.cluster, name, cls.revision(reference)):

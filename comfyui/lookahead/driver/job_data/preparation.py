@@ -134,7 +134,11 @@ class Preparer:
             data.skipped_loaders = self.sole_copies.choose(job)
             data.is_replayed = request["expects_replay"]
             # Another GPU rounds an encoding differently, although its key is the same.
-            scope = {**data.revisions, "": f"{job.gpu} {job.is_direct}"} if job.plan.mode is Mode.OTHER_PCS else data.revisions
+            scope = (
+                {**data.revisions, "": f"{job.gpu} {job.is_direct}"}
+                if job.plan.mode is Mode.OTHER_PCS
+                else data.revisions
+            )
             data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())
             if job.plan.mode is Mode.OTHER_PCS and job.purpose.has_results:
                 request["adoptable"] = sorted(data.adoptable)

@@ -39,7 +39,9 @@ class SoleCopies:
             self._loaders.pop(job.gpu, None)
         if job.is_guest or not job.has_output_plan:  # A guest has the RAM of another PC, and perhaps the only files.
             return job.own_plan.missing_loaders.intersection(job.cut.prompt if job.has_output_plan else ())
-        loaders = {node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())}
+        loaders = {
+            node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())
+        }
         is_loading = bool(loaders) and job.pace.change is Change.FILES
         if is_loading and job.is_only_user and _lacks_ram(2 * files.measure_models(*loaders.values())):
             self._loaders[job.gpu] = list(loaders.values())

@@ -83,7 +83,9 @@ def _read_reviewed() -> dict[str, frozenset[str]]:
     """Returns the node classes that write or connect from native code, by each name of a reviewed pack."""
     with open(REVIEWED_FILE, encoding="utf-8") as file:
         packs = json.load(file)["packs"]
-    return {name: frozenset(pack["excluded_nodes"]) for folder, pack in packs.items() for name in (folder, *pack["aliases"])}
+    return {
+        name: frozenset(pack["excluded_nodes"]) for folder, pack in packs.items() for name in (folder, *pack["aliases"])
+    }
 
 
 def list_packs() -> list[str]:
@@ -144,7 +146,9 @@ class Catalog:
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
                 is_lazy=overrides(cls, "check_lazy_status"),
                 may_change=_has_fingerprint(cls) or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),
-                may_be_listed=bool(find_class_pack(cls)) and not _is_never_pure(name, cls) and name not in data_nodes.PURE,
+                may_be_listed=bool(find_class_pack(cls))
+                and not _is_never_pure(name, cls)
+                and name not in data_nodes.PURE,
                 local_sockets=data_nodes.LOCAL_SOCKETS.get(name, ()),
                 is_pure_for=data_nodes.has_no_side_effect if name in data_nodes.PURE else None,
             )

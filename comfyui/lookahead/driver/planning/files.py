@@ -91,7 +91,9 @@ def stamp_reference(reference: Reference) -> Stamps:
                 statuses += _find_files(name, [LORA_FOLDER])
     else:
         statuses += _find_files(reference.name)
-    return {path: (s.st_size, s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for path, s in statuses if stat.S_ISREG(s.st_mode)}
+    return {
+        path: (s.st_size, s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for path, s in statuses if stat.S_ISREG(s.st_mode)
+    }
 
 
 def matches_tag(file: str, tag: str) -> bool:

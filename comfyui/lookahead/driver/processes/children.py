@@ -87,10 +87,14 @@ class Children:
         on_exit = functools.partial(self._note_exit, action.child)
         try:
             find_client = endpoint_state.cluster.client
-            setup = settings.describe_comfyui(known, find_client().connection.ca, action.lowers_integrity, action.gpu_uuid)
+            setup = settings.describe_comfyui(
+                known, find_client().connection.ca, action.lowers_integrity, action.gpu_uuid
+            )
             if action.gpu_uuid:
                 self._direct_uuids[action.child] = action.gpu_uuid
-            self._running[action.child] = Child(setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit)
+            self._running[action.child] = Child(
+                setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit
+            )
             self.reports.wake()
         except (ClusterError, OSError) as error:
             failure = failures.Failure(failures.START, pool.START_SUMMARIES[failures.START], str(error))

@@ -48,7 +48,10 @@ class Link:
     """Any thread may use it. The callbacks run on its own thread, and on_close is the last one."""
 
     def __init__(
-        self, stream: Stream, on_message: Callable[[Link, messages.FromChild, bytes], None], on_close: Callable[[Link], None]
+        self,
+        stream: Stream,
+        on_message: Callable[[Link, messages.FromChild, bytes], None],
+        on_close: Callable[[Link], None],
     ) -> None:
         self.sources: messages.Sources | None = None  # It is set when the guest is ready.
         self.failure: failures.Failure | None = None  # It is set when the connection has ended.
@@ -113,7 +116,9 @@ class Link:
         if is_control:
             return INTERRUPTIONS.get(message["code"]) or _describe_exit(message)
         if kind == "failed":
-            return failures.parse_failure({**message, "stage": failures.START, "summary": "ComfyUI's code cannot start there"})
+            return failures.parse_failure(
+                {**message, "stage": failures.START, "summary": "ComfyUI's code cannot start there"}
+            )
         if kind == "ready" and self.sources is None:
             self.sources = _parse_sources(message["sources"])
         elif kind == "draw":

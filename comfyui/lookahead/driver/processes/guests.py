@@ -46,7 +46,9 @@ BUSY_SECONDS = 25.0  # The coordinator ends the run of a crashed or killed child
 
 
 class _Ended(Exception):
-    def __init__(self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False, node: str = "") -> None:
+    def __init__(
+        self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False, node: str = ""
+    ) -> None:
         """failure is None for a cancelled job."""
         self.failure = failure
         self.node = node  # This node has failed on this PC.
@@ -104,7 +106,9 @@ class Guests:
     def start_standby(self, gpu: str, device: str) -> None:
         with self._lock:
             self._opening.add(gpu)
-        threading.Thread(target=self._open_standby, args=(gpu, device), name="distorch-lookahead-standby", daemon=True).start()
+        threading.Thread(
+            target=self._open_standby, args=(gpu, device), name="distorch-lookahead-standby", daemon=True
+        ).start()
 
     def cancel(self, job_id: int) -> None:
         with self._lock:
@@ -188,7 +192,9 @@ class Guests:
         except guest.Refused as refusal:
             failure = failures.Failure(failures.PREPARE, str(refusal), "")
         except ClusterError as error:
-            failure = failures.Failure("connection" if is_outage(error) else failures.COPY, "the job cannot be sent", str(error))
+            failure = failures.Failure(
+                "connection" if is_outage(error) else failures.COPY, "the job cannot be sent", str(error)
+            )
         except Exception as error:  # The job's child must not stay reserved.
             log.exception("distorch: cannot send a job to %s", run.action.job.gpu)
             failure = failures.Failure(failures.PREPARE, "the job cannot be sent", repr(error))
@@ -218,7 +224,9 @@ class Guests:
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
             raise _Ended(failures.Failure("connection", "a model file was replaced meanwhile", ""))
-        used = {node["inputs"].get("digest") for node in prompt.values() if isinstance(node["inputs"].get("digest"), str)}
+        used = {
+            node["inputs"].get("digest") for node in prompt.values() if isinstance(node["inputs"].get("digest"), str)
+        }
         inputs = {digest: data for digest, data in run.payloads.items() if digest in used}
         inputs.update(converted.values())
         guest.check_inputs(list(map(len, inputs.values())))
@@ -263,7 +271,9 @@ class Guests:
         """
         seconds = POLL_SECONDS
         while paths:
-            provision = guest_routes.provide_files(endpoint_state.cluster.client(), find_node(run.action.job.gpu), paths)
+            provision = guest_routes.provide_files(
+                endpoint_state.cluster.client(), find_node(run.action.job.gpu), paths
+            )
             if provision.is_ready:
                 return provision.digests
             if link.sources is not None:

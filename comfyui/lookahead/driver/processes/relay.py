@@ -47,7 +47,9 @@ class Relay:
     def start(self, request: messages.Request, body: bytes, keep: Keep) -> None:
         call = Call()
         self._calls[request["call"]] = call
-        threading.Thread(target=self._serve, args=(request, body, call, keep), name="distorch-relay", daemon=True).start()
+        threading.Thread(
+            target=self._serve, args=(request, body, call, keep), name="distorch-relay", daemon=True
+        ).start()
 
     def cancel(self, number: int | None = None) -> None:
         """Cancels one request, or all of them."""
@@ -77,7 +79,12 @@ class Relay:
         reply: messages.Reply = {"type": "reply", "call": request["call"], "error": None}
         if isinstance(answer, ClusterError):
             is_unreachable = isinstance(answer, Unreachable)
-            reply["error"] = {"text": str(answer), "code": answer.code, "details": answer.details, "is_unreachable": is_unreachable}
+            reply["error"] = {
+                "text": str(answer),
+                "code": answer.code,
+                "details": answer.details,
+                "is_unreachable": is_unreachable,
+            }
             answer = b""
         self._reply(reply, b"" if is_withheld else answer)
 
@@ -86,5 +93,7 @@ class Relay:
         if not ALLOWED.fullmatch(route):
             raise ClusterError(f"a node that runs before its prompt's turn may not use {route}", "forbidden")
         client = self._find_client()
-        answer: bytes = client.call(request["method"], request["path"], body, headers, request["timeout"], request["patience"], call)
+        answer: bytes = client.call(
+            request["method"], request["path"], body, headers, request["timeout"], request["patience"], call
+        )
         return answer

@@ -10,5 +10,7 @@ def calculate_weight(patches, weight, key, original_weights=None):
             weight *= strength_model
         if isinstance(value, list):
             value = (calculate_weight(value[1:], value[0][0].float().clone(), key),)
-        weight += strength * (value[0] if isinstance(value, tuple) else value.weights[0].float() @ value.weights[1].float())
+        weight += strength * (
+            value[0] if isinstance(value, tuple) else value.weights[0].float() @ value.weights[1].float()
+        )
     return weight

@@ -29,8 +29,14 @@ class Agents:
         self.cluster, self.killed = Cluster(distorch, folder, [models]), set()
         self.trials = {}  # stages by free bytes, for messages; 0 if the model did not fit
         self.names = (*NAMES, SPARE) if has_spare else NAMES
-        self.cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
-        self.cluster.env["DISTORCH_UPLOADS_STORAGE"] = f"{MEMORY}B"  # With more, plans could use the disk instead of stages.
+        self.cluster.env.update(
+            DISTORCH_AGENT_ENGINE="torch",
+            DISTORCH_AGENT_TORCH_PYTHON=sys.executable,
+            DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all",
+        )
+        self.cluster.env["DISTORCH_UPLOADS_STORAGE"] = (
+            f"{MEMORY}B"  # With more, plans could use the disk instead of stages.
+        )
 
     def __enter__(self):
         try:
@@ -85,7 +91,9 @@ class Agents:
 
         def reserving(client, method, path, value, *args, **kwargs):
             def acquire(reserve: int) -> dict:
-                return send(client, method, path, {**value, "spec": {**value["spec"], "reserve": reserve}}, *args, **kwargs)
+                return send(
+                    client, method, path, {**value, "spec": {**value["spec"], "reserve": reserve}}, *args, **kwargs
+                )
 
             if (method, path) == ("POST", "/v1/deployments") and stages > 1:
                 return self._acquire_stages(acquire, stages)

@@ -159,7 +159,10 @@ class SD3(TextEncoder):
 
     @contextlib.contextmanager
     def shrink(self):
-        with super().shrink(), small.limiting(("comfy.text_encoders.t5",), d_ff=8, d_kv=4, num_heads=2, vocab_size=WIDTH):
+        with (
+            super().shrink(),
+            small.limiting(("comfy.text_encoders.t5",), d_ff=8, d_kv=4, num_heads=2, vocab_size=WIDTH),
+        ):
             yield
 
 
@@ -171,11 +174,16 @@ class ScaledFP8(TextEncoder):
     def write(self, folder):
         super().write(folder)
         path = folder / "text_encoders" / self.files[0]
-        tensors = {k: t.bfloat16() if t.is_floating_point() else t for k, t in safetensors.torch.load(path.read_bytes()).items()}
+        tensors = {
+            k: t.bfloat16() if t.is_floating_point() else t
+            for k, t in safetensors.torch.load(path.read_bytes()).items()
+        }
         for name in [name for name in tensors if name.endswith("_proj.weight")]:
             scale = tensors[f"{name}_scale"] = tensors[name].float().abs().max() / 416
             tensors[name] = (tensors[name].float() / scale).to(torch.float8_e4m3fn)
-            tensors[name.replace(".weight", ".comfy_quant")] = torch.tensor(list(b'{"format": "float8_e4m3fn"}'), dtype=torch.uint8)
+            tensors[name.replace(".weight", ".comfy_quant")] = torch.tensor(
+                list(b'{"format": "float8_e4m3fn"}'), dtype=torch.uint8
+            )
         safetensors.torch.save_file(tensors, f"{path}.part")
         pathlib.Path(f"{path}.part").replace(path)
 
@@ -231,7 +239,10 @@ class ImageEncoder(small.Part):
     def shrink(self):
         """ComfyUI tells SigLIP from CLIP by its width, so the config is given."""
         init = comfy.clip_vision.ClipVisionModel.__init__
-        with super().shrink(), mock.patch.object(comfy.clip_vision.ClipVisionModel, "__init__", lambda m, _: init(m, self.config)):
+        with (
+            super().shrink(),
+            mock.patch.object(comfy.clip_vision.ClipVisionModel, "__init__", lambda m, _: init(m, self.config)),
+        ):
             yield
 
     def write(self, folder):
@@ -278,7 +289,11 @@ class FlanT5(TextEncoder):
         init = comfy.text_encoders.t5.T5.__init__
         config = {**self.config, "dense_act_fn": "gelu_pytorch_tanh", "is_gated_act": True}
         kind = mock.patch.object(comfy.sd, "detect_te_model", return_value=comfy.sd.TEModel.T5_BASE)
-        with small.Part.shrink(self), kind, mock.patch.object(comfy.text_encoders.t5.T5, "__init__", lambda m, _, *a: init(m, config, *a)):
+        with (
+            small.Part.shrink(self),
+            kind,
+            mock.patch.object(comfy.text_encoders.t5.T5, "__init__", lambda m, _, *a: init(m, config, *a)),
+        ):
             yield
 
     def write(self, folder):
@@ -297,7 +312,10 @@ class DINOv2(ImageEncoder):
     def shrink(self):
         load = comfy.clip_vision.load_clipvision_from_sd
         key = {"encoder.layer.23.layer_scale2.lambda1": torch.ones(1)}
-        with super().shrink(), mock.patch.object(comfy.clip_vision, "load_clipvision_from_sd", lambda sd: load({**sd, **key})):
+        with (
+            super().shrink(),
+            mock.patch.object(comfy.clip_vision, "load_clipvision_from_sd", lambda sd: load({**sd, **key})),
+        ):
             yield
 
     def write(self, folder):

@@ -102,7 +102,9 @@ class GGUFEncoder(encoder_cases.TextEncoder):
             return super().load(side)
         with mock.patch.object(comfy.sd, "detect_te_model", return_value=comfy.sd.TEModel[self.kinds[0]]):
             clip = side.node(None, "DistorchLoadCLIP", type=self.type, clip_name1="encoder-Q8_0.gguf")[0]
-        matrix = next(p for name, p in clip.cond_stage_model.named_parameters() if name.endswith(("wo.weight", "o_proj.weight")))
+        matrix = next(
+            p for name, p in clip.cond_stage_model.named_parameters() if name.endswith(("wo.weight", "o_proj.weight"))
+        )
         assert matrix.dtype == torch.float16, f"quantised matrices are declared as {matrix.dtype}"
         return clip
 
@@ -122,7 +124,10 @@ class UMT5(GGUFEncoder):
             "model": "t5",
             "tokens": [*map(p.IdToPiece, ids), "[PAD]"],
             "scores": [*map(p.GetScore, ids), -1000.0],
-            "token_type": [*(2 if p.IsUnknown(i) else 3 if p.IsControl(i) else 6 if p.IsByte(i) else 1 for i in ids), 5],
+            "token_type": [
+                *(2 if p.IsUnknown(i) else 3 if p.IsControl(i) else 6 if p.IsByte(i) else 1 for i in ids),
+                5,
+            ],
             "add_space_prefix": True,
             "remove_extra_whitespaces": False,
         }

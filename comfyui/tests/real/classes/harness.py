@@ -121,7 +121,9 @@ def run_case(case: Case, agents: Agents | None, kill: bool) -> str:
         assert not case.refusal, "the model was not refused"
         assert_identical(got, want, "on the cluster")
         used = agents.find_stages()
-        assert len(set(used)) == case.stages, f"the stages are on {used}, not on {case.stages} agents; stages by free bytes: {agents.trials}"
+        assert len(set(used)) == case.stages, (
+            f"the stages are on {used}, not on {case.stages} agents; stages by free bytes: {agents.trials}"
+        )
         if kill:
             victim = used[len(used) // 2]
             assert_identical(case.run(loaded, lambda: agents.kill(victim)), want, f"after {victim} was killed")
@@ -133,7 +135,11 @@ def run_case(case: Case, agents: Agents | None, kill: bool) -> str:
 def check_coverage(classes: list[str], cases: list[Case], left_out: dict[str, str]) -> list[str]:
     """Returns a problem for each class without a case or reason, and for each class that has both."""
     covered = {case.name.partition(":")[0] for case in cases}
-    problems = [f"{name} has no case; add one, or a reason in {LEFT_OUT.name}" for name in classes if name not in covered | set(left_out)]
+    problems = [
+        f"{name} has no case; add one, or a reason in {LEFT_OUT.name}"
+        for name in classes
+        if name not in covered | set(left_out)
+    ]
     return problems + [f"{name} has a case; remove it from {LEFT_OUT.name}" for name in left_out if name in covered]
 
 
@@ -150,7 +156,9 @@ def run_all(modules: list, options, folder: pathlib.Path, run_case=run_case, sta
     models, counts = folder / "models", collections.Counter()
     models.mkdir()
     with contextlib.ExitStack() as stack:
-        agents = options.distorch and stack.enter_context(start_agents(options.distorch.resolve(), folder / "cluster", models, not options.no_kill))
+        agents = options.distorch and stack.enter_context(
+            start_agents(options.distorch.resolve(), folder / "cluster", models, not options.no_kill)
+        )
         for case in selected:
             began, detail = time.monotonic(), ""
             try:
@@ -158,7 +166,10 @@ def run_all(modules: list, options, folder: pathlib.Path, run_case=run_case, sta
                 with case.shrink(), torch.inference_mode():
                     outcome = run_case(case, agents, not options.no_kill)
             except Exception as e:
-                outcome, detail = FAILED, traceback.format_exc() if options.verbose else f"{type(e).__name__}: {e}"[:600]
+                outcome, detail = (
+                    FAILED,
+                    traceback.format_exc() if options.verbose else f"{type(e).__name__}: {e}"[:600],
+                )
             for kind in models.iterdir():
                 shutil.rmtree(kind)
             if agents:
@@ -166,5 +177,8 @@ def run_all(modules: list, options, folder: pathlib.Path, run_case=run_case, sta
             counts[outcome] += 1
             print(f"{case.name:44} {outcome:11} {time.monotonic() - began:5.1f} s  {detail}".rstrip(), flush=True)
     print(*problems, sep="\n")
-    print(f"{len(classes)} classes, {len(left_out)} left out; cases:", ", ".join(f"{n} {outcome}" for outcome, n in sorted(counts.items())))
+    print(
+        f"{len(classes)} classes, {len(left_out)} left out; cases:",
+        ", ".join(f"{n} {outcome}" for outcome, n in sorted(counts.items())),
+    )
     return 1 if problems or counts[FAILED] else 0

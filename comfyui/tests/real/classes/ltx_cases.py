@@ -49,7 +49,11 @@ class AudioVAE(Combined):
 
     def write(self, folder):
         weights = comfy.utils.state_dict_prefix_replace(self.members[0].build(), {"autoencoder.": "audio_vae."})
-        harness.save(folder / "checkpoints" / "a.safetensors", {**weights, "vae.unused": torch.zeros(8)}, self.members[0].metadata)
+        harness.save(
+            folder / "checkpoints" / "a.safetensors",
+            {**weights, "vae.unused": torch.zeros(8)},
+            self.members[0].metadata,
+        )
 
     def load(self, side):
         return side.node("LTXVAudioVAELoader", "DistorchLoadLTXAudioVAE", ckpt_name="a.safetensors")[0]
@@ -76,8 +80,12 @@ class Upscaler(Combined):
 
     def write(self, folder):
         super().write(folder)
-        model = comfy.ldm.lightricks.latent_upsampler.LatentUpsampler.from_config(self.CONFIG, comfy.ops.disable_weight_init)
-        harness.save(folder / "latent_upscale_models" / "a.safetensors", model.state_dict(), {"config": json.dumps(self.CONFIG)})
+        model = comfy.ldm.lightricks.latent_upsampler.LatentUpsampler.from_config(
+            self.CONFIG, comfy.ops.disable_weight_init
+        )
+        harness.save(
+            folder / "latent_upscale_models" / "a.safetensors", model.state_dict(), {"config": json.dumps(self.CONFIG)}
+        )
 
     def load(self, side):
         return load_upscaler(side), self.members[0].load(side)
@@ -101,7 +109,12 @@ class HunyuanUpscaler(small.Part):
     def run(self, model, during):
         during()
         size = {"upscale_method": "bilinear", "width": 128, "height": 128, "crop": "disabled"}
-        return small.run_node("HunyuanVideo15LatentUpscaleWithModel", model=model, samples={"samples": harness.noise(1, 32, 2, 4, 4)}, **size)
+        return small.run_node(
+            "HunyuanVideo15LatentUpscaleWithModel",
+            model=model,
+            samples={"samples": harness.noise(1, 32, 2, 4, 4)},
+            **size,
+        )
 
 
 def classes():

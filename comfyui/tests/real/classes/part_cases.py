@@ -150,7 +150,9 @@ class ControlNet(Combined):
         model, net, vae = loaded
         torch.manual_seed(0)
         text = [[noise(1, 7, WIDTH), {"pooled_output": noise(1, 32)}]]
-        positive = nodes.ControlNetApplyAdvanced().apply_controlnet(text, text, net, small.image(1, 64, 48), 0.6, 0, 1, vae)[0]
+        positive = nodes.ControlNetApplyAdvanced().apply_controlnet(
+            text, text, net, small.image(1, 64, 48), 0.6, 0, 1, vae
+        )[0]
         return sample(model, positive, (16, 8, 6), during)
 
 
@@ -175,12 +177,18 @@ class ModelPatch(Combined):
     def write(self, folder):
         super().write(folder)
         with self.shrink():
-            cls = nodes.NODE_CLASS_MAPPINGS["ModelPatchLoader"].load_model_patch.__globals__["QwenImageBlockWiseControlNet"]
+            cls = nodes.NODE_CLASS_MAPPINGS["ModelPatchLoader"].load_model_patch.__globals__[
+                "QwenImageBlockWiseControlNet"
+            ]
             harness.save(folder / "model_patches" / "a.safetensors", cls(operations=comfy.ops.manual_cast).state_dict())
 
     def load(self, side):
         patch = side.node("ModelPatchLoader", "DistorchLoadModelPatch", name="a.safetensors")[0]
-        return self.members[0].load(harness.Side() if self.has_local_model else side), patch, vae_cases.WAN.load(harness.Side())
+        return (
+            self.members[0].load(harness.Side() if self.has_local_model else side),
+            patch,
+            vae_cases.WAN.load(harness.Side()),
+        )
 
     def run(self, loaded, during):
         model, patch, vae = loaded
@@ -211,7 +219,9 @@ class Example(Combined):
         PIL.Image.fromarray((small.image(48, 64) * 255).byte().numpy()).save(inputs / "example.png")
         prompt = json.loads(EXAMPLE.read_text(encoding="utf-8"))
         for node in prompt.values():
-            node["inputs"].update({k: v for k, v in self.SMALL.items() if not isinstance(node["inputs"].get(k, []), list)})
+            node["inputs"].update(
+                {k: v for k, v in self.SMALL.items() if not isinstance(node["inputs"].get(k, []), list)}
+            )
             if node["class_type"] == "DistorchLoadDiffusionModel":
                 node["inputs"]["dtype"] = "f32"
             if not side.is_remote and node["class_type"] in self.STOCK:

@@ -158,7 +158,13 @@ def cases():
         Changed("VAE object patch", vae_cases.FLUX, patch_decode),
         Chunks("VAE chunks", ltx, lambda vae: None),
         Tiles("VAE tiles", vae_cases.WAN, lambda vae: None),
-        Encoder("CLIP class", clip, lambda c: replace_class(c.cond_stage_model, "encode_token_weights", halve_first_result)),
-        Changed("ControlNet class", part_cases.ControlNet(), lambda m: replace_class(m[1].control_model, change=halve_first_input)),
+        Encoder(
+            "CLIP class", clip, lambda c: replace_class(c.cond_stage_model, "encode_token_weights", halve_first_result)
+        ),
+        Changed(
+            "ControlNet class",
+            part_cases.ControlNet(),
+            lambda m: replace_class(m[1].control_model, change=halve_first_input),
+        ),
         Changed("upscaler class", upscaler, lambda u: replace_class(u.model)),
     ]

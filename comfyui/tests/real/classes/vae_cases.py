@@ -63,7 +63,9 @@ class VAE(small.Part):
         if self.pixels is None:
             latent = harness.noise(*self.latent)
         else:
-            latent = run_batch(vae, vae.encode, harness.noise(*self.pixels) / 3 if self.pixels[-1] == 2 else small.image(*self.pixels))
+            latent = run_batch(
+                vae, vae.encode, harness.noise(*self.pixels) / 3 if self.pixels[-1] == 2 else small.image(*self.pixels)
+            )
         during()
         return latent, run_batch(vae, vae.decode, latent if len(latent) > 1 else torch.cat([latent, latent.flip(-1)]))
 
@@ -131,7 +133,9 @@ class TooLarge(VAE):
 
         def is_too_large(reserve):
             try:
-                name = client.send("POST", "/v1/deployments", {"name": "probe", "spec": {**spec, "reserve": reserve}})["name"]
+                name = client.send("POST", "/v1/deployments", {"name": "probe", "spec": {**spec, "reserve": reserve}})[
+                    "name"
+                ]
             except ClusterError as e:
                 return e.details["feasible"] is False
             client.call("DELETE", f"/v1/deployments/{name}")
@@ -163,7 +167,11 @@ def cases():
         SD,
         FLUX,
         VAE("AutoencoderKL:flux2", {**SD_KEYS, "bn.running_mean": (1,)}, KL, IMAGE),
-        VAE("AutoencoderKL:hunyuan video", {"decoder.conv_in.conv.weight": (1, 16), "post_quant_conv.weight": (16, 16)}, KL),
+        VAE(
+            "AutoencoderKL:hunyuan video",
+            {"decoder.conv_in.conv.weight": (1, 16), "post_quant_conv.weight": (16, 16)},
+            KL,
+        ),
         TooLarge("AutoencoderKL:fits nowhere", SD_KEYS, {**KL, "num_res_blocks": 1}),
         VAE("modules.temporal_ae.VideoDecoder", "decoder.mid.block_1.mix_factor", KL, (3, 32, 32)),
         VAE("taesd.taesd.TAESD", {"taesd_decoder.1.weight": (64, 4)}, {}, IMAGE),
@@ -171,23 +179,53 @@ def cases():
         VAE("StageA", "vquantizer.codebook.weight", {"c_hidden": 32, "bottleneck_blocks": 2}, IMAGE),
         VAE("StageC_coder", "encoder.backbone.1.0.block.0.1.num_batches_tracked", {"c_hidden": 32}, (2, 64, 64)),
         VAE("seedvr.vae.VideoAutoencoderKLWrapper", "decoder.up_blocks.2.upsamplers.0.upscale_conv.weight", WIDE),
-        Renamed("mage_flow.vae.MageVAE", "student.dconv_encoder.proj_out.weight", {"num_blocks": 2, "num_cond_blocks": 1}, IMAGE),
+        Renamed(
+            "mage_flow.vae.MageVAE",
+            "student.dconv_encoder.proj_out.weight",
+            {"num_blocks": 2, "num_cond_blocks": 1},
+            IMAGE,
+        ),
         VAE(
             "lightricks.vae.na_diffusion_decoder.CausalDiffusionVAE",
             {"decoder.conv_in_x_t.weight": (1,), "decoder.conv_in.weight": (1, 128)},
             {"base_channels": 16, "stage_channels": (1024, 512, 256, 256, 128), "stage_depths": 1},
             (9, 64, 64),
         ),
-        VAE("lightricks.vae.causal_video_autoencoder.VideoVAE", "decoder.up_blocks.0.res_blocks.0.conv1.conv.weight", {"base_channels": 32}, (9, 64, 64)),
+        VAE(
+            "lightricks.vae.causal_video_autoencoder.VideoVAE",
+            "decoder.up_blocks.0.res_blocks.0.conv1.conv.weight",
+            {"base_channels": 32},
+            (9, 64, 64),
+        ),
         VAE("hunyuan_video.vae.Decoder", {"decoder.conv_in.weight": (1, 64)}, {"block_out_channels": 128}, (2, 64, 64)),
         VAE("hunyuan_video.vae_refiner.Decoder", {"decoder.conv_in.conv.weight": (1, 32)}, WIDE),
-        VAE("genmo.vae.model.VideoVAE", "decoder.blocks.2.blocks.3.stack.5.weight", {"base_channels": 32, "num_res_blocks": 1}, (7, 16, 16)),
-        VAE("cogvideo.vae.AutoencoderKLCogVideoX", {**cogvideo, "encoder.conv_out.conv.weight": (32,)}, {"block_out_channels": 32}),
+        VAE(
+            "genmo.vae.model.VideoVAE",
+            "decoder.blocks.2.blocks.3.stack.5.weight",
+            {"base_channels": 32, "num_res_blocks": 1},
+            (7, 16, 16),
+        ),
+        VAE(
+            "cogvideo.vae.AutoencoderKLCogVideoX",
+            {**cogvideo, "encoder.conv_out.conv.weight": (32,)},
+            {"block_out_channels": 32},
+        ),
         VAE("cosmos.vae.CausalContinuousVideoTokenizer", "decoder.unpatcher3d.wavelets", {"channels": 16}, (9, 32, 32)),
         WAN,
-        VAE("wan.vae2_2.WanVAE", {**WAN_KEYS, "decoder.upsamples.0.upsamples.0.residual.2.weight": (1,)}, {"dec_dim": 16, "num_res_blocks": 1}),
+        VAE(
+            "wan.vae2_2.WanVAE",
+            {**WAN_KEYS, "decoder.upsamples.0.upsamples.0.residual.2.weight": (1,)},
+            {"dec_dim": 16, "num_res_blocks": 1},
+        ),
         Shape("hunyuan3d.vae.ShapeVAE", "geo_decoder.cross_attn_decoder.ln_1.bias", {"width": 32, "heads": 2}),
         VAE("AudioOobleckVAE", "decoder.layers.1.layers.0.beta", {"c_mults": 1}, SOUND),
         VAE("audio.vae_sa3.SA3AudioVAE", "decoder.layers.3.transformers.0.pre_norm.alpha", {"c_mults": 1}, SOUND),
-        VAE("lightricks.vae.audio_vae.AudioVAE", "vocoder.resblocks.0.convs1.0.weight", {}, None, (2, 8, 4, 16), {"config": json.dumps(LTX_AUDIO)}),
+        VAE(
+            "lightricks.vae.audio_vae.AudioVAE",
+            "vocoder.resblocks.0.convs1.0.weight",
+            {},
+            None,
+            (2, 8, 4, 16),
+            {"config": json.dumps(LTX_AUDIO)},
+        ),
     ]

@@ -69,7 +69,10 @@ def masked_hooks(first, second, local, during):
     left = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0), 0.0, 1.0, torch.tensor(0.3))
     right = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 3000, True), 1.0, 0), 1.0, torch.tensor(0.6))
     mask = (torch.arange(8) < 4).float().expand(1, 8, 8)
-    halves = [comfy.hooks.set_conds_props([TEXT], 1.0, "default", m, hooks)[0][0] for m, hooks in ((mask, left), (1 - mask, right))]
+    halves = [
+        comfy.hooks.set_conds_props([TEXT], 1.0, "default", m, hooks)[0][0]
+        for m, hooks in ((mask, left), (1 - mask, right))
+    ]
     return sample(model, during, halves)
 
 
@@ -79,7 +82,9 @@ def clip_hooks(first, second, local, during):
     weights = map(comfy.hooks.get_patch_weights_from_model, (local[0], local[1].patcher))
     hooks = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0.7), 1.0, torch.tensor(0.3))
     hooks = hooks.clone_and_combine(comfy.hooks.create_hook_model_as_lora(*weights, 0.2, 0.3))
-    scheduled, fixed = (encode(nodes_hooks.SetClipHooks().apply_hooks(clip, flag, True, hooks)[0]) for flag in (True, False))
+    scheduled, fixed = (
+        encode(nodes_hooks.SetClipHooks().apply_hooks(clip, flag, True, hooks)[0]) for flag in (True, False)
+    )
     return scheduled, fixed, sample(model, during, scheduled), encode(clip), sample(model, int)
 
 
@@ -103,11 +108,18 @@ def merges(first, second, local, during):
 def saves(first, second, local, during):
     model, clip = merge(first, second, make_lora(*local[:2], 1000))
     with tempfile.TemporaryDirectory() as folder:
-        for name, *inputs in (("CheckpointSave", model, clip, first[2]), ("ModelSave", first[0]), ("CLIPSave", clip), ("VAESave", first[2])):
+        for name, *inputs in (
+            ("CheckpointSave", model, clip, first[2]),
+            ("ModelSave", first[0]),
+            ("CLIPSave", clip),
+            ("VAESave", first[2]),
+        ):
             node = getattr(nodes_model_merging, name)()
             node.output_dir = folder
             node.save(*inputs, name)
-        lora = nodes_lora_extract.calc_lora_model(model, 2, "diffusion_model.out.", "", {}, nodes_lora_extract.LORAType.STANDARD, True)
+        lora = nodes_lora_extract.calc_lora_model(
+            model, 2, "diffusion_model.out.", "", {}, nodes_lora_extract.LORAType.STANDARD, True
+        )
         comfy.utils.save_torch_file(lora, f"{folder}/lora.safetensors")
         files = [comfy.utils.load_torch_file(str(path)) for path in sorted(pathlib.Path(folder).iterdir())]
         # ComfyUI loads no text projection from this checkpoint, and saves uninitialised memory.
@@ -119,10 +131,18 @@ def difference_controlnet(first, second, local, during):
     """The loader adds the weights of the MODEL, including its LoRA."""
     model = comfy.sd.load_lora_for_models(first[0], None, make_lora(*local[:2], 1000), 0.5, 0)[0]
     settings = {k: v for k, v in model.model.model_config.unet_config.items() if k != "out_channels"}
-    weights = comfy.cldm.cldm.ControlNet(**settings, hint_channels=3, operations=comfy.ops.disable_weight_init).state_dict(prefix="control_model.")
-    harness.save(pathlib.Path(folder_paths.models_dir, "controlnet", "a.safetensors"), weights | {"difference": torch.ones(1)})
+    weights = comfy.cldm.cldm.ControlNet(
+        **settings, hint_channels=3, operations=comfy.ops.disable_weight_init
+    ).state_dict(prefix="control_model.")
+    harness.save(
+        pathlib.Path(folder_paths.models_dir, "controlnet", "a.safetensors"), weights | {"difference": torch.ones(1)}
+    )
     net = nodes.DiffControlNetLoader().load_controlnet(model, "a.safetensors")[0]
-    return sample(model, during, *nodes.ControlNetApplyAdvanced().apply_controlnet(TEXT, TEXT, net, small.image(1, 64, 64), 0.6, 0, 1))
+    return sample(
+        model,
+        during,
+        *nodes.ControlNetApplyAdvanced().apply_controlnet(TEXT, TEXT, net, small.image(1, 64, 64), 0.6, 0, 1),
+    )
 
 
 def pseudo_inverse(first, second, local, during):
@@ -130,14 +150,19 @@ def pseudo_inverse(first, second, local, during):
     model = first[0].clone()
     weight = model.get_model_object("diffusion_model.time_embed.0").weight
     inverse = torch.linalg.pinv(weight.data.to(torch.float64))
-    model.set_model_input_block_patch(lambda h, _: h * (1 + torch.linalg.pinv(weight).abs().max()) + inverse.float().std())
+    model.set_model_input_block_patch(
+        lambda h, _: h * (1 + torch.linalg.pinv(weight).abs().max()) + inverse.float().std()
+    )
     return inverse, torch.nn.functional.linear(noise(5, weight.shape[1]), weight), sample(model, during)
 
 
 class Weights(part_cases.Checkpoint):
     """The workflow gets two checkpoints of the side under test, and the second one from ComfyUI's loader too."""
 
-    members = (part_cases.find_model("SD15", context_dim=encoder_cases.WIDTH, **FEW_BLOCKS), *part_cases.Checkpoint.members[1:])
+    members = (
+        part_cases.find_model("SD15", context_dim=encoder_cases.WIDTH, **FEW_BLOCKS),
+        *part_cases.Checkpoint.members[1:],
+    )
     limits = {**encoder_cases.LIMITS, "num_hidden_layers": 2}
 
     def __init__(self, workflow):
@@ -150,7 +175,10 @@ class Weights(part_cases.Checkpoint):
 
     def load(self, side):
         files = ((side, "a"), (side, "b"), (harness.Side(), "b"))
-        return [s.node("CheckpointLoaderSimple", "DistorchLoadCheckpoint", ckpt_name=f"{name}.safetensors") for s, name in files]
+        return [
+            s.node("CheckpointLoaderSimple", "DistorchLoadCheckpoint", ckpt_name=f"{name}.safetensors")
+            for s, name in files
+        ]
 
     def run(self, loaded, during):
         return self.workflow(*loaded, during)

@@ -129,7 +129,9 @@ class Memory:
         if gpu_bytes := context_bytes + self.reserved_bytes:
             bytes_by_gpu[self._machine.gpu] = gpu_bytes
         process_bytes = 0 if self._machine.role == "worker" else self._machine.settings.process_mib * MIB
-        self._usage[:] = _encode_usage(bytes_by_gpu, self._weight_bytes, process_bytes + self._copy_bytes, self._read_bytes)
+        self._usage[:] = _encode_usage(
+            bytes_by_gpu, self._weight_bytes, process_bytes + self._copy_bytes, self._read_bytes
+        )
 
 
 def _encode_usage(bytes_by_gpu, *sizes):

@@ -25,9 +25,25 @@ from torch.utils._python_dispatch import _disable_current_modes
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
 MEMORY = 24 << 30
 # Composite operations whose C++ code would ask the driver. All other composite operations decompose as on a real GPU.
-ASK_THE_DRIVER = {"scaled_dot_product_attention", "batch_norm", "instance_norm", "rms_norm", "grid_sampler", "_convolution"}
+ASK_THE_DRIVER = {
+    "scaled_dot_product_attention",
+    "batch_norm",
+    "instance_norm",
+    "rms_norm",
+    "grid_sampler",
+    "_convolution",
+}
 # These only change or read a tensor's description, so PyTorch's own kernels work.
-METADATA = {"set_", "is_set_to", "is_pinned", "_pin_memory", "is_same_size", "_unsafe_view", "unsafe_split", "_has_same_storage_numel"}
+METADATA = {
+    "set_",
+    "is_set_to",
+    "is_pinned",
+    "_pin_memory",
+    "is_same_size",
+    "_unsafe_view",
+    "unsafe_split",
+    "_has_same_storage_numel",
+}
 ACCEPT_CPU_OPERANDS = {"copy_", "_to_copy", "index", "index_put", "index_put_", "_index_put_impl_", "_unsafe_index"}
 
 # Cases may patch these two.
@@ -53,7 +69,17 @@ def install(choose_kernel: Callable = lambda op, base: op, on_allocation: Callab
 def _replace_module() -> None:
     """Replaces the functions of torch.cuda that would ask the driver."""
     answers = {
-        **dict.fromkeys(("synchronize", "empty_cache", "ipc_collect", "set_device", "manual_seed", "manual_seed_all", "set_per_process_memory_fraction")),
+        **dict.fromkeys(
+            (
+                "synchronize",
+                "empty_cache",
+                "ipc_collect",
+                "set_device",
+                "manual_seed",
+                "manual_seed_all",
+                "set_per_process_memory_fraction",
+            )
+        ),
         **dict.fromkeys(("is_available", "is_bf16_supported"), True),
         **dict.fromkeys(("is_initialized", "is_current_stream_capturing"), False),
         "device_count": 1,
@@ -114,7 +140,9 @@ def _replace_kernels(choose_kernel: Callable, on_allocation: Callable) -> None:
         if namespace != "aten" or base in METADATA or base.startswith("sym_"):
             continue
         op = getattr(getattr(torch.ops.aten, base), overload or "default")
-        is_leaf = any(has(name, key) for key in ("CUDA", "CompositeExplicitAutograd", "CompositeExplicitAutogradNonFunctional"))
+        is_leaf = any(
+            has(name, key) for key in ("CUDA", "CompositeExplicitAutograd", "CompositeExplicitAutogradNonFunctional")
+        )
         if base in ASK_THE_DRIVER or is_leaf and not op.is_view and torch.Tag.inplace_view not in op.tags:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
@@ -144,7 +172,9 @@ def _make_kernel(op: Any, base: str, compute: Callable, on_allocation: Callable)
             if not isinstance(value, torch.Tensor):
                 return value
             if not value.is_cuda and value.dim() and base not in ACCEPT_CPU_OPERANDS:
-                raise RuntimeError(f"Expected all tensors to be on the same device, but found cuda:0 and {value.device} in {op}")
+                raise RuntimeError(
+                    f"Expected all tensors to be on the same device, but found cuda:0 and {value.device} in {op}"
+                )
             host = _on_host(value) if value.is_cuda else value
             originals[id(host)] = value, host
             return host

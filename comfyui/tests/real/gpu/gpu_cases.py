@@ -34,7 +34,9 @@ class GPU(NamedTuple):
         """Makes this the GPU by which both ComfyUI and the node pack choose dtypes."""
         device = {"kind": "cuda", "memory": fake_gpu.MEMORY, "emulated_dtypes": self.emulated_dtypes}
         with (
-            mock.patch.dict(vars(fake_gpu.properties), name=self.name, major=self.major, gcnArchName=self.amd_architecture),
+            mock.patch.dict(
+                vars(fake_gpu.properties), name=self.name, major=self.major, gcnArchName=self.amd_architecture
+            ),
             mock.patch.object(torch.version, "hip", "7.1" if self.amd_architecture else None),
             mock.patch.object(comfy.model_management, "FORCE_FP32", False),
             mock.patch.object(comfy.cli_args.args, "fp32_vae", False),
@@ -58,7 +60,11 @@ class DTypes(harness.Case):
         pass
 
     def load(self, side):
-        return side.pack.recording.loading.loading(side.pack.endpoint.state.cluster) if side.is_remote else contextlib.nullcontext()
+        return (
+            side.pack.recording.loading.loading(side.pack.endpoint.state.cluster)
+            if side.is_remote
+            else contextlib.nullcontext()
+        )
 
     def run(self, loading, during):
         lists = [[*halves, torch.float32] for n in range(3) for halves in itertools.permutations(DTYPES[:2], n)]
@@ -151,7 +157,10 @@ class ManualCast(Diffusion):
     def load(self, side):
         inputs = {"model": self.model.file, "dtype": "default", "virtual_vram_gb": 0.0, "allocation": ""}
         inputs = inputs if side.is_remote else {"unet_name": self.model.file, "weight_dtype": "default"}
-        with GTX_1660.installed(), mock.patch.object(comfy.model_management, "maximum_vram_for_weights", return_value=0):
+        with (
+            GTX_1660.installed(),
+            mock.patch.object(comfy.model_management, "maximum_vram_for_weights", return_value=0),
+        ):
             model = side.node("UNETLoader", "DistorchLoadDiffusionModel", **inputs)[0]
         assert (model.model.get_dtype(), model.model.manual_cast_dtype) == (torch.float16, torch.float32)
         return model

@@ -47,7 +47,9 @@ def write_model(path):
         depth=2, depth_single_blocks=8, axes_dim=[16, 56, 56], theta=10000, patch_size=2, qkv_bias=True,
         guidance_embed=False, txt_ids_dims=[], device="meta", operations=comfy.ops.disable_weight_init,
     )
-    tensors = {name.replace("_norm.weight", "_norm.scale"): torch.zeros(t.shape) for name, t in flux.state_dict().items()}
+    tensors = {
+        name.replace("_norm.weight", "_norm.scale"): torch.zeros(t.shape) for name, t in flux.state_dict().items()
+    }
     safetensors.torch.save_file(tensors, path)
 
 
@@ -116,7 +118,9 @@ def main():
         # The classic cache drops the model before the prompt, so its memory may be free already.
         is_freed = cache_type.name == "CLASSIC" or 0 < seen.loaded_bytes / 2 < seen.freed_bytes
         has_failed |= seen.is_left or not is_freed
-        print(f"{patcher.__name__}, {cache_type.name}: {seen.freed_bytes} of {seen.loaded_bytes} bytes, left: {seen.is_left}")
+        print(
+            f"{patcher.__name__}, {cache_type.name}: {seen.freed_bytes} of {seen.loaded_bytes} bytes, left: {seen.is_left}"
+        )
     return int(has_failed)
 
 

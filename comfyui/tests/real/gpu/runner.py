@@ -30,7 +30,12 @@ class OneAgent(Agents):
         super().__init__(distorch, folder, *args)
         self.names = self.names[:1]
         python, script, wrapper = shlex.quote(sys.executable), shlex.quote(small_worker.__file__), folder / "python"
-        lines = ["#!/bin/sh", f'[ "$1 $2" = "-I -c" ] || exec {python} "$@"', "shift 2", f'exec {python} -I {script} "$@"']
+        lines = [
+            "#!/bin/sh",
+            f'[ "$1 $2" = "-I -c" ] || exec {python} "$@"',
+            "shift 2",
+            f'exec {python} -I {script} "$@"',
+        ]
         wrapper.write_text("\n".join(lines) + "\n", encoding="utf-8")
         wrapper.chmod(0o755)
         self.cluster.env["DISTORCH_AGENT_TORCH_PYTHON"] = str(wrapper)

@@ -13,7 +13,12 @@ from .pc import Case
 
 MAX_ERROR = 1e-4  # Of a pixel between 0 and 1, in float32.
 BOTH = ["this GPU", SECOND_GPU]
-OUTER_PATCHES = {"FreeU_V2": {}, "RescaleCFG": {}, "ModelSamplingDiscrete": {}, "PerturbedAttentionGuidance": {"scale": 2.0}}
+OUTER_PATCHES = {
+    "FreeU_V2": {},
+    "RescaleCFG": {},
+    "ModelSamplingDiscrete": {},
+    "PerturbedAttentionGuidance": {"scale": 2.0},
+}
 SAMPLERS = ("euler", "euler_ancestral", "dpmpp_2m_sde", "heun", "euler_cfg_pp", "uni_pc")
 
 
@@ -109,13 +114,17 @@ class SharedSteps(Case):
     def test_guidance_that_ends_halfway(self):
         def build(g):
             g.load()
-            g.texts["negative"] = g.add("ConditioningSetTimestepRange", conditioning=g.texts["negative"], start=0.0, end=0.5)
+            g.texts["negative"] = g.add(
+                "ConditioningSetTimestepRange", conditioning=g.texts["negative"], start=0.0, end=0.5
+            )
             return g.decode(g.sample(latent=g.sample(steps=4), cfg=1.0, denoise=0.5))
 
         self.assert_like_alone(build, BOTH[:1])
 
     def test_a_cfg_that_drops_to_1_halfway(self):
-        self.assert_like_alone(lambda g: g.load().patch("CFGOverride", cfg=1.0, start_percent=0.5).render(steps=4), BOTH)
+        self.assert_like_alone(
+            lambda g: g.load().patch("CFGOverride", cfg=1.0, start_percent=0.5).render(steps=4), BOTH
+        )
 
     def test_a_patch_inside_the_model_call_is_not_shared(self):
         for name in ("SelfAttentionGuidance", "EasyCache"):

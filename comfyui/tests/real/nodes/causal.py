@@ -38,7 +38,11 @@ class Files:
         weights = {name: draw(*t.shape) + ("norm" in name) for name, t in model.state_dict().items()}
         for name, mark in (("causal", {"causal_ar": True}), ("unmarked", {})):
             config = json.dumps({"transformer": {"text_dim": TEXT_WIDTH, **mark}})
-            save_file(weights, os.path.join(folder_paths.models_dir, "diffusion_models", name + ".safetensors"), {"config": config})
+            save_file(
+                weights,
+                os.path.join(folder_paths.models_dir, "diffusion_models", name + ".safetensors"),
+                {"config": config},
+            )
         lora = {}
         for layer in ("0.self_attn.k", "1.self_attn.v", "2.cross_attn.v"):
             lora[f"diffusion_model.blocks.{layer}.lora_up.weight"] = draw(WIDTH, 4)

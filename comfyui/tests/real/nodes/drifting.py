@@ -36,9 +36,13 @@ class Model:
     def patch(self, model: Any, change: str) -> tuple[Any]:
         patched = model.clone()
         if change == "copy":  # as guidance nodes do
-            patched.set_model_sampler_post_cfg_function(lambda args: copy.deepcopy(args["model_options"]) and args["denoised"])
+            patched.set_model_sampler_post_cfg_function(
+                lambda args: copy.deepcopy(args["model_options"]) and args["denoised"]
+            )
         elif PROCESS == "comfyui" and change == "wrapper":
-            patched.set_model_unet_function_wrapper(lambda apply, args: apply(args["input"], args["timestep"], **args["c"]) + 10)
+            patched.set_model_unet_function_wrapper(
+                lambda apply, args: apply(args["input"], args["timestep"], **args["c"]) + 10
+            )
         elif PROCESS == "comfyui":
             patched.model.diffusion_model.final_layer.linear.weight.data.neg_()
         return (patched,)
@@ -46,6 +50,8 @@ class Model:
 
 if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not run here
     for family in set(os.environ.get("DISTORCH_TEST_FAMILIES", "").split()).intersection(families.known()):
-        families.SHAPES[families.shapes(families.config(family).get_model({}, "").diffusion_model.state_dict())] = family
+        families.SHAPES[families.shapes(families.config(family).get_model({}, "").diffusion_model.state_dict())] = (
+            family
+        )
 
 NODES = {"DistorchTestDriftingNumber": Number, "DistorchTestDriftingModel": Model, "DistorchTestDriftingLora": Model}

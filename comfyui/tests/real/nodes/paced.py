@@ -100,7 +100,9 @@ class SlowHere:
         if not hasattr(model, "forms"):
             add_step_function(patched, lambda args: time.sleep(0.5) or args["denoised"])
         else:
-            add_step_function(patched, lambda args: time.sleep(1.0 * os.path.exists(path("hold-link"))) or args["denoised"])
+            add_step_function(
+                patched, lambda args: time.sleep(1.0 * os.path.exists(path("hold-link"))) or args["denoised"]
+            )
         return (patched,)
 
 
@@ -173,5 +175,10 @@ if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not 
     unet = families.config("unet").get_model({}, "").diffusion_model
     families.SHAPES[families.shapes(unet.state_dict())] = "unet"
 
-NODES = {"DistorchTestPaced": Paced, "DistorchTestSlowHere": SlowHere, "DistorchTestLoadEncoder": LoadEncoder, "DistorchTestPatchSampler": PatchSampler}
+NODES = {
+    "DistorchTestPaced": Paced,
+    "DistorchTestSlowHere": SlowHere,
+    "DistorchTestLoadEncoder": LoadEncoder,
+    "DistorchTestPatchSampler": PatchSampler,
+}
 NODES["DistorchTestClusterFault"] = ClusterFault

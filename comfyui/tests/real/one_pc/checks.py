@@ -51,7 +51,12 @@ class OnePC(unittest.TestCase):
         self.assertIn("comfyui", map(pc.find_engine, runs))
         child_gib = pc.read_child_usage().ram / GIB
         first, second = self.measure_images(2)
-        row("file reads of the first image after a queue, with 32 GB", f"{first:.1f} GiB", f"the child's {child_gib:.1f} GiB", first <= 2 * child_gib)
+        row(
+            "file reads of the first image after a queue, with 32 GB",
+            f"{first:.1f} GiB",
+            f"the child's {child_gib:.1f} GiB",
+            first <= 2 * child_gib,
+        )
         row("file reads of the next image", f"{second:.1f} GiB", f"switch off: {alone:.1f} GiB", second <= alone)
         self.assertLessEqual(first, 2 * child_gib)
         self.assertLessEqual(second, alone)
@@ -71,14 +76,18 @@ class OnePC(unittest.TestCase):
 
         def make_prompt(scale, is_compiled=True):
             def patch(g, model):
-                scaled = g.add("ScaleROPE", model=model, scale_x=scale, shift_x=0, scale_y=1, shift_y=0, scale_t=1, shift_t=0)
+                scaled = g.add(
+                    "ScaleROPE", model=model, scale_x=scale, shift_x=0, scale_y=1, shift_y=0, scale_t=1, shift_t=0
+                )
                 return g.add("TorchCompileModel", model=scaled, backend="inductor") if is_compiled else scaled
 
             return pc.make_prompt(patch, seed=1000, file="shallow")
 
         pc = self.pc
         pc.set_switch(True)
-        first, second = (self.run_on_second_gpu(prompt).latent(pc.comfy, prompt.saved) for prompt in map(make_prompt, (2, 9)))
+        first, second = (
+            self.run_on_second_gpu(prompt).latent(pc.comfy, prompt.saved) for prompt in map(make_prompt, (2, 9))
+        )
         expected = self.compute_alone(make_prompt(9, is_compiled=False))
         self.assertLess(10 * distance(second, expected), distance(first, expected))
 

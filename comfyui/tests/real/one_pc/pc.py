@@ -71,7 +71,11 @@ class PC:
     def install(self, checkout, folder, models):
         """Writes the model files. Returns the other node packs, and the settings of the simulated PC."""
         pack = shutil.copy(HERE / "packs/layered_models.py", folder)  # In the repository, it would be distorch's code.
-        subprocess.run([sys.executable, "-B", HERE / "packs/layered_models.py", checkout, models], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            [sys.executable, "-B", HERE / "packs/layered_models.py", checkout, models],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
         scale = WEIGHT_BYTES // sum(path.stat().st_size for path in models.glob("*/*") if path.stem != "shallow")
         # ComfyUI's pull request 16333 reports these sizes for Windows, and for ComfyUI without weights.
         sizes = [f"ram_mib={RAM_MIB}", "system_mib=4800", "process_mib=2450", f"weight_scale={scale}"]

@@ -13,7 +13,17 @@ import nodes
 import torch
 
 NODE_CLASS_MAPPINGS = {}
-CLIP, CONDITIONING, FLOAT, IMAGE, INT, LATENT, MODEL, SIGMAS, STRING = "CLIP", "CONDITIONING", "FLOAT", "IMAGE", "INT", "LATENT", "MODEL", "SIGMAS", "STRING"
+CLIP, CONDITIONING, FLOAT, IMAGE, INT, LATENT, MODEL, SIGMAS, STRING = (
+    "CLIP",
+    "CONDITIONING",
+    "FLOAT",
+    "IMAGE",
+    "INT",
+    "LATENT",
+    "MODEL",
+    "SIGMAS",
+    "STRING",
+)
 COUNTS = collections.Counter()
 
 
@@ -22,7 +32,12 @@ def node(*outputs, **members):
 
     def register(function):
         inputs = {"required": {name: (kind, {}) for name, kind in function.__annotations__.items()}}
-        usual = {"RETURN_TYPES": outputs, "FUNCTION": "run", "run": staticmethod(function), "INPUT_TYPES": classmethod(lambda _: inputs)}
+        usual = {
+            "RETURN_TYPES": outputs,
+            "FUNCTION": "run",
+            "run": staticmethod(function),
+            "INPUT_TYPES": classmethod(lambda _: inputs),
+        }
         NODE_CLASS_MAPPINGS[function.__name__] = type(function.__name__, (), {**usual, **members})
 
     return register
@@ -39,7 +54,9 @@ def HabitSeed(seed: INT):
 
 @node("MODEL", "CLIP")
 def HabitLoraStack(model: MODEL, clip: CLIP, strength: FLOAT):
-    return nodes.LoraLoader().load_lora(model, None, "kohya.safetensors", strength, 0)[0], clip.clone() if hasattr(clip, "clone") else clip
+    return nodes.LoraLoader().load_lora(model, None, "kohya.safetensors", strength, 0)[0], clip.clone() if hasattr(
+        clip, "clone"
+    ) else clip
 
 
 @node("MODEL")
@@ -54,7 +71,9 @@ def HabitDetailer(model: MODEL, text: CONDITIONING, latent: LATENT, log: STRING)
     if log:
         with open(output_path(log), "a", encoding="utf-8") as file:
             file.write("detailed\n")
-    return nodes.common_ksampler(model, 5, 4, 1.0, "euler", "simple", text, text, {"samples": latent["samples"].flip(-1)}, denoise=0.5)
+    return nodes.common_ksampler(
+        model, 5, 4, 1.0, "euler", "simple", text, text, {"samples": latent["samples"].flip(-1)}, denoise=0.5
+    )
 
 
 @node("IMAGE")

@@ -9,7 +9,15 @@ import sys
 
 import folder_paths
 
-subprocess.run([sys.executable, "-c", "import sys; open(sys.argv[1], 'a').write('x')", os.path.join(folder_paths.base_path, "installs")], check=True)
+subprocess.run(
+    [
+        sys.executable,
+        "-c",
+        "import sys; open(sys.argv[1], 'a').write('x')",
+        os.path.join(folder_paths.base_path, "installs"),
+    ],
+    check=True,
+)
 
 
 class InstalledSeed:

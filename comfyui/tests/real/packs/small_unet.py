@@ -24,7 +24,9 @@ def draw_weights(module):
     generator, weights = torch.Generator().manual_seed(1), {}
     for name, t in module.state_dict().items():
         is_norm = t.dim() == 1 and name.endswith("weight")
-        weights[name] = is_norm + torch.randn(t.shape, generator=generator) * (t[0].numel() ** -0.5 if t.dim() > 1 else 0.1)
+        weights[name] = is_norm + torch.randn(t.shape, generator=generator) * (
+            t[0].numel() ** -0.5 if t.dim() > 1 else 0.1
+        )
     return weights
 
 
@@ -40,7 +42,12 @@ class WriteSmallUNet:
         config.set_inference_dtype(torch.float32, None)
         safetensors.torch.save_file(draw_weights(config.get_model({}, "").diffusion_model), unet)
         settings = {name: value for name, value in config.unet_config.items() if name != "out_channels"}
-        torch.save(draw_weights(comfy.cldm.cldm.ControlNet(**settings, hint_channels=3, operations=comfy.ops.disable_weight_init)), controlnet)
+        torch.save(
+            draw_weights(
+                comfy.cldm.cldm.ControlNet(**settings, hint_channels=3, operations=comfy.ops.disable_weight_init)
+            ),
+            controlnet,
+        )
         return {}
 
 

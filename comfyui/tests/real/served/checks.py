@@ -123,11 +123,15 @@ class ServedPrompts(unittest.TestCase):
         def build(g, sampling):
             latent, image = Workflow("checkpoints/xl")(g)
             old = g[latent[0]]["inputs"]
-            model = g.add("ModelSamplingContinuousEDM", model=old["model"], sampling=sampling, sigma_max=20.0, sigma_min=0.01)
+            model = g.add(
+                "ModelSamplingContinuousEDM", model=old["model"], sampling=sampling, sigma_max=20.0, sigma_min=0.01
+            )
             sigmas = g.add("BasicScheduler", model=model, scheduler="normal", steps=2, denoise=1.0)
             shared = {name: old[name] for name in ("positive", "negative", "latent_image", "cfg")}
             sampler = g.add("KSamplerSelect", sampler_name="euler")
-            custom = g.add("SamplerCustom", model=model, add_noise=True, noise_seed=1, sampler=sampler, sigmas=sigmas, **shared)
+            custom = g.add(
+                "SamplerCustom", model=model, add_noise=True, noise_seed=1, sampler=sampler, sigmas=sigmas, **shared
+            )
             return [custom[0], 1], image
 
         self.addCleanup(self.home.empty_cache)  # ComfyUI's model keeps the patch until its next sampling.

@@ -88,8 +88,15 @@ class Household:
             paths[order] = {"custom_nodes": str(self._folder / order), "is_default": order == "Before"}
         config = self._folder / "paths.yaml"
         config.write_text(json.dumps(paths), encoding="utf-8")
-        guesses = shutil.copy(PACKS / "guesses.py", self._folder)  # In the repository, it would count as distorch's code.
-        packs = {"distorch": PACK, "small_models.py": PACKS / "small_models.py", "guesses.py": guesses, **dict(other_packs)}
+        guesses = shutil.copy(
+            PACKS / "guesses.py", self._folder
+        )  # In the repository, it would count as distorch's code.
+        packs = {
+            "distorch": PACK,
+            "small_models.py": PACKS / "small_models.py",
+            "guesses.py": guesses,
+            **dict(other_packs),
+        }
         env = {"DISTORCH_CONNECTION": self.cluster.connection("comfyui"), "DISTORCH_LOCAL_NODES": "den"}
         flags = [*FLAGS, "--force-fp32", "--cache-lru", "300", "--preview-method", "none"]
         flags += ["--extra-model-paths-config", config]

@@ -117,7 +117,9 @@ def build_unclip(g):
     loader = g.add("unCLIPCheckpointLoader", ckpt_name="unclip.safetensors")[0]
     seen = g.add("CLIPVisionEncode", clip_vision=[loader, 3], image=_add_image(g), crop="center")
     text = g.add("CLIPTextEncode", clip=[loader, 1], text="a red circle")
-    positive = g.add("unCLIPConditioning", conditioning=text, clip_vision_output=seen, strength=1.0, noise_augmentation=0.1)
+    positive = g.add(
+        "unCLIPConditioning", conditioning=text, clip_vision_output=seen, strength=1.0, noise_augmentation=0.1
+    )
     empty = g.add("EmptyLatentImage", width=SIDE, height=SIDE, batch_size=1, tag=g.tag)
     return _sample_and_decode(g, loader, positive, text, empty)
 

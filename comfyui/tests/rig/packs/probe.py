@@ -121,7 +121,10 @@ def add_gpus():
         answer = read_nodes(previous)
         (node,) = (node for node in answer["nodes"] if node["name"] == os.environ["DISTORCH_LOCAL_NODES"])
         listed = enumerate(("first", "second"))
-        devices = [{"name": f"cuda:{index}", "kind": "cuda", "uuid": uuid, "memory": 1 << 34, "free": 1 << 34} for index, uuid in listed]
+        devices = [
+            {"name": f"cuda:{index}", "kind": "cuda", "uuid": uuid, "memory": 1 << 34, "free": 1 << 34}
+            for index, uuid in listed
+        ]
         return {**answer, "nodes": [{**node, "devices": devices}]}
 
     gpus.read_nodes = read_one_pc
@@ -289,7 +292,9 @@ def install(routes):
     async def fail_check(request):
         store = load("checking.store")
         for gpu in dispatcher.query(lambda state: state.household.gpus):
-            store.open_store().record(store.Outcome(gpu.identity, "other.safetensors", "1", "automatic", False, 1.0, 0.0))
+            store.open_store().record(
+                store.Outcome(gpu.identity, "other.safetensors", "1", "automatic", False, 1.0, 0.0)
+            )
         return web.json_response({})
 
 

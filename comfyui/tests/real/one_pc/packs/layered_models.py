@@ -32,7 +32,9 @@ import torch
 NODE_CLASS_MAPPINGS = {}
 WIDTH = 64
 VOCABULARY = 1024
-ENCODER = dict(hidden_size=WIDTH, intermediate_size=256, num_attention_heads=2, num_key_value_heads=2, num_hidden_layers=28)
+ENCODER = dict(
+    hidden_size=WIDTH, intermediate_size=256, num_attention_heads=2, num_key_value_heads=2, num_hidden_layers=28
+)
 
 
 def change_arguments(cls, change):
@@ -61,9 +63,19 @@ def write_files(folder):
         num_heads=1, depth=8, depth_single_blocks=8, axes_dim=[32] * 4, theta=2000, patch_size=1, qkv_bias=False,
         guidance_embed=False, txt_ids_dims=[3], global_modulation=True, mlp_silu_act=True, ops_bias=False, **plain,
     )
-    config = dict(z_channels=32, double_z=True, in_channels=3, out_ch=3, resolution=256, attn_resolutions=[], batch_norm_latent=True)
+    config = dict(
+        z_channels=32,
+        double_z=True,
+        in_channels=3,
+        out_ch=3,
+        resolution=256,
+        attn_resolutions=[],
+        batch_norm_latent=True,
+    )
     files = {
-        "diffusion_models/model": {name.replace("_norm.weight", "_norm.scale"): t for name, t in draw(flux, torch.bfloat16).items()},
+        "diffusion_models/model": {
+            name.replace("_norm.weight", "_norm.scale"): t for name, t in draw(flux, torch.bfloat16).items()
+        },
         "text_encoders/encoder": draw(comfy.text_encoders.llama.Qwen3_4B({}, **plain), torch.bfloat16),
         "vae/vae": draw(comfy.ldm.models.autoencoder.AutoencoderKL(ddconfig=config, embed_dim=32), torch.bfloat16),
     }
@@ -77,7 +89,10 @@ def write_files(folder):
 
 comfy.sd.detect_te_model = lambda tensors: comfy.sd.TEModel.QWEN3_4B
 comfy.sd1_clip.SDTokenizer.tokenize_with_weights = tokenize_briefly
-change_arguments(comfy.text_encoders.llama.Qwen3_4B, lambda args, kwargs: (({**args[0], **ENCODER, "vocab_size": VOCABULARY}, *args[1:]), kwargs))
+change_arguments(
+    comfy.text_encoders.llama.Qwen3_4B,
+    lambda args, kwargs: (({**args[0], **ENCODER, "vocab_size": VOCABULARY}, *args[1:]), kwargs),
+)
 for coder in (image_vae.Encoder, image_vae.Decoder):
     change_arguments(coder, lambda args, kwargs: (args, {**kwargs, "ch": 32, "ch_mult": [1], "num_res_blocks": 0}))
 

@@ -73,7 +73,9 @@ def log_use(load):
 
 
 comfy.supported_models.models.extend((SmallXL, SmallUnCLIP, SmallVideo))
-comfy.clip_model.CLIPVisionModelProjection.__init__ = lambda self, config, *args: STOCK_VISION(self, {**config, **VISION}, *args)
+comfy.clip_model.CLIPVisionModelProjection.__init__ = lambda self, config, *args: STOCK_VISION(
+    self, {**config, **VISION}, *args
+)
 comfy.clip_model.CLIPTextModel.__init__ = lambda self, config, *args: STOCK_CLIP(self, {**config, **CLIP}, *args)
 comfy.sd.AutoencoderKL = lambda ddconfig, embed_dim, **_: STOCK_VAE(ddconfig={**ddconfig, **VAE}, embed_dim=embed_dim)
 comfy.model_management.load_models_gpu = log_use(comfy.model_management.load_models_gpu)
@@ -130,7 +132,9 @@ def draw_image_encoder():
         layers[block + "attn.in_proj_"] = (3 * width, width)
     for name, shape in layers.items():
         shapes.update({name + "weight": shape, name + "bias": shape[:1]})
-    return {name: (name.endswith("weight") and len(shape) == 1) + 0.1 * torch.randn(shape) for name, shape in shapes.items()}
+    return {
+        name: (name.endswith("weight") and len(shape) == 1) + 0.1 * torch.randn(shape) for name, shape in shapes.items()
+    }
 
 
 def draw_vision_checkpoint(config):
