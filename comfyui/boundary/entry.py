@@ -72,7 +72,10 @@ class Entry(NamedTuple):
         return version >= self.since and not self.is_optional
 
     def compare(self, found: str | None) -> str:
-        """Describes a mismatch, or returns "". found is a signature, "" if that is unknown, or None for a missing name."""
+        """Describes a mismatch, or returns "".
+
+        found is a signature, "" if that is unknown, or None for a missing name.
+        """
         if found is None:
             return f"{self.name} is missing"
         if found and self.signature and not _is_compatible(self.signature, found):

@@ -29,16 +29,8 @@ from .repeat import Forward, pack_condition
 
 log = logging.getLogger("distorch")
 
-ARGUMENTS = (
-    "noise",
-    "latent_image",
-    "sampler",
-    "sigmas",
-    "denoise_mask",
-    "callback",
-    "disable_pbar",
-    "seed",
-)  # of outer_sample
+# These are the arguments of outer_sample.
+ARGUMENTS = ("noise", "latent_image", "sampler", "sigmas", "denoise_mask", "callback", "disable_pbar", "seed")
 UNUSED_ARGUMENTS = ("sampler", "callback", "disable_pbar")
 MAX_LATENT_BYTES = 32 << 20  # a kept forward has about five latents
 

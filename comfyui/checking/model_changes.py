@@ -1,9 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Finds the changes of a MODEL that may differ between ComfyUI and a child. Each find function names one, or returns "".
+"""Finds the changes of a MODEL that may differ between ComfyUI and a child.
 
-LoRAs and the noise schedule are data, so both processes compare a digest of them. Patches are code, and cannot be compared.
+Each find function names one, or returns "".
+
+LoRAs and the noise schedule are data, so both processes compare a digest of them. Patches are code, and cannot be
+compared.
 """
 
 from __future__ import annotations

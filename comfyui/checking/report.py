@@ -53,7 +53,10 @@ class Reporter(logging.Handler):
         self._warnings: collections.deque[tuple[float, str, list[Any]]] = collections.deque(maxlen=MAX_ERRORS)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """It avoids the queue's lock, because the caller may hold other locks. Failed jobs are logged as information."""
+        """It avoids the queue's lock, because the caller may hold other locks.
+
+        Failed jobs are logged as information.
+        """
         topic = getattr(record, "distorch_topic", Topic.OTHER)
         if record.levelno < logging.WARNING and topic is not Topic.SETBACK:
             return
@@ -213,9 +216,8 @@ def _describe_pc(node: dict[str, Any], clean: Callable[..., str]) -> dict[str, A
 
 
 def _describe_outcome(outcome: store.Outcome) -> dict[str, Any]:
-    pc = outcome.pc._replace(
-        device=re.sub(r" (GPU-)?[0-9a-f-]{32,}", "", outcome.pc.device)
-    )  # a GPU's UUID identifies its owner
+    # A GPU's UUID identifies its owner.
+    pc = outcome.pc._replace(device=re.sub(r" (GPU-)?[0-9a-f-]{32,}", "", outcome.pc.device))
     return {
         "time": _format_time(outcome.time),
         "pc": pc._asdict(),

@@ -15,7 +15,10 @@ Clean = Callable[..., str]  # report_redaction.redact, with the secrets
 
 
 def cut_node_error(text: str) -> str:
-    """Removes the error that follows "node 3 (KSampler) failed". The list of failures has the part that may be shown."""
+    """Removes the error that follows "node 3 (KSampler) failed".
+
+    The list of failures has the part that may be shown.
+    """
     return "".join(text.partition(") failed")[:2])
 
 

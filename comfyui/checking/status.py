@@ -18,7 +18,10 @@ USE, EXCLUDE, AGAIN = "use", "exclude", "again"
 LABELS = {USE: "Use it anyway", EXCLUDE: "Exclude it", AGAIN: "Check again"}
 WAITS_FOR_PROMPT = "It is checked after the next prompt that ComfyUI computes itself."
 WAITS_FOR_IDLE = "It is checked while ComfyUI and that GPU are idle."
-FIX = "One of the two GPUs computes wrongly. If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
+FIX = (
+    "One of the two GPUs computes wrongly. "
+    "If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
+)
 ROUNDING = "Small differences are normal, because GPUs round differently."
 PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
 MAX_MODELS = 3  # whose passes are shown
@@ -31,7 +34,10 @@ def describe_outcome(outcome: Outcome) -> str:
 def describe_gpu(
     name: str, outcomes: Sequence[Outcome], models: Collection[str], unchecked: Mapping[str, str], can_retry: bool
 ) -> dict[str, Any]:
-    """Returns a GPU's entry. models are the latest workflow's files, and unchecked has a sentence for each without an outcome."""
+    """Returns a GPU's entry.
+
+    models are the latest workflow's files, and unchecked has a sentence for each without an outcome.
+    """
     if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])

@@ -41,7 +41,10 @@ def describe_speed(local: Times, other: Times) -> str:
 def has_shared_gain(
     local: Times, shared: Times | None, sampling_pcs: Collection[str], other_pcs: Collection[str]
 ) -> bool:
-    """Returns whether a rendering on the whole cluster was faster with another PC's help. shared is None if it failed."""
+    """Returns whether a rendering on the whole cluster was faster with another PC's help.
+
+    shared is None if it failed.
+    """
     return (
         shared is not None
         and local.computing >= MIN_SPEEDUP * shared.computing

@@ -19,7 +19,10 @@ from ..prompts.planner import make_plan
 
 @dataclasses.dataclass(frozen=True)
 class Repetition:
-    """The nodes from the model loaders to one image. Their other inputs, such as encoded texts, come from the local run."""
+    """The nodes from the model loaders to one image.
+
+    Their other inputs, such as encoded texts, come from the local run.
+    """
 
     prompt: Prompt  # without disabled branches
     plan: Plan
@@ -70,7 +73,10 @@ class Repetition:
 
 
 def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) -> Repetition:
-    """Chooses the first image after the last sampler, or an earlier one that needs fewer unknown nodes. It raises ClusterError."""
+    """Chooses the first image after the last sampler, or an earlier one that needs fewer unknown nodes.
+
+    It raises ClusterError.
+    """
     outputs, prompt = list(outputs), graph.drop_disabled_branches(prompt)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if plan.find_cluster_node(used):
@@ -83,7 +89,8 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
         raise ClusterError(f"{cause}; check with another workflow")
     for file, pcs in found.remote_files.items():
         raise ClusterError(
-            f"{file} is only on {' and '.join(pcs)}, so ComfyUI cannot run this workflow alone; copy that file to this PC"
+            f"{file} is only on {' and '.join(pcs)}, so ComfyUI cannot run this workflow alone; "
+            "copy that file to this PC"
         )
     sources = sorted({link for value in used.values() for link in links(value).values()})
     images = [

@@ -49,9 +49,8 @@ class Rendering:
     def __init__(self, repetition: Repetition, forwards: Forwards | None = None) -> None:
         self.outputs: dict[str, Outputs] = {}  # of the nodes that have run
         self.repetition, self.forwards = repetition, forwards
-        self._seconds: dict[
-            str, tuple[float, float | None]
-        ] = {}  # by node: its duration, and its loading if the steps show it
+        # For each node, it has the duration, and the loading time if the steps show it.
+        self._seconds: dict[str, tuple[float, float | None]] = {}
         self._steps = StepTimer()  # of the running node
         self._start = 0.0
 
@@ -73,7 +72,10 @@ class Rendering:
     def complete(
         self, prompt: graph.Prompt, make_call: Callable[[str], Call], find_input: Callable[[str], Outputs | None]
     ) -> tuple[list[Any], Times]:
-        """Runs the missing nodes, and returns the images and times. find_input returns None for a node that must run."""
+        """Runs the missing nodes, and returns the images and times.
+
+        find_input returns None for a node that must run.
+        """
 
         def run(node: str) -> Outputs:
             def call(instance: Any, inputs: Inputs, **options: Any) -> Any:
@@ -121,7 +123,10 @@ class Rendering:
         return sorted({pc for node in self.repetition.samplers for pc in found.get(node, ())})
 
     def list_local_nodes(self) -> list[str]:
-        """Returns the nodes that have used a model without the cluster, such as a decoder whose loader cannot be replaced."""
+        """Returns the nodes that have used a model without the cluster.
+
+        An example is a decoder whose loader cannot be replaced.
+        """
         remote = self.forwards.pcs if self.forwards else {}
         return [node for node in self.outputs if self.repetition.uses_model(node) and node not in remote]
 

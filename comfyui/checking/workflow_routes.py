@@ -29,7 +29,10 @@ def serve(server: Any, dispatcher: Dispatcher) -> None:
 
 
 async def _plan(dispatcher: Dispatcher, request: web.Request) -> web.Response:
-    """Takes the body of POST /prompt. Returns the PCs and the node classes that need consent, or status 400 and a reason."""
+    """Takes the body of POST /prompt.
+
+    Returns the PCs and the node classes that need consent, or status 400 and a reason.
+    """
     try:
         if not settings.has_cache():
             raise ClusterError("ComfyUI runs with --cache-none; start it without that flag")

@@ -84,7 +84,8 @@ class CheckTurn(Turn):
             allowed = self._item.extra_data[queued.CHECK_KEY]
             if unknown := [name for name in found.list_unknown_classes() if name not in allowed]:
                 raise ClusterError(
-                    f"{', '.join(unknown)} may have side effects; start the check in the distorch tab to allow a repetition"
+                    f"{', '.join(unknown)} may have side effects; "
+                    "start the check in the distorch tab to allow a repetition"
                 )
         except ClusterError as e:
             self._result.problem = str(e)
@@ -121,10 +122,8 @@ class CheckTurn(Turn):
         except Exception as e:
             self._result.problem = _log_failure(LOCAL, e)
         finally:
-            self.is_evaluating, endpoint_state.cluster.last_image = (
-                False,
-                last_image,
-            )  # the sidebar describes only ordinary prompts
+            # The sidebar describes only ordinary prompts.
+            self.is_evaluating, endpoint_state.cluster.last_image = False, last_image
 
     def end(self) -> None:
         if not self._result.rows and not self._result.problem:
@@ -141,14 +140,18 @@ class CheckTurn(Turn):
         return functools.partial(execution.get_output_data, self._item.id, node)
 
     def _find_input(self, own: Rendering, repeated: frozenset[str], node: str) -> Outputs | None:
-        """Returns a node's outputs with ComfyUI's models, or None for a repeated node. An evicted pure node runs again."""
+        """Returns a node's outputs with ComfyUI's models, or None for a repeated node.
+
+        An evicted pure node runs again.
+        """
         found = own.repetition
 
         def find(other: str) -> Outputs | None:
             outputs = own.outputs.get(other) or self._cached.get(other) or self._find_local(other)
             if outputs is None and not found.plan.classes[other].is_pure and other not in found.plan.moves:
                 raise Unavailable(
-                    f"{graph.describe_node(found.prompt, other)} would have to run again; free ComfyUI's node cache, and check again"
+                    f"{graph.describe_node(found.prompt, other)} would have to run again; "
+                    "free ComfyUI's node cache, and check again"
                 )
             return outputs
 
@@ -244,9 +247,8 @@ class CheckTurn(Turn):
         except Exception as e:
             return Row(name, problem=_log_failure(name, e))
         difference = measures.measure_difference(reference, frames)
-        if (
-            difference.visibility != measures.CLEARLY_VISIBLE
-        ):  # rounding alone can change an image clearly, so that proves nothing
+        # Rounding alone can change an image clearly, so that proves nothing.
+        if difference.visibility != measures.CLEARLY_VISIBLE:
             _store_outcome(gpu, models, difference.error)
         return Row(
             name,

@@ -48,7 +48,10 @@ def take_denial() -> str:
 
 
 class ExemptFiles:
-    """Single files that stay readable in hidden folders, such as a model that ComfyUI has saved in its output folder."""
+    """Single files that stay readable in hidden folders.
+
+    An example is a model that ComfyUI has saved in its output folder.
+    """
 
     def __init__(self) -> None:
         self._paths: set[str] = set()

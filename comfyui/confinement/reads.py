@@ -49,7 +49,10 @@ READ = linux.READ_FILE | linux.READ_FOLDER
 
 @dataclasses.dataclass(frozen=True)
 class ReadLimits:
-    """Both steps limit the calling thread and the threads that it starts later. Each returns whether it has succeeded."""
+    """Both steps limit the calling thread and the threads that it starts later.
+
+    Each returns whether it has succeeded.
+    """
 
     work: str  # The writable folder. Its parent is the scratch folder.
     kernel_cache: str  # It is empty without compilers.

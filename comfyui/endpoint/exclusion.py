@@ -50,7 +50,10 @@ def exclude_all_but(name: str, listed: dict[str, Any]) -> list[str]:
 
 
 def extend_name(name: str, spec: dict[str, Any]) -> str:
-    """Returns a deployment's name for a choice of GPUs, so that the copies of a model on two GPUs do not replace each other."""
+    """Returns a deployment's name for a choice of GPUs.
+
+    The copies of a model on two GPUs must not replace each other.
+    """
     if not spec.get("excludes"):
         return name
     return f"{name[:MAX_NAME_CHARACTERS].rstrip('-')}-{hashlib.sha256(repr(spec['excludes']).encode()).hexdigest()[:6]}"

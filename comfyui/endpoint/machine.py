@@ -58,7 +58,8 @@ class Machine:
         self._due = 0.0
         self._reported: tuple[str, ...] | None = None
         self._reported_gpus: tuple[str, ...] = ()
-        # Keeps the first answer for a node's address. After a DHCP change, another PC may still be listed with this one's.
+        # Keeps the first answer for a node's address.
+        # After a DHCP change, another PC may still be listed with this one's.
         self._was_own_address = functools.lru_cache(1024)(lambda name, host: own_address(host))
 
     def is_local(self, node: dict[str, Any]) -> bool:

@@ -39,7 +39,10 @@ def check_name(cluster: Cluster, name: str, expected_id: str, folder: str = "") 
 
 
 def identify_replaced_model(name: str, instead_of: str) -> str:
-    """Returns the id of the local file instead_of (FOLDER/NAME) if that file has the given name, or else an empty text."""
+    """Returns the id of the local file instead_of (FOLDER/NAME) if that file has the given name.
+
+    Otherwise it returns an empty text.
+    """
     is_same_name = bool(instead_of) and instead_of.partition("/")[2].replace("\\", "/") == name
     return same.identify_local(instead_of) if is_same_name else ""
 

@@ -37,9 +37,8 @@ SETTLE_SECONDS = 30.0  # after an outage, in which the agents may still be regis
 SLEEP_SECONDS = 30.0  # a polling loop that stops for longer than this was suspended with the PC
 MAX_ATTEMPT_SECONDS = 120.0  # that one attempt adds to a wait, because the PC may have slept meanwhile
 PAUSED = "paused"  # the error code
-FARM_CLIENT = re.compile(
-    r"distorch-[a-z2-7]{26,}"
-)  # the client id under which every release of the farm submits prompts
+# Every release of the farm submits prompts under such a client id.
+FARM_CLIENT = re.compile(r"distorch-[a-z2-7]{26,}")
 HAS_WAITED = "has_waited"  # an error's detail, so that an enclosing loop does not wait again
 NEEDED_PCS = "needed_pcs"  # an error's detail: the only PCs that have a missing file
 
@@ -261,7 +260,10 @@ class Waiter:
 
 
 def _give_up(error: ClusterError, subject: str, limit_seconds: float, gives_back: bool) -> ClusterError:
-    text = f"gave up waiting for {subject} after {limit_seconds / 60:g} min (the setting distorch › Minutes to wait): {error}"
+    text = (
+        f"gave up waiting for {subject} after {limit_seconds / 60:g} min "
+        f"(the setting distorch › Minutes to wait): {error}"
+    )
     result = type(error)(str(error) if gives_back else text, error.code, {**error.details, HAS_WAITED: True})
     result.is_given_back, result.needs_local_model = gives_back, error.needs_local_model
     return result

@@ -30,7 +30,10 @@ class Revisions:
         return f"{found['id']}:{found['revision']}" if found and found["id"] == self._ids[folder, name] else None
 
     def resolve(self, cluster: Cluster, folder: str, name: str, find_id: Callable[[], str]) -> str:
-        """Returns a text that changes when a file is replaced. find_id fetches the header, and is called only if needed."""
+        """Returns a text that changes when a file is replaced.
+
+        find_id fetches the header, and is called only if needed.
+        """
         if revision := self.check_known(cluster, folder, name):
             return revision
         file_id = self._ids[folder, name] = find_id()

@@ -255,7 +255,8 @@ class _Upload:
             problems.append(f"{cluster.size(self.meter.total)} of weights")
         if problems:
             raise ClusterError(
-                f"the coordinator is too old for {problems[0]}; install this node pack's version of distorch on every PC",
+                f"the coordinator is too old for {problems[0]}; "
+                "install this node pack's version of distorch on every PC",
                 "unsupported",
             )
         for file, hashed in zip(self.files, self.hashes):

@@ -1,7 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The place where sampling ahead sees each forward. A forward is a pure function, so its request's digest names its answer.
+"""The place where sampling ahead sees each forward.
+
+A forward is a pure function, so its request's digest names its answer.
 
 In a child process the handler names each request. In ComfyUI it looks for the answer before the request is sent.
 """

@@ -388,7 +388,10 @@ class Routing:
             raise
 
     def _begin_trial(self, target: Target) -> str:
-        """Returns the replica to try now, or "". The run's first answer fixes its class, so it must not be a trial's."""
+        """Returns the replica to try now, or "".
+
+        The run's first answer fixes its class, so it must not be a trial's.
+        """
         with self._lock:
             if self._is_in_trial or not self._has_answer or not self._assigned.get(target.part):
                 return ""
@@ -420,9 +423,8 @@ class Routing:
         with self._lock:
             self._has_answer = True
             numerics = metadata.get("replica_class", "")
-            is_replaced = any(
-                node == bound and other != numerics for node, other in self._computed
-            )  # by another GPU of the PC
+            # It is true if another GPU of the PC has replaced the bound one.
+            is_replaced = any(node == bound and other != numerics for node, other in self._computed)
             if is_replaced or bound and not any(bound in (s.node, s.device) for s in stages):
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
@@ -433,7 +435,10 @@ class Routing:
         deployment.record(stages[0], size, max(s.seconds for s in stages))
 
     def describe(self) -> list[str]:
-        """Returns a line for each PC that computed rows of the batch in another numerics class, and one about copies."""
+        """Returns a line for each PC that computed rows of the batch in another numerics class.
+
+        It also returns a line about copies.
+        """
         with self._lock:
             lines = [
                 _describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())
@@ -456,7 +461,10 @@ def _list_for_rows(target: Target) -> list[Replica]:
 def _describe_rows(rows: set[int], node: str, numerics: str, is_lost: bool) -> str:
     images = f"{'image' if len(rows) == 1 else 'images'} {', '.join(str(row + 1) for row in sorted(rows))} of the batch"
     if is_lost:
-        return f"{images} began on {node} (numerics class {numerics}) and continued in another class, because that replica was lost"
+        return (
+            f"{images} began on {node} (numerics class {numerics}) "
+            "and continued in another class, because that replica was lost"
+        )
     return f"{images} ran on {node} (numerics class {numerics}); to repeat that, set run_on to {node} in the loader"
 
 

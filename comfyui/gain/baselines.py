@@ -82,7 +82,8 @@ class Baselines:
             private_file.write(path, json.dumps(self._seconds))
         except OSError as e:
             log.warning(
-                "distorch: cannot store the times of ComfyUI alone in %s: %s. Check its permissions and the free disk space.",
+                "distorch: cannot store the times of ComfyUI alone in %s: %s. "
+                "Check its permissions and the free disk space.",
                 path,
                 e,
             )

@@ -16,9 +16,8 @@ from ..prompts import graph, job_planner, moves, plan
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 MODEL_EXTENSIONS = (*moves.EXTENSIONS, ".ckpt", ".pt", ".pth", ".bin", ".onnx")
 STRENGTHS = re.compile("strength|guidance|shift")  # names of inputs whose value affects the duration only if it is 0
-CHOICES = re.compile(
-    "sampler_name|dtype|precision|attention|backend|device|preset|method|mode$"
-)  # names of menus that affect it
+# It matches the names of menus that affect the duration.
+CHOICES = re.compile("sampler_name|dtype|precision|attention|backend|device|preset|method|mode$")
 MAX_DEPTH = 6  # reaches the reference latents in a conditioning
 
 

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 class HandWrittenCall(ModelCall):
-    """One forward for each row of a batch. ComfyUI builds the rows again after a rehearsal, so they are its identity."""
+    """One forward for each row of a batch.
+
+    ComfyUI builds the rows again after a rehearsal, so they are its identity.
+    """
 
     def __init__(self, model: RemoteModel, rows: list[Row], loras: list[Any], run: Run):
         self._model, self._rows, self._loras, self._run = model, rows, loras, run

@@ -46,7 +46,8 @@ def prepare(guider: Any, given: Options) -> Video | None:
     if not hasattr(guider.model_patcher.model.diffusion_model, "init_kv_caches"):
         raise ClusterError(
             "distorch: Sampler AR Video needs a causal WAN, and this model's file is not marked as one; if it was "
-            "trained as one, turn on the input causal of Load Diffusion Model (distorch), or else choose another sampler; "
+            "trained as one, turn on the input causal of Load Diffusion Model (distorch), "
+            "or else choose another sampler; "
             f"convert a .pt file first, {conversion.describe_command('FILE --causal')}",
             "bad_request",
         )
@@ -68,7 +69,8 @@ def _check_settings(cfg: float, sigmas: list[float]) -> None:
         )
     if sigmas[-1] != 0 or min(sigmas[:-1], default=0) <= 0:
         raise ClusterError(
-            f"distorch: Sampler AR Video needs positive sigmas that end at 0, and got {', '.join(f'{s:g}' for s in sigmas)}; "
+            "distorch: Sampler AR Video needs positive sigmas that end at 0, "
+            f"and got {', '.join(f'{s:g}' for s in sigmas)}; "
             "connect a scheduler's whole output",
             "bad_request",
         )
@@ -177,8 +179,9 @@ class _ReplayingForward(Forward):
             rows = [*self._cache.commits, rows[-1]]
             self.of.notify(["the cluster lost the video's cache, so it was rebuilt from the finished chunks"])
         raise ClusterError(
-            f"the cluster lost the video's cache again after {MAX_REPLAYS} replays, probably because the deployment has "
-            "fewer caches than videos; wait for its other clients, or deploy it with more caches",
+            f"the cluster lost the video's cache again after {MAX_REPLAYS} replays, "
+            "probably because the deployment has fewer caches than videos; "
+            "wait for its other clients, or deploy it with more caches",
             "missing_state",
         )
 

@@ -13,9 +13,8 @@ import tempfile
 def write(path: str, text: str) -> None:
     """Replaces a file atomically, so that a full disk leaves the old content."""
     os.makedirs(os.path.dirname(path), exist_ok=True)
-    descriptor, part = tempfile.mkstemp(
-        ".part", os.path.basename(path), os.path.dirname(path)
-    )  # two ComfyUIs may share a user directory
+    # The temporary name is unique, because two ComfyUIs may share a user directory.
+    descriptor, part = tempfile.mkstemp(".part", os.path.basename(path), os.path.dirname(path))
     try:
         with open(descriptor, "w", encoding="utf-8") as file:
             file.write(text)

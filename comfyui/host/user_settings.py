@@ -35,7 +35,10 @@ def write(name: str, value: Any) -> bool:
 
 
 def write_all(values: dict[str, Any]) -> bool:
-    """Changes settings in one write. Returns False, and changes nothing, if the others are unreadable. Raises OSError."""
+    """Changes settings in one write.
+
+    Returns False, and changes nothing, if the others are unreadable. Raises OSError.
+    """
     if (stored := read()) is None:
         return False
     private_file.write(os.path.realpath(find_file()), json.dumps({**stored, **values}, indent=4))

@@ -69,7 +69,10 @@ class ClusterPatcher(comfy.model_patcher.ModelPatcher):
 
     @contextlib.contextmanager
     def _listing_keys(self) -> Iterator[None]:
-        """Stops state_dict from detaching each weight, which is slow for remote ones. A merge calls it for every key."""
+        """Stops state_dict from detaching each weight, which is slow for remote ones.
+
+        A merge calls it for every key.
+        """
         names: Any = vars(self.model)
         outer = {name: names[name] for name in names.keys() & {"state_dict"}}
         names["state_dict"] = functools.partial(self.model.state_dict, keep_vars=True)

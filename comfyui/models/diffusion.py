@@ -34,7 +34,10 @@ Spec = dict[str, Any]
 
 
 def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
-    """Returns the diffusion model or checkpoint with a name or id. Returns None unless the cluster lists exactly one."""
+    """Returns the diffusion model or checkpoint with a name or id.
+
+    Returns None unless the cluster lists exactly one.
+    """
     for folder in MODEL_FOLDERS:
         try:
             return loading.path(cluster, folder, name)

@@ -237,10 +237,8 @@ class LoadCLIP(Loader):
         for file in files:
             mmproj.refuse_images_without_tower(loaded.cond_stage_model, file)
         if encoder_dtypes.has_fp8(files):
-            wanted = {
-                **wanted,
-                "kernels": "dequantise=fastest",
-            }  # it scales in the same pass, with bit-identical values
+            # This kernel scales in the same pass, with bit-identical values.
+            wanted = {**wanted, "kernels": "dequantise=fastest"}
         super().attach(loaded, files, wanted)
 
 
@@ -324,9 +322,8 @@ class LoadControlNet(UploadingLoader):
         name = inputs.get(self.INPUT) or ""
         if not (local := self.find_local_file(name)):
             return super().find_files(inputs)
-        copies = (
-            1 if endpoint_state.cluster.fixed_client is None else 2
-        )  # ComfyUI needs one too when it replays a child's job
+        # ComfyUI needs a copy too when it replays a child's job.
+        copies = 1 if endpoint_state.cluster.fixed_client is None else 2
         needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
             raise NeedsLocalModel(

@@ -21,10 +21,8 @@ from ..prompts.graph import MODEL_TYPES, Prompt, ancestors, describe_node, links
 TIMER, REPORT = "DistorchTimeSampling", "DistorchCompareRenderings"
 PARALLEL_STEPS = "DistorchParallelSteps"
 PARALLEL_CLASSES = (PARALLEL_STEPS, "DistorchStepParallelSampler")
-FILE_INPUTS = {
-    moves.MODEL_LOADER: "model",
-    **dict.fromkeys(moves.CHECKPOINT_LOADERS, "ckpt_name"),
-}  # they take state bits
+# These inputs take state bits.
+FILE_INPUTS = {moves.MODEL_LOADER: "model", **dict.fromkeys(moves.CHECKPOINT_LOADERS, "ckpt_name")}
 LOADERS = (*FILE_INPUTS, "DistorchRunOnCluster")  # their first output is a MODEL of the cluster
 EXACT, METHOD = "exact", "method"
 

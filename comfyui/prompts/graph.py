@@ -53,7 +53,10 @@ def ancestors(prompt: Prompt, roots: Iterable[str], is_leaf: Callable[[str], boo
 
 
 def with_inputs(node: Node, changes: dict[str, Any]) -> Node:
-    """Returns a new node with other values of some inputs. It lacks the value of IS_CHANGED that ComfyUI stores in a node."""
+    """Returns a new node with other values of some inputs.
+
+    It lacks the value of IS_CHANGED that ComfyUI stores in a node.
+    """
     return {"class_type": node["class_type"], "inputs": {**node["inputs"], **changes}}
 
 

@@ -3,9 +3,9 @@
 
 """Plans a job whose models an agent can load. It imports nothing of ComfyUI.
 
-The child runs the samplers of the cluster's models, the later nodes that use such models, and all nodes that these need.
-Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if it is
-wrong, the inputs of the child's nodes differ from ComfyUI's, and their results are not used.
+The child runs the samplers of the cluster's models, the later nodes that use such models, and all nodes that these
+need. Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if
+it is wrong, the inputs of the child's nodes differ from ComfyUI's, and their results are not used.
 """
 
 from __future__ import annotations
@@ -264,7 +264,7 @@ class JobPlanner:
         return {node: frozenset(used[node]) for node in allowed if self.has_only_data(node)}
 
     def changes_weights(self, node: str) -> bool:
-        """Returns whether a node changes the weights of a diffusion model on the cluster, or loads further ones for it."""
+        """Returns whether a node changes the weights of a diffusion model on the cluster, or loads more for it."""
         outputs = set(self.classes[node].outputs)
         if "MODEL" in outputs:
             return bool(self.find_diffusion_loaders(node) and MERGING_CLASSES.search(self.prompt[node]["class_type"]))

@@ -137,7 +137,8 @@ class _OutputPlanner(JobPlanner):
     def may_skip_patch(self, node: str) -> bool:
         """Returns whether ComfyUI needs neither the result of a patch nor the models that the patch may change.
 
-        ComfyUI caches an adoptable node once for each GPU, so a patch that it had to repeat would hold its weights twice.
+        ComfyUI caches an adoptable node once for each GPU, so a patch that it had to repeat would hold its weights
+        twice.
         """
         in_job = self.list_job_nodes()
         if any(self.taken[node] & self.list_used_models(other) for other in self.order if other not in in_job):
@@ -187,7 +188,7 @@ class _OutputPlanner(JobPlanner):
                 self.place(node)
 
     def may_skip_loader(self, node: str, in_job: Container[str]) -> bool:
-        """Returns whether a node loads a pack's own type of model from a named file, and only the job needs that model."""
+        """Returns whether a node loads a model that only the job needs, of a pack's own type and from a named file."""
         if not self.sizes[node] or self.makes_data(node) or node in self.sampled:
             return False
         receivers = (other for other in self.order if any(model.loader == node for model in self.taken[other]))

@@ -84,9 +84,8 @@ class Plan:
     samplers: frozenset[str] = frozenset()  # including those that stay in ComfyUI
     sampled: frozenset[str] = frozenset()  # samplers and their descendants
     moves: dict[str, Move] = dataclasses.field(default_factory=dict)  # the loaders whose models another GPU may have
-    loaders: dict[str, frozenset[str]] = dataclasses.field(
-        default_factory=dict
-    )  # by sampler: those of its diffusion models
+    # It has the loaders of each sampler's diffusion models.
+    loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
     files: frozenset[str] = frozenset()  # the digests of those loaders
     weights: frozenset[str] = frozenset()  # the digests of the LoRAs, merges and ControlNets of those models
     shape: str = ""  # equal for prompts that are equally much work
@@ -97,19 +96,16 @@ class Plan:
     has_one_class: bool = False  # a loader forbids other numerics classes
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
     targets: tuple[str, ...] = ()  # the nodes that the child is asked for
-    shareable: dict[str, frozenset[int]] = dataclasses.field(
-        default_factory=dict
-    )  # nodes with only data, and the sockets that the child uses
-    inputs: dict[str, str] = dataclasses.field(
-        default_factory=dict
-    )  # shareable nodes that ComfyUI must send, with the reason
+    # These nodes have only data. Each has the sockets that the child uses.
+    shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)
+    # ComfyUI must send these shareable nodes. Each has the reason.
+    inputs: dict[str, str] = dataclasses.field(default_factory=dict)
     own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
     replay_obstacle: str = ""  # Why ComfyUI must run one of the job's costly nodes too. It completes "because of".
-    users_loaders: Prompt = dataclasses.field(
-        default_factory=dict
-    )  # those of moves in child_prompt, as the user has them
+    # These are the loaders of moves in child_prompt, as the user has them.
+    users_loaders: Prompt = dataclasses.field(default_factory=dict)
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
     guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
     guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run this plan; see output_plan
@@ -120,9 +116,8 @@ class Plan:
     # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
     remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
-    staying: dict[str, str] = dataclasses.field(
-        default_factory=dict
-    )  # the loaders that are not replaced, with Move.obstacle
+    # These loaders are not replaced. Each has its Move.obstacle.
+    staying: dict[str, str] = dataclasses.field(default_factory=dict)
     # The plan of a direct job that runs all costly nodes, also with models that no agent can load. It may be None.
     output_plan: Plan | None = None
     has_unknown_work: bool = False  # That job computes more than ComfyUI's own samplers, encoders and decoders.
@@ -194,7 +189,10 @@ class Plan:
         return is_computed and node not in self.sampled and node not in self.list_costly()
 
     def cut(self, is_held: Callable[[str], bool], unavailable: Collection[str] = ()) -> Cut:
-        """Returns the job without the nodes whose outputs ComfyUI has, and without the targets that need unavailable ones."""
+        """Returns the job without the nodes whose outputs ComfyUI has.
+
+        It also omits the targets that need unavailable outputs.
+        """
         held = set(filter(is_held, self.shareable))
         lost = set(unavailable) - held
         done = set(ancestors(self.child_prompt, held))

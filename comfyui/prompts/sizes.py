@@ -43,7 +43,10 @@ def find_forward_size(prompt: Prompt, sampler: str) -> Size:
 
 
 def is_video(prompt: Prompt, sampler: str) -> bool:
-    """Returns whether a sampler's latent begins at a node with a length other than 1, which another node may compute."""
+    """Returns whether a sampler's latent begins at a node with a length other than 1.
+
+    Another node may compute that length.
+    """
     prompt = graph.drop_disabled_branches(prompt)
     sources = (node for node in _list_sources(prompt, sampler) if "length" in prompt[node]["inputs"])
     return any(_read_number(prompt, node, "length") != 1 for node in sources)

@@ -85,9 +85,8 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
         return function(*args, **kwargs)
     if outer is None and (scheduler := model_calls.find_scheduler(_parent(backend))):
         return scheduler(cast("Branch", backend).defer(function, args, kwargs))
-    with (
-        recording_state.collector.paused()
-    ):  # until the recorded values are freed, so that no collection has to visit them
+    # The pause lasts until the recorded values are freed, so that no collection has to visit them.
+    with recording_state.collector.paused():
         return _record_and_compute(backend, function, args, kwargs)
 
 

@@ -68,9 +68,8 @@ class RecordedCall(ModelCall):
     def __init__(self, branch: Branch, function: Callable, args: tuple[Any, ...], kwargs: dict[str, Any]):
         self._branch, self._function, self._args, self._kwargs = branch, function, args, kwargs
         self._recorded: Recorded | None = None
-        self.forward: RecordedForward | None = (
-            None  # None before send, and if the call was computed while it was recorded
-        )
+        # It is None before send, and if the call was computed while it was recorded.
+        self.forward: RecordedForward | None = None
         self.identity, self.forwards, self.bytes, self.stop = branch.key, 1, 0, branch.stop
 
     @property

@@ -43,7 +43,7 @@ OLD_COORDINATOR = (
 
 
 class NoRoom(ClusterError):
-    """A graph fits on no device of the cluster, ran out of memory on one, or has inputs above the coordinator's limit."""
+    """A graph fits on no cluster device, ran out of memory on one, or has inputs above the coordinator's limit."""
 
 
 class RecordedTarget(Target):

@@ -218,7 +218,10 @@ class GraphCache:
 
 
 def _describe(ops: Sequence[Operation], outputs: Sequence[Value]) -> tuple[list[Any], list[Input]]:
-    """Returns a list that is equal for recordings that differ only in the bytes of their call's inputs, and those inputs."""
+    """Returns a list and the call's inputs.
+
+    The list is equal for recordings that differ only in the bytes of those inputs.
+    """
     description: list[Any] = []
     numbers: dict[float, int] = {}
     inputs: dict[Value, int] = {}

@@ -129,9 +129,8 @@ class _Load(torch.overrides.TorchFunctionMode):
         self.compute_dtype: torch.dtype | None = None  # of a diffusion model whose storage has another dtype
         self.reader = Reader(cluster, dtype or torch.bfloat16)
         self.modules: dict[int, torch.nn.Module] = {}  # all that have parameters
-        self.replaced: dict[
-            int, tuple[torch.Tensor, torch.nn.Parameter]
-        ] = {}  # old and new parameter, by the old one's id
+        # It has the old and the new parameter, by the old one's id.
+        self.replaced: dict[int, tuple[torch.Tensor, torch.nn.Parameter]] = {}
         self.joining: torch.Tensor | None = None  # any weight of the file, while a loader joins weights in place
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

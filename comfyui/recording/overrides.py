@@ -38,8 +38,8 @@ class Overrides:
     def restore_management(self) -> None:
         """Overrides the functions of MANAGEMENT again that another pack has replaced since.
 
-        ComfyUI-MultiGPU replaces some when its loader first runs, and never calls the former ones. A pack that does call
-        them makes an override apply twice, which must be harmless.
+        ComfyUI-MultiGPU replaces some when its loader first runs, and never calls the former ones. A pack that does
+        call them makes an override apply twice, which must be harmless.
         """
         for name, latest in list(self._latest.items()):
             function = getattr(sys.modules[MANAGEMENT], name)

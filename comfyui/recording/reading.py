@@ -29,14 +29,16 @@ class Downloads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = (
-            collections.OrderedDict()
-        )  # in LRU order
+        # The entries are in LRU order.
+        self._cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()
         self._forbidding = 0  # open contexts of forbidden, which threads may leave in any order
 
     @contextlib.contextmanager
     def forbidden(self) -> Iterator[None]:
-        """Makes can_download false in all threads. A hand-written sampling uses it, because its modules lack the LoRAs."""
+        """Makes can_download false in all threads.
+
+        A hand-written sampling uses it, because its modules lack the LoRAs.
+        """
         with self._lock:
             self._forbidding += 1
         try:

@@ -245,7 +245,8 @@ class Recorder(TorchDispatchMode):
     def _dispatch_mixed(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], tensors: list, key: list) -> Any:
         """Handles operations that are new, need a rewrite, or have real or computed arguments."""
         if self is OUTSIDE and op is aten.linear.default and type(args[1]) is Remote and args[0].dtype != args[1].dtype:
-            # A node such as WanVideoNAG assumes the dtype that ComfyUI would choose on this PC, and the cluster has its own.
+            # A node such as WanVideoNAG assumes the dtype that ComfyUI would choose on this PC,
+            # and the cluster has its own.
             return self.dispatch(op, (args[0].to(args[1].dtype), *args[1:]), kwargs)
         if not any(self._is_pending(t) for t in tensors):
             if any(type(t) is Remote for t in tensors):

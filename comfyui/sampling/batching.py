@@ -217,7 +217,7 @@ def has_patches(options: Options) -> bool:
 
 
 def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[tuple[Any, Options]]:
-    """Returns the noise level and the model options of each later step in which a ControlNet, hook or model patch starts.
+    """Returns the noise level and model options of each later step where a ControlNet, hook or model patch starts.
 
     Tracing these steps first lets one plan hold all weights. Unrelated patches are left out, as they may count calls.
     """

@@ -159,8 +159,10 @@ class Forms:
             reason = f"of {', '.join(self.reasons)}" if self.reasons else "the cluster has no hand-written one for it"
             raise NeedsLocalModel(
                 f"distorch: this causal model runs as a recorded graph, because {reason}. Its K/V cache of "
-                f"{sum(sizes) >> 20} MiB would then travel in every forward, and the coordinator accepts {limit >> 20} MiB; "
-                f"{'remove that cause, ' if self.reasons else ''}make the video shorter or smaller, or use a local MODEL"
+                f"{sum(sizes) >> 20} MiB would then travel in every forward, "
+                f"and the coordinator accepts {limit >> 20} MiB; "
+                f"{'remove that cause, ' if self.reasons else ''}"
+                "make the video shorter or smaller, or use a local MODEL"
             )
 
     @contextlib.contextmanager

@@ -74,7 +74,10 @@ def advise_installing() -> str:
             return install_steps.advise_building(clone)
         if requirement := wheel.read_requirement():
             return install_steps.advise_installing_wheel(requirement)
-    return f"Unpack distorch-comfyui-{'-'.join(find_platform())}.zip in custom_nodes, in place of this node pack, and restart ComfyUI."
+    return (
+        f"Unpack distorch-comfyui-{'-'.join(find_platform())}.zip in custom_nodes, "
+        "in place of this node pack, and restart ComfyUI."
+    )
 
 
 def find() -> Program:
@@ -202,7 +205,10 @@ def explain_os_error(error: OSError, path: str) -> SetupError:
     if isinstance(error, FileNotFoundError):
         return SetupError(f"{path} is missing.", f"{RESTORE} Otherwise: {advise_installing()}")
     if isinstance(error, PermissionError):
-        on_linux = "Its drive may be mounted with noexec, or the file may belong to another user. Use a folder of your own that allows programs."
+        on_linux = (
+            "Its drive may be mounted with noexec, or the file may belong to another user. "
+            "Use a folder of your own that allows programs."
+        )
         fixes = {
             "windows": "Allow it in your virus scanner, and check the file's permissions.",
             "darwin": ALLOW_ON_MACOS,

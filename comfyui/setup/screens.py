@@ -28,7 +28,10 @@ NEW_WITH_SEVERAL_GPUS = {
 NEW: Screen = {
     "state": "new",
     "title": "Use your PCs together",
-    "text": 'Click "Add a PC" where you make images, and "Share this GPU" on the PC that helps. distorch then starts with ComfyUI, and listens on your local network.',
+    "text": (
+        'Click "Add a PC" where you make images, and "Share this GPU" on the PC that helps. '
+        "distorch then starts with ComfyUI, and listens on your local network."
+    ),
     "actions": FIRST_ACTIONS,
 }
 ALREADY_SET_UP: Screen = {
@@ -57,7 +60,10 @@ def summarise(screen: Screen) -> dict[str, str]:
 
 
 def fit_to_gpus(screen: Screen, gpu_count: int) -> Screen:
-    """Adapts a screen that offers Use this PC's GPUs. That is the main action with several GPUs, and absent otherwise."""
+    """Adapts a screen that offers Use this PC's GPUs.
+
+    That is the main action with several GPUs, and absent otherwise.
+    """
     if gpu_count < 2:
         return {**screen, "actions": [action for action in screen["actions"] if action["id"] != USE_GPUS]}
     actions = [action if action["id"] == USE_GPUS else {**action, "style": ""} for action in screen["actions"]]

@@ -177,9 +177,8 @@ class Supervisor:
         reply = manager.ask(click.action, click.value) if click else manager.ask()
         if self._first_action and reply.screen["state"] != "starting":
             action, self._first_action = self._first_action, ""
-            is_sharing_already = (
-                action == screens.SHARE_GPU and reply.role == "second"
-            )  # the action then means "Pair again"
+            # On a PC that already shares its GPU, the action means "Pair again".
+            is_sharing_already = action == screens.SHARE_GPU and reply.role == "second"
             if screens.is_offered(reply.screen, action) and not is_sharing_already:
                 reply = manager.ask(action)
         screen = reply.screen
@@ -259,7 +258,10 @@ class Supervisor:
         return min(2 ** (self._crashes - 1), MAX_BACKOFF_SECONDS)
 
     def _await_installation(self, error: NotInstalled) -> float:
-        """Keeps looking for the program, so that a paired PC needs no click after its update. It logs each cause once."""
+        """Keeps looking for the program, so that a paired PC needs no click after its update.
+
+        It logs each cause once.
+        """
         screen = screens.describe_failure(error)
         if screen != self._screen:
             log.warning("distorch: %s", error)

@@ -151,8 +151,8 @@ def build_open_clip(prefix: str) -> Tensors:
     """Returns CLIP-G with the names of OpenCLIP, which SDXL's checkpoint uses."""
     width = 1280
     shapes = {
-        "token_embedding.weight": (49408, width), "positional_embedding": (77, width), "text_projection": (width, width),
-        "logit_scale": (), "ln_final.weight": (width,), "ln_final.bias": (width,),
+        "token_embedding.weight": (49408, width), "positional_embedding": (77, width),
+        "text_projection": (width, width), "logit_scale": (), "ln_final.weight": (width,), "ln_final.bias": (width,),
     }  # fmt: skip
     layers = {
         "attn.in_proj_": (3 * width, width), "attn.out_proj.": (width, width), "mlp.c_fc.": (4 * width, width),
@@ -167,10 +167,11 @@ def build_open_clip(prefix: str) -> Tensors:
 
 def build_sdxl_unet(prefix: str = "") -> Tensors:
     unet = comfy.ldm.modules.diffusionmodules.openaimodel.UNetModel(
-        image_size=32, in_channels=4, model_channels=320, out_channels=4, num_res_blocks=[2, 2, 2], channel_mult=[1, 2, 4],
-        transformer_depth=[0, 0, 2, 2, 10, 10], transformer_depth_output=[0, 0, 0, 2, 2, 2, 10, 10, 10],
-        transformer_depth_middle=10, context_dim=2048, num_head_channels=64, num_classes="sequential",
-        adm_in_channels=2816, use_spatial_transformer=True, use_linear_in_transformer=True, legacy=False, **EMPTY,
+        image_size=32, in_channels=4, model_channels=320, out_channels=4, num_res_blocks=[2, 2, 2],
+        channel_mult=[1, 2, 4], transformer_depth=[0, 0, 2, 2, 10, 10],
+        transformer_depth_output=[0, 0, 0, 2, 2, 2, 10, 10, 10], transformer_depth_middle=10, context_dim=2048,
+        num_head_channels=64, num_classes="sequential", adm_in_channels=2816, use_spatial_transformer=True,
+        use_linear_in_transformer=True, legacy=False, **EMPTY,
     )  # fmt: skip
     return list_tensors(unet, prefix)
 
@@ -268,7 +269,10 @@ def build_gemma() -> Tensors:
 
 
 def build_ltx(blocks: int) -> Tensors:
-    """Returns LTX-2's checkpoint with that many of its 48 blocks. Both VAEs have the default sizes of ComfyUI's classes."""
+    """Returns LTX-2's checkpoint with that many of its 48 blocks.
+
+    Both VAEs have the default sizes of ComfyUI's classes.
+    """
     ltx = comfy.ldm.lightricks
     transformer = dict(
         num_layers=blocks, rope_type="split", frequencies_precision="float64", causal_temporal_positioning=True,

@@ -200,7 +200,10 @@ def draw_values(traced: torch.Tensor, generator: numpy.random.Generator) -> torc
 
 
 def read_header(path: str) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Returns a file's metadata and its tensors, as unquantised zeros without memory. Only a tokeniser has its content."""
+    """Returns a file's metadata and its tensors, as unquantised zeros without memory.
+
+    Only a tokeniser has its content.
+    """
     tensors = {}
     with open(path, "rb") as file:
         (length,) = struct.unpack("<Q", file.read(8))

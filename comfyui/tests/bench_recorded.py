@@ -25,10 +25,10 @@ FULL = dict(hidden_size=3072, num_heads=24, depth=19, depth_single_blocks=38, ax
 NARROW = dict(FULL, hidden_size=16, num_heads=2, axes_dim=[4, 2, 2])
 MEDIUM = dict(FULL, hidden_size=1024, num_heads=8, depth=4, depth_single_blocks=8)
 SDXL = dict(
-    image_size=32, in_channels=4, out_channels=4, model_channels=320, num_head_channels=64, context_dim=2048, adm_in_channels=2816,
-    num_res_blocks=[2, 2, 2], channel_mult=[1, 2, 4], transformer_depth=[0, 0, 2, 2, 10, 10], transformer_depth_middle=10,
-    transformer_depth_output=[0, 0, 0, 2, 2, 2, 10, 10, 10], num_classes="sequential", use_spatial_transformer=True,
-    use_linear_in_transformer=True, legacy=False,
+    image_size=32, in_channels=4, out_channels=4, model_channels=320, num_head_channels=64, context_dim=2048,
+    adm_in_channels=2816, num_res_blocks=[2, 2, 2], channel_mult=[1, 2, 4], transformer_depth=[0, 0, 2, 2, 10, 10],
+    transformer_depth_middle=10, transformer_depth_output=[0, 0, 0, 2, 2, 2, 10, 10, 10], num_classes="sequential",
+    use_spatial_transformer=True, use_linear_in_transformer=True, legacy=False,
 )  # fmt: skip
 NARROW_SDXL = dict(SDXL, model_channels=32, num_head_channels=32, context_dim=16, adm_in_channels=16)
 STEPS = 3  # of one round; the first is not timed

@@ -58,7 +58,8 @@ class LargeResult(unittest.TestCase):
         size = sum(result.nbytes for result in results)
         coordinator, pack = read_peak_memory(processes.coordinator.pid), read_peak_memory(os.getpid()) - before
         print(
-            f"results {size / 1e6:.0f} MB; peak of the coordinator {coordinator / 1e6:.0f} MB; growth of the pack {pack / 1e6:.0f} MB"
+            f"results {size / 1e6:.0f} MB; peak of the coordinator {coordinator / 1e6:.0f} MB; "
+            f"growth of the pack {pack / 1e6:.0f} MB"
         )
         for x, result in zip(inputs, results):
             for rows, got in zip(x.split(1 << 14), result.view(torch.float32).view(ROWS, WIDTH).split(1 << 14)):

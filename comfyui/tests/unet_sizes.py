@@ -36,13 +36,15 @@ COMMON = {
     "legacy": False,
 }
 SDXL = {
-    "num_classes": "sequential", "adm_in_channels": 2816, "context_dim": 2048, "num_head_channels": 64, "use_linear_in_transformer": True,
-    "num_res_blocks": [2, 2, 2], "channel_mult": [1, 2, 4], "transformer_depth": [0, 0, 2, 2, 10, 10], "transformer_depth_middle": 10,
+    "num_classes": "sequential", "adm_in_channels": 2816, "context_dim": 2048, "num_head_channels": 64,
+    "use_linear_in_transformer": True, "num_res_blocks": [2, 2, 2], "channel_mult": [1, 2, 4],
+    "transformer_depth": [0, 0, 2, 2, 10, 10], "transformer_depth_middle": 10,
     "transformer_depth_output": [0, 0, 0, 2, 2, 2, 10, 10, 10],
 }  # fmt: skip
 SD15 = {
     "context_dim": 768, "num_heads": 8, "num_res_blocks": [2, 2, 2, 2], "channel_mult": [1, 2, 4, 4],
-    "transformer_depth": [1, 1, 1, 1, 1, 1, 0, 0], "transformer_depth_middle": 1, "transformer_depth_output": [1] * 9 + [0] * 3,
+    "transformer_depth": [1, 1, 1, 1, 1, 1, 0, 0], "transformer_depth_middle": 1,
+    "transformer_depth_output": [1] * 9 + [0] * 3,
 }  # fmt: skip
 
 
@@ -130,10 +132,12 @@ def main() -> None:
         blocks, others = trace_blocks(config, side)
         lines += ["", f"func {name}() unetSizes {{"]
         lines += [
-            f"return unetSizes{{side: {side}, context: {TEXT_TOKENS} * {config['context_dim']}, otherParameters: {others}, blocks: []unetBlock{{"
+            f"return unetSizes{{side: {side}, context: {TEXT_TOKENS} * {config['context_dim']}, "
+            f"otherParameters: {others}, blocks: []unetBlock{{"
         ]
         lines += [
-            f'{{"{b.name}", {b.parameters}, {b.linear}, {b.attention}, {b.elementwise}, {b.largest}, {b.boundary}, {b.operations}}},'
+            f'{{"{b.name}", {b.parameters}, {b.linear}, {b.attention}, {b.elementwise}, '
+            f'{b.largest}, {b.boundary}, {b.operations}}},'
             for b in blocks
         ]
         lines += ["}}", "}"]

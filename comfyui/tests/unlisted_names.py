@@ -18,15 +18,8 @@ LAYER = "torch.nn.modules.module.Module"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 NOT_OF_LIBRARIES = {
     *("_replace", "_asdict", "_fields", "_exit", "_getframe", "_handle", "_weakrefset"),  # Python's own
-    *(
-        "_function",
-        "_hooks",
-        "_transpose",
-        "_torchdynamo",
-        "_K",
-        "_XS",
-        "_quantization_metadata",
-    ),  # affixes and file keys
+    # These are affixes and file keys.
+    *("_function", "_hooks", "_transpose", "_torchdynamo", "_K", "_XS", "_quantization_metadata"),
 }
 
 

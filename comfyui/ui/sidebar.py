@@ -42,14 +42,14 @@ def describe(cluster: Cluster) -> dict[str, Any]:
 
 def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
     if not connection.given() and not connection.is_managed():
-        if (
-            bundle.is_set_up_in_tab()
-        ):  # the setup screen says what to do, and a PC that shares its GPU needs no connection
+        # The setup screen says what to do, and a PC that shares its GPU needs no connection.
+        if bundle.is_set_up_in_tab():
             return {"state": "no_connection"}
         return _problem(
             "no_connection",
             "No cluster is connected.",
-            "Paste a connection line into ComfyUI's settings, under distorch. If you have none, run this command on the coordinator's machine.",
+            "Paste a connection line into ComfyUI's settings, under distorch. "
+            "If you have none, run this command on the coordinator's machine.",
             "distorch token create --client comfyui",
         )
     try:
@@ -222,7 +222,10 @@ def _describe_comparison(client: Client, image: outcome.Image, machines: list[di
 
 @functools.lru_cache(maxsize=1)
 def _request_comparison(client: Client, deployment: str, steps: int, _inputs: object) -> dict[str, Any]:
-    """Caches the comparison until the image's size, its steps or the machines change, because it takes several searches."""
+    """Caches the comparison until the image's size, its steps or the machines change.
+
+    The comparison takes several searches.
+    """
     try:
         return comparison.for_deployment(client, deployment, steps)
     except ClusterError as e:

@@ -59,7 +59,10 @@ class _Strength:
 
 
 class _Trace(NamedTuple):
-    """The operations of a merge. Their arguments are: weight, one, original, each patch's scale, the patches' tensors."""
+    """The operations of a merge.
+
+    Their arguments are: weight, one, original, each patch's scale, the patches' tensors.
+    """
 
     macro: Macro
     alphas: list[float]  # by patch
@@ -98,9 +101,8 @@ class _Group:
     """The weights that one combination of hooks changes."""
 
     def __init__(self) -> None:
-        self.weights: dict[
-            tuple[torch.nn.Module, str], dict[str, _Weight]
-        ] = {}  # by module and dictionary, then by name
+        # The weights are indexed by module and dictionary, then by name.
+        self.weights: dict[tuple[torch.nn.Module, str], dict[str, _Weight]] = {}
         self.inputs: dict[tuple[_Scale | None, torch.device], torch.Tensor] = {}  # None is the number 1
         self.strengths: list[float] = []
 
@@ -261,7 +263,10 @@ def _describe(value: Any) -> Any:
 
 
 def _trace(weight: _Weight) -> _Trace | None:
-    """Runs ComfyUI's merge on symbolic tensors. Returns None if its operations depend on a strength or a real tensor."""
+    """Runs ComfyUI's merge on symbolic tensors.
+
+    Returns None if its operations depend on a strength or a real tensor.
+    """
     count = len(weight.patches)
     strengths: list[_Strength] = []
 

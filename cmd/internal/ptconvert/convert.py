@@ -22,11 +22,8 @@ from typing import Any, BinaryIO
 import torch
 
 MIN_VERSION = (2, 6)  # before it, a file can run code despite weights_only (CVE-2025-32434)
-GENERATOR_KEYS = (
-    "generator_ema",
-    "generator",
-    "generator_lora",
-)  # of causal models, whose makers prefer different ones
+# These are the keys of causal models, whose makers prefer different ones.
+GENERATOR_KEYS = ("generator_ema", "generator", "generator_lora")
 USUAL_KEYS = ("state_dict", "params_ema", "params", "model_state_dict", "model", "module")  # the best first
 TRAINING_WRAPPERS = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_orig_mod")  # parts of tensor names
 DTYPES = {

@@ -57,9 +57,8 @@ class Describer:
         self._enclosing: dict[int, int] = {}  # The depth of each value that is being described, by its id.
         self._model_numbers: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
         self._model_depth = 0
-        self._paths: dict[
-            torch.nn.Module, dict[torch.nn.Module, str]
-        ] = {}  # By model: the path of each of its modules.
+        # It has the path of each module, by model.
+        self._paths: dict[torch.nn.Module, dict[torch.nn.Module, str]] = {}
         self._patched: History | None = None  # It is set while weight patches are described.
 
     def describe(self, value: Any) -> Any:

@@ -110,7 +110,10 @@ def find_obstacle(call_keys: keys.Keys, call: Call, result: Result) -> str:
 
 
 def convert_step(call: Call, step: Sequence[Any]) -> list[torch.Tensor]:
-    """Computes a sampler's denoised_output as its node does after the call, with the state that is left in the model."""
+    """Computes a sampler's denoised_output as its node does after the call.
+
+    It uses the state that is left in the model.
+    """
     convert = getattr(call.args[0].model_patcher.model, "process_latent_out", None) if step else None
     if convert is None:
         return []

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Follows each model from its loader through all nodes, because ComfyUI's cache keeps a changed model for later prompts.
+"""Follows each model from its loader through all nodes. ComfyUI's cache keeps a changed model for later prompts.
 
 A key cannot cover a model's weights. It names the loader instead, so no node may have changed the model since.
 """

@@ -24,7 +24,10 @@ class Fp16Accumulation:
         return self._choose(job) not in (self._applied, replaced_code.has_fp16_accumulation())
 
     def apply(self, job: messages.JobRequest) -> None:
-        """Sets a job's value. Call it only if no node is cached, because a cached loader may have chosen another one."""
+        """Sets a job's value.
+
+        Call it only if no node is cached, because a cached loader may have chosen another one.
+        """
         self._applied = self._choose(job)
         replaced_code.set_fp16_accumulation(self._applied)
 

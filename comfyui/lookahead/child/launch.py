@@ -177,7 +177,10 @@ def _collecting_warnings() -> Iterator[list[str]]:
 
 @contextlib.contextmanager
 def discarding_writes(denied: type[Exception]) -> Iterator[None]:
-    """Lets a pack save its configuration while it is imported or starts. ComfyUI has saved the same file at its own start."""
+    """Lets a pack save its configuration while it is imported or starts.
+
+    ComfyUI has saved the same file at its own start.
+    """
     original = builtins.open
 
     def open_or_discard(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:

@@ -66,9 +66,8 @@ class NoiseSupply:
         self._device = comfy.model_management.get_torch_device()
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
-        self._states: dict[
-            Any, torch.Tensor
-        ] = {}  # It has the state of each watched generator after its latest known draw.
+        # It has the state of each watched generator after its latest known draw.
+        self._states: dict[Any, torch.Tensor] = {}
         self._asking: set[Any] = set()  # The generators for which this call has asked ComfyUI.
         # Both GPUs have given the same numbers for these functions, counts and dtypes, so ComfyUI is not asked again.
         self._equal_draws: set[tuple[str, int, torch.dtype]] = set()

@@ -145,8 +145,9 @@ class Naming:
     def running_final_node(self, name: str, inputs: dict[str, Any]) -> Iterator[None]:
         """Surrounds a node whose outputs the job does not need, such as a decoder.
 
-        If the node made one forward before, it ends with that forward. A child would otherwise need three times a video's
-        size in RAM, and delay its next job. If the node had further forwards this time, ComfyUI sends them at its turn.
+        If the node made one forward before, it ends with that forward. A child would otherwise need three times a
+        video's size in RAM, and delay its next job. If the node had further forwards this time, ComfyUI sends them at
+        its turn.
         """
         graphs: list[str] = []
         name += repr(_describe_sizes(inputs))  # a longer list or batch has more forwards

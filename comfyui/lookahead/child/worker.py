@@ -349,9 +349,8 @@ class Worker:
         self._start_ups.run((value["class_type"] for value in prompt.values()), lambda: self._cancelled == job["id"])
         self._take_denial()  # A start-up's side effects have happened in ComfyUI.
         replicas.bind(job["replica"], strict=True, parts=True)
-        self._server.prompt_queue.currently_running = {
-            0: (0, name, job["original"])
-        }  # for the run's label on the dashboard
+        # The run's label on the dashboard needs this entry.
+        self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}
         extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
         with user_prompt.running(self._executor, prompt) as shown:
             self._executor.execute(shown, name, extra_data, job["targets"])
@@ -417,9 +416,8 @@ class Worker:
 
     def _on_progress(self, value: float, total: float, preview: Any, node_id: str | None = None, **_: Any) -> None:
         comfy.model_management.throw_exception_if_processing_interrupted()
-        if (
-            not self._has_listed_parts and self._job["replica"]
-        ):  # the binding applies only to the replicas that this process knows
+        # The binding applies only to the replicas that this process knows.
+        if not self._has_listed_parts and self._job["replica"]:
             self._has_listed_parts = True
             for target in survey.find_parts(self._job["prompt"], self._executor.caches.outputs):
                 threading.Thread(

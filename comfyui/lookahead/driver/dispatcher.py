@@ -163,7 +163,10 @@ class Dispatcher:
         self.follow_files()
 
     def offer_guests(self) -> None:
-        """Describes this ComfyUI for its PC's guests. On Windows, they import only the packs that the settings allow."""
+        """Describes this ComfyUI for its PC's guests.
+
+        On Windows, they import only the packs that the settings allow.
+        """
         with logging_errors():
             guest_offer.write(self.find_catalog())
 

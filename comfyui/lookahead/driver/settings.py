@@ -94,7 +94,10 @@ def _list_flags() -> dict[str, Any]:
 def describe_comfyui(
     known: Catalog, certificate: str, lowers_integrity: bool = True, gpu_uuid: str = ""
 ) -> messages.Setup:
-    """Returns the first message to a child. The flags matter because the noise of some samplers depends on the device."""
+    """Returns the first message to a child.
+
+    The flags matter because the noise of some samplers depends on the device.
+    """
     listed = folder_paths.folder_names_and_paths.items()
     trusted = known.list_trusted_packs()
     packs = {catalog.name_pack(path): path for path in catalog.list_packs()}

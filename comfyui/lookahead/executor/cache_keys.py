@@ -17,7 +17,10 @@ from ...prompts.graph import Rewritten
 
 
 def install(choose_key: Callable[[str, Any], Any]) -> None:
-    """Gives the nodes of a rewritten prompt the keys that it names. choose_key may replace a node's key in the user's prompt."""
+    """Gives the nodes of a rewritten prompt the keys that it names.
+
+    choose_key may replace a node's key in the user's prompt.
+    """
     stock = CacheKeySetInputSignature.get_node_signature
 
     @functools.wraps(stock)

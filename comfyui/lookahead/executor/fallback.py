@@ -42,9 +42,8 @@ class Fallback:
         self._substitution = substitution
         self._cache = cache
         self._local: dict[str, Outputs] = {}  # by node: its outputs with ComfyUI's models
-        self._data: dict[
-            str, Outputs
-        ] = {}  # the outputs that the builders of models need; ComfyUI's cache may evict them
+        # The builders of models need these outputs, and ComfyUI's cache may evict them.
+        self._data: dict[str, Outputs] = {}
         objects = item.plan.objects
         moved = substitution.moved
         builders = {source for source, _ in objects if source in moved}
@@ -89,9 +88,8 @@ class Fallback:
             return await evaluator.evaluate(node), {}, False, False
         changed = dict(inputs)
         for name, (source, socket) in graph.links(item.prompt[node]).items():
-            is_given = not isinstance(
-                inputs.get(name, ()), tuple
-            )  # ComfyUI passes (None,) for a lazy input that it has skipped
+            # ComfyUI passes (None,) for a lazy input that it has skipped.
+            is_given = not isinstance(inputs.get(name, ()), tuple)
             if is_given and source in self._builders and (source, socket) in item.plan.objects:
                 changed[name] = (await evaluator.evaluate(source))[socket]
         if node in item.plan.loaders:

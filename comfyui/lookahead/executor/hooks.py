@@ -225,7 +225,10 @@ class Hooks:
             self._helpers.add(replay.job.gpu if replay.job else replay.gpu)
 
     def _evict_excluded(self, executor: Any) -> None:
-        """Empties ComfyUI's cache if an excluded PC has contributed to it, because any later node may hold a wrong result."""
+        """Empties ComfyUI's cache if an excluded PC has contributed to it.
+
+        Any later node may then hold a wrong result.
+        """
         helping_pcs = set(map(find_node, self._helpers))  # A replica's name does not always tell its device.
         if excluded := [gpu for gpu in self.dispatcher.apply_exclusions().excluded if find_node(gpu) in helping_pcs]:
             log.info("distorch: ComfyUI's cache is emptied, because it may hold results of %s", ", ".join(excluded))

@@ -242,7 +242,10 @@ class OutputAdoption(JobReader):
 
 
 def reclaim_ram(dispatcher: Dispatcher, instance: Any, inputs: Inputs) -> None:
-    """Is called before ComfyUI runs a node. It waits for the end of a child that has the only copy of that node's model."""
+    """Is called before ComfyUI runs a node.
+
+    It waits for the end of a child that has the only copy of that node's model.
+    """
     for gpu in dispatcher.effects.preparer.sole_copies.take_holders(instance, inputs):
         dispatcher.post(events.RAMNeeded(gpu))
         dispatcher.effects.await_freed_gpus()

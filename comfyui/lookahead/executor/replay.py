@@ -72,7 +72,10 @@ class Replay:
         forwards_state.forward_cache.handler = self
 
     def fail(self, reason: str) -> None:
-        """Ends the requests that wait for the cluster, and refuses further ones. Answers that have arrived stay usable."""
+        """Ends the requests that wait for the cluster, and refuses further ones.
+
+        Answers that have arrived stay usable.
+        """
         with self._lock:
             self._loss = self._loss or reason
             for call in self._calls:

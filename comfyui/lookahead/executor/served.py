@@ -71,11 +71,17 @@ class Served:
         """Returns a note if a node of the running prompt runs again for that reason, or ""."""
         for node in self._prompt:
             if node in self._renamed and not is_cached(node):
-                return f"{describe_node(self._prompt, node)} runs again in ComfyUI, which rounds differently, because it now passes its model on"
+                return (
+                    f"{describe_node(self._prompt, node)} runs again in ComfyUI, which rounds differently, "
+                    "because it now passes its model on"
+                )
         return ""
 
     def record(self, plan: Plan, served: Collection[str], find_key: Callable[[str], Any]) -> None:
-        """Notes the outputs of the prompt that has ended. served are its nodes with the cluster's models and the user's keys."""
+        """Notes the outputs of the prompt that has ended.
+
+        served are its nodes with the cluster's models and the user's keys.
+        """
         carriers: set[str] = set()
         for node, value in self._prompt.items() if served or self._holders else ():
             known = self._holders.pop(key := find_key(node), _Holder(frozenset(), False))

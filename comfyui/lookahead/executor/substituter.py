@@ -24,9 +24,8 @@ class Substituter:
         self._generation = 0  # rises when outputs of ComfyUI's own models were cached under the keys of the cluster's
         self._cached: set[str] = set()  # the digests of the nodes whose outputs with ComfyUI's loaders are cached
         self._files: frozenset[str] = frozenset()  # Plan.files of the latest prompt with a sampler
-        self._keys: dict[
-            str, list[Any]
-        ] = {}  # by GPU: the keys of the models and texts of its latest prompt with these files
+        # For each GPU, it has the keys of the models and texts of its latest prompt with these files.
+        self._keys: dict[str, list[Any]] = {}
         self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
     def substitute(self, item: Queued, plan: Plan, placement: Placement) -> Substitution:

@@ -4,9 +4,9 @@
 """Builds the prompt that ComfyUI runs when another GPU computes in its place. It imports nothing of ComfyUI.
 
 A sampler and the nodes after it keep the keys that they have in ComfyUI's cache with the user's prompt. So they run
-exactly when they would in ComfyUI alone, whichever PC computed them before. Models and encoded texts exist in both forms.
-If ComfyUI keeps its loaders and adopts nodes, only the outputs of those nodes exist in both forms.
-ComfyUI drops an output when a prompt lacks its key, so each prompt has unconnected nodes with the other form's keys.
+exactly when they would in ComfyUI alone, whichever PC computed them before. Models and encoded texts exist in both
+forms. If ComfyUI keeps its loaders and adopts nodes, only the outputs of those nodes exist in both forms. ComfyUI drops
+an output when a prompt lacks its key, so each prompt has unconnected nodes with the other form's keys.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ class Substitution:
 def substitute(
     prompt: Prompt, plan: Plan, placement: Placement, cached: Collection[str], generation: int
 ) -> Substitution:
-    """Returns a prompt with the cluster's loaders. cached has the digests whose outputs with ComfyUI's loaders are known.
+    """Returns a prompt with the cluster's loaders.
+
+    cached has the digests whose outputs with ComfyUI's loaders are known.
 
     A node that is not on the cluster gets its inputs from copies of the nodes with ComfyUI's loaders.
     """

@@ -422,7 +422,10 @@ class Turn(progress.ProgressHandler):
         self._dispatcher.post(events.OutputsHeld({item.plan.digests[node]: held}, is_of_running=False))
 
     def _compute_inputs(self, item: Queued, sampler: str) -> None:
-        """Runs the nodes of a queued prompt that need a local model. That model is loaded now, and no other is in use."""
+        """Runs the nodes of a queued prompt that need a local model.
+
+        That model is loaded now, and no other is in use.
+        """
         call = functools.partial(execution.get_output_data, local.NO_PROMPT, sampler)
         evaluator = Evaluator(
             item.prompt, {}, call, functools.partial(self._find_known, item), functools.partial(self._keep, item)

@@ -161,7 +161,10 @@ class Processes(unittest.TestCase):
             channel.receive(io.BytesIO(channel.LENGTHS.pack(2, 1 << 60) + b"{}"))
 
     def test_output_is_utf_8_whatever_the_code_page(self):
-        code = "import runpy, sys; runpy.run_path(sys.argv[1])['take_pipes'](); print('\\u2705'); print('\\u98ce', file=sys.stderr)"
+        code = (
+            "import runpy, sys; runpy.run_path(sys.argv[1])['take_pipes'](); "
+            "print('\\u2705'); print('\\u98ce', file=sys.stderr)"
+        )
         command = [sys.executable, "-B", "-u", "-c", code, process.PROGRAM]
         child = subprocess.run(
             command, env={**os.environ, "PYTHONIOENCODING": "cp1252"}, input=b"", capture_output=True

@@ -25,7 +25,10 @@ class ChildStart(unittest.TestCase):
         return self.rig.plan(10)["status"]["failures"]
 
     def imitate_newer_comfyui(self, main_source):
-        """Its server needs an asset manager. On NVIDIA GPUs, its warning needs a module that only the program imports."""
+        """Its server needs an asset manager.
+
+        On NVIDIA GPUs, its warning needs a module that only the program imports.
+        """
         for old, new in (
             ("server.PromptServer(loop)", "server.PromptServer(loop, object())"),
             ("def cuda_malloc_warning():\n", "def cuda_malloc_warning():\n    cuda_malloc.blacklist\n"),

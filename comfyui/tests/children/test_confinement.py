@@ -238,7 +238,8 @@ class HarmlessActions(Case):
             "os.makedirs(work + '/a/b'); os.rename(inside, work + '/a/b/c'); shutil.rmtree(work + '/a')",
             "with tempfile.TemporaryFile() as f: f.write(b'?'); f.truncate(0)",
             "with tempfile.TemporaryDirectory() as d: assert os.path.samefile(os.path.dirname(d), work)",
-            "for v in ('TMPDIR', 'TEMP', 'TMP', 'TRITON_CACHE_DIR', 'MPLCONFIGDIR'): open(os.environ[v] + '/f', 'w').close()",
+            "for v in ('TMPDIR', 'TEMP', 'TMP', 'TRITON_CACHE_DIR', 'MPLCONFIGDIR'): "
+            "open(os.environ[v] + '/f', 'w').close()",
             "for name in (':memory:', inside): sqlite3.connect(name).execute('create table t (c)')",
             "sqlite3.connect('file:database?mode=ro', uri=True).execute('select * from tags')",
             "a, b = socket.socketpair(); a.send(b'?'); assert b.recv(1) == b'?'",
@@ -265,7 +266,8 @@ class Compilers(Case):
     BEFORE = """
         kernel_cache = os.path.join(os.path.dirname(scratch), 'kernels')
         triton = {'__name__': 'triton.runtime.build', 'subprocess': subprocess, 'sys': sys}
-        exec('python = lambda code: subprocess.run([sys.executable, "-I", "-c", code], capture_output=True).returncode', triton)
+        exec('python = lambda code: subprocess.run([sys.executable, "-I", "-c", code], \
+capture_output=True).returncode', triton)
         exec('call = lambda function: function()', triton)
     """
 
@@ -350,7 +352,10 @@ if LINUX:
             ]
             actions = [f"assert libc.{call} == -1" for call in calls] + ["open(inside, 'w').close()"]
             for abi in (1, 2, 3):
-                before = f"real = confinement.linux._query_landlock_abi(); confinement.linux._query_landlock_abi = lambda: min(real, {abi})"
+                before = (
+                    "real = confinement.linux._query_landlock_abi(); "
+                    f"confinement.linux._query_landlock_abi = lambda: min(real, {abi})"
+                )
                 with self.subTest(abi=abi):
                     self.assertEqual(self.assert_works(actions, before), [])
 

@@ -117,7 +117,8 @@ class Noise(unittest.TestCase):
         module = {"__name__": "comfy.float", "torch": torch}
         with self.supply.supplying():
             exec(
-                "generator = torch.Generator(); torch.rand(9, generator=generator); torch.randint(5, (9,), generator=generator)",
+                "generator = torch.Generator(); torch.rand(9, generator=generator); "
+                "torch.randint(5, (9,), generator=generator)",
                 module,
             )
         self.assertEqual(self.requests, [])

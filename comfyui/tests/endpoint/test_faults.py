@@ -48,7 +48,10 @@ class Descriptions(unittest.TestCase):
 
     def test_messages_of_an_older_coordinator(self):
         refusal = "deployment d is infeasible: deployment d: "
-        no_file = "needs 1 GB; attic cannot be used (no-file: it has no file of m, and could not copy it: timeout; that is tried again in a while)"
+        no_file = (
+            "needs 1 GB; attic cannot be used "
+            "(no-file: it has no file of m, and could not copy it: timeout; that is tried again in a while)"
+        )
         for message, code, want in (
             (
                 "deployment d: stage 0 on node attic (blocks 0-3): KeyError: 1",

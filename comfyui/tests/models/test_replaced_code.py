@@ -184,7 +184,8 @@ class Model(case.Connected):
         self.assertFalse(model.model.diffusion_model.can_cache_prefix({}))
 
     def test_a_wrapper_that_changes_prepared_text_needs_the_recorded_form(self):
-        with mock.patch.multiple(model_base, Flux=model_base.Flux3), mock.patch.object(test_recorded, "SmallModel", Preparing):
+        with mock.patch.multiple(model_base, Flux=model_base.Flux3), \
+                mock.patch.object(test_recorded, "SmallModel", Preparing):
             model = self.load_model()
         for scale, graphs in ((1, 0), (2, 1)):
             model.model_options["model_function_wrapper"] = lambda apply, args, scale=scale: apply(

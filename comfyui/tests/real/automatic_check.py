@@ -138,8 +138,9 @@ class AutomaticCheck(Base):
             g.add("FluxGuidance", conditioning=text, guidance=guidance) for text in (positive, negative)
         )
         g.sampler = g.add(
-            "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative, latent_image=latent,
-            seed=seed, steps=8 if change is pace else 1, cfg=2.0, sampler_name="euler", scheduler="simple", denoise=1.0,
+            "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative,
+            latent_image=latent, seed=seed, steps=8 if change is pace else 1, cfg=2.0, sampler_name="euler",
+            scheduler="simple", denoise=1.0,
         )  # fmt: skip
         g.output = g.save(g.add("DistorchTestFamilyLatent", samples=g.sampler), g.tag)
         return g

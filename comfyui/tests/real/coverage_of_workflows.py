@@ -42,13 +42,8 @@ PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")
 CONTROLNET_FILES, CONTROLNET_BYTES = re.compile(r"control_v11\w+\.pth"), 1_450_000_000  # ControlNet 1.1 in float32.
 SMALL_BYTES, LARGE_BYTES = 400 << 20, 4 << 30
 MEDIA_TYPES = {"IMAGE", "MASK", "VIDEO", "AUDIO"}
-OBJECT_TYPES = {
-    "MODEL",
-    "CLIP",
-    "VAE",
-    "DETAILER_PIPE",
-    "GUIDER",
-}  # Those that the sample's costly nodes return or reach.
+# The sample's costly nodes return or reach these types.
+OBJECT_TYPES = {"MODEL", "CLIP", "VAE", "DETAILER_PIPE", "GUIDER"}
 MEDIA_OUTPUTS = {"videos": re.compile("Video|Animat"), "sounds": re.compile("Audio")}  # In the classes of output nodes.
 TEMPLATES_PACKAGE = "comfyui_workflow_templates_json"
 LABELS = configparser.ConfigParser(allow_no_value=True, delimiters=["="], interpolation=None)

@@ -195,9 +195,8 @@ def exercise_files(client: Client, rng: random.Random) -> None:
 
 def exercise_folders(client: Client, rng: random.Random) -> None:
     """Uploads images and captions into a new folder, and loads it, its parent or a missing one."""
-    parent = (
-        f"set {rng.randrange(1 << 32)}"  # ComfyUI's cache would not notice new files in a folder that it has loaded.
-    )
+    # ComfyUI's cache would not notice new files in a folder that it has loaded.
+    parent = f"set {rng.randrange(1 << 32)}"
     folder = rng.choice([parent, f"{parent}/{rng.choice(NAMES)}"])
     for name in rng.sample(NAMES, rng.randint(1, 3)):
         client.upload("/upload/image", name + ".png", random_png(rng), {"subfolder": folder})

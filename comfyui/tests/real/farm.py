@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Two real ComfyUIs behind one coordinator: prompts that are partitioned over both, and a coordinator that is killed."""
+"""Two real ComfyUIs behind one coordinator. Prompts are partitioned over both, and the coordinator is killed."""
 
 import io
 import json

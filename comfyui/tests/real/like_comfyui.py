@@ -45,7 +45,8 @@ def write_int8(path: pathlib.Path) -> None:
 def sample(comfy: ComfyUI, loader: str, **inputs: Any) -> Latents:
     """Samples every seed with one step and with all steps.
 
-    Each is a prompt of its own, because PyTorch's int8 product is about twelve times as slow as f32 on a CPU without VNNI.
+    Each is a prompt of its own, because PyTorch's int8 product is about twelve times as slow as f32 on a CPU without
+    VNNI.
     """
 
     def run(how: Sampling) -> torch.Tensor:
@@ -113,7 +114,8 @@ class LikeComfyUI(unittest.TestCase):
         (_, first, _, first_exact), (modes, ours, ours_fused, _) = (
             [report(*run, n) for run in runs.items()] for n in (1, STEPS)
         )
-        # The smallest difference flips some int8 roundings, and those flip more. After many steps all runs are therefore
-        # about equally far apart, and the order of two medians is chance. One step still shows which arithmetic ran.
+        # The smallest difference flips some int8 roundings, and those flip more. After many steps all runs are
+        # therefore about equally far apart, and the order of two medians is chance. One step still shows which
+        # arithmetic ran.
         self.assertLessEqual(max(statistics.median(ours), statistics.median(ours_fused)), max(modes))
         self.assertLess(statistics.median(first), statistics.median(first_exact))

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Move loaders in ComfyUI's own page, on a workflow of ComfyUI-MultiGPU without that pack. moved_workflow.mjs has the steps."""
+"""Move loaders in ComfyUI's own page, on a workflow of ComfyUI-MultiGPU without that pack.
+
+moved_workflow.mjs has the steps.
+"""
 
 import json
 import os

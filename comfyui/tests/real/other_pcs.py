@@ -100,8 +100,8 @@ class Household(Base):
         model = g.add("DistorchTestPaced", model=g.loader, tag=g.tag, milliseconds=MILLISECONDS * is_paced)
         words = g.add("FluxGuidance", conditioning=g.add("DistorchDemoText", prompt=TEXT), guidance=3.5)
         inputs = {
-            "model": model, "positive": words, "negative": words, "seed": seed, "steps": STEPS, "cfg": cfg, "denoise": 1.0,
-            "latent_image": g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1),
+            "model": model, "positive": words, "negative": words, "seed": seed, "steps": STEPS, "cfg": cfg,
+            "denoise": 1.0, "latent_image": g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1),
             "sampler_name": "euler_ancestral", "scheduler": "simple",
         }  # fmt: skip
         g.sampler = (habit and habit(g, inputs)) or g.add("KSampler", **inputs)
@@ -303,7 +303,8 @@ class OtherPCs(Household):
         def habit(g, inputs):
             sigmas = g.add("BasicScheduler", model=inputs["model"], scheduler="simple", steps=STEPS, denoise=1.0)
             return g.add(
-                "SamplerCustomAdvanced", noise=g.add("RandomNoise", noise_seed=inputs["seed"]), latent_image=inputs["latent_image"],
+                "SamplerCustomAdvanced", noise=g.add("RandomNoise", noise_seed=inputs["seed"]),
+                latent_image=inputs["latent_image"],
                 guider=g.add("BasicGuider", model=inputs["model"], conditioning=inputs["positive"]),
                 sampler=g.add("KSamplerSelect", sampler_name="euler"), sigmas=g.add("HabitLateChange", sigmas=sigmas),
             )  # fmt: skip
@@ -576,7 +577,8 @@ class OtherPCs(Household):
             model = g.add("UNETLoader", unet_name=unet.name, weight_dtype="default")
             text = g.add("DistorchTestFamilyText", family="unet", seed=1, extra="")
             controlled = g.add(
-                "ControlNetApply", conditioning=text, control_net=g.add("ControlNetLoader", control_net_name=controlnet.name),
+                "ControlNetApply", conditioning=text,
+                control_net=g.add("ControlNetLoader", control_net_name=controlnet.name),
                 image=g.add("EmptyImage", width=128, height=128, batch_size=1, color=255), strength=strength,
             )  # fmt: skip
             model = g.add("DistorchTestPaced", model=model, tag=f"unet-{g.tag}", milliseconds=5 * MILLISECONDS)

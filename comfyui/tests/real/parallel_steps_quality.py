@@ -40,7 +40,7 @@ CACHE_TRIALS = 5  # of the search for EasyCache's threshold
 
 
 def load_model(quantise=None):
-    """Returns the MODEL, which calls wrappers as ComfyUI's own classes do, and clips as the published scheduler does."""
+    """Returns the MODEL, which calls wrappers as ComfyUI's own classes do. It clips as the published scheduler does."""
     model = published_cases.load_model()
     denoiser = model.model.diffusion_model
     plain = denoiser.forward

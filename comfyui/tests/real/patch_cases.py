@@ -408,11 +408,8 @@ class Flux(Case):
     def test_a_scheduled_lora_has_one_plan_in_both_forms(self):
         pair = lora("double_blocks.1.img_attn.qkv", 384, 128) | lora("single_blocks.2.linear2", 128, 640)
         hooks, keyframes = comfy.hooks.create_hook_lora(pair, 0.9, 0.0), comfy.hooks.HookKeyframeGroup()
-        for strength, start in (
-            (0.0, 0.0),
-            (1.0, 0.2),
-            torch.tensor((-0.3, 0.6)),
-        ):  # interpolated keyframes are tensors
+        # Interpolated keyframes are tensors.
+        for strength, start in ((0.0, 0.0), (1.0, 0.2), torch.tensor((-0.3, 0.6))):
             keyframes.add(comfy.hooks.HookKeyframe(strength, start))
         hooks.set_keyframes_on_hooks(keyframes)
         for form, patch, tolerance, backend in (

@@ -223,7 +223,10 @@ class Base(unittest.TestCase):
         return sum(f"process {child.pid} is ready".encode() in log for child in self.children())
 
     def describe_state(self):
-        return f"{self.count_ready_children()} of {len(self.children())} children ready, and the sidebar's status {self.status()}"
+        return (
+            f"{self.count_ready_children()} of {len(self.children())} children ready, "
+            f"and the sidebar's status {self.status()}"
+        )
 
     def find_child(self, tag):
         return psutil.Process(next(int(line[3]) for line in self.read_journal() if line[:3] == ["start", tag, "child"]))
@@ -407,7 +410,9 @@ class QueueAhead(Base):
         self.comfy.interrupt()
         self.assertEqual(self.comfy.finish(runs[0]).status, "interrupted")
         self.assert_right_images(runs[1:])
-        self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
+        self.assertEqual(
+            {run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set()
+        )
 
     def test_h_unlisted_node_and_shown_text(self):
         prompts = self.six()
@@ -453,7 +458,9 @@ class QueueAhead(Base):
         )
         done = {entry["id"] for entry in self.wait_for_results(2)}
         self.assert_right_images(runs)
-        self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
+        self.assertEqual(
+            {run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set()
+        )
 
     def test_j_200_prompts(self):
         runs = self.queue_behind_held([self.prompt(seed % 6) for seed in range(200)])

@@ -27,9 +27,8 @@ class WorkflowCheck(other_pcs.Household):
 
     def setUp(self):
         Base.setUp(self)
-        self.comfy.post(
-            "/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False}
-        )  # a check needs no child process
+        # A check needs no child process.
+        self.comfy.post("/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False})
         wait_for("the offer", WAIT_SECONDS, lambda: self.status()["other_pcs"], 0.2)
 
     def start(self, g, allowed=None):

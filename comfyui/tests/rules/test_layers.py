@@ -44,7 +44,8 @@ CORE = "lookahead/core"
 VIEW = "lookahead/view"
 # The core may import only these. None of them has I/O, threads, a clock or random numbers.
 PURE_MODULES = set(
-    "__future__ collections dataclasses enum functools hashlib itertools json math re statistics textwrap typing".split()
+    "__future__ collections dataclasses enum functools hashlib itertools json math re statistics "
+    "textwrap typing".split()
 )
 MAX_COLUMNS = 120
 

@@ -87,7 +87,8 @@ class MoveLoaders(unittest.TestCase):
         self.assertEqual((vae["type"], vae["widgets_values"]), ("DistorchLoadVAE", ["ae.sft", "default", 0, ""]))
         self.assertEqual(there["toast"]["summary"], "Moved 3 loaders to the cluster")
         self.assertEqual(there["toast"]["detail"].splitlines(), [
-            "UNETLoader (#1) moved. It now loads dev.sft instead of flux/dev.sft. It no longer uses weight_dtype fp8_e4m3fn.",
+            "UNETLoader (#1) moved. It now loads dev.sft instead of flux/dev.sft. "
+            "It no longer uses weight_dtype fp8_e4m3fn.",
             "VAELoaderMultiGPU (#3) moved. It no longer uses device cuda:1.",
         ])  # fmt: skip
         self.assertEqual(summary(back["workflow"]), summary(workflow))
@@ -340,7 +341,10 @@ class OtherPacks(unittest.TestCase):
         there, back = run({"nodes": loaders}, THERE, BACK)
         self.assertEqual(types_of(there), ["DistorchLoadCheckpoint", "DistorchLoadCLIP"])
         self.assertEqual(there["workflow"]["nodes"][1]["widgets_values"][4], "flux")
-        lost = "unet_compute_device cuda:0, unet_virtual_vram_gb 4, unet_donor_device cuda:1, clip_compute_device cpu, vae_device cuda:1."
+        lost = (
+            "unet_compute_device cuda:0, unet_virtual_vram_gb 4, unet_donor_device cuda:1, "
+            "clip_compute_device cpu, vae_device cuda:1."
+        )
         self.assertIn(lost, there["toast"]["detail"])
         self.assertEqual(types_of(back), ["CheckpointLoaderSimple", "DualCLIPLoader"])
 

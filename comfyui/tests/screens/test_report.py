@@ -36,15 +36,20 @@ PROMPT = {
 class Redaction(unittest.TestCase):
     def test_private_parts_are_removed(self):
         parts = (
-            "my Aunt on a lighth", "灯台", "zebra", repr("generated\nby a node's wildcard"), "distorch1.eyJhIjoi-x_y", "distorch-join-1.abc.defghi",
-            "Bearer abc.defghi", "api_key=abc", "https://me:pw@host/x?sig=1", "-----BEGIN PRIVATE KEY-----\nabc\n-----END PRIVATE KEY-----",
-            r"C:\Users\Ann Lee\me.png", "/home/ann lee/me.png", r"\\nas\ann\me.png", "192.168.1.7", "2001:db8::17", "iVBORw0KGgoAAAANSUhEUgAAAAEAAAAB", "s3cret",
+            "my Aunt on a lighth", "灯台", "zebra", repr("generated\nby a node's wildcard"), "distorch1.eyJhIjoi-x_y",
+            "distorch-join-1.abc.defghi", "Bearer abc.defghi", "api_key=abc", "https://me:pw@host/x?sig=1",
+            "-----BEGIN PRIVATE KEY-----\nabc\n-----END PRIVATE KEY-----", r"C:\Users\Ann Lee\me.png",
+            "/home/ann lee/me.png", r"\\nas\ann\me.png", "192.168.1.7", "2001:db8::17",
+            "iVBORw0KGgoAAAANSUhEUgAAAAEAAAAB", "s3cret",
         )  # fmt: skip
         for part in parts:
             self.assertEqual(redact(f"failed: {part} ; retry", [PROMPT], ["s3cret"]), "failed: […] ; retry", part)
 
     def test_technical_text_stays(self):
-        text = "node 2 (DistorchLoadDiffusionModel): attic/cuda:0 can't load ComfyUI's flux.safetensors at 12:30:01, GET /v1/nodes"
+        text = (
+            "node 2 (DistorchLoadDiffusionModel): "
+            "attic/cuda:0 can't load ComfyUI's flux.safetensors at 12:30:01, GET /v1/nodes"
+        )
         self.assertEqual(redact(text, [PROMPT]), text)
 
 

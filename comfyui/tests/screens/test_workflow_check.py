@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The choice of nodes, the times and the verdicts of Check with my workflow. real/workflow_check.py runs whole checks."""
+"""The choice of nodes, the times and the verdicts of Check with my workflow.
+
+real/workflow_check.py runs whole checks.
+"""
 
 import pathlib
 import re

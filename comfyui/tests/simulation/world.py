@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The clock and the driver of a simulated household. Each process is a generator that yields the seconds that it takes."""
+"""The clock and the driver of a simulated household.
+
+Each process is a generator that yields the seconds that it takes.
+"""
 
 import collections
 import functools

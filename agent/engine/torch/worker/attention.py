@@ -31,8 +31,8 @@ def can_run(backend: str, device: torch.device, dtype: torch.dtype, head_size: i
         params = (
             cuda.SDPAParams(*arguments, False)
             if hasattr(cuda.SDPAParams, "enable_gqa")
-            else cuda.SDPAParams(*arguments)
-        )  # type: ignore[call-arg]
+            else cuda.SDPAParams(*arguments)  # type: ignore[call-arg]
+        )
         return bool(getattr(cuda, f"can_use_{backend}_attention")(params))
 
 

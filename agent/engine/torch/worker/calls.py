@@ -221,9 +221,8 @@ def check_arguments(base: str, named: dict[str, Any], operands: Sequence[Layout]
     if named.get("dropout_p"):
         raise RefusedError("dropout is not allowed")
     statistics = named.get("running_mean") is not None or named.get("running_var") is not None
-    if statistics and (
-        named.get("training") or named.get("use_input_stats")
-    ):  # The schema does not declare this write.
+    # The schema does not declare this write.
+    if statistics and (named.get("training") or named.get("use_input_stats")):
         raise RefusedError("updating running statistics is not allowed")
     if base == "einsum" and len(operands) > MAX_EINSUM_OPERANDS:
         raise RefusedError(f"it has more than {MAX_EINSUM_OPERANDS} operands")

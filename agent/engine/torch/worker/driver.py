@@ -83,8 +83,8 @@ class Chunk:
 class Staging:
     """Double-buffered copies between pageable RAM and the current device, on its current stream.
 
-    The CPU fills or empties one pinned chunk while the GPU copies the other. A call returns when the pageable memory has
-    been read or written.
+    The CPU fills or empties one pinned chunk while the GPU copies the other. A call returns when the pageable memory
+    has been read or written.
     """
 
     def __init__(self, flat: torch.Tensor) -> None:

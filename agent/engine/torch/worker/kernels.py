@@ -97,7 +97,8 @@ def kitchen_backend(device: torch.device) -> str:
         return "hip"
     if int(str(torch.version.cuda).partition(".")[0]) < KITCHEN_CUDA:  # ComfyUI disables the back end then
         raise UnavailableError(
-            f"comfy-kitchen's kernels need a PyTorch for CUDA {KITCHEN_CUDA}, and this one is for CUDA {torch.version.cuda}; update ComfyUI's PyTorch"
+            f"comfy-kitchen's kernels need a PyTorch for CUDA {KITCHEN_CUDA}, "
+            f"and this one is for CUDA {torch.version.cuda}; update ComfyUI's PyTorch"
         )
     return "cuda"
 

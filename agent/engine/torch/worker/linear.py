@@ -2,9 +2,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """Fused kernels for linear layers whose weights stay in their stored format: int8, fp8, mxfp8 and nvfp4.
 
-The Go package internal/models/linear decides which layers use them, and has the same layout of a packed weight: the codes, the
-scales per row or block, and three float32 scalars. Rows of codes are padded with zeros, so that the kernels accept any
-number of output features. No scale depends on more than one row of the input, so token shares do not change the output.
+The Go package internal/models/linear decides which layers use them, and has the same layout of a packed weight: the
+codes, the scales per row or block, and three float32 scalars. Rows of codes are padded with zeros, so that the kernels
+accept any number of output features. No scale depends on more than one row of the input, so token shares do not change
+the output.
 """
 
 from __future__ import annotations
@@ -265,7 +266,10 @@ class MXFP8(Microscaled):
 
 
 class NVFP4(Microscaled):
-    """comfy-kitchen's product of 4-bit codes with an fp8 scale for each 16 columns. It takes and returns only 16 bits."""
+    """comfy-kitchen's product of 4-bit codes with an fp8 scale for each 16 columns.
+
+    It takes and returns only 16 bits.
+    """
 
     def multiply_codes(self, x: Tensor, w: Packed, bias: Tensor | None) -> Tensor:
         """See Float."""
@@ -334,7 +338,10 @@ def quantise_fp8(x: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
 
 @kernels.register("fp8", "torch")
 def load_fp8(device: torch.device) -> Product:
-    """Loads fp8=torch. Like ComfyUI, it rounds the input with comfy-kitchen if it can, and the library's name says so."""
+    """Loads fp8=torch.
+
+    Like ComfyUI, it rounds the input with comfy-kitchen if it can, and the library's name says so.
+    """
     require_capability("fp8", device, (8, 9), "an RTX 40")
     try:
         quantise, library = kernels.kitchen_function("quantize_per_tensor_fp8", device)

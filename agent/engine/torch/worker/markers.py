@@ -2,8 +2,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Shows that a GPU advances within a long recorded segment, such as a whole VAE.
 
-The host runs far ahead of a GPU, and may spin while it waits for a hung one. Only an event that has passed on the compute
-stream proves progress.
+The host runs far ahead of a GPU, and may spin while it waits for a hung one. Only an event that has passed on the
+compute stream proves progress.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """The operations conv3x3 and pack_rgb of hand-written graphs. model/graph/op.go defines them.
 
-Both work on one frame at a time, so a frame's result does not depend on the number of frames. A convolution also divides
-the frame into strips of rows, which bounds its temporaries. Their height depends only on the shapes and the device.
+Both work on one frame at a time, so a frame's result does not depend on the number of frames. A convolution also
+divides the frame into strips of rows, which bounds its temporaries. Their height depends only on the shapes and the
+device.
 """
 
 from __future__ import annotations

@@ -368,6 +368,9 @@ class Program(program.Block):
                 executable.run(self.view_weights(packed, executable), (), packed[self.weights[i][1] :])
 
     def run(self, weights: Sequence[Any], bound: Sequence[Tensor], present: Container[Carried] = ()) -> None:
-        """Computes the segment with a result of view_weights. bound has its inputs and its output, as flat uint8 tensors."""
+        """Computes the segment with a result of view_weights.
+
+        bound has its inputs and its output, as flat uint8 tensors.
+        """
         assert self.executable is not None
         self.executable.run(weights, bound[:-1], bound[-1], present)

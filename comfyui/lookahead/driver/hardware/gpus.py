@@ -26,7 +26,10 @@ OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update
 NOT_NVIDIA = "ComfyUI's own code runs on another GPU only if both GPUs are NVIDIA's and report a UUID"
 # These are the same for another PC, by its field direct_jobs.
 GUEST_OBSTACLES = {
-    "not_allowed": 'that PC does not allow ComfyUI jobs. They are faster, so press "Allow ComfyUI jobs" in its distorch tab',
+    "not_allowed": (
+        "that PC does not allow ComfyUI jobs. "
+        'They are faster, so press "Allow ComfyUI jobs" in its distorch tab'
+    ),
     "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
 }
 OLD_AGENT = "distorch is too old for ComfyUI's own code there or on the coordinator. An update makes it faster"

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The memory that children take from ComfyUI's PC. A relaying one has a context on ComfyUI's GPU, where its sampler computes."""
+"""The memory that children take from ComfyUI's PC.
+
+A relaying one has a context on ComfyUI's GPU, where its sampler computes.
+"""
 
 from __future__ import annotations
 
@@ -158,7 +161,10 @@ class Budget:
         return bool(comfy.model_management.get_torch_device().type != "cpu")
 
     def reserve(self, starting: int, children: int, job_bytes: int) -> None:
-        """Applies from ComfyUI's next load of a model. The context of a child that has started is no longer free memory."""
+        """Applies from ComfyUI's next load of a model.
+
+        The context of a child that has started is no longer free memory.
+        """
         if self._has_gpu:
             wanted = starting * CONTEXT_BYTES + children * job_bytes
             comfy.model_management.EXTRA_RESERVED_VRAM += wanted - self._reserved_bytes
@@ -188,7 +194,10 @@ def has_dynamic_vram() -> bool:
 
 
 def _set_dynamic_headroom(extra_bytes: int) -> None:
-    """Does what a larger --reserve-vram does. This limit counts only ComfyUI's own memory, and applies from its next allocation."""
+    """Does what a larger --reserve-vram does.
+
+    This limit counts only ComfyUI's own memory, and applies from its next allocation.
+    """
     library = getattr(sys.modules.get("comfy_aimdo.control"), "lib", None)
     if set_headroom := getattr(library, "set_simple_vram_headroom", None):
         gibibytes = sys.modules["comfy.cli_args"].args.reserve_vram

@@ -51,7 +51,10 @@ def _copy_body(fill: Callable[[memoryview], object], size: int) -> bytearray:
 
 
 def _read_verified(file: IO[bytes], answer: Answer, read: Reader[T]) -> T:
-    """Reads a body without a second copy in memory, because a decoded video has gigabytes. Raises OSError if it has changed."""
+    """Reads a body without a second copy in memory, because a decoded video has gigabytes.
+
+    Raises OSError if it has changed.
+    """
     checksum = size = 0
 
     def fill(view: memoryview) -> None:
@@ -75,9 +78,8 @@ class RecentParts:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._bodies: dict[
-            tuple[str, ...], bytes
-        ] = {}  # by the revisions of the job's files and the key; the oldest first
+        # The bodies are indexed by the revisions of the job's files and the key. The oldest is first.
+        self._bodies: dict[tuple[str, ...], bytes] = {}
 
     def add(self, name: tuple[str, ...], body: bytes) -> None:
         with self._lock:
@@ -104,7 +106,10 @@ class Answers:
         revisions: dict[str, str] | None = None,
         spare_ram_bytes: int = 0,
     ) -> None:
-        """folder is for the file, which the system deletes when it is closed. revisions are those of the job's files."""
+        """folder is for the file, which the system deletes when it is closed.
+
+        revisions are those of the job's files.
+        """
         self.size = 0
         self._spare_ram_bytes = spare_ram_bytes
         self._recent = recent or RecentParts()

@@ -28,7 +28,10 @@ class EarlyCopies:
         self._next_reading = -math.inf
 
     def follow(self, now: float, wanted: Sequence[tuple[Plan, str]], loading: Sequence[str]) -> None:
-        """wanted has the workflows that each GPU will need. loading has the GPUs whose job copies and loads by itself."""
+        """wanted has the workflows that each GPU will need.
+
+        loading has the GPUs whose job copies and loads by itself.
+        """
         for plan, gpu in wanted:
             self._starter.start(plan.child_prompt, find_node(gpu))
         machines = sorted(set(map(find_node, (*loading, *(gpu for _, gpu in wanted)))))

@@ -67,7 +67,10 @@ class NodeResults:
         self._passed.update(nodes)
 
     def add_part(self, message: messages.ResultPart, body: bytes) -> None:
-        """Raises OSError if there is no space, or values.Malformed. Of two results with one name, the first one counts."""
+        """Raises OSError if there is no space, or values.Malformed.
+
+        Of two results with one name, the first one counts.
+        """
         name = message["name"]
         if name in self._complete:
             return

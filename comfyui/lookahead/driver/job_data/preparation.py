@@ -149,7 +149,8 @@ class Preparer:
             request, data.payloads = completed
         else:
             return events.JobNotPrepared(job.id, "")
-        # RecentParts has an earlier job's encodings only for the same files, so the child must not keep them for others.
+        # RecentParts has an earlier job's encodings only for the same files,
+        # so the child must not keep them for others.
         revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
         request["epoch"] = " ".join([str(action.epoch), *revisions])
         data.request = request

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The prompt of the readiness job: two steps of the demo model, which every agent has built in, or a direct child's kernels."""
+"""The prompt of the readiness job.
+
+It runs two steps of the demo model, which every agent has built in, or a direct child's kernels.
+"""
 
 from __future__ import annotations
 

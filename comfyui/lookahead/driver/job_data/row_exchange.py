@@ -27,7 +27,10 @@ class RowExchange:
         self._has_answer.set()
 
     def await_answer(self, seconds: float) -> bytes | None:
-        """Returns the answer to the latest rows, or the greeting before the first ones. It is None after the seconds."""
+        """Returns the answer to the latest rows, or the greeting before the first ones.
+
+        It is None after the seconds.
+        """
         return self._latest[1] if self._has_answer.wait(seconds) and self._latest else None
 
     def send(self, rows: bytes) -> None:

@@ -3,7 +3,8 @@
 
 """Lets a direct child have the only copy of a pack's own type of model, if the RAM cannot hold two.
 
-The loader of such a model reads all weights at once. So ComfyUI adopts that loader too, and gets proxies for its outputs.
+The loader of such a model reads all weights at once. So ComfyUI adopts that loader too, and gets proxies for its
+outputs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs direct jobs on other PCs. Each has a thread that supplies its files and data, and then passes it to a guest child."""
+"""Runs direct jobs on other PCs.
+
+Each has a thread that supplies its files and data, and then passes it to a guest child.
+"""
 
 from __future__ import annotations
 
@@ -314,7 +317,10 @@ class Guests:
         return digests
 
     def _await_guest(self, run: _Run, link: Link, prompt: Prompt) -> None:
-        """Waits until the guest has started, which the core limits. Raises _Ended unless it has this PC's code for a prompt."""
+        """Waits until the guest has started, which the core limits.
+
+        Raises _Ended unless it has this PC's code for a prompt.
+        """
         while link.failure is None and link.sources is None:
             self._wait(run, POLL_SECONDS)
         if link.sources is None:

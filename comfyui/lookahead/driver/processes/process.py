@@ -40,9 +40,8 @@ VARIABLES = {
     "HF_HUB_DISABLE_XET": "1",
     "ORT_DISABLE_TELEMETRY": "1",
 }
-NO_COMPILERS = {
-    "TORCH_DISABLE_NATIVE_JIT": "1"
-}  # PyTorch would start one for some operations. A guest's agent sets it too.
+# PyTorch would start a compiler for some operations. A guest's agent sets this variable too.
+NO_COMPILERS = {"TORCH_DISABLE_NATIVE_JIT": "1"}
 MAX_OUTPUT_LINES = 200
 MAX_LINE_BYTES = 1000
 POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
@@ -173,9 +172,8 @@ class Child:
             with contextlib.suppress(EOFError, OSError, ValueError), pipe:
                 while True:
                     self._pass_on(*channel.receive(pipe))
-            with contextlib.suppress(
-                subprocess.TimeoutExpired
-            ):  # killing a process that is ending would hide its exit code
+            # Killing a process that is ending would hide its exit code.
+            with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(1)
         finally:
             self._process.kill()

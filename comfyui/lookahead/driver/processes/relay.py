@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Makes a child's requests to the cluster, because a child has no token and no network. It keeps the forwards' answers."""
+"""Makes a child's requests to the cluster, because a child has no token and no network.
+
+It keeps the forwards' answers.
+"""
 
 from __future__ import annotations
 

@@ -34,9 +34,8 @@ class Agents:
             DISTORCH_AGENT_TORCH_PYTHON=sys.executable,
             DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all",
         )
-        self.cluster.env["DISTORCH_UPLOADS_STORAGE"] = (
-            f"{MEMORY}B"  # With more, plans could use the disk instead of stages.
-        )
+        # With more, plans could use the disk instead of stages.
+        self.cluster.env["DISTORCH_UPLOADS_STORAGE"] = f"{MEMORY}B"
 
     def __enter__(self):
         try:

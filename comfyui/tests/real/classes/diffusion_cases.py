@@ -38,9 +38,8 @@ class Model(harness.Case):
     tensors: dict = dataclasses.field(default_factory=dict)  # shapes of further tensors of the file
     metadata: dict | None = None
     prefix: str = ""  # of the names in the file
-    pretended: dict = dataclasses.field(
-        default_factory=dict
-    )  # settings that detection finds only at the published width
+    # Detection finds these settings only at the published width.
+    pretended: dict = dataclasses.field(default_factory=dict)
     rows: int = 1  # of the batch, which are the frames of Stable Video Diffusion
     stages: int = 3
     refusal: str = ""

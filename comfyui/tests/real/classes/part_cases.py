@@ -209,8 +209,8 @@ class Example(Combined):
         "precision": "exact",
     }  # fmt: skip
     STOCK = {
-        "DistorchLoadDiffusionModel": "UNETLoader", "DistorchLoadCLIP": "DualCLIPLoader", "DistorchLoadVAE": "VAELoader",
-        "DistorchLoadControlNet": "ControlNetLoader",
+        "DistorchLoadDiffusionModel": "UNETLoader", "DistorchLoadCLIP": "DualCLIPLoader",
+        "DistorchLoadVAE": "VAELoader", "DistorchLoadControlNet": "ControlNetLoader",
     }  # fmt: skip
 
     def load(self, side):

@@ -64,7 +64,10 @@ def sample(model, during, positive=TEXT, negative=TEXT):
 
 
 def masked_hooks(first, second, local, during):
-    """A scheduled LoRA on one half and a DoRA on the other, over an ordinary LoRA. Interpolated strengths are tensors."""
+    """A scheduled LoRA on one half and a DoRA on the other, over an ordinary LoRA.
+
+    Interpolated strengths are tensors.
+    """
     model = comfy.sd.load_lora_for_models(first[0], None, make_lora(*local[:2], 1000), 0.5, 0)[0]
     left = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 2000), 0.9, 0), 0.0, 1.0, torch.tensor(0.3))
     right = schedule(comfy.hooks.create_hook_lora(make_lora(*local[:2], 3000, True), 1.0, 0), 1.0, torch.tensor(0.6))

@@ -129,7 +129,10 @@ class ModelVBAR(Region):
         return span
 
     def fault(self, span):
-        """Makes a weight resident, and returns a signature that changes when it is evicted, or None if it does not fit."""
+        """Makes a weight resident, and returns a signature that changes when it is evicted.
+
+        It returns None if the weight does not fit.
+        """
         if span.address not in self._resident:
             while not self._memory.fits_weight(span.size):
                 other = next((model for model in self._all if model is not self and model._resident), None)

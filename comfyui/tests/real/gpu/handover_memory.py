@@ -119,7 +119,8 @@ def main():
         is_freed = cache_type.name == "CLASSIC" or 0 < seen.loaded_bytes / 2 < seen.freed_bytes
         has_failed |= seen.is_left or not is_freed
         print(
-            f"{patcher.__name__}, {cache_type.name}: {seen.freed_bytes} of {seen.loaded_bytes} bytes, left: {seen.is_left}"
+            f"{patcher.__name__}, {cache_type.name}: "
+            f"{seen.freed_bytes} of {seen.loaded_bytes} bytes, left: {seen.is_left}"
         )
     return int(has_failed)
 

@@ -14,7 +14,10 @@ MIB = 1 << 20
 
 
 def list_actions(machine):
-    """Returns the functions that change a module after its import. A name that begins with a dot is of the node pack."""
+    """Returns the functions that change a module after its import.
+
+    A name that begins with a dot is of the node pack.
+    """
     if not machine.settings.ram_mib:
         return {}
     return {

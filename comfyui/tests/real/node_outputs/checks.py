@@ -318,7 +318,10 @@ class NodeOutputs(Case):
         self.assertGreater(len(result.run.previews), 1)
 
     def test_seeds(self):
-        """In sequences of edited prompts, a prompt is adopted unless it differs from its job, and is then like a fresh one."""
+        """In sequences of edited prompts, a prompt is adopted unless it differs from its job.
+
+        An adopted prompt is like a fresh one.
+        """
         served = total = 0
         for sequence in self.options.seeds:
             with self.subTest(seed=sequence):

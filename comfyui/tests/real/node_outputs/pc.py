@@ -139,7 +139,10 @@ class Case(unittest.TestCase):
         return fresh
 
     def assert_served(self, *builds):
-        """Runs workflows in order, each with a new seed. Each must be adopted, and have the values of a fresh ComfyUI."""
+        """Runs workflows in order, each with a new seed.
+
+        Each must be adopted, and have the values of a fresh ComfyUI.
+        """
         results = [self.serve(build, seed) for seed, build in enumerate(builds)]
         for seed, (build, result) in enumerate(zip(builds, results)):
             self.assertEqual(result.engine, "comfyui", result.log)

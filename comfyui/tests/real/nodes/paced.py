@@ -44,7 +44,10 @@ def watch_requests(package):
 
 
 def add_step_function(model, function):
-    """Gives the model's samplings no key, as another pack's patch does. In the repository, it counts as distorch's code."""
+    """Gives the model's samplings no key, as another pack's patch does.
+
+    In the repository, it counts as distorch's code.
+    """
     opaque = object()
     model.set_model_sampler_post_cfg_function(lambda args: opaque and function(args))
 
@@ -87,7 +90,10 @@ class Paced:
 
 
 class SlowHere:
-    """Slows the steps of ComfyUI's own model, as a weak GPU would. The cluster's are slower still while "hold-link" exists."""
+    """Slows the steps of ComfyUI's own model, as a weak GPU would.
+
+    The cluster's are slower still while "hold-link" exists.
+    """
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
 
@@ -107,7 +113,10 @@ class SlowHere:
 
 
 class ClusterFault:
-    """Affects only a model of the cluster. "hold" waits for "hold-cluster", "nan" spoils the last step, and any other text is raised."""
+    """Affects only a model of the cluster.
+
+    "hold" waits for "hold-cluster", "nan" spoils the last step, and any other text is raised.
+    """
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
 

@@ -72,7 +72,7 @@ class OnePC(unittest.TestCase):
         self.assertEqual(pc.read_child_usage().file_reads, before)
 
     def test_a_compiled_model_follows_its_options(self):
-        """ComfyUI's node removes the guards on those options, so the graph of the first prompt would serve the second."""
+        """ComfyUI's node removes the guards on those options, so the first prompt's graph would serve the second."""
 
         def make_prompt(scale, is_compiled=True):
             def patch(g, model):

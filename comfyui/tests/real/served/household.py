@@ -88,9 +88,8 @@ class Household:
             paths[order] = {"custom_nodes": str(self._folder / order), "is_default": order == "Before"}
         config = self._folder / "paths.yaml"
         config.write_text(json.dumps(paths), encoding="utf-8")
-        guesses = shutil.copy(
-            PACKS / "guesses.py", self._folder
-        )  # In the repository, it would count as distorch's code.
+        # In the repository, the file would count as distorch's code.
+        guesses = shutil.copy(PACKS / "guesses.py", self._folder)
         packs = {
             "distorch": PACK,
             "small_models.py": PACKS / "small_models.py",
