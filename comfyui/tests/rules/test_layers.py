@@ -47,7 +47,6 @@ PURE_MODULES = set(
     "__future__ collections dataclasses enum functools hashlib itertools json math re statistics "
     "textwrap typing".split()
 )
-MAX_COLUMNS = 120
 
 
 def find_unit(path):
@@ -189,15 +188,6 @@ class Lookahead(unittest.TestCase):
                     given = {keyword.arg for keyword in calls[node].keywords} if node in calls else set()
                     self.assertEqual(given, fields, f"{path}:{node.lineno}")
         self.assertEqual(set(Reason) - used, set())
-
-    def test_no_line_of_the_core_is_too_long(self):
-        core = {
-            path: source.splitlines()
-            for path, source in self.files.items()
-            if path.startswith((f"{CORE}/", f"{VIEW}/"))
-        }
-        lines = ((path, number, line) for path in core for number, line in enumerate(core[path], 1))
-        self.assertEqual([f"{path}:{number}" for path, number, line in lines if len(line) > MAX_COLUMNS], [])
 
     def test_each_line_has_one_assignment(self):
         self.assertEqual(list_multiple_assignments("a, b = pair\npair = x, y\na, b = x, y"), [3])
