@@ -129,7 +129,7 @@ class Run:
             self.numerics = metadata.get("numerics", self.numerics)
             if line := speed.describe_ignored(self.choices, metadata.get("class", "")):
                 self._hear(speed.IGNORED, line)
-                self.outcome.kernel_note = line
+            self.outcome.kernel_note = speed.describe_substitution(self.choices, metadata.get("class", ""))
             if delay := metadata.get("delay"):
                 self._hear(delay, f"step {self.step + 1} took longer: {delay}")
             if self.numerics.startswith("changed at "):

@@ -113,8 +113,13 @@ class Observer:
             if is_for_group:
                 self._checker.group.keep(item, sampler, reference)
 
+        def decline(declined: ModelFile, obstacle: str) -> None:
+            self._checker.decline(declined, obstacle)
+            if is_for_group:
+                self._checker.group.decline(item, sampler, obstacle)
+
         if further:
-            self._checker.decline(file, "the sampler uses several model files")
+            decline(file, "the sampler uses several model files")
             return []
         self._checker.decline(file, plan.obstacle or "no step of this workflow's sampler could be kept yet")
         dropped = next((f"the loader's {setting}" for setting in move.dropped), "")
@@ -128,7 +133,7 @@ class Observer:
             ):
                 patcher, cause = entry.outputs[socket][0], self._find_change(models[0], stamps) or dropped
                 reference = Reference(file, setup, item, (node, socket), weakref.ref(models[0]), cause)
-                captures.setdefault(id(patcher), _Capture(patcher, reference, keep, self._checker.decline))
+                captures.setdefault(id(patcher), _Capture(patcher, reference, keep, decline))
         return list(captures.values())
 
     def _find_change(self, model: Any, stamps: dict[str, tuple[int, ...]]) -> str:

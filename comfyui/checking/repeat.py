@@ -70,9 +70,8 @@ class _Sampler:
         kept, options, patcher = self._forward, extra_args["model_options"], guider.model_patcher
         conditions = [guider.conds[name] if name else None for name in kept.names]
         outputs = comfy.samplers.calc_cond_batch(guider.inner_model, conditions, kept.x, kept.sigma, options)
-        error = verdict.measure_error(
-            kept.x, kept.denoised, [output for name, output in zip(kept.names, outputs) if name]
-        )
+        found = [output for name, output in zip(kept.names, outputs) if name]
+        error = verdict.measure_parts(kept.x, kept.denoised, found, kept.arguments.get("latent_shapes") or ())
         is_same = model_changes.digest_data(patcher, kept.sigma) == kept.digest
         cause = (
             model_changes.find_patch(patcher, options)

@@ -34,6 +34,23 @@ def measure_error(x: torch.Tensor, expected: Sequence[torch.Tensor], found: Sequ
     return max(errors) if all(map(math.isfinite, errors)) else None
 
 
+def measure_parts(
+    x: torch.Tensor, expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor], shapes: Sequence[Sequence[int]]
+) -> float | None:
+    """Is like measure_error, but measures each latent that ComfyUI has packed into x. A video would hide its sound."""
+    sizes = [math.prod(shape[1:]) for shape in shapes]
+    if len(sizes) < 2 or sum(sizes) != x.shape[-1]:
+        return measure_error(x, expected, found)
+    errors = []
+    for index, part in enumerate(x.split(sizes, -1)):
+        wanted, got = ([each.split(sizes, -1)[index] for each in side] for side in (expected, found))
+        if all(is_measurable(part, each) for each in wanted):
+            if (error := measure_error(part, wanted, got)) is None:
+                return None
+            errors.append(error)
+    return max(errors) if errors else measure_error(x, expected, found)
+
+
 def is_measurable(x: torch.Tensor, denoised: torch.Tensor) -> bool:
     """Returns whether ComfyUI's own output can be a reference. It is zero if no condition was active."""
     return bool(denoised.isfinite().all() and denoised.any() and (x != denoised).any())

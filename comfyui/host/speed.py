@@ -164,3 +164,12 @@ def describe_ignored(names: list[str], numerics_class: str) -> str:
     ignored = ", ".join(name for name in names if name not in applied)
     kernels = f" ({numerics_class})" if numerics_class else ""
     return ignored and f"the cluster uses its own kernels{kernels} instead of {ignored}"
+
+
+def describe_substitution(names: list[str], numerics_class: str) -> str:
+    """Is like describe_ignored, but also names the cluster's kernel that stands for a quantised attention."""
+    own = re.search(r"\+attention=([^+/]+)", numerics_class)
+    replaced = next((name for name in names if name in QUANTISED_ATTENTION), "")
+    if own is None or not replaced:
+        return describe_ignored(names, numerics_class)
+    return f"the cluster uses the attention kernel {own[1]} for this workflow's {replaced}"

@@ -72,6 +72,9 @@ class Reason(enum.Enum):
         "no result of {name} has been compared on all GPUs together yet, which needs a video on this GPU first. "
         "All together would skip that check"
     )
+    GROUP_UNCHECKABLE = (
+        "no result of {name} can be compared on all GPUs together, because {cause}. All together would skip that check"
+    )
     GROUP_MISMATCH = "the result of {name} on all GPUs together {error}, which rounding does not explain"
     COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share an image"
 

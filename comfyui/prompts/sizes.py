@@ -43,13 +43,14 @@ def find_forward_size(prompt: Prompt, sampler: str) -> Size:
 
 
 def is_video(prompt: Prompt, sampler: str) -> bool:
-    """Returns whether a sampler's latent begins at a node with a length other than 1.
+    """Returns whether a sampler's latent begins at a video, or at a node with a width and a length other than 1.
 
     Another node may compute that length.
     """
     prompt = graph.drop_disabled_branches(prompt)
-    sources = (node for node in _list_sources(prompt, sampler) if "length" in prompt[node]["inputs"])
-    return any(_read_number(prompt, node, "length") != 1 for node in sources)
+    sources = _list_sources(prompt, sampler)
+    sized = (node for node in sources if prompt[node]["inputs"].keys() >= {"width", "length"})
+    return "video" in prompt[sources[-1]]["inputs"] or any(_read_number(prompt, node, "length") != 1 for node in sized)
 
 
 def _passes_model(prompt: Prompt, node: str) -> bool:

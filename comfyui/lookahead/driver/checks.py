@@ -21,10 +21,15 @@ from .job_data.requests import Payloads
 class GroupChecks(Protocol):
     """The check of all GPUs together, which a video needs before it moves there for speed."""
 
+    divides_videos: bool  # The dispatcher copies that setting here.
+
     def find_doubt(self, item: Queued, household: Household) -> GroupDoubt | None: ...
 
     def verify(self, item: Queued, node: str, household: Household, find_output: Callable[[Link], Any]) -> None:
         """Raises an error if the cluster must not compute a node. find_output reads ComfyUI's cache."""
+
+    def refuse_failed(self, item: Queued, node: str, household: Household) -> None:
+        """Is like verify, but accepts a model without an outcome."""
 
     def forget_failures(self) -> None: ...
 

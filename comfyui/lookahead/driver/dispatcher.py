@@ -190,7 +190,8 @@ class Dispatcher:
 
     def judge_videos(self, *items: Queued | None) -> dict[str, GroupDoubt | None]:
         """Returns the value of Tick.group_doubts for some prompts. A later one replaces an earlier one of its shape."""
-        household = self.query(lambda state: state.household)
+        household, divides_videos = self.query(lambda state: (state.household, state.settings.divides_videos))
+        self.checks.group.divides_videos = bool(divides_videos)
         videos = (item for item in items if item is not None and item.plan.is_video and household.others)
         return {item.plan.shape: self.checks.group.find_doubt(item, household) for item in videos}
 

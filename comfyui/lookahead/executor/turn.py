@@ -91,7 +91,7 @@ class Turn(progress.ProgressHandler):
         self._reference: ReferenceRecorder | None = None
         self._shared: dict[str, SharedSampling] = {}  # by sampler
         self._stepped_node = ""  # the latest one that has reported a step
-        self._needs_group_check = False  # all GPUs together have got this video for speed
+        self._video_cause: Cause | None = None  # why all GPUs together have got a video that ComfyUI could compute
         self._is_cancelled = False  # before ComfyUI has begun it
         self._computed: set[str] = set()  # the nodes that have run at their turn
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
@@ -124,7 +124,7 @@ class Turn(progress.ProgressHandler):
             self._substitution = self._substituter.substitute(self._item, plan, placement)
             has_fallback = not placement.keeps_loaders and not route.is_required
             self._fallback = Fallback(self._item, self._substitution, self._cache) if has_fallback else None
-            self._needs_group_check = placement.engine is Engine.VIDEO and route.cause is Cause.SPEED
+            self._video_cause = route.cause if placement.engine is Engine.VIDEO and not route.is_needed else None
         elif self._plan.moves:
             data = None
             if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
@@ -335,12 +335,19 @@ class Turn(progress.ProgressHandler):
 
     async def _adopt_or_call(self, node: str, call: Call, instance: Any, inputs: Inputs, **options: Any) -> Any:
         """Takes the arguments of call. Only a fallback passes options."""
-        if self._needs_group_check and self._fallback is not None and not self._fallback.reason:
-            household = self._dispatcher.query(lambda state: state.household)
-            self._dispatcher.checks.group.verify(self._item, node, household, self._read_output)
+        if self._video_cause is not None and self._fallback is not None and not self._fallback.reason:
+            self._check_group(node)
         if self._adoption is None or self._fallback is not None and self._fallback.reason:
             return await call(instance, inputs, **options)
         return await self._adoption.run(node, call, instance, inputs)
+
+    def _check_group(self, node: str) -> None:
+        """A picked video returns without a check, but not to a model that has failed one."""
+        household = self._dispatcher.query(lambda state: state.household)
+        if self._video_cause is Cause.SPEED:
+            self._dispatcher.checks.group.verify(self._item, node, household, self._read_output)
+        else:
+            self._dispatcher.checks.group.refuse_failed(self._item, node, household)
 
     def _read_output(self, link: graph.Link) -> Any:
         node, socket = link

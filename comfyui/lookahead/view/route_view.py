@@ -100,7 +100,7 @@ def list_notices(state: State) -> list[str]:
     if route_times.has_run_out_of_memory(state, plan):
         notices.append("This GPU has run out of memory with the latest size, so that size starts on another GPU.")
     if route_times.has_disappointed_together(state, plan):
-        notices.append("All GPUs together were much slower than expected with the latest workflow.")
+        notices.append("All GPUs together were slower than expected with the latest workflow.")
     if (doubt := state.routing.group_doubts.get(plan.shape)) is not None and doubt.mismatch:
         notices.append(f"This video stays on one GPU, because {doubt.reason}.")
     return notices

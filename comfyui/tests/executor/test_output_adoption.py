@@ -7,6 +7,8 @@ import asyncio
 import unittest
 from unittest import mock
 
+import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
+
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
 from comfyui.lookahead.outputs import file_stamps, results

@@ -13,7 +13,7 @@ def make_video(strength=0.5, **nodes):
     lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=strength)
     text = node("WithVision", conditioning=["text", 0])
     sampler = make_sampler(model=["lora", 0], positive=["vision", 0])
-    return make_prompt(latent=node("EmptyClip", length=5), lora=lora, vision=text, sampler=sampler, **nodes)
+    return make_prompt(latent=node("EmptyClip", width=64, length=5), lora=lora, vision=text, sampler=sampler, **nodes)
 
 
 class VideoGroups(Scene):
@@ -46,5 +46,11 @@ class VideoGroups(Scene):
         self.assert_local(self.run_shared(make_video()))
 
         self.comfyui.request("/distorch/retry", {})
-        self.assert_counts(self.run_shared(make_video()), 0, STEPS)
+        renumbered = make_video()
+        renumbered["other"] = renumbered.pop("lora")
+        renumbered["sampler"]["inputs"]["model"] = ["other", 0]
+        self.assert_counts(self.run_shared(renumbered), 0, STEPS)
         self.assertIn("on all GPUs together differs from ComfyUI's by 0.0 %", self.read_log())
+
+        self.SETTINGS = {**SWITCH_ON, "distorch.divideVideos": False}  # A pass holds for one value of this setting.
+        self.assert_local(self.run_shared(make_video()))

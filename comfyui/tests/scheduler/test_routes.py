@@ -267,7 +267,7 @@ class Speed(Routes):
         self.estimates = estimate(8, 8, 3)
         self.seconds[TOGETHER] = 9
         self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
-        self.assertIn("much slower than expected", self.read_tab()["returned"][0])
+        self.assertIn("slower than expected", self.read_tab()["returned"][0])
         self.restart()
         self.tick()
         self.assertEqual(self.run_image(), HERE)

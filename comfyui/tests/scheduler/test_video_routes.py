@@ -5,14 +5,21 @@
 
 import dataclasses
 import unittest
+from unittest import mock
 
-from prompts import node, sampler
+import torch
+from prompts import node, pure, sampler
+from simulation import workflows
+from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Prompt
+from simulation.world import World
 
-from comfyui.checking import rounding
+from comfyui.checking import rounding, verdict
+from comfyui.host import speed
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.options import Settings
 from comfyui.lookahead.core.placement.routes import GroupDoubt
-from comfyui.lookahead.core.timing.estimates import TOGETHER
+from comfyui.lookahead.core.placement.switch import SAGE_NODE
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.driver import stored_origins
 from comfyui.lookahead.driver.planning.plans import Entry
@@ -105,6 +112,18 @@ class VideoRoutes(test_routes.Routes):
         self.seconds[TOGETHER] = 141
         self.assertEqual(self.run_images(4), [HERE, TOGETHER, HERE, HERE])
 
+    def test_a_small_miss_of_the_forecast_can_be_undone_too(self):
+        self.expect_times(140, 400, 118)
+        self.seconds[TOGETHER] = 145
+        self.assertEqual(self.run_images(3), [HERE, TOGETHER, HERE])
+        self.assertIn("slower than expected", " ".join(self.read_tab()["returned"]))
+
+    def test_the_tab_says_why_no_step_can_be_kept(self):
+        self.doubt = GroupDoubt("large.safetensors", obstacle="the latent has more than 32 MiB")
+        self.expect_times(140, 400, 70)
+        self.assertEqual(self.run_images(2), [HERE, HERE])
+        self.assertIn("because the latent has more than 32 MiB", self.preview()["reason"])
+
     def test_the_shares_are_stored_and_other_ones_give_a_warning(self):
         self.expect_times(140, 400, 70)
         self.run_image()
@@ -121,6 +140,57 @@ class VideoRoutes(test_routes.Routes):
             self.assertEqual("divided it differently" in self.history["warning"], is_warned, self.history)
 
 
+class VideoWorld(World):
+    """All GPUs together are forecast to add their speeds, and pass each check."""
+
+    def post(self, event):
+        if isinstance(event, (events.Tick, events.RouteAsked)):
+            event = dataclasses.replace(event, group_doubts=mock.Mock(get=lambda *_: None))
+        return super().post(event)
+
+    def _estimate(self, action):
+        by_place = dict(super()._estimate(action).by_place)
+        speed_sum = sum(1 / gpu.slowdown for gpu in self.household.gpus)
+        by_place[TOGETHER] = by_place[TOGETHER]._replace(seconds=by_place[HERE].seconds / (0.93 * speed_sum))
+        return Estimates(by_place)
+
+
+class Evenings(unittest.TestCase):
+    def list_routes(self, slowdowns, model, patch=""):
+        """Returns the place of each of two videos, or "shared" for shared steps. patch is a MODEL node's class."""
+        make_nodes = workflows.make_nodes
+
+        def make_video(prompt):
+            nodes = make_nodes(prompt)
+            nodes["latent"]["inputs"]["length"] = 81
+            if patch:
+                nodes["patch"] = node(patch, model=["model", 0])
+                nodes["sampler"]["inputs"]["model"] = ["patch", 0]
+            return nodes
+
+        gpus = [GPU(OWN_GPU), *(GPU(f"gpu{i}", each, is_local=True) for i, each in enumerate(slowdowns))]
+        of_pack = {patch: dataclasses.replace(pure("MODEL"), is_pure=False, is_builtin=False)}
+        with mock.patch.object(workflows, "make_nodes", make_video), mock.patch.dict(workflows.CLASSES, of_pack):
+            world = VideoWorld(Household(gpus, settings=dataclasses.replace(VARIANTS["default"], divides_videos=True)))
+            routes = []
+            for index in range(2):
+                world.wait(30)
+                world.run_queue([Prompt(str(index), model, text=10 + index)])
+                chosen = [each.route for each in world.actions if isinstance(each, actions.RouteChosen)]
+                routes.append(chosen[-1])
+        return ["shared" if route.partner else route.place for route in routes]
+
+    def test_a_guided_video_gets_four_gpus_and_shares_its_steps_on_two(self):
+        model = Model("guided video", steps=20, step_seconds=20, load_seconds=20, forwards_per_step=2)
+        self.assertEqual(self.list_routes([1, 1, 1], model), [HERE, TOGETHER])
+        self.assertEqual(self.list_routes([1], model)[1], "shared")
+
+    def test_the_sage_attention_node_does_not_delay_the_move(self):
+        model = Model("video with a kernel", steps=4, step_seconds=25, load_seconds=20)
+        self.assertEqual(self.list_routes([2.8], model, SAGE_NODE), [HERE, TOGETHER])
+        self.assertEqual(self.list_routes([2.8], model._replace(name="patched video"), "Unknown"), [HERE, HERE])
+
+
 class Rules(unittest.TestCase):
     def test_a_latent_with_a_length_other_than_one_is_a_video(self):
         for length, expected in ((81, True), (["computed", 0], True), (1, False)):
@@ -131,6 +201,25 @@ class Rules(unittest.TestCase):
                 "sampler": node("KSampler", latent_image=["latent", 0]),
             }
             self.assertEqual(sizes.is_video(prompt, "sampler"), expected, length)
+
+    def test_the_frames_of_a_video_are_one_and_a_part_of_a_batch_is_none(self):
+        for source, expected in ((node("LoadVideo", video="a.mp4"), True), (node("ImageFromBatch", length=2), False)):
+            latent = node("VAEEncode", pixels=["source", 0])
+            prompt = {"source": source, "latent": latent, "sampler": node("KSampler", latent_image=["latent", 0])}
+            self.assertEqual(sizes.is_video(prompt, "sampler"), expected, source)
+
+    def test_a_video_does_not_hide_the_error_of_its_sound(self):
+        x = torch.zeros(1, 1, 1000)
+        expected = torch.ones(1, 1, 1000)
+        found = torch.cat([expected[..., :990], -expected[..., 990:]], -1)
+        self.assertAlmostEqual(verdict.measure_error(x, [expected], [found]), 0.2)
+        self.assertAlmostEqual(verdict.measure_parts(x, [expected], [found], [(1, 10, 99), (1, 10)]), 2.0)
+
+    def test_a_substituted_attention_kernel_is_named(self):
+        for kernels, expected in (("+attention=int8/tokens2", "kernel int8 for"), ("/tokens2", "instead of")):
+            note = speed.describe_substitution([speed.SAGE], f"torch/2.9/sm_86/f16{kernels}")
+            self.assertRegex(note, f"{expected} .*SageAttention")
+        self.assertEqual(speed.describe_substitution([], "torch/2.9/sm_86/f16+attention=int8"), "")
 
     def test_the_limit_follows_the_data_types_and_kernels(self):
         classes = (

@@ -244,6 +244,7 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.COMFYUI_UNTIMED()
     if place != TOGETHER or not plan.is_video:
         return None
-    unchecked = GroupDoubt("its model")
-    doubt = state.routing.group_doubts.get(plan.shape, unchecked) if engine is Engine.VIDEO else unchecked
+    if engine is not Engine.VIDEO:
+        return Reason.GROUP_UNCHECKABLE(name="its model", cause="its encoders and its VAE would have to move too")
+    doubt = state.routing.group_doubts.get(plan.shape, GroupDoubt("its model"))
     return doubt.reason if doubt else None

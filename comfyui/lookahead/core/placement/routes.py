@@ -43,11 +43,14 @@ class GroupDoubt(NamedTuple):
 
     file: str  # Of a diffusion model.
     mismatch: str = ""  # It completes "Its result". It is empty if there is nothing to compare yet.
+    obstacle: str = ""  # A clause on why there will be nothing to compare.
 
     @property
     def reason(self) -> Clause:
         if self.mismatch:
             return Reason.GROUP_MISMATCH(name=self.file, error=self.mismatch)
+        if self.obstacle:
+            return Reason.GROUP_UNCHECKABLE(name=self.file, cause=self.obstacle)
         return Reason.GROUP_UNCHECKED(name=self.file)
 
 

@@ -21,7 +21,7 @@ from ..timing.pace import Change
 from ..workers.job import Purpose
 from . import filters, pins
 from .division import Partner
-from .routes import Cause, Engine, Option, Pin, Sharing, Situation
+from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Sharing, Situation
 
 
 def is_routed(state: State, item: Queued) -> bool:
@@ -100,7 +100,16 @@ def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> S
             is_equal = gpu.equals_own and gpu.name not in state.routing.unequal_partners
             partner = Partner(gpu.name, gpu.key or gpu.name, percent, is_equal)
             found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
-    return max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
+    best = max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
+    return None if best is None or _must_time_comfyui(state, plan, by_place[TOGETHER], best) else best
+
+
+def _must_time_comfyui(state: State, plan: Plan, together: Option, sharing: Sharing) -> bool:
+    """Shared steps do not time ComfyUI, so they would keep a video from all GPUs together for ever."""
+    if together.engine is not Engine.VIDEO or together.timing is None or together.obstacle:
+        return False
+    is_faster = MIN_SHARED_SPEEDUP * together.timing.seconds <= sharing.timing.seconds
+    return is_faster and not state.forecast.has_timed_comfyui(plan)
 
 
 def _explain_sharing_backoff(state: State, plan: Plan) -> str:

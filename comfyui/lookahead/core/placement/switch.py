@@ -19,6 +19,8 @@ from ..retries.backoffs import Attempt, Backoffs, Scope
 from ..timing.forecast import Forecast
 from ..workers.job import ClusterFault, Job
 
+# KJNodes' node only chooses an attention kernel. A whole video in the background would be a long wait for that proof.
+SAGE_NODE = "PathchSageAttentionKJ"
 MAX_WORKFLOWS = 32
 MAX_SLOW_IMAGES = 3  # in a row, after which a shared workflow returns to ComfyUI
 # A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
@@ -58,7 +60,7 @@ class Switch:
         self._backoffs = table
         self._outbox = outbox
         self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
-        self._clean_classes: set[str] = set()  # that a confined child has run to their end
+        self._clean_classes = {SAGE_NODE}  # and those that a confined child has run to their end
         self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
 
     def _find(self, plan: Plan) -> _Workflow:

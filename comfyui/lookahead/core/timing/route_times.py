@@ -168,11 +168,17 @@ def has_run_out_of_memory(state: State, plan: Plan) -> bool:
 
 
 def has_disappointed_together(state: State, plan: Plan) -> bool:
-    """Returns whether all GPUs together were measured to be much slower than estimated."""
+    """Returns whether all GPUs together were measured to be much slower than estimated.
+
+    For a video it suffices that they were no faster than ComfyUI.
+    """
     estimates = find_estimates(state, make_subject(state, plan))
     timing = _time_together(state, plan, estimates)
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    return timing is not None and timing.is_measured and timing.seconds > schedule.SLOW * expected
+    limit = schedule.SLOW * expected
+    if plan.is_video and (here := _time_here(state, plan, estimates)) is not None:
+        limit = min(limit, here.seconds)
+    return timing is not None and timing.is_measured and timing.seconds > limit
 
 
 def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:

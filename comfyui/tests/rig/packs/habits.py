@@ -412,11 +412,11 @@ class Photo(nodes.Node):
 
 
 class EmptyClip(nodes.Node):
-    INPUTS = {"length": "INT"}
+    INPUTS = {"width": "INT", "length": "INT"}
     RETURN_TYPES = ("LATENT",)
 
-    def run(self, length):
-        return nodes.EmptySD3LatentImage().run(64, 64, 1)
+    def run(self, width, length):
+        return nodes.EmptySD3LatentImage().run(width, 64, 1)
 
 
 class WithVision(nodes.Node):
