@@ -86,7 +86,7 @@ export async function video(household) {
   let otherSeed;
   let shared;
   try {
-    otherSeed = await expectRoute(household, first, "here");
+    otherSeed = await withRoute(household, "here", () => expectRoute(household, first, "here"));
     shared = await expectRoute(household, second, "together");
     const [{ distorch }] = Object.values(den.call("/history?max_items=1"));
     const [{ engine, gpus }] = Object.values(distorch.samplers);
