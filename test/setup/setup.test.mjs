@@ -18,9 +18,9 @@ import {
   modelFile,
   openTab,
   postClick,
+  recordReadmeQueue,
   remove,
   runQueue,
-  saveReadmeImage,
   see,
 } from "./steps.mjs";
 import { cloneRepository, makeLine, proxyPort, send, startProxy } from "./visitor.mjs";
@@ -150,7 +150,7 @@ test("two ComfyUIs", async (t) => {
   await attic.page.close();
   t.diagnostic(`first queue: ${await runQueue(den, 8)}`);
   await den.page.locator("[data-pc-check=checked]").waitFor();
-  await saveReadmeImage(den, 4);
+  await recordReadmeQueue(den, 6);
   await checkDashboard(den);
 
   await Promise.all(pcs.map((pc) => pc.switchOff()));
@@ -169,7 +169,7 @@ test("two ComfyUIs", async (t) => {
     await assertRemoved(pc, "0.0.0.0:8188");
   }
   assert.deepEqual(readdirSync(join(den.comfyUI, "models/diffusion_models")), [modelFile]);
-  assert.equal(readdirSync(join(den.comfyUI, "output")).filter((name) => name.endsWith(".png")).length, 20);
+  assert.equal(readdirSync(join(den.comfyUI, "output")).filter((name) => name.endsWith(".png")).length, 22);
 });
 
 test("a second ComfyUI on the first PC, and three models of one name", async (t) => {

@@ -4,10 +4,12 @@
 // The steps that a user takes in a PC's browser.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
 import { root, until } from "../page/harness/cluster.mjs";
-import { comfyURL } from "./household.mjs";
+import { comfyURL, python } from "./household.mjs";
 
 export const modelFile = "my_model.safetensors";
 
@@ -47,7 +49,7 @@ export function makeWorkflow() {
 }
 
 /**
- * Runs in the page. It fits the workflow into the window of README's screenshot. The node that slows the steps down is
+ * Runs in the page. It fits the workflow into the window of README's recording. The node that slows the steps down is
  * removed from the canvas, and stays in the queued prompts.
  */
 function arrangeNodes() {
@@ -62,29 +64,35 @@ function arrangeNodes() {
   Object.assign(canvas.ds, { scale: 0.9, offset: [450, 140] });
 }
 
-/** Queues the workflow, and waits until attic is in the middle of a queued prompt. */
 async function startQueue(pc, count) {
   await pc.page.evaluate((nodes) => window.app.loadApiJson(nodes, "My workflow"), makeWorkflow());
   await pc.page.evaluate((times) => window.app.queuePrompt(0, times), count);
   await pc.page.evaluate(arrangeNodes);
-  await pc.page.locator(".distorch-gpu", { hasText: /^attic.*queued prompt.*step [3-8]/ }).waitFor();
 }
 
-/** Runs a further queue, and saves README's docs/img/comfyui-two-pcs.png while the tab shows the last one's gain. */
-export async function saveReadmeImage(pc, count) {
+/** Runs a further queue, and saves README's docs/img/comfyui-two-pcs.gif. It has one frame for each second. */
+export async function recordReadmeQueue(pc, count) {
   const size = pc.page.viewportSize();
   await pc.page.setViewportSize({ ...size, height: 600 });
   await startQueue(pc, count);
-  await pc.saveScreenshot("readme");
+  const frames = [];
+  const saveFrame = () => {
+    frames.push(join(pc.folder, `frame-${frames.length}.png`));
+    return Promise.all([pc.page.screenshot({ path: frames.at(-1) }), sleep(1000)]);
+  };
+  await until("the queue to end", async () => {
+    await saveFrame();
+    return pc.page.evaluate(async () => (await (await fetch("/prompt")).json()).exec_info.queue_remaining === 0);
+  });
+  for (let i = 0; i < 3; i++) await saveFrame(); // The tab then shows this queue's gain.
   await pc.page.setViewportSize(size);
-  await until("the queue to end", () =>
-    pc.page.evaluate(async () => (await (await fetch("/prompt")).json()).exec_info.queue_remaining === 0),
-  );
+  execFileSync(python, [join(root, "test/setup/animate.py"), join(pc.folder, "comfyui-two-pcs.gif"), ...frames]);
 }
 
 /** Queues the workflow in a ComfyUI that has run nothing yet, and returns the sidebar's summary of the queue. */
 export async function runQueue(pc, count) {
   await startQueue(pc, count);
+  await pc.page.locator(".distorch-gpu", { hasText: /^attic.*queued prompt.*step [3-8]/ }).waitFor();
   await pc.saveScreenshot("working");
   const summary = await pc.page.locator(".distorch-tab [data-last-queue]").innerText();
   await pc.saveScreenshot("finished");
