@@ -74,8 +74,8 @@ func (h *Host) Dial(addr string, node NodeID) (*grpc.ClientConn, error) {
 // DialPatiently returns a new connection that outlasts a short stall of the network, and is closed when ctx ends. It is
 // for a stream whose loss costs more than a late detection of a lost node.
 func (h *Host) DialPatiently(ctx context.Context, addr string, node NodeID) (*grpc.ClientConn, error) {
-	patience := grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: StallTimeout})
-	c, err := h.newConn(target{addr, node}, h.dialContext, patience)
+	longKeepalive := grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: StallTimeout})
+	c, err := h.newConn(target{addr, node}, h.dialContext, longKeepalive)
 	if err == nil {
 		context.AfterFunc(ctx, func() { _ = c.Close() })
 	}

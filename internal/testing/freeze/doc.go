@@ -2,4 +2,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package freeze suspends a process for a test on Linux.
+//
+// Only tests import it.
 package freeze
