@@ -54,3 +54,8 @@ class VideoGroups(Scene):
 
         self.SETTINGS = {**SWITCH_ON, "distorch.divideVideos": False}  # A pass holds for one value of this setting.
         self.assert_local(self.run_shared(make_video()))
+
+        self.assert_local(self.comfyui.run(make_video()))
+        self.assert_counts(self.comfyui.run(renumbered), 0, STEPS)  # A picked video returns without a check.
+        self.assert_local(self.run_shared(make_video(), factor=1.2))
+        self.assert_local(self.comfyui.run(renumbered))
