@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/freeze"
+	"github.com/distorch/distorch/internal/testing/freezetest"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -183,7 +183,7 @@ func TestWindowsWithTwoGPUs(t *testing.T) {
 	t.Run("one worker is lost", func(t *testing.T) {
 		near, far := takeBuffer(t, a.Buffer, n), takeBuffer(t, b.Buffer, n)
 		worker, _ := os.FindProcess(b.(engine.Supervised).WorkerPID())
-		freeze.Process(t, worker.Pid)
+		freezetest.Process(t, worker.Pid)
 		copied := a.Copy(near, 0, far, 0, n)
 		if err := worker.Kill(); err != nil {
 			t.Fatal(err)

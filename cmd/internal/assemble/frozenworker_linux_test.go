@@ -14,7 +14,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
-	"github.com/distorch/distorch/internal/testing/freeze"
+	"github.com/distorch/distorch/internal/testing/freezetest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -77,7 +77,7 @@ func TestFrozenPyTorchWorker(t *testing.T) {
 	}
 
 	began := time.Now()
-	freeze.Process(t, workerA())
+	freezetest.Process(t, workerA())
 	if got, err := forward(1); err != nil || !bytes.Equal(got, want) {
 		t.Fatalf("after the freeze: another output, or %v", err)
 	}

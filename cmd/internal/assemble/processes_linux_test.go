@@ -25,7 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/freeze"
+	"github.com/distorch/distorch/internal/testing/freezetest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -80,7 +80,7 @@ func TestFrozenAndKilledAgents(t *testing.T) {
 		expectError(t, err, append(words, "stage 1 on node b (blocks 2-5)")...)
 	}
 
-	freeze.Process(t, b.cmd.Process.Pid)
+	freezetest.Process(t, b.cmd.Process.Pid)
 	lost(forward, 1, "silent", "frozen")
 	b.signal(syscall.SIGCONT)
 	forward = forwards(t, conn)

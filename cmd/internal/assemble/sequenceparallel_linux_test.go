@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/members"
-	"github.com/distorch/distorch/internal/testing/freeze"
+	"github.com/distorch/distorch/internal/testing/freezetest"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -218,7 +218,7 @@ func TestLostMember(t *testing.T) {
 		}
 	}
 	until("by both", 2)
-	freeze.Process(t, other.cmd.Process.Pid)
+	freezetest.Process(t, other.cmd.Process.Pid)
 	until("with one frozen", 1)
 	other.signal(syscall.SIGCONT)
 	until("by both again", 2)

@@ -21,7 +21,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/testing/freeze"
+	"github.com/distorch/distorch/internal/testing/freezetest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -140,7 +140,7 @@ func TestLostRankOfIsland(t *testing.T) {
 	}
 	awaitTensorParallel(t, conn, 2, false)
 	frozen := second()
-	freeze.Process(t, frozen.cmd.Process.Pid)
+	freezetest.Process(t, frozen.cmd.Process.Pid)
 	defer frozen.kill()
 	if got, err := forward(2); err != nil || string(got) != string(want) {
 		t.Fatalf("with one frozen: other bits, or %v", err)
