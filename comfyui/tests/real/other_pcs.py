@@ -4,7 +4,7 @@
 """With Use my other GPUs, a second PC samples the queued prompts of unchanged workflows, beside other node packs.
 
 The agents a and b count as ComfyUI's PC. The other PC has PyTorch, so it also decodes.
-The route is As before, and the agent computes: these checks cover an upgraded ComfyUI and the replay of forwards.
+The route is As before, and the agent computes: these checks cover an upgraded ComfyUI and an agent's outputs.
 test/setup covers Automatic with guest children.
 """
 
@@ -14,6 +14,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
 import threading
@@ -50,7 +51,9 @@ class Household(Base):
         )
         cls.agents.callback((models / "vae" / VAE).unlink)
         cls.agents.enter_context(patches.torch_agent(world.cluster, ATTIC))
-        packs = {file.name: file for file in (HERE / "packs").glob("*.py")}
+        # A link into distorch's folder would make these nodes count as distorch's own code.
+        copies = shutil.copytree(HERE / "packs", world.folder / f"{cls.__name__}-packs")
+        packs = {file.name: file for file in copies.glob("*.py")}
         cls.comfy = world.boot(cls.__name__, [*FLAGS, *cls.cache_flags], packs, {"DISTORCH_LOCAL_NODES": "a,b"})
         cls.agents.callback(cls.comfy.stop)
         cls.input, cls.output = cls.comfy.base / "input", cls.comfy.base / "output"
@@ -115,6 +118,10 @@ class Household(Base):
 
     def is_served(self, run):
         return bool(re.search(SERVED, "".join(self.comfy.finish(run).texts)))
+
+    def count_samplings(self, tag):
+        """Returns how many sampling loops of a prompt ComfyUI has run, with computed or with replayed steps."""
+        return sum(self.journal(event, "comfyui").count(tag) for event in ("start", "replay"))
 
     def read_last_image(self):
         """Returns the tab's headline about the latest sampling on another GPU."""
@@ -182,7 +189,7 @@ class OtherPCs(Household):
         nodes = {node for d in self.world.cluster.deployments() for node in self.world.cluster.plan_nodes(d["name"])}
         self.assertEqual(nodes, {ATTIC})
         self.assertNotIn("not sampled ahead whole", self.log())
-        self.assertGreaterEqual(self.log().count("computed ahead"), len(ahead), "each decoding is a hit")
+        self.assertNotIn("model call", self.log(), "ComfyUI has replayed a sampler or a decoding")
         self.assertIn(f'press "Run on {ATTIC}"', self.log())
         (repeated,) = self.queue([self.prompt(**ahead[0].graph.recipe)], extra_data={"distorch_run_on": ATTIC})
         self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
@@ -240,7 +247,7 @@ class OtherPCs(Household):
         runs, ahead = self.serve(habit)
         self.assert_like_comfyui(runs)
         for run in ahead:
-            self.assertEqual(self.journal("replay", "comfyui").count(run.graph.tag), 2)
+            self.assertEqual((self.is_served(run), self.count_samplings(run.graph.tag)), (True, 0))
             self.assertIn({"text": [str(run.graph.recipe["seed"])]}, run.outputs.values())
         self.assertEqual(self.journal("load", "child"), [])
 
@@ -262,9 +269,8 @@ class OtherPCs(Household):
         self.image(runs[-1])
         self.assertEqual((self.output / log).read_text(), "detailed\n" * len(runs))
         for run in ahead:
-            self.assertEqual(
-                [run.graph.tag in self.journal(event, "comfyui") for event in ("replay", "local")], [True, True]
-            )
+            self.assertEqual(self.count_samplings(run.graph.tag), 1, "ComfyUI runs only the detailer")
+            self.assertIn(run.graph.tag, self.journal("local", "comfyui"))
 
     def test_e_counting_node(self):
         def make_habit():
@@ -299,7 +305,7 @@ class OtherPCs(Household):
         )
         self.assert_like_comfyui(runs, [{"seed": start + i} for i in range(len(runs))])
 
-    def test_e_miss_after_hits(self):
+    def test_e_other_noise_levels_in_the_child(self):
         def habit(g, inputs):
             sigmas = g.add("BasicScheduler", model=inputs["model"], scheduler="simple", steps=STEPS, denoise=1.0)
             return g.add(
@@ -312,11 +318,9 @@ class OtherPCs(Household):
         runs, (first, *_) = self.serve(habit)
         self.release()
         self.image(runs[-1])
-        self.assertEqual(
-            [first.graph.tag in self.journal(event, "comfyui") for event in ("replay", "end")], [True, True]
-        )
-        (repeated,) = self.queue([self.prompt(**first.graph.recipe)], extra_data={"distorch_run_on": ATTIC})
-        self.assertTrue(torch.equal(self.latent(repeated), self.latent(first)))
+        self.assertIn(first.graph.tag, self.journal("local", "comfyui"))
+        self.assertIn("(SamplerCustomAdvanced), which had other inputs", self.log())
+        self.assertFalse(any(map(self.is_served, runs)))
         self.assert_like_comfyui(runs)
 
     def test_f_native_write(self):
@@ -418,7 +422,7 @@ class OtherPCs(Household):
         self.assertTrue(
             torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": g.recipe["seed"]}])))
         )
-        self.assertIn("(HabitPassingSampler) runs again in ComfyUI", self.log())
+        self.assertIn("ComfyUI repeats HabitPassingSampler", self.log())
 
     def prepare_next(self, seed):
         g = self.prompt(seed)
@@ -440,7 +444,7 @@ class OtherPCs(Household):
         (run,) = self.queue([g])
         self.assertTrue(self.is_served(run))
         self.image(*self.queue([g]))  # ComfyUI's cache has it
-        self.assertEqual((self.journal("replay", "comfyui"), self.journal("start", "comfyui")), ([g.tag], []))
+        self.assertEqual(self.count_samplings(g.tag), 0)
 
         (self.input / "hold-child").touch()
         guess = self.prepare_next(3)
@@ -561,7 +565,7 @@ class OtherPCs(Household):
 
         runs, ahead = self.serve(habit)
         self.assert_like_comfyui(runs)
-        self.assertEqual({self.journal("replay", "comfyui").count(run.graph.tag) for run in ahead}, {2})
+        self.assertEqual({(self.is_served(run), self.count_samplings(run.graph.tag)) for run in ahead}, {(True, 0)})
 
     def test_c_pickled_controlnet(self):
         models = self.comfy.base / "models"
@@ -596,10 +600,8 @@ class OtherPCs(Household):
         runs, (served, *_) = self.serve(habit, count=1)
         self.release()
         self.image(runs[-1])
-        self.assertEqual(
-            [f"unet-{served.graph.tag}" in self.journal(event, "comfyui") for event in ("replay", "end", "local")],
-            [True, False, False],
-        )
+        self.assertIn(f"unet-{served.graph.tag}", self.journal("end", "child"))
+        self.assertEqual(self.count_samplings(f"unet-{served.graph.tag}"), 0)
         alone = self.run_alone(
             [served.graph.recipe, {**served.graph.recipe, "habit": lambda g, inputs: habit(g, inputs, 0.0)}]
         )
