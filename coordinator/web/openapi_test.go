@@ -222,7 +222,10 @@ func TestExamplesOfMetadata(t *testing.T) {
 			t.Errorf("%s: %v", key, err)
 		}
 	}
-	want := []string{"attempt", "class", "comfyui", "delay", "epoch", "forecast", "numerics", "pipeline", "replica_class", "shares", "speedup", "timing"}
+	want := []string{
+		"attempt", "class", "comfyui", "delay", "epoch", "forecast", "members", "numerics", "pipeline", "replica_class",
+		"shares", "speedup", "timing",
+	}
 	if d := cmp.Diff(want, slices.Sorted(maps.Keys(m))); d != "" {
 		t.Error(d)
 	}
