@@ -28,6 +28,6 @@ def apply_readiness(screen: Screen, read_readiness: Callable[[], dict[str, Any]]
     if state not in TITLES:
         return screen
     title = (TITLES if has_other_pcs else SINGLE_PC_TITLES)[state]
-    if state == "waiting" and not readiness["pcs"]:
+    if state == "waiting" and not readiness["pcs"] and not readiness.get("is_starting"):
         title = NO_GPU_TITLE
     return {**screen, "state": "waiting", "title": title, "text": SEE_ROWS if state == "failed" else readiness["text"]}

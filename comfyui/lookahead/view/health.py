@@ -100,6 +100,8 @@ def describe_readiness(state: State) -> dict[str, Any]:
     unready = [gpu for wanted in (FAILED, WAITING) for gpu in gpus if gpu["state"] == wanted]
     if faults:
         return {"state": FAILED, "text": write_sentence(faults[0].summary, state), "pcs": gpus}
+    if not gpus and not state.household.nodes:
+        return {"state": WAITING, "text": "Waiting for the list of GPUs.", "pcs": gpus, "is_starting": True}
     if not gpus:
         return {"state": WAITING, "text": "Waiting for another GPU that is switched on and not paused.", "pcs": gpus}
     if unready:

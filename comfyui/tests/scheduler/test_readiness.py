@@ -159,3 +159,12 @@ class Readiness(Script):
             self.assertEqual(apply(other), other)
         self.pass_test()
         self.assertEqual(apply(ready), ready)
+
+    def test_screen_reports_no_helper_only_after_the_gpus_are_listed(self):
+        ready = {"state": "ready", "title": "Your GPUs are ready", "text": "", "actions": [], "single_pc": True}
+        titles = []
+        for household in (Household(), Household(nodes=("den",))):
+            self.household = household
+            self.tick()
+            titles.append(readiness_screen.apply_readiness(ready, lambda: self.read_tab()["readiness"])["title"])
+        self.assertEqual(titles, ["Testing your GPUs", "No other GPU can help right now"])
