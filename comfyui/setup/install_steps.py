@@ -20,7 +20,7 @@ def advise_building(clone: pathlib.Path) -> str:
     command = f"`go -C {_quote(str(clone))} run ./internal/build`"
     if shutil.which("go"):
         return f"Run {command} in a terminal."
-    return f"Install Go from go.dev/dl, and run {command} in a new terminal."
+    return f"Install Go from go.dev/dl unless you have it, and run {command} in a new terminal."
 
 
 def advise_installing_wheel(requirement: wheel.Requirement) -> str:

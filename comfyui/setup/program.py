@@ -86,7 +86,7 @@ def find() -> Program:
         return _read_manifest(bundle.FOLDER, "archive")
     if requirement := wheel.read_requirement():
         return _find_in_wheel(requirement)
-    return _find_installed("This node pack came without the distorch program.")
+    return _find_installed("The distorch program is missing.")
 
 
 def _find_in_wheel(requirement: wheel.Requirement) -> Program:

@@ -42,7 +42,8 @@ class WithoutProgram(Archive):
 
 class Clone(WithoutProgram):
     def test_one_instruction_until_a_program_is_installed(self):
-        self.assert_screen("failed", f"Install Go from go.dev/dl, and run `go -C {self.root / 'clone'} run ./internal/")
+        command = f"go -C {self.root / 'clone'} run ./internal/build"
+        self.assert_screen("failed", f"Install Go from go.dev/dl unless you have it, and run `{command}`")
         self.assertNotIn("problem", sidebar.describe(self.cluster))
         with mock.patch.object(page.discovery, "search", side_effect=AssertionError):
             self.assertEqual(page.clusters()["clusters"], [])

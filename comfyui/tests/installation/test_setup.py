@@ -268,7 +268,7 @@ class BadPrograms(Archive):
             (self.program.unlink, "virus scanner"),
             (lambda: self.unpack(b"", os="plan9"), "This archive is for plan9"),
             (lambda: self.program.with_name("program.json").write_text("[]"), "missing or damaged"),
-            (lambda: shutil.rmtree(self.program.parent), "came without"),
+            (lambda: shutil.rmtree(self.program.parent), "The distorch program is missing"),
         )
         for cause, text in faults:
             cause()
