@@ -89,5 +89,9 @@ func (s dispatchScene) reportChildren(r *harness.Report, log string) {
 	for _, child := range childLine.FindAllStringSubmatch(log, -1) {
 		sizes = append(sizes, child[2])
 	}
-	r.Row(s.title+": children", fmt.Sprint(len(sizes)), "", "RAM at their start: %s", strings.Join(sizes, ", "))
+	details := "ComfyUI's PC needs none."
+	if len(sizes) > 0 {
+		details = "RAM at their start: " + strings.Join(sizes, ", ")
+	}
+	r.Row(s.title+": children", fmt.Sprint(len(sizes)), "", "%s", details)
 }
