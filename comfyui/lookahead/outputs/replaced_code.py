@@ -42,7 +42,8 @@ class ReplacedCode:
         """Returns a digest of each replacement, by the name of the replaced function or setting."""
         found = dict.fromkeys(provenance.find_global_hooks(), "")
         found[FP16_LABEL] = repr(has_fp16_accumulation())
-        for name, module in list(sys.modules.items()):
+        # A list of the items would create thousands of tuples, and start the garbage collector before each prompt.
+        for name, module in sys.modules.copy().items():
             if name in ("nodes", "torch") or name.startswith(SEARCHED_MODULES):
                 search = self._search(name, getattr(module, "__dict__", {}))
                 found.update(search.replaced)
