@@ -12,6 +12,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
+--suite laptop-packs repeats that with rgthree-comfy from the folder --packs, and adds its LoRA loaders.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 --suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
 """
@@ -30,7 +31,7 @@ from node_outputs.shared_steps import SharedSteps
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
-from two_pcs.laptop import LaptopWithGuest
+from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
 from two_pcs.versions import OtherRelease
 
 SUITES = {
@@ -41,6 +42,7 @@ SUITES = {
     "devices": ChosenDevices,
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,
+    "laptop-packs": LaptopWithPacks,
     "versions": OtherRelease,
     "wine-guest": WineGuest,
 }
@@ -53,15 +55,15 @@ def main():
     parser.add_argument("--seeds", type=parse_seeds, default=DEFAULT_SEEDS, help="such as 1-300 or 4,7-9")
     parser.add_argument("--keep", type=resolve, help="a new folder for state and logs (default: a temporary one)")
     parser.add_argument("--suite", choices=SUITES, default="served")
-    parser.add_argument("--packs", type=resolve, help="a folder with the node packs of the suite real-packs")
+    parser.add_argument("--packs", type=resolve, help="a folder with the checkouts of third-party node packs")
     parser.add_argument("--other-comfyui", type=resolve, help="the checkout of the second PC in two suites")
     parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or else all)")
     options = parser.parse_args()
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    if case is RealPacks and not options.packs:
-        parser.error("the suite real-packs needs --packs")
+    if case in (RealPacks, LaptopWithPacks) and not options.packs:
+        parser.error(f"the suite {options.suite} needs --packs")
     if case is OtherRelease and not options.other_comfyui:
         parser.error("the suite versions needs --other-comfyui")
     names = unittest.defaultTestLoader.getTestCaseNames(case)

@@ -22,7 +22,6 @@ PICKLES = {
     "upscale_models/twice.safetensors": "upscale_models/twice.pth",
     "embeddings/style.safetensors": "embeddings/chalk.pt",
 }
-RGTHREE = "rgthree-comfy"
 KINDS = ((True, "lora"), (False, "dora"))  # Of the LoRAs in a stack, each after whether it is switched on.
 
 
@@ -43,13 +42,14 @@ def with_pickles(g: Workflow) -> Any:
 
 class LaptopWithGuest(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch and folder, and perhaps packs and other_comfyui.
+    pack_names: tuple[str, ...] = ()
 
     @classmethod
     def setUpClass(cls) -> None:
         options = cls.options
-        cls.packs = [options.packs / RGTHREE] if getattr(options, "packs", None) else []
+        packs = [options.packs / name for name in cls.pack_names]
         checkouts = (options.comfyui, getattr(options, "other_comfyui", None) or options.comfyui)
-        home = cls.home = Home(options, cls.__name__, checkouts, ("", "rtx3060"), packs=cls.packs)
+        home = cls.home = Home(options, cls.__name__, checkouts, ("", "rtx3060"), packs=packs)
         cls.addClassCleanup(home.stop)
         home.attic.write_models()
         write_pickles(home.attic.models)
@@ -82,15 +82,6 @@ class LaptopWithGuest(unittest.TestCase):
         lora = {"lora_name": "xl_lokr.safetensors", "strength_model": 0.8}
         self.assert_queue(lambda g: g.load().patch("LoraLoaderModelOnly", **lora).decode(g.sample_custom()), (1, 2))
 
-    def test_rgthrees_lora_loaders(self) -> None:
-        if not self.packs:
-            self.skipTest(f"it needs --packs with {RGTHREE}")
-        self.home.wait("the pack's menu", lambda: "xl_loha" in self.read_menu("Lora Loader Stack (rgthree)"))
-        loras = {f"lora_{on:d}": {"on": on, "lora": f"xl_{kind}.safetensors", "strength": 0.8} for on, kind in KINDS}
-        self.assert_queue(lambda g: g.load().patch("Power Lora Loader (rgthree)", **loras).render())
-        stack = {"lora_01": "xl_loha.safetensors"}
-        self.assert_queue(lambda g: g.load().patch("Lora Loader Stack (rgthree)", clip=g.clip, **stack).render())
-
     def test_a_prompt_waits_for_the_desktop(self) -> None:
         home = self.home
         home.cluster.stop_agent("attic")
@@ -100,3 +91,16 @@ class LaptopWithGuest(unittest.TestCase):
             home.wait("the wait", lambda: result.done() or b"Waiting for attic, for up to" in log.read_bytes())
             home.start_attic()
         self.assert_like_attic(result.result(), with_pickles, 4)
+
+
+class LaptopWithPacks(LaptopWithGuest):
+    """Repeats the checks with a third-party pack on both PCs, and adds its nodes."""
+
+    pack_names = ("rgthree-comfy",)
+
+    def test_rgthrees_lora_loaders(self) -> None:
+        self.home.wait("the pack's menu", lambda: "xl_loha" in self.read_menu("Lora Loader Stack (rgthree)"))
+        loras = {f"lora_{on:d}": {"on": on, "lora": f"xl_{kind}.safetensors", "strength": 0.8} for on, kind in KINDS}
+        self.assert_queue(lambda g: g.load().patch("Power Lora Loader (rgthree)", **loras).render())
+        stack = {"lora_01": "xl_loha.safetensors"}
+        self.assert_queue(lambda g: g.load().patch("Lora Loader Stack (rgthree)", clip=g.clip, **stack).render())
