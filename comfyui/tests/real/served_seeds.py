@@ -62,8 +62,11 @@ def main():
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    if case in (RealPacks, LaptopWithPacks) and not options.packs:
+    needs_packs = case in (RealPacks, LaptopWithPacks)
+    if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
+    if options.packs and not needs_packs:
+        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or choose real-packs or laptop-packs")
     if case is OtherRelease and not options.other_comfyui:
         parser.error("the suite versions needs --other-comfyui")
     names = unittest.defaultTestLoader.getTestCaseNames(case)
