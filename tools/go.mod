@@ -1,6 +1,8 @@
 module github.com/distorch/distorch/tools
 
-go 1.26.8
+go 1.27.0
+
+toolchain go1.27.5
 
 require (
 	github.com/bufbuild/protocompile v0.14.1

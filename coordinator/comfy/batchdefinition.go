@@ -7,11 +7,10 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"slices"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/farm/batch"

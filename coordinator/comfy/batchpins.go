@@ -4,9 +4,8 @@
 package comfy
 
 import (
+	"encoding/json/jsontext"
 	"maps"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/internal/farm/batch"
 )

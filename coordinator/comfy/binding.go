@@ -5,11 +5,10 @@ package comfy
 
 import (
 	"context"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"slices"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // errCannotBind marks a failure of the store, as opposed to an invalid request.

@@ -4,10 +4,9 @@
 package comfy
 
 import (
+	"encoding/json/jsontext"
 	"strings"
 	"time"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/internal/event"
 )

@@ -6,9 +6,8 @@ package comfy
 import (
 	"encoding/binary"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"testing"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // FuzzPrompt: whatever is posted is answered 200, 400 or 500, a valid prompt is JSON

@@ -5,8 +5,7 @@ package comfy
 
 import (
 	"container/list"
-
-	"github.com/go-json-experiment/json/jsontext"
+	"encoding/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 )

@@ -5,13 +5,12 @@ package comfy
 
 import (
 	"context"
+	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
 	"slices"
 	"sync"
-
-	json "github.com/go-json-experiment/json"
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/internal/farm/blobstore"

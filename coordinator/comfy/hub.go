@@ -5,9 +5,8 @@ package comfy
 
 import (
 	"encoding/json"
+	"encoding/json/jsontext"
 	"sync"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // frame is one message of a socket.

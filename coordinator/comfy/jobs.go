@@ -6,13 +6,12 @@ package comfy
 import (
 	"cmp"
 	"context"
+	"encoding/json/jsontext"
 	"net/http"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // States of a job in /api/jobs.

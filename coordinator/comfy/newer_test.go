@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"encoding/json/jsontext"
 	"fmt"
 	"io"
 	"net/http"
@@ -13,7 +14,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 
 	comfyversion "github.com/distorch/distorch/coordinator/comfy/internal/version"

@@ -4,11 +4,10 @@
 package comfy
 
 import (
+	"encoding/json/jsontext"
 	"path"
 	"slices"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )

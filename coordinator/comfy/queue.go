@@ -5,11 +5,10 @@ package comfy
 
 import (
 	"cmp"
+	"encoding/json/jsontext"
 	"slices"
 	"sync/atomic"
 	"time"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"

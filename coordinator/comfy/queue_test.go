@@ -4,12 +4,12 @@
 package comfy
 
 import (
+	"encoding/json/jsontext"
 	"fmt"
 	"slices"
 	"testing"
 	"time"
 
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 

@@ -6,11 +6,10 @@ package comfy
 import (
 	"bytes"
 	"encoding/binary"
+	"encoding/json/jsontext"
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // run is a prompt's time on a worker: it relays the frames and keeps what history

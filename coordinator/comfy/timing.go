@@ -7,10 +7,9 @@ import (
 	"context"
 	"encoding/binary"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"time"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/farm/schedule"

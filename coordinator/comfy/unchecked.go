@@ -6,11 +6,10 @@ package comfy
 import (
 	"bytes"
 	"context"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
 	"github.com/distorch/distorch/internal/base/plaintext"

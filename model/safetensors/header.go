@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/binary"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -17,7 +18,6 @@ import (
 
 	"github.com/distorch/distorch/model/source"
 	"github.com/distorch/distorch/model/tensor"
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // Tensor is one entry of the header.

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/binary"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -20,7 +21,6 @@ import (
 
 	"github.com/distorch/distorch/internal/base/oserror"
 	"github.com/distorch/distorch/model/tensor"
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // Entry is a tensor to be written.

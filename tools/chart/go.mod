@@ -1,6 +1,8 @@
 module github.com/distorch/distorch/tools/chart
 
-go 1.26.8
+go 1.27.0
+
+toolchain go1.27.5
 
 require (
 	helm.sh/helm/v3 v3.21.3

@@ -1,6 +1,8 @@
 module github.com/distorch/distorch/tools/kube
 
-go 1.26.8
+go 1.27.0
+
+toolchain go1.27.5
 
 replace github.com/vmware-labs/yaml-jsonpath v0.3.2 => github.com/helm-unittest/yaml-jsonpath v0.4.0
 

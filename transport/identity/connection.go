@@ -8,13 +8,12 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"encoding/base64"
+	"encoding/json/v2"
 	"encoding/pem"
 	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
-
-	"github.com/go-json-experiment/json"
 )
 
 const (

@@ -6,6 +6,7 @@ package identity
 import (
 	"context"
 	"crypto/tls"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
 	"net"
@@ -13,7 +14,6 @@ import (
 	"sync"
 	"weak"
 
-	"github.com/go-json-experiment/json"
 	"google.golang.org/grpc/credentials"
 )
 

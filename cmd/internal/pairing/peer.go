@@ -7,10 +7,9 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
+	"encoding/json/v2"
 	"errors"
 	"time"
-
-	"github.com/go-json-experiment/json"
 
 	"github.com/distorch/distorch/transport/identity"
 )

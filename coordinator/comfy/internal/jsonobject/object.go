@@ -11,12 +11,11 @@ package jsonobject
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // maxUnindexed is the largest number of members that are searched linearly.

@@ -8,10 +8,9 @@ package jsonvalue
 
 import (
 	"bytes"
+	"encoding/json/jsontext"
 	"fmt"
 	"strconv"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
 	"github.com/distorch/distorch/internal/farm/pyjson"

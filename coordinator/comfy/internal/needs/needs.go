@@ -9,10 +9,9 @@ package needs
 
 import (
 	"bytes"
+	"encoding/json/jsontext"
 	"strings"
 	"unicode"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 const embeddingPrefix = "embedding:"

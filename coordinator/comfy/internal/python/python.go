@@ -8,6 +8,7 @@
 package python
 
 import (
+	"encoding/json/jsontext"
 	"fmt"
 	"math"
 	"math/big"
@@ -15,8 +16,6 @@ import (
 	"strconv"
 	"strings"
 	"unicode"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/internal/farm/pyjson"

@@ -4,11 +4,11 @@
 package python
 
 import (
+	"encoding/json/jsontext"
 	"math"
 	"strings"
 	"testing"
 
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 

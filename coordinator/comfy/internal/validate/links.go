@@ -4,12 +4,11 @@
 package validate
 
 import (
+	"encoding/json/jsontext"
 	"fmt"
 	"math/big"
 	"slices"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
