@@ -204,6 +204,15 @@ test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA d
 test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short)
 
+# The pack and the PyTorch worker run in users' own Pythons. These are the ends of ComfyUI's range.
+USER_PYTHONS := 3.10 3.15
+test-pythons: $(BIN)/distorch provide-venv $(USER_PYTHONS:%=provide-venv-%) ## the node pack and the PyTorch worker in the oldest and the newest Python
+	for python in $(USER_PYTHONS:%=$(CACHE)/venv-%/bin/python); do \
+		./$(BIN)/distorch verify --engine torch --python $$python --device cpu model/arch/testdata/golden/flux && \
+		DISTORCH_TEST_COMFYUI_PYTHON=$$python DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py \
+			$(call read-list,comfyui/tests/every_python.txt) || exit 1; \
+	done
+
 # With UV_PYTHON= on the command line, uv also downloads Python, from a host other than PyPI.
 UV_PYTHON ?= $(shell python3 -c 'import sys; print(sys.executable)')
 test-uv: ## the setup page's installation with the real uv and a real PyTorch from PyPI (11 GB of free disk space)
@@ -323,6 +332,10 @@ test-comfyui: $(BIN)/distorch provide-venv provide-comfyui-venv provide-page ## 
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-comfyui COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
 	python3 -B comfyui/tests/real --comfyui "$(COMFYUI_DIR)" --distorch $(BIN)/distorch --venv "$$(readlink $(CACHE)/comfyui-venv)" --torch $(CACHE)/venv $(COMFYUIFLAGS)
 
+UPDATE_CHECKS := Boundary Essentials Equality.test_deployed_by_the_node Farm.test_partitioned_workflow
+test-comfyui-update: ## COMFYUI_DIR=DIR: a served queue, a shared step, a cancel, a split model and the endpoint, in a few minutes
+	@$(MAKE) --no-print-directory test-comfyui COMFYUIFLAGS='$(COMFYUIFLAGS) $(UPDATE_CHECKS)'
+
 FUZZTIME ?= 10s
 fuzz: ## each fuzz target for FUZZTIME (10s), and properties with other draws than those of make test
 	RAPID_SEED=$$(date +%s) RAPID_CHECKS=1000 $(GO) test -timeout 60m $$(grep -rl --include='*_test.go' pgregory.net/rapid . | xargs -n1 dirname | sort -u)
@@ -371,7 +384,7 @@ chromium: provide-page
 bench-venv: python-packages
 python-packages: provide-venv ## install PyTorch and the other Python packages of tests and benchmarks (5.4 GB)
 
-PROVIDED := $(addprefix provide-,venv comfyui-venv python-lint go-lint actionlint page)
+PROVIDED := $(addprefix provide-,venv $(USER_PYTHONS:%=venv-%) comfyui-venv python-lint go-lint actionlint page)
 .PHONY: $(PROVIDED)
 $(PROVIDED):
 	@GO='$(GO)' sh tools/provide.sh '$(STORE)' $(@:provide-%=%)

@@ -12,6 +12,7 @@ part_go() { make test TESTS="$TESTS"; }
 part_race() { make test-race TESTS="$TESTS"; }
 part_torch() { make --keep-going -j2 --output-sync test-torch TESTS="$TESTS"; }
 part_pack() { make test-pack TESTS="$TESTS"; }
+part_pythons() { make test-pythons; }
 part_large() { make test-large; }
 part_uv() { make test-uv; }
 part_chart() { make test-chart; }

@@ -10,7 +10,7 @@ import logging
 from ..errors import NeedsLocalModel
 from ..sentences import capitalise
 from . import inspection
-from .entry import Entry, Feature, Use
+from .entry import SWITCH_MINIMUM, Entry, Feature, Use, parse_version
 from .table import ENTRIES
 
 __all__ = ["Feature", "is_on", "list_sentences", "may_be_missing", "notices", "require"]
@@ -33,7 +33,14 @@ def check() -> None:
             f"{feature.value} {effect}, because {', and '.join(dict.fromkeys(texts))}; "
             "update distorch and its node pack, or use a tested version of ComfyUI"
         )
-        log.warning("distorch: %s", notices[feature])
+    version = inspection.read_version("comfyui_version")
+    if inspection.has_server() and parse_version(version) < SWITCH_MINIMUM:
+        notices[Feature.LOOKAHEAD] = (
+            f"Use my other GPUs needs ComfyUI {'.'.join(map(str, SWITCH_MINIMUM))} or newer, and this is ComfyUI "
+            f"{version}; update ComfyUI. Until then, prompts run as usual on its own GPU"
+        )
+    for notice in notices.values():
+        log.warning("distorch: %s", notice)
 
 
 def _list_dependents(entry: Entry) -> list[Feature]:

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 Version = tuple[int, ...]
 
+SWITCH_MINIMUM = (0, 48)  # The oldest ComfyUI with the executor that lookahead/executor/adapter.py knows.
+
 _DECLARATION = re.compile(r"(async )?(\.?)(\w+)(\(.*\))?(?: since ([\d.]+))?( optional)?")
 
 
@@ -42,6 +44,9 @@ class Feature(enum.Enum):
     INPUT_COPIES = "deleting a farm's unused copies of input files"
 
 
+SWITCH_FEATURES = (Feature.LOOKAHEAD, Feature.NODE_OUTPUTS, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
+
+
 class Use(enum.Enum):
     REPLACED = enum.auto()  # in its module or class, for the whole process
     OVERRIDDEN = enum.auto()  # in a subclass, or on single objects
@@ -67,9 +72,13 @@ class Entry(NamedTuple):
     def package(self) -> str:
         return self.module.partition(".")[0]
 
+    def applies_to(self, version: Version) -> bool:
+        """Returns False for the switch's names in a ComfyUI that is too old for it."""
+        return self.package == "torch" or self.feature not in SWITCH_FEATURES or version >= SWITCH_MINIMUM
+
     def is_expected(self, version: Version) -> bool:
         """Returns whether a version must have the name. It is PyTorch's for its names, and otherwise ComfyUI's."""
-        return version >= self.since and not self.is_optional
+        return self.applies_to(version) and version >= self.since and not self.is_optional
 
     def compare(self, found: str | None) -> str:
         """Describes a mismatch, or returns "".

@@ -26,10 +26,14 @@ _FEATURES_OF_SERVER = (Feature.LOOKAHEAD, Feature.BUFFER_RELEASE, Feature.VRAM_H
 def find_library(entry: Entry) -> tuple[str, str]:
     """Returns the name and the running version of the library that an entry's versions refer to."""
     library, module = ("PyTorch", "torch") if entry.package == "torch" else ("ComfyUI", "comfyui_version")
+    return library, read_version(module)
+
+
+def read_version(module: str) -> str:
     try:
-        return library, str(importlib.import_module(module).__version__)
+        return str(importlib.import_module(module).__version__)
     except (ImportError, AttributeError):
-        return library, "of an unknown version"
+        return "of an unknown version"
 
 
 def has_server() -> bool:
@@ -53,9 +57,8 @@ def find_mismatch(entry: Entry) -> str:
     """Describes how this process differs from an entry, or returns "". An optional name must match if it exists."""
     if is_expected(entry):
         return entry.compare(find_signature(entry))
-    if entry.is_optional and entry.signature and (found := find_signature(entry)) is not None:
-        return entry.compare(found)
-    return ""
+    is_compared = entry.is_optional and entry.signature and entry.applies_to(parse_version(find_library(entry)[1]))
+    return entry.compare(found) if is_compared and (found := find_signature(entry)) is not None else ""
 
 
 def find_signature(entry: Entry) -> str | None:

@@ -12,7 +12,8 @@ Each group has the dependent feature, the kind of use, the reason, the owner and
     x since 0.8      the oldest release that is known to have it. Without this, all supported releases have it.
     x optional       any version may lack it, and the pack then has nothing to do
 
-A name has one entry for each feature that depends on it.
+A name has one entry for each feature that depends on it. The features of the switch need ComfyUI 0.48, so their names
+have no earlier version.
 
 docs/contributing/comfyui-boundary.md describes the checks, and how to add a name.
 """
@@ -48,7 +49,7 @@ _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "the children and the agent share ComfyUI's GPU"
 _HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
 _CHECK = "a check repeats a step with ComfyUI's own model"
-_AFTER_NODE = "ComfyUI calls it after each node with dynamic VRAM"
+_AFTER_NODE = "ComfyUI calls it after each node"
 _RECORDER = "the recorder is a dispatch mode over tensors without memory"
 
 # fmt: off
@@ -206,8 +207,10 @@ _SHORTCUTS = [
 
 _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a prompt takes its job and its loaders when it begins",
-        "execution:PromptExecutor", "execute(prompt, prompt_id, extra_data=, execute_outputs=)",
-        "add_message(event, data, ...)"),
+        _EXECUTOR, "async execute_async(prompt, prompt_id, extra_data=, execute_outputs=)",
+        "add_message(run, event, data, ...)"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "Cancel reaches a prompt that waits for another GPU", _EXECUTOR,
+        "interrupt(prompt_id=)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a node that has lost the cluster continues on ComfyUI's model",
         "execution", _GET_OUTPUT_DATA),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a sampler keeps its key whichever loaders it has",
@@ -216,7 +219,7 @@ _SWITCH_HOOKS = [
         "comfy_execution.caching:CacheKeySetInputSignature", "__init__(dynprompt, node_ids, is_changed_cache)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, _OVERLAY, "execution", "ExecutionList"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "comfy_execution.graph:ExecutionList",
-        "__init__(dynprompt, ...)", "get_cache(from_node_id, to_node_id) since 0.11", ".dynprompt", ".staged_node_id"),
+        "__init__(dynprompt, ...)", "get_cache(from_node_id, to_node_id)", ".dynprompt", ".staged_node_id"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "comfy_execution.graph:DynamicPrompt",
         "get_node(node_id)", "has_node(node_id)", "all_node_ids()", "get_real_node_id(node_id)",
         "get_display_node_id(node_id)"),
@@ -235,7 +238,7 @@ _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.READ, _WEIGHT_COPIES, "comfy.memory_management", "RAM_CACHE_HEADROOM optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, _WEIGHT_COPIES, "comfy.model_patcher", ".loaded_ram_size optional"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "other threads may use the GPU of an idle ComfyUI",
-        "execution:PromptQueue", "get(...) since 0.11"),
+        "execution:PromptQueue", "get(...)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child notices a fallback to any method for tiles",
         "comfy.sd:VAE", "decode_tiled_(...) optional", "encode_tiled_(...) optional"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a guest child sees only the files of its job", "folder_paths",
@@ -269,28 +272,32 @@ _SWITCH_HOOKS = [
         "execution:PromptQueue", "get_flags(reset=)"),
 ]
 
-# Use my other GPUs needs ComfyUI 0.18 or later. Installation.install has its own notice for older versions.
 _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, "the dispatcher starts with the server", _PROMPT_SERVER,
         ".app", ".prompt_queue", ".client_id"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the dispatcher and the report read the queue", "execution:PromptQueue",
         ".mutex", ".queue", ".currently_running", ".history", "set_flag(name, data)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "the smoke test queues and cancels a prompt", "execution:PromptQueue",
+        "put(item)", "delete_queue_item(function)", "interrupt_if_running(prompt_id)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "it has a prompt's result", "execution:PromptRun",
+        ".success", ".status_messages", ".history_result"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "it selects a prompt's keys in the caches", "comfy_execution.utils",
+        "current_prompt_id"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the hooks follow ComfyUI's executor, and a child has its own", _EXECUTOR,
-        "__init__(server, cache_type=, cache_args=) since 0.11", "reset()", ".cache_type", ".caches", ".success",
-        ".status_messages", ".history_result"),
+        "__init__(server, cache_type=, cache_args=)", "reset()", ".cache_type", ".caches", ".runs"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a node continues elsewhere after it has run out of memory", _MANAGEMENT,
         "OOM_EXCEPTION", "is_oom(e) optional", "unload_all_models()"),
     *declare(Feature.LOOKAHEAD, Use.READ, "they are the executor's events", "execution",
-        ".execution_cached", ".execution_success", ".execution_error", ".execution_interrupted", ".executing",
-        ".display_node"),
+        ".execution_start", ".execution_cached", ".execution_success", ".execution_error", ".execution_interrupted",
+        ".executing", ".display_node"),
     *declare(Feature.LOOKAHEAD, Use.READ, "nothing is sampled ahead without a cache", "execution:CacheType",
-        "CLASSIC", "NONE since 0.11"),
+        "CLASSIC", "NONE"),
     *declare(Feature.LOOKAHEAD, Use.READ, "they are the executor's caches", "execution:CacheSet",
         ".outputs", ".objects", ".all"),
-    *declare(Feature.LOOKAHEAD, Use.READ, "it holds a node's outputs", "execution:CacheEntry", ".outputs since 0.3.68"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "it holds a node's outputs", "execution:CacheEntry", ".outputs"),
     *declare(Feature.LOOKAHEAD, Use.READ, "outputs are read and stored without cache providers",
         "comfy_execution.caching:BasicCache",
-        "get_local(node_id) since 0.18", "set_local(node_id, value) since 0.18", ".cache_key_set"),
+        "get_local(node_id)", "set_local(node_id, value)", ".cache_key_set", ".subcaches"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a served node's key is remembered", "comfy_execution.caching:CacheKeySet",
         "get_data_key(node_id)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the keys of the user's prompt include IS_CHANGED",
@@ -301,15 +308,17 @@ _SWITCH_READS = [
         "__init__(original_prompt)", ".original_prompt"),
     *declare(Feature.LOOKAHEAD, Use.READ, _EARLY_NODES, "execution",
         "get_input_data(inputs, class_def, unique_id, ...)",
-        "async get_output_data(prompt_id, unique_id, obj, input_data_all, ..., v3_data=) since 0.11",
-        "async _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, func, ..., v3_data=) since 0.11",
-        ".get_cache since 0.11"),
+        "async get_output_data(prompt_id, unique_id, obj, input_data_all, ..., v3_data=)",
+        "async _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, func, ..., v3_data=)",
+        ".get_cache"),
     *declare(Feature.LOOKAHEAD, Use.READ, _EARLY_NODES, "comfy_execution.graph",
         "get_input_info(class_def, input_name, ...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the page sends prompts that are not queued", "execution",
         "async validate_prompt(prompt_id, prompt, partial_execution_list)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "they tell whether a node may run early or twice", "execution",
         ".OUTPUT_NODE", ".IS_CHANGED", ".check_lazy_status"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a loop stays in ComfyUI", "comfy_api.latest._io",
+        ".SCHEMA optional", ".loop_boundary optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, "it names the pack of a node class", "nodes", ".RELATIVE_PYTHON_MODULE"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a turn follows its prompt's progress", "comfy_execution.progress",
         "add_progress_handler(handler)"),
@@ -323,7 +332,7 @@ _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, _MANAGEMENT, "get_total_memory(dev=, ...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a child loads a model before Run", _MANAGEMENT, _LOAD_MODELS),
     *declare(Feature.LOOKAHEAD, Use.READ, "a forecast needs ComfyUI's memory", _MANAGEMENT, "total_ram", "total_vram"),
-    *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, "comfy.memory_management", "aimdo_enabled since 0.15"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, "comfy.memory_management", "aimdo_enabled"),
     *declare(Feature.LOOKAHEAD, Use.READ, _HANDOVER, "comfy_execution.caching:BasicCache", ".cache"),
     *declare(Feature.LOOKAHEAD, Use.READ, _HANDOVER, "comfy_execution.caching:CacheKeySet", ".keys"),
     *declare(Feature.LOOKAHEAD, Use.READ, _HANDOVER, "comfy.controlnet", ".control_model_wrapped optional"),
@@ -356,11 +365,12 @@ _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, "the setup finds ComfyUI's folder", "folder_paths", "base_path optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, "jobs name model files, and keep their answers in files", "folder_paths",
         "get_temp_directory()", "get_input_directory()", "get_output_directory()", "get_filename_list(folder_name)"),
-    *declare(Feature.BUFFER_RELEASE, Use.READ, _AFTER_NODE, _MANAGEMENT, "reset_cast_buffers() since 0.20"),
+    *declare(Feature.BUFFER_RELEASE, Use.READ, _AFTER_NODE, _MANAGEMENT, "reset_cast_buffers()",
+        "cleanup_ephemeral_models()"),
     *declare(Feature.BUFFER_RELEASE, Use.READ, _AFTER_NODE, "comfy.model_prefetch",
-        "cleanup_prefetch_queues() since 0.21"),
+        "cleanup_prefetch_queues()"),
     *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, "comfy_aimdo.control",
-        "lib since 0.26", ".set_simple_vram_headroom since 0.26"),
+        "lib", ".set_simple_vram_headroom"),
     *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, _ARGUMENTS, "reserve_vram"),
 ]
 
@@ -384,7 +394,7 @@ _NODE_OUTPUTS = [
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key covers the changes of a model", _PATCHER,
         ".patches", ".hook_patches", ".forced_hooks", ".backup", ".object_patches_backup"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key follows a model that a node loads again and compiles", _PATCHER,
-        ".parent optional", "is_dynamic() optional", ".wrappers", ".callbacks since 0.11"),
+        ".parent optional", "is_dynamic() optional", ".wrappers", ".callbacks"),
 ]
 
 # ComfyUI's own process checks these, so that a child which cannot work is never started.
@@ -412,7 +422,7 @@ _CHILD = [
 
 _SERVER = [
     *declare(Feature.NODE_TEXTS, Use.READ, "a slow step says why", _PROMPT_SERVER,
-        "send_progress_text(text, node_id, ...)", ".last_node_id"),
+        "send_progress_text(text, node_id, ...)", ".last_node_id", ".last_prompt_id optional"),
     *declare(Feature.NODE_TEXTS, Use.READ, "it names the node of a prompt without a client", "comfy_execution.progress",
         "global_progress_registry optional"),
     *declare(Feature.UNLOAD, Use.OVERRIDDEN, "the flags carry the user's request", "execution:PromptQueue",

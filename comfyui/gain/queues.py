@@ -45,13 +45,16 @@ class Queues:
         self._waiting: set[str] = set()  # the ids of the prompts that were queued when the previous one ended
         self._cached: set[str] = set()  # the digests of the previous prompt's nodes
 
-    def begin(self, prompt_id: str, prompt: graph.Prompt, outputs: Iterable[str]) -> PromptTime:
-        if prompt_id not in self._waiting:
+    def begin(
+        self, prompt_id: str, prompt: graph.Prompt, outputs: Iterable[str], joins_others: bool = False
+    ) -> PromptTime:
+        """joins_others tells that another prompt is still in flight."""
+        if prompt_id not in self._waiting and not joins_others:
             self._queue = _Queue(self._clock())
         return PromptTime(keys.describe_nodes(prompt, outputs), self._baselines, self._clock)
 
     def end(self, prompt: PromptTime, is_success: bool, waiting: set[str]) -> None:
-        """waiting has the ids of the queued prompts. The queue has ended if it is empty."""
+        """waiting has the ids of the prompts that are queued or in flight. The queue has ended if it is empty."""
         queue, self._waiting = self._queue, waiting
         queue.prompts += 1
         if is_success:

@@ -14,7 +14,8 @@ import functools
 import inspect
 import types
 import weakref
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import torch
 

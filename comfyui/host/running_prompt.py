@@ -28,5 +28,6 @@ def find() -> Prompt | None:
     running = list(getattr(getattr(server, "prompt_queue", None), "currently_running", {}).values())
     if not running:
         return None
-    item = running[0]  # (number, id, nodes, extra_data, ...)
+    latest = getattr(server, "last_prompt_id", None)  # Of several prompts in flight, it names the one that runs nodes.
+    item = next((each for each in running if each[1] == latest), running[0])  # (number, id, nodes, extra_data, ...)
     return Prompt(server, item[2], item[3] if len(item) > 3 else None)

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import sys
 
-from ..boundary.entry import Version, parse_version
+from ..boundary.entry import SWITCH_MINIMUM, Version, parse_version
 
 # The oldest and the newest release that tests/real has run in. Later patch releases count as tested.
 OLDEST = (0, 3, 64)
-NEWEST = (0, 33)
-# The releases in which Use my other GPUs has run, the oldest first.
-SWITCH_RELEASES = ((0, 33),)
+NEWEST = (0, 50)
+
+
+def read_running() -> str:
+    """Returns the running ComfyUI's version, or "" if it is unknown."""
+    return str(getattr(sys.modules.get("comfyui_version"), "__version__", ""))
 
 
 def format_release(release: Version) -> str:
@@ -23,18 +26,19 @@ def format_release(release: Version) -> str:
 def describe_switch_versions(version: object) -> str:
     """Returns the tab's sentences about the releases in which Use my other GPUs has run.
 
-    version is that of the running ComfyUI, such as "0.46.0". It is None or "" if it is unknown.
+    version is that of the running ComfyUI, such as "0.51.0". It is None or "" if it is unknown.
     """
-    tested = f"Use my other GPUs has been tested with ComfyUI {' and '.join(map(format_release, SWITCH_RELEASES))}."
+    releases = f"{format_release(SWITCH_MINIMUM)} to {format_release(NEWEST)}"
+    tested = f"Use my other GPUs has been tested with ComfyUI {releases}."
     numbers = parse_version(version)
-    if numbers[:2] in SWITCH_RELEASES:
+    if numbers and numbers[:2] <= NEWEST:
         return tested
     running = f"This is ComfyUI {version}" if numbers else "The version of this ComfyUI is unknown"
-    return f"{tested} {running}, so the test job shows whether it works here."
+    return f"{tested} {running}, so a short test shows whether it works here."
 
 
 def describe_untested(version: object) -> str | None:
-    """Returns the notice for a version such as "0.45.1", or None if the pack is tested with it."""
+    """Returns the notice for a version such as "0.51.1", or None if the pack is tested with it."""
     numbers = parse_version(version)
     if numbers >= OLDEST and numbers[:2] <= NEWEST:
         return None

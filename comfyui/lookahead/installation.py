@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
-import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -16,14 +15,15 @@ from .. import boundary
 from ..host import versions
 from ..host.running_prompt import CHILD_VARIABLE
 from ..sentences import capitalise
+from .view import health
 
 if TYPE_CHECKING:
     from .executor.hooks import Hooks
 
 log = logging.getLogger("distorch")
 
-OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache is too old; update ComfyUI"
 UNKNOWN_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's executor is unknown; update the node pack"
+TESTING = "Testing distorch with this version of ComfyUI, as soon as its queue is empty."
 NO_CACHE = "ComfyUI runs with --cache-none, so it would load each model for each prompt. Start it without that flag."
 
 
@@ -40,11 +40,6 @@ class Installation:
             return
         if not boundary.is_on(boundary.Feature.LOOKAHEAD):
             return
-        # The cache got this method together with cache providers.
-        if not hasattr(getattr(sys.modules.get("comfy_execution.caching"), "BasicCache", None), "set_local"):
-            log.info("distorch: %s", OLD_COMFYUI)
-            self.note = OLD_COMFYUI
-            return
         try:
             from .driver import routes
             from .driver.hardware import memory
@@ -55,7 +50,6 @@ class Installation:
             hooks.install()
             menus.Menus(hooks.dispatcher.follow_files).install(server)
             memory.free_on_request(server.prompt_queue)
-            hooks.dispatcher.effects.budget.execution_thread.install(server.prompt_queue)
             routes.serve(server, hooks.dispatcher)
         except (ImportError, AttributeError) as error:  # ComfyUI would otherwise drop all nodes of the pack.
             log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, error)
@@ -79,8 +73,15 @@ class Installation:
             content["obstacle"] = obstacle
             readiness = {"state": "failed", "text": obstacle, "pcs": []}
             content["route"] = None
-        version = getattr(sys.modules.get("comfyui_version"), "__version__", "")
-        return {**content, "readiness": {**readiness, "versions": versions.describe_switch_versions(version)}}
+        elif self.hooks is not None and readiness["state"] != health.OFF:
+            test = self.hooks.smoke_test
+            if failure := test.describe_failure():
+                content["failures"] = [health.describe_failed_test(failure), *content["failures"]]
+                readiness = {"state": health.FAILED, "text": failure, "pcs": readiness["pcs"]}
+            elif test.is_running and readiness["state"] == health.READY:
+                readiness = {**readiness, "state": health.WAITING, "text": TESTING, "is_starting": True}
+        tested = versions.describe_switch_versions(versions.read_running())
+        return {**content, "readiness": {**readiness, "versions": tested}}
 
     def _find_obstacle(self) -> str:
         """Returns a sentence about why this ComfyUI cannot use other GPUs at all, or ""."""

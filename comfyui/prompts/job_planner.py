@@ -107,6 +107,7 @@ class JobPlanner:
         self.sizes: dict[str, int] = {}  # of the local model files that a node names
         self.samplers: list[str] = []
         self.sampled: set[str] = set()
+        self.looped: dict[str, str] = {}  # the nodes in or after one of ComfyUI's loops, with its first node
         self.absent_encoders: set[str] = set()  # loaders
         self.inputs: dict[str, str] = {}  # nodes whose data ComfyUI must send, with the reason
         self.blocked: dict[str, str] = {}  # nodes whose outputs a child cannot have, with the reason
@@ -117,7 +118,10 @@ class JobPlanner:
         for_sampling = (self.prompt[node] for node in ancestors(self.prompt, self.samplers))
         self.sampling_links = {link for value in for_sampling for link in links(value).values()}
         for node in self.order:
-            self.place(node)
+            if node in self.looped:
+                self.blocked[node] = f"{graph.describe_node(self.prompt, self.looped[node])} begins a loop"
+            else:
+                self.place(node)
 
     def is_lazy(self, node: str) -> bool:
         return self.classes[node].is_lazy and not graph.find_branch(self.prompt, node)
@@ -171,6 +175,9 @@ class JobPlanner:
             self.samplers.append(node)
         if self.samplers[-1:] == [node] or any(source in self.sampled for source, _ in sources.values()):
             self.sampled.add(node)
+        starts = [self.looped[source] for source, _ in sources.values() if source in self.looped]
+        if starts or self.classes[node].begins_loop:
+            self.looped[node] = starts[0] if starts else node
 
     def has_only_data(self, node: str) -> bool:
         types = {self.type_of(node, socket) for socket in self.sockets[node]}
@@ -303,7 +310,7 @@ class JobPlanner:
         """Names a node that would keep the cluster's model after the loss of a PC, or returns ""."""
         for node in self.order:
             name, outputs = graph.describe_node(self.prompt, node), self.classes[node].outputs
-            if any(map(LOOP_TYPE.search, outputs)):
+            if self.classes[node].begins_loop or any(map(LOOP_TYPE.search, outputs)):
                 return f"{name} begins a loop"
             if is_chained(self.prompt[node]):
                 return f"{name} takes its model from a latent"

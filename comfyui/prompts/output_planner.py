@@ -220,6 +220,7 @@ class _OutputPlanner(JobPlanner):
         return self.make_child_node(node)
 
     def find_fallback_obstacle(self) -> str:
+        """A pack's loop may repeat any node. ComfyUI's own loops repeat only the nodes after their start."""
         loops = (node for node in self.order if any(map(LOOP_TYPE.search, self.classes[node].outputs)))
         return next((f"{graph.describe_node(self.prompt, node)} begins a loop" for node in loops), "")
 

@@ -43,6 +43,7 @@ class NodeClass:
     is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
     needs_own_weights: bool = False  # Only the job of an output_plan can run it.
     is_output: bool = False
+    begins_loop: bool = False  # ComfyUI runs copies of the nodes after it, which no job can know.
     is_lazy: bool = False  # it decides at run time which inputs it needs
     may_change: bool = False  # it has IS_CHANGED, or shows its output even from the cache
     may_be_listed: bool = False  # It would be pure if the user listed it.

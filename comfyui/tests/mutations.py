@@ -45,7 +45,7 @@ class Fault(NamedTuple):
 FAULTS = {
     "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
     "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
-    "unprepared-turn": Fault("executor/hooks.py", "turn.prepare(must_stay=not has_current_files)", "prompt", SERVED),
+    "unprepared-turn": Fault("executor/followed_prompt.py", "turn.prepare(must_stay)", "self.prompt", SERVED),
     "no-replay": Fault("executor/replay.py", "forward_cache.handler = self", "forward_cache.handler = None", REPLAYED),
     "replaced-model": Fault(
         "executor/turn.py",
@@ -99,7 +99,10 @@ FAULTS = {
         "pass",
         "test_queue_faults.Exclusions.test_an_excluded_pcs_results_leave_the_cache",
     ),
-    "rewritten-prompt": Fault("executor/user_prompt.py", "yield prompt.original", "yield prompt", SERVED),
+    "rewritten-prompt": Fault("executor/user_prompt.py", "        overlay.attach()\n", "", SERVED),
+    "shared-turn": Fault(
+        "executor/followed_prompt.py", "self._on_switch(self, True)", "pass", "test_prompts_in_flight.InFlight"
+    ),
     "excluded-texts": Fault(
         "core/cluster_events.py",
         "if set(household.excluded) - set(state.household.excluded):",

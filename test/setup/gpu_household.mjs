@@ -112,7 +112,7 @@ export class Household {
   async restart(pcs, edit) {
     await Promise.all(pcs.map((pc) => pc.switchOff()));
     this.#copyComfyUI();
-    edit((name, pattern, replacement) => {
+    edit?.((name, pattern, replacement) => {
       const source = readFileSync(join(this.checkout, name), "utf8");
       assert.match(source, pattern, `this ComfyUI's ${name} differs; update the scene`);
       writeFileSync(join(this.checkout, name), source.replace(pattern, replacement));

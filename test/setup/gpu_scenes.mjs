@@ -5,8 +5,6 @@
 // Household.runQueue also checks in every scene that ComfyUI makes each image, and that den is never paused.
 
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
-import { join } from "node:path";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
 import { guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
@@ -224,19 +222,12 @@ async function missingName(household) {
   return sentence;
 }
 
-/** Restarts both PCs with a ComfyUI whose PromptServer requires an asset manager, as releases after 0.35 do. */
 async function restart(household) {
-  await household.restart(household.pcs, (replace) => {
-    if (readFileSync(join(household.checkout, "server.py"), "utf8").includes("asset_manager")) return;
-    const signature = /def __init__\(self, loop\):\n/;
-    replace("server.py", signature, "def __init__(self, loop, asset_manager):\n        asset_manager.enabled\n");
-    const assetManager = 'type("NoAssets", (), {"enabled": False})()';
-    replace("main.py", /server\.PromptServer\(asyncio_loop\)/, `server.PromptServer(asyncio_loop, ${assetManager})`);
-  });
+  await household.restart(household.pcs);
   await household.awaitReady();
   assert.equal(household.readTab().turned_off, undefined);
   await household.warmUp("sdxl");
-  return `attic served ${countServed(await checkWarmQueue(household, "sdxl"))} of 8 with the newer constructor`;
+  return `attic served ${countServed(await checkWarmQueue(household, "sdxl"))} of 8`;
 }
 
 // A scene with its own PC runs beside the scenes after it, which mostly wait for timeouts and compare no speeds. Its

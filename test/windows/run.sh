@@ -54,7 +54,6 @@ provide_comfyui() {
 	find "$COMFYUI_DIR/" -mindepth 1 -maxdepth 1 -printf '%f\n' |
 		grep -vxE '\..*|venv|models|custom_nodes|user|input|output|temp|extra_model_paths.yaml' |
 		tar -C "$COMFYUI_DIR" -c -T - | tar -C "$1/ComfyUI" -x
-	sed -i '/^comfyui[-_]/Id' "$1/ComfyUI/requirements.txt" # a fork would try to install them at its start
 }
 
 mkdir -p "$WINE_DIR" "$binaries"

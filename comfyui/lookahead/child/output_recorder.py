@@ -29,6 +29,7 @@ from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
+from ..driver.job_data.readiness_job import TestKernels
 from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
@@ -162,7 +163,7 @@ class OutputRecorder:
             has_pack_code=tracer.may_run_pack_code(cls, inputs),
             is_own=tracer.has_only_own_code(cls),
             is_patch=node not in self._job["sampled"] and not WEIGHT_TYPES.isdisjoint(map(str, cls.RETURN_TYPES)),
-            is_forced=self._is_in_loaders_group(node) or self._follows_proxy(node, cls),
+            is_forced=self._is_in_loaders_group(node) or self._follows_proxy(node, cls) or cls is TestKernels,
         )
         is_adoptable = node in (self._job["adoptable"] or ())
         if is_adoptable or run.is_forced:

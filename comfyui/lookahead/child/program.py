@@ -199,6 +199,8 @@ def start_worker(
     if (own_failure := failed.get(setup["own_pack"])) is not None:
         raise ImportError(f"distorch's node pack {own_failure['reason']}\n{own_failure['traceback']}")
     announce("")  # a later failure is not the last pack's
+    boundary = importlib.import_module("..boundary", setup["package"])
+    boundary.require(boundary.Feature.LOOKAHEAD)  # A guest's ComfyUI may have changed since it described itself.
     if setup["gpu_uuid"]:
         launch.verify_gpu(setup["gpu_uuid"])
     module = importlib.import_module(setup["package"] + ".child.worker")

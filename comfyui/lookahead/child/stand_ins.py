@@ -5,12 +5,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-import comfy.ldm.modules.attention
 import comfy.model_management
 import folder_paths
 import torch
@@ -20,7 +18,6 @@ from ..driver.hardware import memory
 MAX_OUTPUTS = 64  # of a node
 MODEL_FOLDERS = ("checkpoints", "diffusion_models")
 READ_BYTES = 4 << 20
-TEST_WIDTH = 128  # Every attention kernel supports this size of a head.
 
 
 def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
@@ -65,53 +62,6 @@ class Preload:
                 while file.readinto(buffer):
                     comfy.model_management.throw_exception_if_processing_interrupted()
         return ()
-
-
-class CheckFinite:
-    """Ends the readiness job."""
-
-    RETURN_TYPES = ()
-    FUNCTION = "check"
-
-    @classmethod
-    def INPUT_TYPES(cls) -> dict[str, Any]:
-        return {"required": {"latent": ("LATENT",)}}
-
-    def check(self, latent: dict[str, Any]) -> tuple[()]:
-        if not torch.isfinite(latent["samples"]).all():
-            raise ArithmeticError("the other GPU's result is not finite; update its driver and PyTorch")
-        return ()
-
-
-def make_kernel_test(surround: Callable[[], contextlib.AbstractContextManager[Any]]) -> type:
-    """Returns a node class. surround returns the context in which an adoptable node runs."""
-
-    class KernelTest:
-        """The readiness job of a direct child, which has no built-in model. It runs the kernels of a sampling once."""
-
-        RETURN_TYPES = ("LATENT",)
-        FUNCTION = "run"
-
-        @classmethod
-        def INPUT_TYPES(cls) -> dict[str, Any]:
-            return {"required": {}}
-
-        def run(self) -> tuple[dict[str, torch.Tensor]]:
-            with surround():
-                return ({"samples": _run_kernels()},)
-
-    return KernelTest
-
-
-def _run_kernels() -> torch.Tensor:
-    device = comfy.model_management.get_torch_device()
-    dtype = torch.float32 if device.type == "cpu" else torch.float16
-    image = torch.randn(1, TEST_WIDTH, 16, 16, device=device, dtype=dtype)
-    weight = torch.randn(TEST_WIDTH, TEST_WIDTH, device=device, dtype=dtype) / TEST_WIDTH
-    tokens = torch.nn.functional.conv2d(image, weight[..., None, None]).flatten(2).mT.contiguous()
-    query = torch.nn.functional.linear(tokens, weight)
-    attended: torch.Tensor = comfy.ldm.modules.attention.optimized_attention(query, tokens, tokens, 1)
-    return attended.cpu()
 
 
 class AbsentEncoderLoader:

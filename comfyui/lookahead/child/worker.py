@@ -35,7 +35,7 @@ from ..driver.hardware import memory, survey
 from ..driver.job_data import readiness_job, weight_copies
 from ..driver.planning import files, remote_loras, sources
 from ..driver.processes import job_errors
-from ..executor import user_prompt
+from ..executor import adapter, user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
 from . import guest_defaults, own_gpu, stand_ins
@@ -100,14 +100,12 @@ class Worker:
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
         self._start_ups = StartUps(self._server.app)
-        # The classic cache keeps only the outputs of the latest job.
-        limits = {"lru": 0, "ram": 0, "ram_inactive": 0}
-        self._executor = execution.PromptExecutor(self._server, execution.CacheType.CLASSIC, limits)
+        self._executor = adapter.create_executor(self._server)
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
         nodes.NODE_CLASS_MAPPINGS[plan.PRELOAD_NODE] = stand_ins.Preload
         nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
-        nodes.NODE_CLASS_MAPPINGS[readiness_job.CHECK_NODE] = stand_ins.CheckFinite
+        nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
         if self._is_direct:
             own_gpu.install()
         else:
@@ -117,8 +115,6 @@ class Worker:
         identify_files = self._gate.identify_files if self._gate else files.identify
         call_keys = interception.install(identify_files)
         direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None
-        if direct is not None:
-            nodes.NODE_CLASS_MAPPINGS[readiness_job.KERNELS_NODE] = stand_ins.make_kernel_test(direct.running)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if self._gate else None
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
@@ -352,10 +348,11 @@ class Worker:
         # The run's label on the dashboard needs this entry.
         self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}
         extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
-        with user_prompt.running(self._executor, prompt) as shown:
-            self._executor.execute(shown, name, extra_data, job["targets"])
+        call = adapter.Execution(self._executor, prompt.original, name, extra_data, job["targets"])
+        with user_prompt.running(self._executor, prompt):
+            reported = adapter.execute(call)
         self._check_denial()
-        for event, details in self._executor.status_messages:
+        for event, details in reported:
             if event in ("execution_error", "execution_interrupted"):
                 self._refuse(details["node_id"], "failed", details.get("exception_message", "interrupted"))
         if self._failure is None:

@@ -109,6 +109,7 @@ class Tick(Event):
     is_ram_low: bool = False  # ComfyUI is about to evict weights from RAM, or has done so.
     is_ram_exhausted: bool = False  # No child would fit even in the place of another one.
     is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
+    needs_readiness_job: bool = False  # The smoke test awaits one, so no prompt's job takes its place.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
     starting_guests: Mapping[str, int] = field(default_factory=dict)  # The heartbeats of each one so far, by its GPU.
     group_doubts: Mapping[str, GroupDoubt | None] = field(default_factory=dict)  # By the Plan.shape of videos.
@@ -338,6 +339,16 @@ class PromptBegan(Event):
     item: Queued  # Its plan has Mode.SHARED if its route is together.
     queue_length: int = 0
     route: Route = field(default_factory=Route)
+
+
+@dataclass(frozen=True)
+class PromptSuspended(Event):
+    """The running prompt waits for an asynchronous node, and another prompt takes over."""
+
+
+@dataclass(frozen=True)
+class PromptResumed(Event):
+    id: str
 
 
 @dataclass(frozen=True)

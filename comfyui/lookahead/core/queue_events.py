@@ -106,15 +106,14 @@ def read_queue(state: State, event: events.QueueRead) -> None:
     preloads.follow_preview(state, event.guess)
     queued = list(event.prompts[:WINDOW]) if settings.samples_ahead else []
     guesses = [event.guess] if event.guess and state.prepares_next and settings.samples_ahead else []
-    current = [state.running.item] if state.running else []
-    state.items = current + queued + guesses
+    state.items = [running.item for running in state.list_in_flight()] + queued + guesses
     planned = [item for item in queued if not item.plan.is_empty]
     count = next((index for index, item in enumerate(planned) if not _is_in_window(state, item.plan)), len(planned))
     state.window = planned[:count]
     state.guess = next((item for item in guesses if _is_in_window(state, item.plan)), None)
     state.has_same_weights = not (planned and state.workflows.needs_other_weights(planned[0].plan))
 
-    others = guesses if state.running and state.running.has_declined_job else current + guesses
+    others = [running.item for running in state.list_in_flight() if not running.has_declined_job] + guesses
     keys_in_window = {item.plan.key for item in others + state.window}
     keys_in_queue = {item.plan.key for item in others + planned}
     for key, job in list(state.jobs.items()):
@@ -123,7 +122,8 @@ def read_queue(state: State, event: events.QueueRead) -> None:
 
     latest = [state.latest] if state.latest and (state.running or _may_repeat_latest(state)) else []
     if state.held:
-        needed = {digest for item in latest + planned + guesses for digest in item.plan.digests.values()}
+        suspended = [running.item for running in state.suspended.values()]
+        needed = {digest for item in latest + suspended + planned + guesses for digest in item.plan.digests.values()}
         needed.update(state.latest.plan.sampler_digests if state.latest else ())  # A next prompt may add an upscaler.
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
     if not state.window and not state.running:

@@ -125,6 +125,7 @@ class Running:
     began: float
     local_reason: str  # Why no other GPU has sampled it, if that turns out to be so.
     route: Route = dataclasses.field(default_factory=Route)
+    suspended_since: float = 0.0
     is_single: bool = False  # It has neither waited nor had prompts behind it at its start.
     is_warm: bool = False  # The place of its route had its models loaded.
     has_freed_memory: bool = False  # ComfyUI has evicted weights for the child that prepares a guest's job.

@@ -57,6 +57,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.CacheEmptied: turn_events.empty_cache,
     events.RouteAsked: route_events.choose,
     events.PromptBegan: turn_events.begin,
+    events.PromptResumed: turn_events.resume,
     events.GPUsAwaited: ownership.decide_wait,
     events.RAMNeeded: lifetimes.yield_sole_copy,
     events.Noted: turn_events.note,
@@ -82,6 +83,7 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.CallMissed: turn_events.note_missed_call,
     events.JobAbandoned: turn_events.abandon_job,
     events.PartsFound: turn_events.set_parts,
+    events.PromptSuspended: turn_events.suspend,
     events.PromptEnded: turn_events.end,
 }
 

@@ -58,6 +58,7 @@ class State:
         self.queue_length = 0
         self.is_executing = False
         self.running: Running | None = None
+        self.suspended: dict[str, Running] = {}  # By id: the other prompts in flight, which keep their jobs.
         self.latest: Queued | None = None  # The running prompt, or the last one, of those with a plan.
         self.last_prompt_end = 0.0
         self.last_use = 0.0  # This is the time of the latest prompt's end, or of the latest use of the page.
@@ -143,6 +144,9 @@ class State:
     @property
     def is_user_away(self) -> bool:
         return self.running is None and self.now - self.last_use > IDLE_SECONDS
+
+    def list_in_flight(self) -> list[Running]:
+        return [*filter(None, [self.running]), *self.suspended.values()]
 
     def list_waiting(self) -> list[Queued]:
         """Returns the window without the prompt that an idle ComfyUI is about to begin."""
@@ -359,12 +363,16 @@ class State:
         """Returns the jobs that occupy their GPUs."""
         return [job for job in self.list_active_jobs() if not job.is_delivering]
 
+    def is_taken(self, job: Job) -> bool:
+        """Returns whether a prompt in flight uses a job's results."""
+        return any(running.job is job for running in self.list_in_flight())
+
     def has_job(self, item: Queued | None) -> bool:
         return item is not None and item.plan.key in self.jobs
 
     def is_guess(self, job: Job) -> bool:
         """Returns whether a job is for the prompt that Run would queue, and that prompt is not queued yet."""
-        items = [*self.window, *([self.running.item] if self.running else [])]
+        items = [*self.window, *(running.item for running in self.list_in_flight())]
         return job.purpose is Purpose.GUESS and all(item.plan.key != job.plan.key for item in items)
 
     def ready_in(self, job: Job) -> float:

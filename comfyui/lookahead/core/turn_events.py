@@ -68,6 +68,26 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.outbox.tick_soon()
 
 
+def suspend(state: State, running: Running, event: events.PromptSuspended) -> None:
+    running.suspended_since = state.now
+    state.suspended[running.item.id] = running
+    state.running = None
+    state.turn_changes += 1
+
+
+def resume(state: State, event: events.PromptResumed) -> None:
+    if (running := state.suspended.pop(event.id, None)) is None:
+        return
+    state.running = running
+    state.turn_changes += 1
+    running.pace.postpone(state.now - running.suspended_since)
+    running.began += state.now - running.suspended_since
+    if not running.item.plan.is_empty:
+        _set_latest(state, running.item)
+    ownership.update(state)
+    state.outbox.tick_soon()
+
+
 def _list_unlinked_inputs(item: Queued) -> list[str]:
     """Returns the digests of the nodes that ComfyUI runs for a job, and that depend on no other node."""
     return [item.plan.digests[node] for node in item.plan.inputs if not graph.links(item.prompt[node])]

@@ -12,6 +12,7 @@ One lock guards the core. It is held only during a step or a query, which do no 
     the thread of the estimates  asks the coordinator for its forecasts (effects.py)
     the thread of the cleanup    deletes answers, stores the times and frees GPUs (effects.py)
     each child's threads         report its messages, and the answers to its forwards (children.py)
+    the smoke test's threads     wait for a readiness job, and for an idle ComfyUI (executor/smoke_test.py)
     ComfyUI's web server         reads the tab, from a worker thread
 """
 
@@ -150,6 +151,11 @@ class Dispatcher:
         with self._lock:
             self._scheduler.state.now = self.clock()
             return read(self._scheduler.state)
+
+    def wait_until(self, condition: Callable[[State], bool]) -> None:
+        """Tests a condition after each event. It has the limits of a query."""
+        with self._lock:
+            self._lock.wait_for(lambda: condition(self._scheduler.state))
 
     def find_catalog(self) -> Catalog:
         return self.plans.find_catalog(self.query(lambda state: state.plan_rules))

@@ -20,7 +20,7 @@ from ..core import actions, events
 from ..core.gpus import GPU
 from ..core.timing.estimates import Estimates
 from ..core.timing.pace import Change
-from ..core.workers.job import Job
+from ..core.workers.job import Job, Purpose
 from . import stored_origins, stored_times
 from .checks import Checks
 from .hardware import estimates, memory
@@ -60,6 +60,9 @@ class Effects:
         """read_gpus asks the cluster. queue is ComfyUI's PromptQueue."""
         self.jobs: dict[int, JobData] = {}  # By id. Only the thread of the actions changes it.
         self.forwards: Forwards | None = None  # ComfyUI's execution thread sets it.
+        # It gets each new readiness job, and returns whether it takes over the job's results.
+        self.accompany_readiness: Callable[[JobData], bool] = lambda _: False
+        self.needs_readiness_job = False  # See events.Tick.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
         self.guests = Guests(post, self.children, read_gpus)
@@ -152,8 +155,9 @@ class Effects:
         elif isinstance(action, actions.DiscardJob):
             if data := self.jobs.pop(action.job.id, None):
                 log.debug("distorch: job %d is discarded: %s", action.job.id, action.reason)
-                data.answers.discard()
-                self._cleanup.submit(data.answers.close)
+                if not data.is_lent:
+                    data.answers.discard()
+                    self._cleanup.submit(data.answers.close)
         elif isinstance(action, actions.FailForwards):
             if (forwards := self.forwards) is not None and forwards.gpu == action.gpu:
                 forwards.fail(action.reason)
@@ -195,6 +199,7 @@ class Effects:
         log.debug("distorch: job %d (%s) starts on %s, because %s", job.id, job.purpose.name, job.gpu, job.reason)
         data = JobData(job)
         self.jobs[job.id] = data
+        data.is_lent = job.purpose is Purpose.READINESS and self.accompany_readiness(data)
 
         def prepare() -> None:
             if not job.is_done:

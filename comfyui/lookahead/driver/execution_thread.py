@@ -8,6 +8,7 @@ Dynamic VRAM has no lock. An allocation on another thread could evict a weight t
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import logging
@@ -21,29 +22,21 @@ log = logging.getLogger("distorch")
 
 
 class ExecutionThread(progress.ProgressHandler):
-    """A task runs at once while that thread waits, and otherwise on that thread before its next node or step."""
+    """A task runs at once while that thread waits for the pack. Otherwise it runs there, between steps or when idle."""
 
     def __init__(self) -> None:
         super().__init__("distorch_tasks")
         self._lock = threading.Lock()  # It is held while a task runs.
         self._tasks: collections.deque[Callable[[], object]] = collections.deque()
         self._thread: threading.Thread | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._is_waiting = True  # ComfyUI may wait for its first prompt without having passed the hook.
 
-    def install(self, queue: Any) -> None:
-        """queue is ComfyUI's PromptQueue."""
-        get = queue.get
-
-        def wait_for_prompt(*args: Any, **kwargs: Any) -> Any:
-            self._thread = threading.current_thread()
-            with self.waiting():
-                return get(*args, **kwargs)
-
-        queue.get = wait_for_prompt
-
-    def follow_prompt(self) -> None:
-        """Call it when a prompt has begun, because ComfyUI drops the progress handlers of the previous one."""
-        progress.add_progress_handler(self)
+    def attach(self) -> None:
+        """Takes the calling thread for ComfyUI's execution thread."""
+        self._thread = threading.current_thread()
+        with contextlib.suppress(RuntimeError):  # An error would end that thread. The smoke test reports the effect.
+            self._loop = asyncio.get_running_loop()
 
     def submit(self, task: Callable[[], object]) -> None:
         """Any thread may call it. Tasks run in order, and must not submit further ones."""
@@ -51,6 +44,8 @@ class ExecutionThread(progress.ProgressHandler):
             self._tasks.append(task)
             if self._is_waiting:
                 self._run_tasks()
+            elif self._loop is not None:
+                self._loop.call_soon_threadsafe(self.start_handler)
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:

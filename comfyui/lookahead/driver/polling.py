@@ -142,6 +142,7 @@ class Poller:
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,
             is_ram_exhausted=needs_ram and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
             is_gpu_full=may_need_child and memory.is_gpu_full(),
+            needs_readiness_job=dispatcher.effects.needs_readiness_job,
             has_cache=settings.has_cache(),
             starting_guests=dispatcher.effects.guests.count_start_messages(),
             group_doubts=dispatcher.judge_videos(*dispatcher.query(lambda state: (state.latest, state.preview))),

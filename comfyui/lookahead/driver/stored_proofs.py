@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Stores the proofs of guests that have another version of ComfyUI."""
+"""Stores what has been proven about versions of ComfyUI: by guests that have another one, and by the smoke test."""
 
 from __future__ import annotations
 
@@ -22,10 +22,15 @@ MAX_STORED_BYTES = 1 << 20
 
 
 class Store:
-    """Any thread may use it. A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key."""
+    """Any thread may use it.
+
+    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key. For the smoke test, they identify
+    ComfyUI's executor with its adapter, and a step.
+    """
+
+    _lock = threading.Lock()  # All stores share the file.
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
         self._proofs: list[tuple[str, str]] | None = None  # The pairs and keys, the latest last.
 
     def list_keys(self, pair: str) -> frozenset[str]:
@@ -34,6 +39,7 @@ class Store:
 
     def add(self, pair: str, key: str) -> None:
         with self._lock:
+            self._proofs = None
             self._proofs = [*self._load(), (pair, key)][-MAX_PROOFS:]
             try:
                 private_file.write(_find_path(), json.dumps(self._proofs))

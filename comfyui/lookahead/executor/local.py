@@ -137,8 +137,9 @@ async def _ask_for_inputs(node: str, instance: Any, inputs: Inputs, v3_data: Any
 
 
 def release_buffers() -> None:
-    """Does what ComfyUI does after each node with dynamic VRAM. The buffers would otherwise occupy the GPU."""
+    """Does what ComfyUI does after each node. Its buffers and temporary models would otherwise occupy the GPU."""
     if memory.has_dynamic_vram():
         # The prefetch queues use the buffers, so they end first.
         getattr(sys.modules.get("comfy.model_prefetch"), "cleanup_prefetch_queues", lambda: None)()
         getattr(comfy.model_management, "reset_cast_buffers", lambda: None)()
+    getattr(comfy.model_management, "cleanup_ephemeral_models", lambda: None)()

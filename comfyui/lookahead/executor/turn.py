@@ -20,6 +20,7 @@ from comfy_execution import progress
 from ... import late
 from ...endpoint import state as endpoint_state
 from ...forwards import call_cache, replicas
+from ...forwards import state as forwards_state
 from ...gain import wording
 from ...prompts import graph
 from ...prompts.plan import Mode
@@ -64,6 +65,8 @@ T = TypeVar("T")
 class Turn(progress.ProgressHandler):
     """Follows the running prompt through ComfyUI's progress registry."""
 
+    adoption_class = OutputAdoption
+
     def __init__(
         self,
         dispatcher: Dispatcher,
@@ -93,6 +96,7 @@ class Turn(progress.ProgressHandler):
         self._stepped_node = ""  # the latest one that has reported a step
         self._video_cause: Cause | None = None  # why all GPUs together have got a video that ComfyUI could compute
         self._is_cancelled = False  # before ComfyUI has begun it
+        self._has_keys = False  # in ComfyUI's cache
         self._computed: set[str] = set()  # the nodes that have run at their turn
         self._offered: set[str] = set()  # the digests of the nodes whose outputs the core has got
 
@@ -142,7 +146,8 @@ class Turn(progress.ProgressHandler):
             if data is not None and data.results is not None and placement is not None:
                 replay = self._running.replay
                 takes_proxies = self._fallback is None
-                self._adoption = OutputAdoption(self._dispatcher, self._tracer, replay, data, placement, takes_proxies)
+                adopt = self.adoption_class
+                self._adoption = adopt(self._dispatcher, self._tracer, replay, data, placement, takes_proxies)
         else:
             self._dispatcher.post(events.TurnPlaced())
             for node, partner in placed.partners:
@@ -248,19 +253,37 @@ class Turn(progress.ProgressHandler):
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
         if self._is_cancelled:  # ComfyUI has cleared the interrupt at its start.
             comfy.model_management.interrupt_current_processing()
+        self._has_keys = True
         progress.add_progress_handler(self)
         if note := self._substituter.served.describe_repetition(self._cache.get_local):
             self._dispatcher.post(events.Noted(note))
         self._offer_outputs()
         self._stamp_workflow()
 
-    def end(self) -> None:
+    def suspend(self) -> None:
+        """Is called when another prompt takes over, which may then use this one's cached outputs."""
+        self.detach()
+        if self._has_keys:
+            self._record_outputs()
+
+    def resume(self) -> None:
+        self._substituter.served.begin(self._item.prompt, self._item.outputs, self._plan)
+        self._dispatcher.effects.forwards = forwards_state.forward_cache.handler = self._running.replay
+
+    def detach(self) -> None:
+        """Stops answering the process's forwards."""
+        self._dispatcher.effects.forwards = forwards_state.forward_cache.handler = None
+
+    def _record_outputs(self) -> None:
         if self._fallback is not None:
             self._running.fallback_reason = self._fallback.reason
         elif self._adoption is not None:
             self._running.fallback_reason = self._adoption.reason
         self._substituter.record(self._plan, self._substitution, bool(self._running.fallback_reason), self._cache)
         self._offer_outputs()
+
+    def end(self) -> None:
+        self._record_outputs()
         if self._running.times.has_sampled_only_in_comfyui:  # The tab would show an older image as the last one.
             endpoint_state.cluster.last_image = None
         if self._plan.mode is not Mode.OTHER_PCS and not self._plan.is_empty:

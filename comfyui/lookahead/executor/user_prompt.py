@@ -51,34 +51,18 @@ def install() -> None:
 
 
 @contextlib.contextmanager
-def running(executor: Any, prompt: Prompt, on_drop: OnDrop | None = None) -> Iterator[Prompt]:
-    """Yields the user's prompt, for one call of the executor that then runs the rewritten prompt.
+def running(executor: Any, prompt: Prompt, on_drop: OnDrop | None = None) -> Iterator[Overlay | None]:
+    """Surrounds one call of the executor, which gets the user's prompt and runs the rewritten one, if there is one.
 
     With on_drop, ComfyUI runs the user's prompt with its own loaders if a pack's hook has edited it, or if the executor
     cannot be adapted. An error would otherwise end ComfyUI's only execution thread.
     """
     if not isinstance(prompt, Rewritten):
-        yield prompt
+        yield None
         return
-    with contextlib.ExitStack() as cleanup:
-        with _dropping_on_error(on_drop, cleanup):
-            overlay = _Overlay(prompt, on_drop, cleanup)
-            for cache in executor.caches.all:
-                overlay.wrap_cache(cache, holds_instances=cache is executor.caches.objects)
-        yield prompt.original
-
-
-@contextlib.contextmanager
-def _dropping_on_error(on_drop: OnDrop | None, cleanup: contextlib.ExitStack) -> Iterator[None]:
-    """Undoes all changes to the executor after an error. Without on_drop, the error is raised."""
-    try:
-        yield
-    except Exception as e:
-        if on_drop is None:
-            raise
-        log.exception("distorch: cannot replace the loaders of a prompt")
-        cleanup.close()
-        on_drop(f"its loaders cannot be replaced in this ComfyUI ({e!r})")
+    with contextlib.closing(Overlay(executor, prompt, on_drop)) as overlay:
+        overlay.attach()
+        yield overlay
 
 
 async def announce(call: Callable[..., Awaitable[Any]], instance: Any, inputs: Any, outputs: list[list[Any]]) -> None:
@@ -98,45 +82,74 @@ async def announce(call: Callable[..., Awaitable[Any]], instance: Any, inputs: A
         log.exception("distorch: another pack cannot read the outputs of %s", type(instance).__name__)
 
 
-class _Overlay:
-    """Connects one run of the executor to a rewritten prompt."""
+class Overlay:
+    """Connects one run of the executor to a rewritten prompt. Prompts in flight share the caches, so it can detach."""
 
-    def __init__(self, rewritten: Rewritten, on_drop: OnDrop | None, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, executor: Any, rewritten: Rewritten, on_drop: OnDrop | None) -> None:
+        self._executor = executor
         self._rewritten = rewritten
         self._original = rewritten.original
         self._on_drop = on_drop
-        self._cleanup = cleanup
+        self._cleanup = contextlib.ExitStack()  # It undoes the changes of this prompt's own objects.
+        self._attached = contextlib.ExitStack()  # It undoes the changes of the caches.
+        self._is_closed = False
         self._snapshot = _take_snapshot(rewritten.original)
         self._public: Any = None  # the executor's DynamicPrompt, which other packs get
         self._private: Any = None  # its twin with the rewritten prompt, or None if that is dropped
         self._execution_list: Any = None
         self._loaders: dict[str, Any] = {}  # the instances of the replaced loaders, by node
 
-    def wrap_cache(self, cache: Any, holds_instances: bool) -> None:
+    def attach(self) -> None:
+        if self._is_closed:
+            return
+        with self._dropping_on_error():
+            for cache in self._executor.caches.all:
+                self._wrap_cache(cache)
+            self._supply_loaders()
+
+    def detach(self) -> None:
+        self._attached.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.detach()
+        self._cleanup.close()
+
+    @contextlib.contextmanager
+    def _dropping_on_error(self) -> Iterator[None]:
+        """Undoes all changes to the executor after an error. Without on_drop, the error is raised."""
+        try:
+            yield
+        except Exception as e:
+            if self._on_drop is None:
+                raise
+            log.exception("distorch: cannot replace the loaders of a prompt")
+            self.close()
+            self._on_drop(f"its loaders cannot be replaced in this ComfyUI ({e!r})")
+
+    def _wrap_cache(self, cache: Any) -> None:
         stock = cache.set_prompt
 
         async def set_prompt(dynprompt: Any, node_ids: Any, is_changed_cache: Any) -> None:
             if self._public is None:
-                with _dropping_on_error(self._on_drop, self._cleanup):
+                with self._dropping_on_error():
                     self._begin(dynprompt)
             if dynprompt is not self._public or self._private is None:
                 await stock(dynprompt, node_ids, is_changed_cache)
                 return
             is_changed_cache.dynprompt = self._private
             await stock(self._private, self._rewritten.keys(), is_changed_cache)
-            for node, instance in self._loaders.items() if holds_instances else ():
-                cache.set_local(node, instance)
-                self._cleanup.callback(cache.set_local, node, None)  # A later prompt may have the cluster's loader.
+            if cache is self._executor.caches.objects:
+                self._supply_loaders()
 
-        self._override(cache, "set_prompt", set_prompt)
+        _override(self._attached, cache, "set_prompt", set_prompt)
 
-    def _override(self, owner: Any, name: str, function: Callable[..., Any]) -> None:
-        """Sets an attribute of one object until the prompt ends. Packs keep these objects, which must pin no model."""
-        if name in vars(owner):
-            self._cleanup.callback(setattr, owner, name, vars(owner)[name])
-        else:
-            self._cleanup.callback(delattr, owner, name)
-        setattr(owner, name, function)
+    def _supply_loaders(self) -> None:
+        """Another prompt may have a node with the same id and class, which shares the instance."""
+        cache = self._executor.caches.objects
+        for node, instance in self._loaders.items() if self._private is not None else ():
+            cache.set_local(node, instance)
+            self._attached.callback(cache.set_local, node, None)
 
     def _begin(self, public: Any) -> None:
         self._public = public
@@ -187,13 +200,14 @@ class _Overlay:
             CONNECT_ATTRIBUTE: lambda execution_list: self._connect(execution_list),
         }
         for name, function in overrides.items():
-            self._override(public, name, function)
+            _override(self._cleanup, public, name, function)
 
     def _connect(self, execution_list: Any) -> None:
         if self._execution_list is None:  # Any later one belongs to another pack.
             self._execution_list = execution_list
             execution_list.dynprompt = self._private
-            self._override(execution_list, "get_cache", functools.partial(self._find_input, execution_list.get_cache))
+            find_input = functools.partial(self._find_input, execution_list.get_cache)
+            _override(self._cleanup, execution_list, "get_cache", find_input)
 
     def _find_input(self, get_cache: Callable[[str, str], Any], source: str, node: str) -> Any:
         """Returns the cache entry for the links of the user's prompt from source to node."""
@@ -219,6 +233,15 @@ class _Overlay:
         outputs.update(changed)
         sockets = range(max(outputs) + 1)
         return execution.CacheEntry(ui=None, outputs=[outputs.get(socket, [None]) for socket in sockets])
+
+
+def _override(undo: contextlib.ExitStack, owner: Any, name: str, function: Callable[..., Any]) -> None:
+    """Sets an attribute of one object until undo closes. Packs keep these objects, which must pin no model."""
+    if name in vars(owner):
+        undo.callback(setattr, owner, name, vars(owner)[name])
+    else:
+        undo.callback(delattr, owner, name)
+    setattr(owner, name, function)
 
 
 def _take_snapshot(prompt: Prompt) -> dict[str, Any]:

@@ -80,6 +80,12 @@ def describe_failures(state: State) -> list[dict[str, Any]]:
     return list(entries.values())
 
 
+def describe_failed_test(sentence: str) -> dict[str, Any]:
+    """Returns an entry of describe_failures for the smoke test. "Try again" repeats that test."""
+    details = {"error": "", "fix": UPDATE, "frames": [], "is_stopped": True, "gpus": []}
+    return {"stage": failures.TEST, "what": sentence, **details}
+
+
 def write_sentence(clause: str, state: State, files: Iterable[str] = ()) -> str:
     """The name of a PC, a GPU or one of the files keeps its case."""
     first_word = clause.partition(" ")[0].removesuffix("'s")

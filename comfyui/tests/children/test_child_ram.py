@@ -138,11 +138,10 @@ class NoiseBuffer(unittest.TestCase):
 
     def setUp(self):
         self.thread = ExecutionThread()
-        queue = types.SimpleNamespace(get=lambda: None)
-        self.thread.install(queue)
-        queue.get()
+        self.thread.attach()
+        self.thread.start_handler()
         self.enterContext(mock.patch.object(progress, "global_progress_registry", progress.ProgressRegistry("", None)))
-        self.thread.follow_prompt()
+        progress.add_progress_handler(self.thread)
         self.allocators = []
         self.drawn = []
         self.noise = noise.Noise(types.SimpleNamespace(type="gpu"), self.thread)

@@ -10,10 +10,6 @@ from rig import OTHER_PC, WITH_AGENT, Rig
 
 # Only the child reads these changes, because ComfyUI is running already.
 BROKEN_START = "import comfy.options\nraise TypeError(\"start_comfyui() needs 'asset_manager'\")\n"
-NEWER_SERVER = """
-_init = PromptServer.__init__
-PromptServer.__init__ = lambda self, loop, asset_manager: _init(self, loop)
-"""
 
 
 class ChildStart(unittest.TestCase):
@@ -24,22 +20,7 @@ class ChildStart(unittest.TestCase):
     def read_failures(self):
         return self.rig.plan(10)["status"]["failures"]
 
-    def imitate_newer_comfyui(self, main_source):
-        """Its server needs an asset manager.
-
-        On NVIDIA GPUs, its warning needs a module that only the program imports.
-        """
-        for old, new in (
-            ("server.PromptServer(loop)", "server.PromptServer(loop, object())"),
-            ("def cuda_malloc_warning():\n", "def cuda_malloc_warning():\n    cuda_malloc.blacklist\n"),
-        ):
-            self.assertIn(old, main_source)
-            main_source = main_source.replace(old, new)
-        (self.rig.root / "main.py").write_text(main_source, encoding="utf-8")
-        with open(self.rig.root / "server.py", "a", encoding="utf-8") as file:
-            file.write(NEWER_SERVER)
-
-    def test_failed_start_is_shown_and_a_newer_comfyui_becomes_ready(self):
+    def test_failed_start_is_shown_and_a_repaired_comfyui_becomes_ready(self):
         rig = self.rig
         main_source = (rig.root / "main.py").read_text(encoding="utf-8")
         (rig.root / "main.py").write_text(BROKEN_START, encoding="utf-8")
@@ -57,7 +38,7 @@ class ChildStart(unittest.TestCase):
         self.assertEqual(failure["traceback"][-1], "main.py:2 in <module>")
         self.assertNotIn(str(rig.folder), json.dumps(report))
 
-        self.imitate_newer_comfyui(main_source)
+        (rig.root / "main.py").write_text(main_source, encoding="utf-8")
         rig.comfyui.request("/distorch/retry", {})
         rig.wait_for_status("the test job has passed", lambda status: status["readiness"]["state"] == "ready")
         self.assertEqual([pc["name"] for pc in rig.read_status()["readiness"]["pcs"]], [OTHER_PC])

@@ -3,4 +3,4 @@
 
 """Double: the version decides which entries of the pack's table apply."""
 
-__version__ = "0.33.0"
+__version__ = "0.50.0"

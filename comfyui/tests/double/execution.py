@@ -1,13 +1,14 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Double: the executor and the queue. Nodes can be lazy and take lists, but cannot expand or be asynchronous."""
+"""Double: the executor and the queue. Nodes can be lazy, asynchronous and take lists, but cannot expand."""
 
 import asyncio
 import collections
 import copy
 import enum
 import heapq
+import inspect
 import logging
 import threading
 import traceback
@@ -15,10 +16,10 @@ import traceback
 import comfy.model_management
 import nodes
 import script
-import torch
 from comfy_execution import progress
 from comfy_execution.caching import BasicCache, CacheKeySetID, CacheKeySetInputSignature
 from comfy_execution.graph import DynamicPrompt, ExecutionList, get_input_info, is_link
+from comfy_execution.utils import current_prompt_id
 
 CacheEntry = collections.namedtuple("CacheEntry", "ui outputs")
 
@@ -92,16 +93,23 @@ async def get_output_data(
     """Returns the values of each socket, the data for the page, and whether the node expands or is pending."""
     comfy.model_management.throw_exception_if_processing_interrupted()
     script.record("node", prompt=prompt_id, node=unique_id, name=type(obj).__name__)
+    results = await _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, obj.FUNCTION)
+    if any(map(inspect.iscoroutine, results)):
+        return list(map(asyncio.create_task, results)), {}, False, True
+    return (*_merge_results(obj, results), False, False)
+
+
+def _merge_results(obj, results):
     ui = {}
     sockets = collections.defaultdict(list)
-    for returned in await _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, obj.FUNCTION):
+    for returned in results:
         parts = returned if isinstance(returned, dict) else {"result": returned}
         for name, items in parts.get("ui", {}).items():
             ui.setdefault(name, []).extend(items)
         for socket, value in enumerate(parts.get("result", ())):
             is_list = hasattr(obj, "OUTPUT_IS_LIST") and obj.OUTPUT_IS_LIST[socket]
             sockets[socket] += value if is_list else [value]
-    return list(sockets.values()), ui, False, False
+    return list(sockets.values()), ui
 
 
 async def validate_prompt(prompt_id, prompt, partial_execution_list):
@@ -114,14 +122,27 @@ async def validate_prompt(prompt_id, prompt, partial_execution_list):
     return True, None, outputs, {}
 
 
-class _Run:
+class PromptRun:
+    def __init__(self, prompt_id, client_id):
+        self.prompt_id = prompt_id
+        self.client_id = client_id
+        self.is_blocked = False
+        self.interrupted = False
+        self.status_messages = []
+        self.success = True
+        self.history_result = {}
+
+
+class _Walk:
     """One prompt. As in ComfyUI, the execution list decides the order, and the DynamicPrompt what a node gets."""
 
-    def __init__(self, executor, dynprompt, prompt_id, extra_data):
+    def __init__(self, executor, run, dynprompt, extra_data):
+        self.executor = executor
+        self.run = run
         self.server = executor.server
         self.caches = executor.caches
         self.dynprompt = dynprompt
-        self.prompt_id = prompt_id
+        self.prompt_id = run.prompt_id
         self.extra_data = extra_data
         self.order = ExecutionList(dynprompt, executor.caches.outputs)
         self.executed = []
@@ -144,7 +165,12 @@ class _Run:
             needed = [name for names in asked for name in names or () if name in missing]
             if not needed:
                 break
-        outputs, ui, _, _ = await get_output_data(self.prompt_id, node_id, instance, inputs, v3_data={})
+        outputs, ui, _, is_pending = await get_output_data(self.prompt_id, node_id, instance, inputs, v3_data={})
+        if is_pending:
+            self.executor.release_turn(self.run)
+            await asyncio.wait(outputs)
+            await self.executor.acquire_turn(self.run)
+            outputs, ui = _merge_results(instance, [task.result() for task in outputs])
         entry = CacheEntry(ui, outputs)
         self.caches.outputs.set_local(node_id, entry)
         self.executed.append(node_id)
@@ -177,29 +203,51 @@ class PromptExecutor:
         self.server = server
         self.cache_type = cache_type
         self.cache_args = cache_args
-        self.history_result = {}
+        self.runs = []
+        self.turn_holder = None
+        self.on_free_turn = lambda: None
+        self._turn = asyncio.Lock()
         self.reset()
 
     def reset(self):
+        assert not self.runs
         self.caches = CacheSet()
-        self.status_messages = []
-        self.success = True
 
-    def add_message(self, event, data, broadcast):
-        self.status_messages.append((event, data))
-        self.server.send_sync(event, data, self.server.client_id)
+    def interrupt(self, prompt_id=None):
+        for run in self.runs:
+            if prompt_id in (None, run.prompt_id):
+                run.interrupted = True
+                if run is self.turn_holder:
+                    nodes.interrupt_processing()
 
-    def execute(self, prompt, prompt_id, extra_data=None, execute_outputs=()):
-        with torch.inference_mode():
-            asyncio.run(self._execute(prompt, prompt_id, extra_data or {}, execute_outputs))
+    async def acquire_turn(self, run):
+        run.is_blocked = False
+        await self._turn.acquire()
+        self.turn_holder = run
+        nodes.interrupt_processing(run.interrupted)
+        progress.activate_progress_state(run.prompt_id)
+        self.server.client_id = run.client_id
+        self.server.last_prompt_id = run.prompt_id
 
-    async def _execute(self, prompt, prompt_id, extra_data, execute_outputs):
-        nodes.interrupt_processing(False)
-        self.server.client_id = extra_data.get("client_id")
-        self.status_messages = []
-        self.add_message("execution_start", {"prompt_id": prompt_id}, broadcast=False)
+    def release_turn(self, run):
+        run.is_blocked = True
+        self.turn_holder = None
+        self._turn.release()
+        self.on_free_turn()
+
+    def add_message(self, run, event, data, broadcast):
+        run.status_messages.append((event, data))
+        self.server.send_sync(event, data, run.client_id)
+
+    async def execute_async(self, prompt, prompt_id, extra_data=None, execute_outputs=()):
+        current_prompt_id.set(prompt_id)
+        extra_data = extra_data or {}
+        run = PromptRun(prompt_id, extra_data.get("client_id"))
+        self.runs.append(run)
         dynprompt = DynamicPrompt(prompt)
         progress.reset_progress_state(prompt_id, dynprompt)
+        await self.acquire_turn(run)
+        self.add_message(run, "execution_start", {"prompt_id": prompt_id}, broadcast=False)
         changes = IsChangedCache(prompt_id, dynprompt, self.caches.outputs)
         for cache in self.caches.all:
             await cache.set_prompt(dynprompt, prompt.keys(), changes)
@@ -208,13 +256,19 @@ class PromptExecutor:
             elif self.cache_type not in (CacheType.LRU, CacheType.RAM_PRESSURE):
                 cache.clean_unused()
         cached = [node_id for node_id in prompt if self.caches.outputs.get_local(node_id) is not None]
-        self.add_message("execution_cached", {"nodes": cached, "prompt_id": prompt_id}, broadcast=False)
-        run = _Run(self, dynprompt, prompt_id, extra_data)
-        event, details = await self._run_outputs(run, execute_outputs)
-        self.success = event == "execution_success"
-        self.add_message(event, {"prompt_id": prompt_id, **details}, broadcast=False)
-        self.history_result = {"outputs": {node: entry.ui for node, entry in run.order.entries.items() if entry.ui}}
+        self.add_message(run, "execution_cached", {"nodes": cached, "prompt_id": prompt_id}, broadcast=False)
+        walk = _Walk(self, run, dynprompt, extra_data)
+        event, details = await self._run_outputs(walk, execute_outputs)
+        run.success = event == "execution_success"
+        self.add_message(run, event, {"prompt_id": prompt_id, **details}, broadcast=False)
+        run.history_result = {"outputs": {node: entry.ui for node, entry in walk.order.entries.items() if entry.ui}}
         self.server.last_node_id = None
+        self.runs.remove(run)
+        for cache in self.caches.all:
+            cache.end_prompt()
+        progress.clear_progress_state(prompt_id)
+        self.release_turn(run)
+        return run
 
     async def _run_outputs(self, run, outputs):
         """Returns the last message of a prompt."""
@@ -246,22 +300,22 @@ class PromptQueue:
     def __init__(self, server=None):
         self.server = server
         self.mutex = threading.RLock()
-        self.changed = threading.Condition(self.mutex)
         self.queue = []
         self.currently_running = {}
         self.history = {}
         self.flags = {}
+        self.on_change = lambda: None
+        self.interrupt_prompt = lambda prompt_id: nodes.interrupt_processing()
 
     def put(self, item):
         with self.mutex:
             heapq.heappush(self.queue, item)
             self._notify()
 
-    def get(self):
-        """Waits for an entry or a flag. Returns the entry, or None for a flag, which always goes first."""
+    def get(self, timeout=None):
+        """Returns the next entry, or None. It never waits. A flag goes first while no prompt runs."""
         with self.mutex:
-            self.changed.wait_for(lambda: self.queue or self.flags)
-            if self.flags:
+            if not self.queue or self.flags and not self.currently_running:
                 return None
             item = heapq.heappop(self.queue)
             self.currently_running[item[0]] = copy.deepcopy(item)
@@ -274,15 +328,20 @@ class PromptQueue:
             self.history[item[1]] = {"prompt": item, **result}
             self._notify()
 
-    def delete_queue_item(self, is_deleted):
+    def delete_queue_item(self, function):
         with self.mutex:
-            self.queue = sorted(item for item in self.queue if not is_deleted(item))
+            self.queue = sorted(item for item in self.queue if not function(item))
             self._notify()
+
+    def interrupt_if_running(self, prompt_id):
+        with self.mutex:
+            if any(item[1] == prompt_id for item in self.currently_running.values()):
+                self.interrupt_prompt(prompt_id)
 
     def set_flag(self, name, data):
         with self.mutex:
             self.flags[name] = data
-            self.changed.notify()
+            self.on_change()
 
     def get_flags(self, reset=True):
         with self.mutex:
@@ -293,4 +352,4 @@ class PromptQueue:
 
     def _notify(self):
         self.server.queue_updated()
-        self.changed.notify()
+        self.on_change()

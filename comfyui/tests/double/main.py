@@ -21,6 +21,7 @@ import folder_paths
 import hook_breaker_ac10a0
 import nodes
 import server
+import torch
 from comfy.cli_args import args
 from comfy_execution import progress
 
@@ -38,21 +39,42 @@ def set_folders():
 
 
 def cuda_malloc_warning():
-    comfy.model_management.get_torch_device()
+    """As in ComfyUI, it needs a module that only the program imports."""
+    assert __name__ == "__main__"
 
 
 def prompt_worker(q, server_instance):
     cache_type = execution.CacheType.CLASSIC if args.cache_classic else execution.CacheType.RAM_PRESSURE
     executor = execution.PromptExecutor(server_instance, execution.CacheType.NONE if args.cache_none else cache_type)
+    q.interrupt_prompt = executor.interrupt
+    with torch.inference_mode():
+        asyncio.run(prompt_worker_loop(q, executor))
+
+
+async def prompt_worker_loop(q, executor):
+    """Begins a prompt while all others wait for asynchronous nodes."""
+    changed = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    q.on_change = executor.on_free_turn = lambda: loop.call_soon_threadsafe(changed.set)
+
+    async def run_prompt(item):
+        run = await executor.execute_async(item[2], item[1], dict(item[3]), item[4])
+        q.task_done(item, {**run.history_result, "status": {"completed": run.success, "messages": run.status_messages}})
+
+    tasks = set()
     while True:
-        if item := q.get():
-            _, prompt_id, prompt, extra_data, outputs = item
-            server_instance.last_prompt_id = prompt_id
-            executor.execute(prompt, prompt_id, dict(extra_data), outputs)
-            status = {"completed": executor.success, "messages": executor.status_messages}
-            q.task_done(item, {**executor.history_result, "status": status})
-        if q.get_flags().get("free_memory"):
-            executor.reset()
+        changed.clear()
+        has_room = len(q.currently_running) < args.max_concurrent_workflows
+        if has_room and all(run.is_blocked for run in executor.runs) and (item := q.get(timeout=0)):
+            tasks.add(task := asyncio.create_task(run_prompt(item)))
+            task.add_done_callback(tasks.remove)
+            await asyncio.sleep(0)
+            continue
+        if not q.currently_running and (flags := q.get_flags()):
+            if flags.get("free_memory"):
+                executor.reset()
+        elif q.currently_running or not q.queue:
+            await changed.wait()
 
 
 def start_comfyui(asyncio_loop=None):
@@ -61,7 +83,7 @@ def start_comfyui(asyncio_loop=None):
     shutil.rmtree(folder_paths.get_temp_directory(), ignore_errors=True)
     os.makedirs(folder_paths.get_temp_directory(), exist_ok=True)
     loop = asyncio_loop or asyncio.new_event_loop()
-    prompt_server = server.PromptServer(loop)
+    prompt_server = server.PromptServer(loop, asset_manager=None)
     hook_breaker_ac10a0.save_functions()
     has_packs = not args.disable_all_custom_nodes or bool(args.whitelist_custom_nodes)
     loop.run_until_complete(nodes.init_extra_nodes(init_custom_nodes=has_packs))

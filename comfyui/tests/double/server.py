@@ -11,7 +11,6 @@ import urllib.parse
 import uuid
 
 import execution
-import nodes
 import script
 from aiohttp import web
 
@@ -19,7 +18,7 @@ from aiohttp import web
 class PromptServer:
     instance = None
 
-    def __init__(self, loop):
+    def __init__(self, loop, asset_manager):
         PromptServer.instance = self
         self.loop = loop
         self.app = types.SimpleNamespace(frozen=False, on_startup=[], middlewares=[])
@@ -79,7 +78,7 @@ class PromptServer:
         return web.json_response({})
 
     async def _interrupt(self, request):
-        nodes.interrupt_processing()
+        self.prompt_queue.interrupt_prompt((await request.json()).get("prompt_id"))
         return web.json_response({})
 
     async def _free(self, request):

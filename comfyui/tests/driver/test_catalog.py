@@ -3,6 +3,7 @@
 
 """Which node classes a child may run, which ones may run early in ComfyUI, and which packs a child imports."""
 
+import types
 import unittest
 from unittest import mock
 
@@ -91,6 +92,33 @@ class Classes(unittest.TestCase):
         self.assertEqual((packs["skipped"], "open connections" in packs["risk"]), (["My-Pack"], True))
         for options in ({"listed": ["styler"]}, {"allowed": ["my-pack"]}):
             self.assertIn("my-pack", make_catalog(**options).list_trusted_packs())
+
+
+class NewClassesOfComfyUI(unittest.TestCase):
+    """No list names them, so their schemas decide."""
+
+    def classify(self, pack="", **members):
+        with mock.patch.object(nodes, "NODE_CLASS_MAPPINGS", {"New": make_class(pack, FUNCTION="run", **members)}):
+            return make_catalog().classify("New")
+
+    def test_a_node_that_waits_or_keeps_state_stays_in_comfyui(self):
+        async def wait(self):
+            pass
+
+        state = {"RETURN_TYPES": ("MODEL_STATE",), "IS_CHANGED": lambda: 0}
+        for members, cause in (({"run": wait}, "waits for the user"), (state, "keeps state")):
+            kind = self.classify(**members)
+            self.assertIn(cause, kind.obstacle)
+            self.assertEqual((kind.is_pure, kind.is_for_confined_guests), (False, False))
+            self.assertEqual(self.classify("pack", **members).obstacle, "", "a pack's node is observed instead")
+
+    def test_a_node_that_reads_an_input_file_is_pure(self):
+        kind = self.classify(RETURN_TYPES=("IMAGE", "VIDEO"), IS_CHANGED=lambda: 0)
+        self.assertEqual((kind.is_pure, kind.obstacle), (True, ""))
+
+    def test_the_schema_marks_a_loop(self):
+        kinds = [self.classify("pack", SCHEMA=types.SimpleNamespace(loop_boundary=end)) for end in ("start", "end")]
+        self.assertEqual([(kind.begins_loop, bool(kind.obstacle)) for kind in kinds], [(True, True), (False, True)])
 
 
 class ReviewedPacks(unittest.TestCase):

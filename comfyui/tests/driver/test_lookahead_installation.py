@@ -5,7 +5,6 @@
 
 import asyncio
 import os
-import sys
 import tempfile
 import types
 import unittest
@@ -32,10 +31,6 @@ class Obstacles(unittest.TestCase):
         self.assertEqual(len(logs.output), 1)
         return installed.describe()["note"], installed.describe()["readiness"]["state"]
 
-    def test_comfyui_without_cache_providers_gets_one_line(self):
-        with mock.patch.dict(sys.modules, {"comfy_execution.caching": object()}):
-            self.assertEqual(self.install("INFO"), (installation.OLD_COMFYUI, "failed"))
-
     def test_unknown_executor_leaves_the_pack_usable(self):
         self.assertEqual(self.install("WARNING"), (installation.UNKNOWN_COMFYUI, "failed"))
 
@@ -51,7 +46,8 @@ class Planning(unittest.TestCase):
 
     def test_it_begins_when_the_server_starts(self):
         server = mock.Mock(app=types.SimpleNamespace(frozen=False, on_startup=[]))
-        with mock.patch.multiple(hooks, execution=mock.Mock(), user_prompt=mock.Mock(), cache_keys=mock.Mock()):
+        replaced = ("execution", "user_prompt", "cache_keys", "adapter", "SmokeTest")
+        with mock.patch.multiple(hooks, **dict.fromkeys(replaced, mock.Mock())):
             hooks.Hooks(server, self.dispatcher, None, None).install()
         self.start.assert_not_called()
         asyncio.run(server.app.on_startup[0](server.app))

@@ -27,6 +27,8 @@ CLASSES = {
     "WrapperLoader": NodeClass(("WRAPPERMODEL",)),
     "WrapperObject": NodeClass(("WRAPPERVALUE",)),
     "WrapperLatent": NodeClass(("LATENT",)),
+    "StartLoop": NodeClass(("*",), "controls a loop", begins_loop=True),
+    "EndLoop": NodeClass(("*",), "controls a loop"),
 }
 CATALOG = types.SimpleNamespace(**{**vars(prompts.CATALOG), "classify": CLASSES.__getitem__})
 IMAGE, DECODED, MODEL, VAE = ["image", 0], ["decode", 0], ["model", 0], ["vae", 0]
@@ -69,6 +71,24 @@ def with_wrapper(loader=None):
 
 def with_switch(second):
     return {"second": second, **ending_with("OtherSwitch", a=["sampler", 0], b=["second", 0])}
+
+
+class Loops(unittest.TestCase):
+    def plan_loop(self, first, **body):
+        start = node("StartLoop", initial_iteration_value=first)
+        body = {"start": start, "refiner": sampler(latent_image=["start", 0]), **body}
+        return plan_all(**body, **ending_with("EndLoop", output_value=["refiner", 0]))
+
+    def test_a_sampler_in_a_loop_gets_no_job(self):
+        lazy = {"chosen": node("OtherSwitch", a=["start", 0], b=IMAGE), "refiner": sampler(latent_image=["chosen", 0])}
+        for plan in (self.plan_loop(IMAGE), self.plan_loop(IMAGE, **lazy)):
+            self.assertEqual((plan.targets, plan.output_plan), ((), None))
+            self.assertIn("node start (StartLoop) begins a loop", plan.obstacle)
+
+    def test_only_a_direct_job_runs_the_sampler_before_it(self):
+        plan = self.plan_loop(["sampler", 0])
+        self.assertEqual(set(plan.output_plan.targets), {"text", "sampler"})
+        self.assertIn("begins a loop", plan.agent_obstacle)
 
 
 class Samplers(unittest.TestCase):

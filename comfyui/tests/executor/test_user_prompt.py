@@ -12,7 +12,7 @@ from rig import OTHER_PC, WITH_AGENT
 from rig.scene import Scene
 from rig.workflows import MODEL, find_seed, make_prompt, node
 
-from comfyui.lookahead.executor import user_prompt
+from comfyui.lookahead.executor import adapter, user_prompt
 from comfyui.prompts.graph import Rewritten
 
 RUN_ON = {"distorch_run_on": OTHER_PC}
@@ -26,16 +26,16 @@ class Errors(unittest.TestCase):
     def test_the_users_prompt_runs_if_the_executor_cannot_be_adapted(self):
         original = {"image": node("EmptyImage", width=1, height=1)}
         rewritten = Rewritten({"image": node("Unknown")}, original, {}, {})
-        for method in ("wrap_cache", "_add_nodes"):
+        for method in ("_wrap_cache", "_add_nodes"):
             executor = execution.PromptExecutor(mock.Mock())
             reasons = []
             with (
-                mock.patch.object(user_prompt._Overlay, method, side_effect=AttributeError("renamed")),
+                mock.patch.object(user_prompt.Overlay, method, side_effect=AttributeError("renamed")),
                 self.assertLogs("distorch", "ERROR"),
-                user_prompt.running(executor, rewritten, reasons.append) as prompt,
+                user_prompt.running(executor, rewritten, reasons.append),
             ):
-                executor.execute(prompt, "id", {}, ["image"])
-            self.assertEqual(executor.status_messages[-1][0], "execution_success")
+                messages = adapter.execute(adapter.Execution(executor, original, "id", {}, ["image"]))
+            self.assertEqual(messages[-1][0], "execution_success")
             self.assertEqual(["renamed" in reason for reason in reasons], [True])
 
 

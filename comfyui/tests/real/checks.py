@@ -44,6 +44,7 @@ import workflows
 from graph import DISABLED, Graph
 from node_outputs.checks import NodeOutputs
 from node_outputs.chosen_devices import ChosenDevices
+from node_outputs.essentials import Essentials
 from node_outputs.shared_steps import SharedSteps
 from one_pc.checks import OnePC
 from PIL import Image, ImageChops, ImageStat
@@ -696,6 +697,7 @@ ORDER = {
     NodeOutputs: 240,
     ChosenDevices: 40,
     SharedSteps: 120,
+    Essentials: 150,
     EveryClass: 1200,
 }
 
@@ -737,7 +739,7 @@ def run(a) -> int:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
         LaptopWithGuest.options = argparse.Namespace(**vars(a), folder=folder)
-        SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
+        Essentials.options = SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world

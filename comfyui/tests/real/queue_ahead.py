@@ -35,8 +35,9 @@ NUMBERS = itertools.count()
 
 
 def choose_checks(checkout):
-    """Returns the class of checks for a ComfyUI with cache providers, or for an older one."""
-    return QueueAhead if (checkout / "comfy_execution" / "cache_provider.py").exists() else QueueAheadUnsupported
+    """Returns the class of checks for a ComfyUI that is new enough for the switch, or for an older one."""
+    is_new = "class PromptRun" in (checkout / "execution.py").read_text(encoding="utf-8")
+    return QueueAhead if is_new else QueueAheadUnsupported
 
 
 class Base(unittest.TestCase):
@@ -267,7 +268,7 @@ class QueueAheadUnsupported(Base):
     def test_comfyui_computes_the_queue(self):
         self.assert_right_images(self.queue(self.six()))
         self.assertEqual(self.children(), [])
-        self.assertIn("update ComfyUI", self.status()["note"])
+        self.assertIn("update ComfyUI", self.status()["obstacle"])
 
 
 class QueueAhead(Base):

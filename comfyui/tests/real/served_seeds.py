@@ -9,6 +9,7 @@ served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
 With --suite node-outputs, it compares sequences of edited prompts on a second GPU, as the check NodeOutputs does.
 --suite guest has a guest child compute prompts on the CPU.
 --suite real-packs runs the workflows of the third-party packs in the folder --packs.
+--suite essentials runs the switch's part of make test-comfyui-update.
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
@@ -26,6 +27,7 @@ import unittest
 
 from node_outputs.checks import NodeOutputs
 from node_outputs.chosen_devices import ChosenDevices
+from node_outputs.essentials import Essentials
 from node_outputs.real_packs import RealPacks
 from node_outputs.shared_steps import SharedSteps
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
@@ -39,6 +41,7 @@ SUITES = {
     "guest": GuestPrompts,
     "node-outputs": NodeOutputs,
     "real-packs": RealPacks,
+    "essentials": Essentials,
     "devices": ChosenDevices,
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,

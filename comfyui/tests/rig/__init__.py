@@ -17,7 +17,6 @@ import os
 import pathlib
 import shutil
 import subprocess
-import sys
 import tempfile
 from unittest import mock
 
@@ -27,7 +26,7 @@ import test_cluster
 from comfyui.setup import switch
 
 from . import workflows
-from .comfyui import ComfyUI
+from .comfyui import PYTHON, ComfyUI
 
 TESTS = pathlib.Path(__file__).resolve().parents[1]
 THIS_PC = "den"
@@ -38,6 +37,12 @@ NEW_SETUP = {switch.USE_OTHER_PCS: True, **switch.NEW_SETUP_VALUES}  # Automatic
 SWITCH_ON = {**NEW_SETUP, "distorch.shareSingleImages": False}
 WITH_AGENT = {**SWITCH_ON, "distorch.directJobs": False}
 AS_BEFORE = {switch.USE_OTHER_PCS: True}  # An upgraded ComfyUI has no route until its user chooses one.
+
+
+def replace_text(path, old, new):
+    text = path.read_text(encoding="utf-8")
+    assert old in text, f"{path} no longer has {old!r}"
+    path.write_text(text.replace(old, new), encoding="utf-8")
 
 
 class Cluster(test_cluster.Cluster):
@@ -87,8 +92,12 @@ class Cluster(test_cluster.Cluster):
 
 
 class Rig:
-    def __init__(self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False):
+    def __init__(
+        self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False, variables=(), edits=()
+    ):
         """packs are further files or folders for custom_nodes. Call close at the end.
+
+        variables are for ComfyUI's process. Each edit has a path below ComfyUI's folder, a text and its replacement.
 
         With has_two_gpus, the only helper is a second GPU of this PC, which a direct child pretends to open.
         Otherwise the other PC starts guest children from the same ComfyUI.
@@ -103,19 +112,28 @@ class Rig:
             self.settings_file = self.folder / "user" / "user" / "default" / "comfy.settings.json"
             self._flags = flags
             self._install([*(TESTS / "rig" / "packs").glob("*.py"), *map(pathlib.Path, packs)])
+            for path, old, new in edits:
+                replace_text(self.root / path, old, new)
             self.write_settings(settings)
             program = self.root / "custom_nodes" / "distorch" / "lookahead" / "child" / "program.py"
-            command = [sys.executable, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
+            command = [PYTHON, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
             self.cluster = Cluster(self.models, command, self.folder / "user" / "gates", self.other_models)
             self._stack.callback(self.cluster.close)
-            variables = {"DISTORCH_CONNECTION": self.cluster.line, "DISTORCH_LOCAL_NODES": THIS_PC}
-            variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""
-            self.comfyui = self._start("user", [], variables)
-            self.comfyui.guest_folder = pathlib.Path(self.cluster.dir, OTHER_PC)
+            self._variables = dict(variables, DISTORCH_CONNECTION=self.cluster.line, DISTORCH_LOCAL_NODES=THIS_PC)
+            self._variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""
+            self._start_own()
             self._stack = self._stack.pop_all()
 
     def close(self):
         self._stack.close()
+
+    def restart_comfyui(self):
+        self.comfyui.process.stop()
+        self._start_own()
+
+    def _start_own(self):
+        self.comfyui = self._start("user", [], self._variables)
+        self.comfyui.guest_folder = pathlib.Path(self.cluster.dir, OTHER_PC)
 
     @functools.cached_property
     def alone(self):

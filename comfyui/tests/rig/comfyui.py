@@ -14,6 +14,7 @@ import script
 import torch
 from real.processes import Process, free_port
 
+PYTHON = os.environ.get("DISTORCH_TEST_COMFYUI_PYTHON", sys.executable)  # of ComfyUI and its children
 HANG_SECONDS = float(os.environ.get("DISTORCH_TEST_HANG_SECONDS", 120))  # only a hanging test reaches it
 
 
@@ -78,7 +79,7 @@ class ComfyUI:
         self.port = free_port()
         for path in (self.gates, self.output):
             path.mkdir(parents=True, exist_ok=True)
-        command = [sys.executable, root / "main.py", "--port", self.port, "--temp-directory", folder, *flags]
+        command = [PYTHON, root / "main.py", "--port", self.port, "--temp-directory", folder, *flags]
         command += ["--user-directory", folder / "user", "--output-directory", self.output]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DISTORCH_")}
         environment.update(variables, OMP_NUM_THREADS="1")

@@ -134,7 +134,7 @@ class Table(unittest.TestCase):
             self.assertEqual(boundary.notices, {})
         of_comfyui = functools.wraps(types.FunctionType(of_a_pack.__code__, vars(comfy.utils)))(lambda: None)
         with mock.patch.object(comfy.utils, "load_torch_file", of_comfyui), checked() as log:
-            self.assertRegex(log, r"load_torch_file takes \(path\) instead of \(ckpt, .* in ComfyUI 0.33.0; update")
+            self.assertRegex(log, r"load_torch_file takes \(path\) instead of \(ckpt, .* in ComfyUI 0.50.0; update")
 
     def test_an_optional_name_must_match_if_it_exists(self):
         for declaration, is_on in (("absent(a) optional", True), ("load_torch_file(other) optional", False)):
@@ -145,10 +145,10 @@ class Table(unittest.TestCase):
         replace = functools.partial(overrides.override, "comfy.ops", "_fp16_linear_wanted", bool, None)
         with mock.patch.dict(vars(comfy.ops)):
             del comfy.ops._fp16_linear_wanted
-            with checked():
+            with mock.patch.object(comfyui_version, "__version__", "0.41.0"), checked():
                 replace()
                 self.assertEqual(boundary.notices, {})
-            with mock.patch.object(comfyui_version, "__version__", "0.46.0"), checked():
+            with checked():
                 self.assertEqual(list(boundary.notices), [Feature.RECORDING])
                 self.assertRaises(AttributeError, replace)
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The calls that ComfyUI makes on a MODEL after 0.33, as read in its sources up to 0.45."""
+"""The calls that recent releases of ComfyUI make on a MODEL, and the notices about untested releases."""
 
 from __future__ import annotations
 
@@ -80,29 +80,28 @@ class Versions(case.Connected):
     def test_tested_range(self):
         with open(os.path.join(os.path.dirname(os.path.dirname(__file__)), "models.json"), encoding="utf-8") as f:
             recorded = json.load(f)["comfyui"]
-        for version in ("0.3.64", "0.4.0", "0.33.9", recorded):
+        for version in ("0.3.64", "0.4.0", "0.50.9", recorded):
             self.assertIsNone(versions.describe_untested(version))
-        for version, update in (("0.34.0", "distorch"), ("1.0", "distorch"), ("dev", "distorch"), ("0.3.9", "ComfyUI")):
+        for version, update in (("0.51.0", "distorch"), ("1.0", "distorch"), ("dev", "distorch"), ("0.3.9", "ComfyUI")):
             self.assertRegex(versions.describe_untested(version), f"this is {version};.*update {update}$")
 
     def test_the_tab_names_the_versions_of_the_switch(self):
-        tested = "Use my other GPUs has been tested with ComfyUI 0.33."
-        self.assertEqual(versions.describe_switch_versions("0.33.9"), tested)
-        for version, named in (("0.46.0", "This is ComfyUI 0.46.0"), ("0.3.64", "0.3.64"), (None, "is unknown")):
-            self.assertRegex(versions.describe_switch_versions(version), f"^{tested} .*{named}, so the test job")
+        tested = "Use my other GPUs has been tested with ComfyUI 0.48 to 0.50."
+        self.assertEqual(versions.describe_switch_versions("0.50.9"), tested)
+        for version, named in (("0.51.0", "This is ComfyUI 0.51.0"), (None, "is unknown")):
+            self.assertRegex(versions.describe_switch_versions(version), f"^{tested} .*{named}, so a short test")
 
     def test_readme_names_the_same_versions(self):
         readme = (pathlib.Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8").replace("*", "")
         oldest, newest = map(versions.format_release, (versions.OLDEST, versions.NEWEST))
-        switch_release = versions.format_release(versions.SWITCH_RELEASES[0])
-        self.assertIn(versions.describe_switch_versions(switch_release), readme)
+        self.assertIn(versions.describe_switch_versions(newest), readme)
         self.assertIn(f"loader nodes have run in {oldest} and {newest}.", readme)
 
     def test_an_untested_version_gives_one_notice(self):
         self.enterContext(mock.patch.object(host_state, "version_notice", versions.Notice()))
-        with mock.patch.dict(sys.modules, comfyui_version=SimpleNamespace(__version__="0.45.1")):
+        with mock.patch.dict(sys.modules, comfyui_version=SimpleNamespace(__version__="0.51.1")):
             for want in (True, False):
                 with mock.patch.object(late, "show") as show, self.assertLogs("distorch", "INFO") as logs:
                     self.sample(self.load(), steps=1)
-                self.assertEqual("this is 0.45.1" in show.call_args.args[0], want)
-                self.assertEqual(any("this is 0.45.1" in line for line in logs.output), want)
+                self.assertEqual("this is 0.51.1" in show.call_args.args[0], want)
+                self.assertEqual(any("this is 0.51.1" in line for line in logs.output), want)

@@ -20,12 +20,12 @@ from comfyui.lookahead.core.queued import Queued
 from comfyui.lookahead.core.retries import stalls
 from comfyui.lookahead.core.workers.pool import Awaited
 from comfyui.lookahead.driver.dispatcher import Dispatcher
-from comfyui.lookahead.executor import hooks, turn
+from comfyui.lookahead.executor import turn
+from comfyui.lookahead.executor.followed_prompt import FollowedPrompt
 from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.prompts.plan import Plan
 
 HANDLERS = {**scheduler.HANDLERS, **scheduler.TURN_HANDLERS}
-HOOKED = ("user_prompt", "cache_keys", "interception", "Tracer")
 
 
 def make_event(kind):
@@ -132,11 +132,8 @@ class Driver(unittest.TestCase):
             self.assertEqual(asyncio.run(own.run_node("sampler", sample, None, {})), "latent")
 
     def test_comfyui_reports_a_success_although_the_turn_cannot_finish(self):
-        comfyui = mock.Mock()
-        add_message = comfyui.PromptExecutor.add_message
-        with mock.patch.multiple(hooks, execution=comfyui, **dict.fromkeys(HOOKED, mock.Mock())):
-            installed = hooks.Hooks(mock.Mock(), self.dispatcher, None, None)
-            installed.install()
-        installed._turn = mock.Mock(**{"finish.side_effect": KeyError("a bug")})
-        comfyui.PromptExecutor.add_message(None, "execution_success", {})
-        add_message.assert_called_once()
+        followed = FollowedPrompt(mock.Mock(prompt={}), mock.Mock())
+        followed.turn = mock.Mock(**{"finish.side_effect": KeyError("a bug")})
+        send = mock.Mock()
+        followed.pass_message("execution_success", {}, send)
+        send.assert_called_once_with({})

@@ -21,6 +21,7 @@ Subject = tuple[Identity, Permissions, bool]  # A proof is about these, and abou
 class Proofs:
     def __init__(self) -> None:
         self.gpus_to_release: set[str] = set()  # They may still hold the demo model.
+        self.needs_readiness_job = False  # See events.Tick.
         self._proven: set[object] = set()
 
     def is_proven(self, subject: Subject) -> bool:

@@ -81,6 +81,14 @@ class Pace:
             return (self.last_step - self.first_step) / (self.done - 1)
         return self.last_step - self.start
 
+    def postpone(self, seconds: float) -> None:
+        """Leaves out a time in which its GPU has worked for another prompt."""
+        self.start += seconds
+        self.last_report += seconds
+        self.last_advance += seconds
+        self.first_step += seconds
+        self.last_step += seconds
+
     def time_samplers(self) -> dict[str, SamplerTime]:
         medians = ((name, statistics.median_low(seconds)) for name, seconds in self._recent_seconds.items())
         return {name: SamplerTime(seconds, int(self._timers[name].latest.total)) for name, seconds in medians}

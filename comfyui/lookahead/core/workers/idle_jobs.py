@@ -143,7 +143,7 @@ def conclude(state: State, job: Job) -> None:
 def accept_as_proof(state: State, job: Job) -> None:
     """Lets a job that has computed for a prompt take the place of its GPU's readiness job."""
     gpu = state.household.find(job.gpu)
-    if job.plan.mode is Mode.OTHER_PCS and gpu is not None:
+    if job.plan.mode is Mode.OTHER_PCS and gpu is not None and not (job.is_direct and state.proofs.needs_readiness_job):
         _prove(state, gpu.name, identify(state, gpu))
 
 

@@ -96,7 +96,7 @@ def withdraw(state: State, job: Job, reason: str) -> None:
     state.switch.forget_gpu(job.plan, job.gpu)
     if child := state.pool.find_own(job.gpu):
         child.loaded = Loaded()
-    if state.running is not None and state.running.job is job:
+    if state.is_taken(job):
         state.pool.cancel(state.now, job, reason)  # The prompt can use the results that have arrived.
     else:
         drop(state, job, reason)
@@ -170,8 +170,7 @@ def fail(state: State, job: Job, reason: Clause, keeps_answers: bool = False) ->
         if item.plan.key == job.plan.key:
             item.is_refused = job.plan.mode is not Mode.OTHER_PCS or job.gpu in state.household.others
             state.records.note_reason(item.id, reason)
-    is_replayed = state.running is not None and state.running.job is job
-    if is_replayed or keeps_answers and job.answer_bytes:
+    if state.is_taken(job) or keeps_answers and job.answer_bytes:
         state.pool.cancel(state.now, job, reason)  # The replay can use the answers that have arrived.
     else:
         drop(state, job, reason)
@@ -255,7 +254,7 @@ def _retry_with_more_memory(state: State, job: Job) -> bool:
         return False
     state.backoffs.count(scope, job.failure)
     state.caps.double(job.plan.kind)
-    if job.has_sampled or state.running is not None and state.running.job is job:
+    if job.has_sampled or state.is_taken(job):
         return False
     state.failures.keep(state.now, job.gpu, job.failure)
     state.switch.forget_idle_warm_up(job.plan, job.gpu)

@@ -32,6 +32,7 @@ FULL_GPU = Reason.CHILD_LACKS_SPACE()
 
 def plan(state: State, tick: events.Tick) -> None:
     state.routing.group_doubts = tick.group_doubts
+    state.proofs.needs_readiness_job = tick.needs_readiness_job
     if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
         state.outbox.add(TickAfter(BUSY_SECONDS))
         return

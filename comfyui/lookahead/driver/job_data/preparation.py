@@ -50,6 +50,7 @@ class JobData:
     child: int = 0  # The core's id of the child to which it was sent.
     skipped_loaders: frozenset[str] = frozenset()  # See SoleCopies.choose.
     is_replayed: bool = False  # Its request expects a replay.
+    is_lent: bool = False  # See Effects.accompany_readiness.
 
     @property
     def adoptable(self) -> frozenset[str]:
@@ -122,6 +123,13 @@ class Preparer:
         prompt = readiness_job.DIRECT_PROMPT if job.is_direct else readiness_job.make_prompt(job.excludes)
         data.request = requests.make_bare_request(job, prompt, [readiness_job.TARGET])
         data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
+        if job.is_direct:  # The smoke test has ComfyUI adopt the result.
+            data.request["sampled"] = [readiness_job.KERNELS, readiness_job.TARGET]
+            data.request["adoptable"] = [readiness_job.KERNELS]
+            data.request["returned"] = {readiness_job.KERNELS: [0]}
+            data.request["expects_replay"] = False
+            data.answers = Answers(folder_paths.get_temp_directory(), RecentParts(), {}, memory.measure_result_ram())
+            data.results = NodeResults(data.answers)
         return events.JobPrepared(job.id)
 
     def _prepare_workflow(self, action: PrepareJob, data: JobData) -> events.Event:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import json
 import os
 import sys
@@ -17,6 +18,7 @@ import nodes
 from .... import boundary
 from ....endpoint import state as endpoint_state
 from ....host import provenance
+from ....prompts.job_planner import DATA_TYPES, LIGHT_TYPES
 from ....prompts.moves import Host
 from ....prompts.plan import NodeClass
 from ...calls import pack_code
@@ -144,6 +146,7 @@ class Catalog:
                 is_builtin=find_class_pack(cls) in ("", self._own_pack),
                 needs_own_weights=name.startswith(TEXT_GENERATOR),
                 is_output=_has_flag(cls, "OUTPUT_NODE"),
+                begins_loop=_read_loop_boundary(cls) == "start",
                 is_lazy=overrides(cls, "check_lazy_status"),
                 may_change=_has_fingerprint(cls) or _has_flag(cls, "HAS_INTERMEDIATE_OUTPUT"),
                 may_be_listed=bool(find_class_pack(cls))
@@ -231,7 +234,29 @@ def _is_never_pure(name: str, cls: Any) -> bool:
 def _find_prohibition(name: str, cls: Any) -> str:
     if _has_flag(cls, "API_NODE") or "comfy_api_nodes" in str(getattr(cls, "RELATIVE_PYTHON_MODULE", "")):
         return "calls a web service"
-    return f"sets {ATTRIBUTE} to False" if getattr(cls, ATTRIBUTE, None) is False else OBSTACLES.get(name, "")
+    if getattr(cls, ATTRIBUTE, None) is False:
+        return f"sets {ATTRIBUTE} to False"
+    if _read_loop_boundary(cls):
+        return "controls a loop"
+    return OBSTACLES.get(name) or ("" if find_class_pack(cls) else _find_tie_to_process(cls))
+
+
+def _read_loop_boundary(cls: Any) -> str:
+    """Returns "start", "end" or "". ComfyUI stores a class's schema when it registers that class."""
+    return getattr(getattr(cls, "SCHEMA", None), "loop_boundary", None) or ""
+
+
+def _find_tie_to_process(cls: Any) -> str:
+    """Returns a clause if one of ComfyUI's own classes needs ComfyUI's process, also in a later release.
+
+    A node that only computes has no reason to be asynchronous. One with a fingerprint reads something besides its
+    inputs. If it returns data, that is a file. If it returns another object, that object is state, which a later node
+    changes in memory.
+    """
+    if inspect.iscoroutinefunction(getattr(cls, str(getattr(cls, "FUNCTION", "")), None)):
+        return "waits for the user or for other work of ComfyUI"
+    objects = [kind for kind in cls.RETURN_TYPES if isinstance(kind, str) and kind not in DATA_TYPES | LIGHT_TYPES]
+    return "keeps state between prompts" if objects and _has_fingerprint(cls) else ""
 
 
 def overrides(cls: Any, method: str) -> bool:

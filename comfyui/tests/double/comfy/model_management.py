@@ -67,6 +67,10 @@ def set_cudnn_benchmark():
     pass
 
 
+def cleanup_ephemeral_models():
+    pass
+
+
 def reset_cast_buffers():
     pass
 

@@ -8,6 +8,7 @@ import json
 import nodes
 
 from .graph import is_link
+from .utils import current_prompt_id
 
 
 class CacheKeySet:
@@ -53,21 +54,34 @@ class CacheKeySetInputSignature(CacheKeySet):
 
 
 class BasicCache:
+    """Prompts in flight share the entries. Each has its own keys, which stay until a prompt begins after its end."""
+
     def __init__(self, key_class):
         self.key_class = key_class
-        self.cache_key_set = None
         self.cache = {}
+        self.subcaches = {}
+        self._key_sets = {}
+        self._ended = []
+
+    @property
+    def cache_key_set(self):
+        return self._key_sets[current_prompt_id.get()]
 
     async def set_prompt(self, dynprompt, node_ids, is_changed_cache):
-        self.cache_key_set = self.key_class(dynprompt, node_ids, is_changed_cache)
+        while self._ended:
+            self._key_sets.pop(self._ended.pop(), None)
+        self._key_sets[current_prompt_id.get()] = self.key_class(dynprompt, node_ids, is_changed_cache)
         await self.cache_key_set.add_keys(node_ids)
 
+    def end_prompt(self):
+        self._ended.append(current_prompt_id.get())
+
     def clean_unused(self):
-        used = set(self.cache_key_set.keys.values())
+        used = {key for key_set in self._key_sets.values() for key in key_set.keys.values()}
         self.cache = {key: entry for key, entry in self.cache.items() if key in used}
 
     def get_local(self, node_id):
-        return self.cache.get(self.cache_key_set.get_data_key(node_id)) if self.cache_key_set else None
+        return self.cache.get(self.cache_key_set.get_data_key(node_id))
 
     def set_local(self, node_id, value):
         self.cache[self.cache_key_set.get_data_key(node_id)] = value

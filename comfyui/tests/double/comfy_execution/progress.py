@@ -3,6 +3,8 @@
 
 """Double: the receivers of progress. Each prompt starts without any."""
 
+from .utils import current_prompt_id
+
 
 class ProgressHandler:
     def __init__(self, name):
@@ -30,17 +32,26 @@ class ProgressRegistry:
             handler.update_handler(node_id, value, max_value, {}, self.prompt_id, None)
 
 
-global_progress_registry = None
+global_progress_registry = None  # of the prompt that runs nodes
+_registries = {}
 
 
 def reset_progress_state(prompt_id, dynprompt):
+    _registries[prompt_id] = ProgressRegistry(prompt_id, dynprompt)
+
+
+def activate_progress_state(prompt_id):
     global global_progress_registry
-    global_progress_registry = ProgressRegistry(prompt_id, dynprompt)
+    global_progress_registry = _registries[prompt_id]
+
+
+def clear_progress_state(prompt_id):
+    del _registries[prompt_id]
 
 
 def get_progress_state():
-    return global_progress_registry
+    return _registries.get(current_prompt_id.get(), global_progress_registry)
 
 
 def add_progress_handler(handler):
-    global_progress_registry.handlers[handler.name] = handler
+    get_progress_state().handlers[handler.name] = handler

@@ -179,6 +179,9 @@ def install(memory):
         memory.count_file_read(size)
         _read_file(file, start, size, address)
 
+    class BoundHostBuffer(HostBuffer):  # ComfyUI derives a class from it.
+        __init__ = functools.partialmethod(HostBuffer.__init__, memory)
+
     library = types.SimpleNamespace()
     library.set_simple_vram_headroom = _succeed
     modules = {
@@ -188,7 +191,7 @@ def install(memory):
             "lib": library,
         },
         "host_buffer": {
-            "HostBuffer": functools.partial(HostBuffer, memory),
+            "HostBuffer": BoundHostBuffer,
             "cleanup_file_reader": _succeed,
             "read_file_to_device": read_file_to_device,
         },

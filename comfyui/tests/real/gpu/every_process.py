@@ -184,6 +184,7 @@ def _install_gpu(torch, machine, memory):
         Event=Event,
         device=Device,
         set_stream=lambda stream: None,
+        current_blas_handle=lambda: 0,
         device_count=lambda: len(visible),
         get_device_properties=lambda device=None: properties[find_index(device)],
         get_arch_list=lambda: [machine.settings.model(gpu).arch for gpu in visible],

@@ -111,6 +111,7 @@ class PC(pc.PC):
 class Case(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, seeds and folder.
     FLAGS = ()
+    HAS_SWITCH_ON = False  # Between its tests.
     SIZES = ()  # Settings of the simulated PC.
 
     @classmethod
@@ -159,7 +160,7 @@ class Case(unittest.TestCase):
             results = [self.pc.read_result(*pair) for pair in zip(prompts, self.pc.run(*prompts))]
             status = self.pc.read_status()
         finally:
-            self.pc.set_switch(False)
+            self.pc.set_switch(self.HAS_SWITCH_ON)
         served = [seed for seed, result in enumerate(results) if result.engine == "comfyui"]
         self.assertTrue(served, status["records"][-length:])
         print(f"the second GPU took {len(served)} of {length} prompts", end=" ")

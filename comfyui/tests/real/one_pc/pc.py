@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 
+import psutil
 from cluster import Cluster
 from gpu import every_process
 from graph import Graph
@@ -102,6 +103,10 @@ class PC:
     def read_usage(self):
         """Returns the pc.Usage of ComfyUI."""
         return self.gpus.usages()[self.comfy.process.popen.pid]
+
+    def list_children(self):
+        """Returns the ids of the processes that ComfyUI has started."""
+        return {process.pid for process in psutil.Process(self.comfy.process.popen.pid).children()}
 
     def read_child_usage(self):
         """Returns the pc.Usage of the direct child, or None."""

@@ -10,18 +10,18 @@ import execution
 import nodes
 import script
 
-STOCK_EXECUTE = execution.PromptExecutor.execute
+STOCK_EXECUTE = execution.PromptExecutor.execute_async
 STOCK_MAP = execution._async_map_node_over_list
 
 seen = {}
 
 
-def execute(self, prompt, prompt_id, extra_data, *args):
+async def execute(self, prompt, prompt_id, extra_data, *args):
     seen["prompt"] = prompt
     if extra_data.get("steps"):
         prompt = copy.deepcopy(prompt)
         prompt["sampler"]["inputs"]["steps"] = extra_data["steps"]
-    return STOCK_EXECUTE(self, prompt, prompt_id, extra_data, *args)
+    return await STOCK_EXECUTE(self, prompt, prompt_id, extra_data, *args)
 
 
 async def map_node_over_list(prompt_id, unique_id, obj, input_data_all, func, **options):
@@ -70,7 +70,7 @@ class LoaderWithName(nodes.UNETLoader):
         return (*super().run(unet_name, weight_dtype), unet_name)
 
 
-execution.PromptExecutor.execute = execute
+execution.PromptExecutor.execute_async = execute
 execution._async_map_node_over_list = map_node_over_list
 NODE_CLASS_MAPPINGS = {
     "DescribePrompt": DescribePrompt,

@@ -3,6 +3,7 @@
 
 """A node pack with the habits that make sampling ahead difficult. It does not need distorch."""
 
+import asyncio
 import contextlib
 import copy
 import os
@@ -130,6 +131,17 @@ class Pause(nodes.Node):
         return ()
 
 
+class AwaitGate(nodes.Node):
+    """Passes a latent on when its gate is open, and lets other prompts run meanwhile, as a web service's node does."""
+
+    INPUTS = {"samples": "LATENT", "gate": "INT"}
+    RETURN_TYPES = ("LATENT",)
+
+    async def run(self, samples, gate):
+        await asyncio.to_thread(script.pass_gate, gate, 0)
+        return (samples,)
+
+
 class InnerPrompt(nodes.Node):
     """Runs a prompt of its own in a second executor."""
 
@@ -140,7 +152,7 @@ class InnerPrompt(nodes.Node):
     def run(self, samples):
         executor = execution.PromptExecutor(server.PromptServer.instance, execution.CacheType.CLASSIC)
         prompt = {"inner": {"class_type": "Text", "inputs": {"text": "inner"}}}
-        thread = threading.Thread(target=executor.execute, args=(prompt, "inner", {}, ["inner"]))
+        thread = threading.Thread(target=asyncio.run, args=(executor.execute_async(prompt, "inner", {}, ["inner"]),))
         thread.start()
         thread.join()
         return ()

@@ -160,6 +160,12 @@ def install(routes):
     dispatcher = installation.hooks.dispatcher
     replace(dispatcher, "clock", script.read_clock)
     plans = count_plans(dispatcher)
+    if limit := os.environ.get("RIG_SMOKE_TEST_SECONDS"):
+        for name in ("STEP_SECONDS", "CANCEL_SECONDS"):
+            replace(load("lookahead.executor.smoke_test"), name, float(limit))
+    else:  # Its prompts would come between those of a scene.
+        installation.hooks.smoke_test._due.clear()
+        replace(dispatcher.effects, "needs_readiness_job", False)
 
     def count(state):
         return {
@@ -314,4 +320,5 @@ if script.name_process() == "parent":
     record_hashes()
     if "RIG_HAS_UNEQUAL_GPU" in os.environ:
         replace(load("lookahead.core.gpus").GPU, "rounds_like_own", False)
-    install(server.PromptServer.instance.routes)
+    if load("lookahead.state").installation.hooks is not None:
+        install(server.PromptServer.instance.routes)

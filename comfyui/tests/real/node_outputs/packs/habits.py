@@ -3,6 +3,7 @@
 
 """Nodes with the habits of community packs: own models, impure results, side effects, and changes in place."""
 
+import asyncio
 import collections
 import os
 import random
@@ -62,6 +63,24 @@ def Keep(value: ANY, name: STRING):
     tensor = value["samples"] if isinstance(value, dict) else torch.as_tensor(value)
     numpy.save(os.path.join(folder_paths.get_output_directory(), name), tensor.float().cpu().numpy())
     return {"ui": {"choices": [dict(choices)], "counts": [dict(counts)]}}
+
+
+@node(LATENT)
+async def AwaitService(latent: LATENT, seed: INT):
+    """Lets other prompts run meanwhile, as the node of a web service does."""
+    counts["waiting"] += 1
+    counts["most waiting"] = max(counts["most waiting"], counts["waiting"])
+    await asyncio.sleep(0.3)
+    counts["waiting"] -= 1
+    return (latent,)
+
+
+@node(LATENT)
+def HangInChild(latent: LATENT):
+    while IS_CHILD:
+        comfy.model_management.throw_exception_if_processing_interrupted()
+        time.sleep(0.05)
+    return (latent,)
 
 
 @node(CONDITIONING)

@@ -11,7 +11,7 @@ import execution
 from comfy_execution.progress import get_progress_state
 
 SUFFIX = os.path.basename(__file__).removesuffix(".py")
-STOCK_EXECUTOR = execution.PromptExecutor.execute
+STOCK_EXECUTOR = execution.PromptExecutor.execute_async
 STOCK_EXECUTE = execution.execute
 STOCK_INPUTS = execution.get_input_data
 STOCK_OUTPUTS = execution.get_output_data
@@ -26,12 +26,12 @@ def note_call(hook, node, cls, inputs):
     calls.append([hook, node, (cls if isinstance(cls, type) else type(cls)).__name__, constants])
 
 
-def execute_prompt(self, prompt, *args, **kwargs):
+async def execute_prompt(self, prompt, *args, **kwargs):
     calls.clear()
     prompts["executor"] = prompt
     if any(node["inputs"].get("edited_by") == SUFFIX for node in prompt.values()):
         prompt = json.loads(json.dumps(prompt).replace('"steps": 2', '"steps": 3'))
-    return STOCK_EXECUTOR(self, prompt, *args, **kwargs)
+    return await STOCK_EXECUTOR(self, prompt, *args, **kwargs)
 
 
 async def execute(server, dynprompt, caches, current_item, *args, **kwargs):
@@ -55,7 +55,7 @@ async def map_node_over_list(prompt_id, unique_id, obj, input_data_all, *args, *
     return await STOCK_MAP(prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
 
 
-execution.PromptExecutor.execute = execute_prompt
+execution.PromptExecutor.execute_async = execute_prompt
 execution.execute = execute
 execution.get_input_data = get_input_data
 execution.get_output_data = get_output_data

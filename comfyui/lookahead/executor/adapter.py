@@ -1,0 +1,271 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The only code that knows how ComfyUI's executor begins, interleaves, cancels and ends prompts.
+
+Since ComfyUI 0.48, each prompt is a task on the execution thread's event loop. With --max-concurrent-workflows, several
+are in flight, but only one runs nodes at a time: another one takes over while it waits for an asynchronous node. The
+adapter turns that into one *active* follower, and suspends the others.
+
+ComfyUI's public callbacks cannot replace these hooks. on_prompt_start has no prompt, and on_prompt_end has no status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Protocol
+
+import comfy.model_management
+import execution
+import torch
+from comfy_execution import progress
+from comfy_execution.utils import current_prompt_id
+
+from ...prompts.graph import Prompt
+from ..driver.execution_thread import ExecutionThread
+from ..driver.guard import logging_errors
+
+Message = tuple[str, dict[str, Any]]  # An event of the executor, and its data.
+
+
+@dataclasses.dataclass(eq=False)
+class Execution:
+    """One call of the executor. The adapter sets the last two fields when that call has returned."""
+
+    executor: Any
+    prompt: Prompt
+    id: str
+    extra_data: dict[str, Any]
+    outputs: Sequence[str]
+    is_success: bool = False
+    history: dict[str, Any] = dataclasses.field(default_factory=dict)  # The prompt's entry, which may be extended.
+
+
+class Follower(Protocol):
+    """The pack's state for one prompt. Its methods run in that prompt's context, where the caches have its keys."""
+
+    def suspend(self) -> None: ...
+
+    def resume(self) -> None: ...
+
+    def pass_message(self, event: str, data: Any, send: Callable[[Any], None]) -> None:
+        """Calls send once, with the data that clients get."""
+
+
+Follow = Callable[[Execution], contextlib.AbstractContextManager[Follower]]
+
+
+class _Flight(progress.ProgressHandler):
+    """A prompt in flight."""
+
+    def __init__(self, call: Execution, activate: Callable[[_Flight], None]) -> None:
+        super().__init__("distorch-flight")
+        self.call = call
+        self.follower: Follower | None = None  # It is None while the pack begins the prompt, unknown to ComfyUI.
+        self.is_cancelled = False
+        self.context: contextvars.Context
+        self._activate = activate
+
+    def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
+        self._activate(self)
+
+
+# The prompt of the calling task. It is None in a prompt that a node runs with an executor of its own.
+_own_flight: contextvars.ContextVar[_Flight | None] = contextvars.ContextVar("distorch_flight", default=None)
+
+
+class Adapter:
+    """Only ComfyUI's execution thread uses it, except for cancelling."""
+
+    def __init__(self, follow: Follow) -> None:
+        """follow returns a context that surrounds a prompt. Entering it may wait for another GPU."""
+        self._follow = follow
+        self._lock = threading.Lock()  # It guards the list, and each flight's follower and is_cancelled.
+        self._flights: list[_Flight] = []  # The oldest first.
+        self._active: _Flight | None = None
+
+    @property
+    def is_in_active_prompt(self) -> bool:
+        return self._active is not None and _own_flight.get() is self._active
+
+    def list_ids(self) -> set[str]:
+        return {flight.call.id for flight in self._flights}
+
+    def install(self, queue: Any, thread: ExecutionThread) -> None:
+        """queue is ComfyUI's PromptQueue."""
+        executor = execution.PromptExecutor
+        execute = executor.execute_async
+        add_message = executor.add_message
+        interrupt = executor.interrupt
+        get = queue.get
+
+        @functools.wraps(execute)
+        async def execute_and_follow(
+            executor: Any,
+            prompt: Prompt,
+            prompt_id: str,
+            extra_data: dict[str, Any] | None = None,
+            execute_outputs: Sequence[str] = (),
+            *args: Any,
+            **kwargs: Any,
+        ) -> Any:
+            call = Execution(executor, prompt, prompt_id, {} if extra_data is None else extra_data, execute_outputs)
+            is_nested = any(flight.call.executor is not executor for flight in self._flights)
+            with _entering(None) if is_nested else self._flying(call):
+                run = await execute(executor, prompt, prompt_id, call.extra_data, execute_outputs, *args, **kwargs)
+                with logging_errors():
+                    call.is_success = run.success
+                    call.history = run.history_result
+            return run
+
+        @functools.wraps(add_message)
+        def pass_message(executor: Any, run: Any, event: str, data: Any, *args: Any, **kwargs: Any) -> None:
+            def send(shown: Any) -> None:
+                add_message(executor, run, event, shown, *args, **kwargs)
+
+            if (flight := _own_flight.get()) is None or flight.follower is None:
+                send(data)
+                return
+            self._activate(flight)
+            if event == "execution_start":  # The prompt has its turn, and a progress registry.
+                progress.add_progress_handler(flight)
+                progress.add_progress_handler(thread)
+                if flight.is_cancelled:
+                    comfy.model_management.interrupt_current_processing()
+            flight.follower.pass_message(event, data, send)
+
+        @functools.wraps(interrupt)
+        def interrupt_known_or_not(executor: Any, prompt_id: str | None = None) -> None:
+            self._cancel(executor, prompt_id)
+            interrupt(executor, prompt_id)
+
+        def get_and_run_tasks(*args: Any, **kwargs: Any) -> Any:
+            thread.attach()
+            with thread.waiting():
+                return get(*args, **kwargs)
+
+        executor.execute_async = execute_and_follow  # type: ignore[method-assign, assignment]
+        executor.add_message = pass_message  # type: ignore[method-assign, assignment]
+        executor.interrupt = interrupt_known_or_not  # type: ignore[method-assign, assignment]
+        queue.get = get_and_run_tasks
+
+    def _cancel(self, executor: Any, prompt_id: str | None) -> None:
+        """Runs on the server's thread. ComfyUI ignores Cancel for a prompt that the pack is still beginning.
+
+        No other prompt runs a node meanwhile, and each restores its own interrupt flag at its next turn.
+        """
+        with self._lock:
+            for flight in self._flights:
+                if flight.call.executor is executor and prompt_id in (None, flight.call.id):
+                    flight.is_cancelled = True
+                    if flight.follower is None:
+                        comfy.model_management.interrupt_current_processing()
+
+    @contextlib.contextmanager
+    def _flying(self, call: Execution) -> Iterator[None]:
+        flight = _Flight(call, self._activate)
+        self._activate(None)
+        with self._lock:
+            comfy.model_management.interrupt_current_processing(False)  # It may be left from another prompt.
+            self._flights.append(flight)
+        self._active = flight
+        try:
+            with _entering(flight):
+                current_prompt_id.set(call.id)
+                flight.context = contextvars.copy_context()
+                with self._follow(call) as follower:
+                    with self._lock:
+                        flight.follower = follower
+                    try:
+                        yield
+                    finally:
+                        self._activate(flight)
+        finally:
+            self._active = None
+            with self._lock:
+                self._flights.remove(flight)
+            self._activate(next(iter(self._flights), None))
+
+    def _activate(self, flight: _Flight | None) -> None:
+        previous = self._active
+        if flight is previous:
+            return
+        self._active = flight
+        if previous is not None and previous.follower is not None:
+            with logging_errors():
+                previous.context.run(previous.follower.suspend)
+        if flight is not None and flight.follower is not None:
+            with logging_errors():
+                flight.context.run(flight.follower.resume)
+
+
+@contextlib.contextmanager
+def _entering(flight: _Flight | None) -> Iterator[None]:
+    token = _own_flight.set(flight)
+    try:
+        yield
+    finally:
+        _own_flight.reset(token)
+
+
+def empty_cache(executor: Any) -> None:
+    """Does what POST /free does. Prompts in flight need their keys, and keep the outputs that they still use."""
+    if not executor.runs:
+        executor.reset()
+        return
+    caches = list(executor.caches.all)
+    for cache in caches:
+        cache.cache.clear()
+        caches += cache.subcaches.values()
+
+
+@contextlib.contextmanager
+def borrowing(executor: Any) -> Iterator[None]:
+    """Gives an idle executor empty caches for a moment, so that a prompt evicts nothing of the user's."""
+    caches = executor.caches
+    executor.reset()
+    try:
+        yield
+    finally:
+        executor.caches = caches
+
+
+def enqueue_if_idle(queue: Any, prompt: Prompt, prompt_id: str, outputs: Sequence[str]) -> bool:
+    """Queues a prompt that runs next, unless ComfyUI has other work. No client gets its messages."""
+    with queue.mutex:
+        if queue.queue or queue.currently_running:
+            return False
+        queue.put((-(1 << 62), prompt_id, prompt, {"client_id": prompt_id}, list(outputs), {}))
+        return True
+
+
+def cancel(queue: Any, prompt_id: str) -> None:
+    """Does what the page's Cancel does."""
+    queue.delete_queue_item(lambda entry: entry[1] == prompt_id)
+    queue.interrupt_if_running(prompt_id)
+
+
+def take_messages(queue: Any, prompt_id: str) -> list[Message] | None:
+    """Removes a prompt from the history, and returns its messages. Returns None if it is not there."""
+    with queue.mutex:
+        entry = queue.history.pop(prompt_id, None)
+    return None if entry is None else list(entry["status"]["messages"])
+
+
+def create_executor(server: Any) -> Any:
+    """Returns an executor for a child. Its cache keeps only the outputs of the latest job."""
+    return execution.PromptExecutor(server, execution.CacheType.CLASSIC, {"lru": 0, "ram": 0, "ram_inactive": 0})
+
+
+def execute(call: Execution) -> list[Message]:
+    """Runs a prompt in a child as ComfyUI's worker does. The calling thread can then read its outputs in the cache."""
+    current_prompt_id.set(call.id)
+    with torch.inference_mode():
+        run = asyncio.run(call.executor.execute_async(call.prompt, call.id, call.extra_data, call.outputs))
+    return list(run.status_messages)
