@@ -14,7 +14,8 @@ import logging
 import math
 import sys
 import threading
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import torch
 

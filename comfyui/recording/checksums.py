@@ -36,7 +36,7 @@ def is_asynchronous(t: torch.Tensor) -> bool:
 
 def _sum_with_numpy(t: torch.Tensor) -> bytes:
     memory = (ctypes.c_char * t.nbytes).from_address(t.data_ptr())  # Tensor.numpy would forbid resizing for ever
-    words, factors = np.frombuffer(memory, np.int8 if t.nbytes % 4 else np.int32), _make_factors(CPU).numpy()  # type: ignore[call-overload]
+    words, factors = np.frombuffer(memory, np.int8 if t.nbytes % 4 else np.int32), _make_factors(CPU).numpy()
     rows, rest = divmod(len(words), ROW_WORDS)
     sums = [np.einsum("ji,i->j", words[: rows * ROW_WORDS].reshape(rows, -1), factors)] if rows else []
     sums += [words[-rest:] @ factors[:rest]] if rest else []

@@ -9,7 +9,8 @@ import base64
 import functools
 import math
 import urllib.parse
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import comfy.model_management
 import torch

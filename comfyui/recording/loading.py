@@ -17,8 +17,8 @@ import contextlib
 import functools
 import sys
 import threading
-from collections.abc import Iterator, Sequence
-from typing import Any, Callable
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 

@@ -10,7 +10,8 @@ import importlib
 import operator
 import sys
 import threading
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from .. import boundary
 from . import state as recording_state

@@ -121,6 +121,7 @@ def request(port, path, body=None):
         with opener.open(f"http://127.0.0.1:{port}{path}", data, DEADLINE_SECONDS) as answer:
             return json.loads(answer.read() or "{}")
     except urllib.error.HTTPError as error:
+        error.close()
         return {"status": error.code}
     except urllib.error.URLError as error:
         raise error.reason from None

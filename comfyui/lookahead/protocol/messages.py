@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, TypedDict, Union
+from typing import Any, Literal, TypedDict
 
 from ...prompts.graph import Prompt
 
@@ -165,7 +165,7 @@ class Reply(TypedDict):
     error: RequestError | None
 
 
-ToChild = Union[Input, JobRequest, Unload, Cancel, Watch, Reply]
+ToChild = Input | JobRequest | Unload | Cancel | Watch | Reply
 
 
 # A child sends the following messages. The field id names a job.
@@ -364,7 +364,7 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-AboutJob = Union[
-    Active, Progress, Step, Memory, NodeState, ResultPart, ReplayNeeded, Discarded, CheckResult, Computed, End
-]
-FromChild = Union[Importing, Ready, StartFailed, Unloaded, Abort, Draw, RowsAnswer, Request, AboutJob]
+AboutJob = (
+    Active | Progress | Step | Memory | NodeState | ResultPart | ReplayNeeded | Discarded | CheckResult | Computed | End
+)
+FromChild = Importing | Ready | StartFailed | Unloaded | Abort | Draw | RowsAnswer | Request | AboutJob

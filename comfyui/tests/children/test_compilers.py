@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import unittest
+from unittest import mock
 
 import sources
 
@@ -115,6 +116,7 @@ class Compilers(unittest.TestCase):
         self.assertTrue(list(self.cache.glob("inductor/*/*.so")))
 
     def test_both_compile_within_a_guests_limits_on_reads(self):
+        self.enterContext(mock.patch.dict(os.environ, PATH=os.defpath))  # A guest can read only the system's compiler.
         self.assertEqual(self.run_child(TRITON, child=GUEST), {"is_confined": True, "magic": "ELF"})
         self.assertEqual(self.run_child(INDUCTOR, child=GUEST), {"is_confined": True, "values": [1, 3, 5]})
 

@@ -394,7 +394,7 @@ if LINUX:
                 """,
                 "s = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET); s.bind(''); s.listen()",
                 "a, b = socket.socketpair(); socket.send_fds(a, [b'?'], [0])",
-                "os.write(os.memfd_create('cuda'), b'?')",
+                "import ctypes; os.write(ctypes.CDLL(None).memfd_create(b'cuda', 0), b'?')",
                 "with tempfile.NamedTemporaryFile(dir='/dev/shm') as f: f.truncate(4096); mmap.mmap(f.fileno(), 0)",
                 "import multiprocessing; multiprocessing.get_context('fork').Lock()",
             ])

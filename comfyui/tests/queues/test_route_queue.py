@@ -88,6 +88,7 @@ class Routes(Scene):
         for body in ({}, [], "8", {"count": "8"}, {"count": 0}, {"count": True}, {"count": 10**400}):
             with self.assertRaises(urllib.error.HTTPError) as raised:
                 self.comfyui.request("/distorch/queueing", body)
+            raised.exception.close()
             self.assertEqual(raised.exception.code, 400, body)
 
     def test_this_gpu_only_gets_comfyuis_own_error(self):

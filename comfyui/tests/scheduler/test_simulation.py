@@ -130,6 +130,11 @@ class Faults(unittest.TestCase):
         guided = scenes.make_world("direct child", 1.0)
         guided.wait(60)
         run(guided, "guided", [scenes.SDXL])
+        guided.run_queue([Prompt(f"overlapped{number}", MODEL) for number in range(4)], stop_seconds=1.0)
+        suspended = guided.scheduler.state.running.item.id
+        guided.post(events.PromptSuspended())
+        guided.post(events.PromptResumed(suspended))
+        guided.rest()
         return world.sent.keys() | guided.sent.keys()
 
     def test_evenings_with_faults_keep_the_invariants_and_send_every_kind_of_event(self):

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Optional
+from typing import Any
 
 import attention
 import calls
@@ -18,7 +18,7 @@ from calls import Call, Slot
 from torch import Tensor
 
 Kernel = Callable[..., Any]  # takes the call's tensors in order
-Linear = Callable[[Tensor, Any, Optional[Tensor]], Tensor]  # takes a matrix, a packed weight and a bias
+Linear = Callable[[Tensor, Any, Tensor | None], Tensor]  # takes a matrix, a packed weight and a bias
 
 UNINITIALISED = ("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided")
 # The Python bindings of frequent operations have the same parameters as their schemas, and take less time to call.
