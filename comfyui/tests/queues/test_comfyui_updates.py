@@ -65,7 +65,8 @@ class PlantedBreaks(unittest.TestCase):
 
     def test_comfyui_runs_its_nodes_with_another_function(self):
         renamed = ("execution.py", "def _merge_results", "run_node = get_output_data\n\n\ndef _merge_results")
-        called = ("execution.py", "await get_output_data", "await run_node")
+        in_parent = 'await (run_node if script.name_process() == "parent" else get_output_data)'
+        called = ("execution.py", "await get_output_data", in_parent)
         self.assert_reported("does not see the nodes", renamed, called)
 
     def test_a_child_cannot_read_its_results(self):
