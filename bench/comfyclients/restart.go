@@ -93,7 +93,7 @@ func (c *coordinator) setUp(ctx context.Context, workers []string) error {
 	}
 	return poll(ctx, "the workers", func() bool {
 		var stats struct{ Devices []any }
-		return c.get(ctx, "/system_stats", &stats) == nil && len(stats.Devices) >= len(workers)
+		return c.get(ctx, "/api/system_stats", &stats) == nil && len(stats.Devices) >= len(workers)
 	})
 }
 
@@ -110,7 +110,7 @@ func (c *coordinator) start(ctx context.Context) error {
 		return err
 	}
 	c.process = cmd
-	return poll(ctx, "the coordinator", func() bool { return c.get(ctx, "/prompt", new(any)) == nil })
+	return poll(ctx, "the coordinator", func() bool { return c.get(ctx, "/api/prompt", new(any)) == nil })
 }
 
 func (c *coordinator) kill() {
@@ -202,7 +202,7 @@ func (c *coordinator) awaitClients(ctx context.Context) error {
 		var queue struct {
 			Pending json.RawMessage `json:"queue_pending"`
 		}
-		if c.get(ctx, "/history?max_items=4", &history) != nil || c.get(ctx, "/queue", &queue) != nil {
+		if c.get(ctx, "/api/history?max_items=4", &history) != nil || c.get(ctx, "/api/queue", &queue) != nil {
 			return false
 		}
 		pending := string(queue.Pending)
@@ -213,7 +213,7 @@ func (c *coordinator) awaitClients(ctx context.Context) error {
 // countResults checks that each prompt of the batch has one history entry and one image in the folder out.
 func (c *coordinator) countResults(ctx context.Context, out string) error {
 	var history map[string]struct{ Prompt json.RawMessage }
-	if err := c.get(ctx, "/history", &history); err != nil {
+	if err := c.get(ctx, "/api/history", &history); err != nil {
 		return err
 	}
 	entries, images := 0, 0

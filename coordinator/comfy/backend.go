@@ -42,8 +42,8 @@ type Backend interface {
 	// names it. The answer has the name that it was stored under. An upload whose
 	// place is outside the folder is ErrBadFile.
 	Upload(ctx context.Context, u *Upload) (FileRef, error)
-	// Get passes a GET on to a worker, path without the prefix /api. Where several
-	// workers have lists (of models, say) the answer is their union.
+	// Get forwards a GET to a worker. The path of an API route has the prefix /api. If several
+	// workers return lists, such as of models, the response is their union.
 	Get(ctx context.Context, path string, query url.Values) (*http.Response, error)
 	// Free is POST /free to every worker; body is a JSON object.
 	Free(ctx context.Context, body json.RawMessage) error

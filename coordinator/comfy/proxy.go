@@ -26,6 +26,7 @@ func passedOn() map[string]func(http.ResponseWriter) {
 		"/experiment/models":                   constant("[]"),
 		"/experiment/models/{folder}":          missing,
 		"/experiment/models/preview/{path...}": missing,
+		"/default_workflow":                    missing,
 		"/embeddings":                          constant("[]"),
 		"/extensions":                          constant("[]"),
 		"/view_metadata/{folder}":              missing,
@@ -39,22 +40,28 @@ func passedOn() map[string]func(http.ResponseWriter) {
 	}
 }
 
-// passOn asks a worker; without answers where there is none.
+// passOn returns the handler of a route of passedOn. Whichever form the client uses, the worker gets the
+// prefix /api, except for /internal, which has none in ComfyUI.
 func (s *Server) passOn(without func(http.ResponseWriter)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		at := r.URL.Path
-		if !strings.HasPrefix(at, templateFiles) {
-			at = strings.TrimPrefix(at, "/api")
+		at := strings.TrimPrefix(r.URL.Path, "/api")
+		if !strings.HasPrefix(at, "/internal/") {
+			at = "/api" + at
 		}
-		resp, err := s.cfg.Backend.Get(r.Context(), at, query(r))
-		if err != nil {
-			s.log.Debug("cannot proxy the request to a worker", "path", at, "err", err)
-			without(w)
-			return
-		}
-		defer func() { _ = resp.Body.Close() }()
-		relayResponse(w, resp, "Cache-Control", "Last-Modified", "Etag", "Content-Disposition", "Content-Security-Policy")
+		s.proxy(w, r, at, without)
 	}
+}
+
+// proxy relays a worker's response for the path at. It calls without if no worker answers.
+func (s *Server) proxy(w http.ResponseWriter, r *http.Request, at string, without func(http.ResponseWriter)) {
+	resp, err := s.cfg.Backend.Get(r.Context(), at, query(r))
+	if err != nil {
+		s.log.Debug("cannot proxy the request to a worker", "path", at, "err", err)
+		without(w)
+		return
+	}
+	defer func() { _ = resp.Body.Close() }()
+	relayResponse(w, resp, "Cache-Control", "Last-Modified", "Etag", "Content-Disposition", "Content-Security-Policy")
 }
 
 // systemStats is GET /system_stats.

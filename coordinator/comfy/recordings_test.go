@@ -175,10 +175,10 @@ func replayReading(t *testing.T, l ledger) {
 		names = append(names, m.Name)
 	}
 	b.answers = map[string][]byte{
-		"/": []byte("<html>"), "/embeddings": []byte("[]"), "/models": encode(names), "/models/loras": []byte(`["a.safetensors"]`),
-		"/models/nothing": nil, "/experiment/models": []byte(`[{"name":"checkpoints","folders":["/m/checkpoints"]}]`),
-		"/view_metadata/loras": nil, "/extensions": []byte(`["/extensions/core/a.js"]`), "/workflow_templates": []byte("{}"),
-		"/i18n": []byte("{}"), "/internal/folder_paths": folders.JSON(), "/internal/files/output": []byte(`["a.png"]`),
+		"/": []byte("<html>"), "/api/embeddings": []byte("[]"), "/api/models": encode(names), "/api/models/loras": []byte(`["a.safetensors"]`),
+		"/api/models/nothing": nil, "/api/experiment/models": []byte(`[{"name":"checkpoints","folders":["/m/checkpoints"]}]`),
+		"/api/view_metadata/loras": nil, "/api/extensions": []byte(`["/extensions/core/a.js"]`), "/api/workflow_templates": []byte("{}"),
+		"/api/i18n": []byte("{}"), "/internal/folder_paths": folders.JSON(), "/internal/files/output": []byte(`["a.png"]`),
 	}
 	_, base := serve(t, Config{Backend: b})
 	l.each(t, "http-reading", func(t *testing.T, item recorded) { replay(t, base, item, &marks{}) })

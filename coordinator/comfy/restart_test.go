@@ -106,7 +106,7 @@ func TestAdoption(t *testing.T) {
 			if endsWhileDown {
 				s.proceed <- struct{}{}
 				worker := &dispatcher{site: s, url: s.worker.URL()}
-				s.await("the worker's history", func() bool { return worker.get("/history") != "{}" })
+				s.await("the worker's history", func() bool { return worker.get("/api/history") != "{}" })
 			}
 			d = s.start()
 			s.proceed <- struct{}{}

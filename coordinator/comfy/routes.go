@@ -241,7 +241,7 @@ func (s *Server) elsewhere(w http.ResponseWriter, r *http.Request) {
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		refuseMethod(w, r)
 	case r.URL.Path == "/" || frontendFile(r.URL.Path):
-		s.passOn(func(w http.ResponseWriter) {
+		s.proxy(w, r, r.URL.Path, func(w http.ResponseWriter) {
 			if r.URL.Path == "/" {
 				text := landing
 				if s.cfg.Resting != nil {
@@ -254,7 +254,7 @@ func (s *Server) elsewhere(w http.ResponseWriter, r *http.Request) {
 				return
 			}
 			empty(w, http.StatusNotFound)
-		})(w, r)
+		})
 	default:
 		empty(w, http.StatusNotFound)
 	}

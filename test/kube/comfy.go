@@ -53,10 +53,10 @@ func comfyUI(ctx context.Context, c *cluster) error {
 	if err := r.workersAre(ctx, "0"); err != nil {
 		return err
 	}
-	if nodes, err := c.call(ctx, "", "kubectl", "get", "--raw", api+"/object_info"); err != nil || !strings.Contains(nodes, "KSampler") {
+	if nodes, err := c.call(ctx, "", "kubectl", "get", "--raw", api+"/api/object_info"); err != nil || !strings.Contains(nodes, "KSampler") {
 		return fmt.Errorf("without a worker its nodes are not known: %.300s, %w", nodes, err)
 	}
-	sent, err := c.call(ctx, string(prompt), "kubectl", "create", "--raw", api+"/prompt", "-f", "-")
+	sent, err := c.call(ctx, string(prompt), "kubectl", "create", "--raw", api+"/api/prompt", "-f", "-")
 	if err != nil {
 		return err
 	}
@@ -75,7 +75,7 @@ func comfyUI(ctx context.Context, c *cluster) error {
 	if _, err := r.kubectl(ctx, "delete", "pod", "d-comfyui-0", waitLimit); err != nil {
 		return err
 	}
-	history, err := c.call(ctx, "", "kubectl", "get", "--raw", api+"/history/"+queued.ID)
+	history, err := c.call(ctx, "", "kubectl", "get", "--raw", api+"/api/history/"+queued.ID)
 	if err == nil && !strings.Contains(history, `"success"`) {
 		err = fmt.Errorf("the worker ended before its prompt: %.500s", history)
 	}

@@ -20,7 +20,7 @@ func TestS3AndFolderBackups(t *testing.T) {
 			old, workers := newCoordinator(t), &gate{passes: make(chan struct{}, 1)}
 			old.start(withBucket)
 			workers.addWorker(old, "a")
-			eventually(t, "a worker is connected", func() bool { return strings.Contains(old.get("/object_info"), "SaveImage") })
+			eventually(t, "a worker is connected", func() bool { return strings.Contains(old.get("/api/object_info"), "SaveImage") })
 			workers.passes <- struct{}{}
 			ids := []string{old.submit(0)}
 			old.awaitHistory(1)

@@ -133,7 +133,7 @@ func (c *coordinator) upload(name string) {
 	part, _ := w.CreateFormFile("image", name)
 	io.WriteString(part, "content of "+name)
 	w.Close()
-	c.post("/upload/image", w.FormDataContentType(), form.String())
+	c.post("/api/upload/image", w.FormDataContentType(), form.String())
 }
 
 // submit uploads an image and queues a prompt that needs it. It returns the prompt's id.
@@ -142,7 +142,7 @@ func (c *coordinator) submit(n int) string {
 	var accepted struct {
 		ID string `json:"prompt_id"`
 	}
-	json.Unmarshal([]byte(c.post("/prompt", "application/json", `{"prompt": `+graphOf(n)+"}")), &accepted)
+	json.Unmarshal([]byte(c.post("/api/prompt", "application/json", `{"prompt": `+graphOf(n)+"}")), &accepted)
 	return accepted.ID
 }
 
@@ -162,7 +162,7 @@ type historyEntry struct {
 func (c *coordinator) awaitHistory(entries int) (history map[string]historyEntry) {
 	c.t.Helper()
 	eventually(c.t, fmt.Sprint(entries, " prompts have ended"), func() bool {
-		json.Unmarshal([]byte(c.get("/history")), &history)
+		json.Unmarshal([]byte(c.get("/api/history")), &history)
 		return len(history) >= entries
 	})
 	return history
@@ -214,7 +214,7 @@ func TestS3Coordinators(t *testing.T) {
 	first.start(false)
 	workers.addWorker(first, "a")
 	workers.addWorker(first, "b")
-	eventually(t, "a worker is connected", func() bool { return strings.Contains(first.get("/object_info"), "SaveImage") })
+	eventually(t, "a worker is connected", func() bool { return strings.Contains(first.get("/api/object_info"), "SaveImage") })
 	first.post("/userdata/workflows%2Ffolder.json", "", "saved in the folder")
 	workers.passes <- struct{}{}
 	ids := []string{first.submit(0)}
@@ -238,7 +238,7 @@ func TestS3Coordinators(t *testing.T) {
 	first.kill() // the dispatcher, because it was the only coordinator
 	killed := time.Now()
 	workers.passes <- struct{}{} // one prompt ends while no coordinator dispatches
-	all[1].get("/prompt")
+	all[1].get("/api/prompt")
 	t.Logf("the API served again %v after the kill", time.Since(killed).Round(time.Millisecond))
 	close(workers.passes)
 	for _, c := range all[1:] {
@@ -264,14 +264,14 @@ func requireResults(t *testing.T, c *coordinator, ids []string) {
 	for _, id := range ids {
 		images := history[id].Outputs["9"].Images
 		if history[id].Status.Text != "success" || len(images) != 1 || names[images[0].Filename] {
-			t.Fatalf("prompt %s: %s", id, c.get("/history/"+id))
+			t.Fatalf("prompt %s: %s", id, c.get("/api/history/"+id))
 		}
 		names[images[0].Filename] = true
-		if !strings.HasPrefix(c.get("/view?filename="+url.QueryEscape(images[0].Filename)), "\x89PNG") {
+		if !strings.HasPrefix(c.get("/api/view?filename="+url.QueryEscape(images[0].Filename)), "\x89PNG") {
 			t.Errorf("%s is not an image", images[0].Filename)
 		}
 	}
-	if queue := c.get("/queue"); len(history) != len(ids) || strings.Contains(queue, "SaveImage") {
+	if queue := c.get("/api/queue"); len(history) != len(ids) || strings.Contains(queue, "SaveImage") {
 		t.Errorf("%d history entries for %d prompts, and the queue has %s", len(history), len(ids), queue)
 	}
 }

@@ -123,12 +123,12 @@ type (
 
 func (c comfyUI) sendSetup(id, value string) (reply setupReply) {
 	if id == "" {
-		c.request(http.MethodGet, "/distorch/setup", nil, &reply)
+		c.request(http.MethodGet, "/api/distorch/setup", nil, &reply)
 		return reply
 	}
 	body, err := json.Marshal(map[string]string{"id": id, "value": value})
 	check(c.t, err)
-	c.request(http.MethodPost, "/distorch/setup", body, &reply)
+	c.request(http.MethodPost, "/api/distorch/setup", body, &reply)
 	return reply
 }
 

@@ -258,7 +258,7 @@ func (c comfyUI) requireServedQueue() {
 	}
 	c.run(unchanged(0))
 	await(withDeadline(c.t), c.t, c.process, "the second PC's warm-up", func() bool {
-		c.request(http.MethodGet, "/distorch/sidebar", nil, &sidebar)
+		c.request(http.MethodGet, "/api/distorch/sidebar", nil, &sidebar)
 		return len(sidebar.Lookahead.WarmPCs) > 0
 	})
 	var ids []string
@@ -268,7 +268,7 @@ func (c comfyUI) requireServedQueue() {
 	for _, id := range ids {
 		requireRedOnBlue(c.t, c.finish(id))
 	}
-	raw := c.request(http.MethodGet, "/distorch/sidebar", nil, &sidebar)
+	raw := c.request(http.MethodGet, "/api/distorch/sidebar", nil, &sidebar)
 	if sidebar.LastQueue.Shares["second"] == 0 {
 		c.t.Errorf("the second PC served no prompt: %s", raw)
 	}
@@ -298,7 +298,7 @@ func (c comfyUI) post(request map[string]any) (id string) {
 	var queued struct {
 		ID string `json:"prompt_id"`
 	}
-	c.request(http.MethodPost, "/prompt", body, &queued)
+	c.request(http.MethodPost, "/api/prompt", body, &queued)
 	return queued.ID
 }
 
@@ -309,7 +309,7 @@ func (c comfyUI) finish(id string) []byte {
 		Outputs map[string]struct{ Images, Latents []struct{ Filename string } }
 	}
 	await(withDeadline(c.t), c.t, c.process, "a prompt", func() bool {
-		body = c.request(http.MethodGet, "/history/"+id, nil, &history)
+		body = c.request(http.MethodGet, "/api/history/"+id, nil, &history)
 		return len(history) > 0
 	})
 	saved := history[id].Outputs["8"]

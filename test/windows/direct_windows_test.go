@@ -79,7 +79,7 @@ func (c comfyUI) useSecondGPU() {
 		Lookahead struct{ Readiness struct{ State string } }
 	}
 	await(withDeadline(c.t), c.t, c.process, "the readiness job", func() bool {
-		raw := c.request(http.MethodGet, "/distorch/sidebar", nil, &sidebar)
+		raw := c.request(http.MethodGet, "/api/distorch/sidebar", nil, &sidebar)
 		if sidebar.Lookahead.Readiness.State == "failed" {
 			c.t.Fatalf("the readiness job failed: %s", raw)
 		}
@@ -102,7 +102,7 @@ func (c comfyUI) runDirectQueue(sampler string, want [][]byte) (served int) {
 		}
 	}
 	if served == 0 {
-		c.t.Errorf("%s: the child served no prompt: %s", sampler, c.request(http.MethodGet, "/distorch/sidebar", nil, nil))
+		c.t.Errorf("%s: the child served no prompt: %s", sampler, c.request(http.MethodGet, "/api/distorch/sidebar", nil, nil))
 	}
 	return served
 }
@@ -113,7 +113,7 @@ func (c comfyUI) isServedDirectly(id string) bool {
 			Samplers map[string]struct{ Route, Engine string }
 		}
 	}
-	c.request(http.MethodGet, "/history/"+id, nil, &history)
+	c.request(http.MethodGet, "/api/history/"+id, nil, &history)
 	sampler := history[id].Distorch.Samplers["6"]
 	return sampler.Route != "here" && sampler.Engine == directEngine
 }

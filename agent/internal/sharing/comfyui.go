@@ -57,7 +57,7 @@ func UnloadComfyUI(ctx context.Context, port int) bool {
 	ctx, cancel := context.WithTimeout(ctx, comfyInterval)
 	defer cancel()
 	body := strings.NewReader(`{"unload_models": true}`)
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprintf("http://127.0.0.1:%d/free", port), body)
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprintf("http://127.0.0.1:%d/api/free", port), body)
 	if err != nil {
 		return false
 	}
@@ -77,7 +77,7 @@ func ReadComfyDevice(ctx context.Context, port int) string {
 	defer transport.CloseIdleConnections()
 	ctx, cancel := context.WithTimeout(ctx, comfyInterval)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/system_stats", port), nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/api/system_stats", port), nil)
 	if err != nil {
 		return ""
 	}
@@ -105,7 +105,7 @@ func newTransport() *http.Transport {
 func readState(ctx context.Context, transport *http.Transport, port int) serverState {
 	ctx, cancel := context.WithTimeout(ctx, comfyInterval)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/prompt", port), nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/api/prompt", port), nil)
 	if err != nil {
 		return noAnswer
 	}

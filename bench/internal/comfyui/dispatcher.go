@@ -80,5 +80,5 @@ func Dispatch(ctx context.Context, servers []*Server, prompts []Graph) (Dispatch
 // download reads a saved file, and discards it.
 func (c *Server) download(ctx context.Context, file SavedFile) error {
 	query := url.Values{"filename": {file.Filename}, "subfolder": {file.Subfolder}}
-	return c.Call(ctx, "/view?"+query.Encode(), nil, nil)
+	return c.Call(ctx, "/api/view?"+query.Encode(), nil, nil)
 }

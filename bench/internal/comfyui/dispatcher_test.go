@@ -30,7 +30,7 @@ func startFakeServer(t *testing.T, mayEnd <-chan struct{}, onDownload func()) *S
 		t.Cleanup(func() { page.CloseNow() })
 		pages <- page
 	})
-	routes.HandleFunc("/prompt", func(w http.ResponseWriter, r *http.Request) {
+	routes.HandleFunc("/api/prompt", func(w http.ResponseWriter, r *http.Request) {
 		<-mayEnd
 		page := <-pages
 		saved := `{"type": "executed", "data": {"node": "1", "output": {"images": [{"filename": "a b.png"}]}}}`
@@ -39,7 +39,7 @@ func startFakeServer(t *testing.T, mayEnd <-chan struct{}, onDownload func()) *S
 		pages <- page
 		fmt.Fprint(w, "{}")
 	})
-	routes.HandleFunc("/view", func(w http.ResponseWriter, r *http.Request) {
+	routes.HandleFunc("/api/view", func(w http.ResponseWriter, r *http.Request) {
 		if name := r.FormValue("filename"); name != "a b.png" {
 			t.Errorf("downloaded %q", name)
 		}

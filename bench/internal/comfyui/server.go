@@ -147,7 +147,7 @@ func (c *Server) defaults(ctx context.Context, class string) (Inputs, error) {
 	var classes map[string]struct {
 		Input struct{ Required, Optional map[string][]any }
 	}
-	if err := c.Call(ctx, "/object_info/"+class, nil, &classes); err != nil {
+	if err := c.Call(ctx, "/api/object_info/"+class, nil, &classes); err != nil {
 		return nil, err
 	}
 	info, ok := classes[class]
@@ -206,14 +206,14 @@ func (c *Server) queue(ctx context.Context, prompt Graph) (string, error) {
 	var answer struct {
 		ID string `json:"prompt_id"`
 	}
-	err := c.Call(ctx, "/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer)
+	err := c.Call(ctx, "/api/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer)
 	return answer.ID, err
 }
 
 // awaitHistory waits until a prompt has ended, and adds its record to entries.
 func (c *Server) awaitHistory(ctx context.Context, id string, entries map[string]historyEntry) error {
 	return c.Await(ctx, func() (bool, error) {
-		err := c.Call(ctx, "/history/"+id, nil, &entries)
+		err := c.Call(ctx, "/api/history/"+id, nil, &entries)
 		_, ok := entries[id]
 		return ok, err
 	})
@@ -227,7 +227,7 @@ func (c *Server) InterruptAfter(ctx context.Context, prompt Graph, delay time.Du
 	}
 	backoff.Sleep(ctx, delay)
 	asked, entries := time.Now(), map[string]historyEntry{}
-	if err := c.Call(ctx, "/interrupt", struct{}{}, nil); err != nil {
+	if err := c.Call(ctx, "/api/interrupt", struct{}{}, nil); err != nil {
 		return 0, err
 	}
 	backoff.Sleep(ctx, cluster.ComfyUIPollInterval) // a poll would compete with the interrupt
@@ -335,6 +335,6 @@ type Route struct {
 // ReadLookahead returns the state of sampling ahead.
 func (c *Server) ReadLookahead(ctx context.Context) (LookaheadStatus, error) {
 	var sidebar struct{ Lookahead LookaheadStatus }
-	err := c.Call(ctx, "/distorch/sidebar", nil, &sidebar)
+	err := c.Call(ctx, "/api/distorch/sidebar", nil, &sidebar)
 	return sidebar.Lookahead, err
 }

@@ -120,7 +120,7 @@ func (c *Server) FollowWithNext(ctx context.Context, t *Timeline, prompts []Grap
 		if next == nil {
 			return nil
 		}
-		return c.Call(ctx, "/distorch/next", map[string]any{"prompt": next}, nil)
+		return c.Call(ctx, "/api/distorch/next", map[string]any{"prompt": next}, nil)
 	})
 	group.Go(func() error {
 		for _, prompt := range prompts {

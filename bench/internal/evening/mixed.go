@@ -216,10 +216,10 @@ func (h *eveningHome) startReady(ctx context.Context, pcs []simulatedPC, files [
 
 // postEdit reports the user's presence and the open workflow, as the page does.
 func (h *eveningHome) postEdit(ctx context.Context, prompt comfyui.Graph) error {
-	if err := h.Comfy.Call(ctx, "/distorch/presence", struct{}{}, nil); err != nil {
+	if err := h.Comfy.Call(ctx, "/api/distorch/presence", struct{}{}, nil); err != nil {
 		return err
 	}
-	return h.Comfy.Call(ctx, "/distorch/next", map[string]any{"prompt": prompt}, nil)
+	return h.Comfy.Call(ctx, "/api/distorch/next", map[string]any{"prompt": prompt}, nil)
 }
 
 // awaitQuiet waits until nothing works in the background, or until the deadline. A child's simulated GPU takes no CPU
@@ -297,7 +297,7 @@ func (h *eveningHome) playRun(ctx context.Context, run scriptRun, lead time.Dura
 	processes := append(h.Cluster.Processes(), h.Comfy.Process)
 	before, otherSeconds := h.readCounters(), readOtherCPUSeconds(processes)
 	if len(prompts) > 1 {
-		if err := h.Comfy.Call(ctx, "/distorch/queueing", map[string]int{"count": len(prompts)}, nil); err != nil {
+		if err := h.Comfy.Call(ctx, "/api/distorch/queueing", map[string]int{"count": len(prompts)}, nil); err != nil {
 			return result, err
 		}
 	}
@@ -319,13 +319,13 @@ func (h *eveningHome) readRoutes(ctx context.Context, count int) ([]string, erro
 		var queue struct {
 			Running []any `json:"queue_running"`
 		}
-		err := h.Comfy.Call(ctx, "/queue", nil, &queue)
+		err := h.Comfy.Call(ctx, "/api/queue", nil, &queue)
 		return len(queue.Running) == 0, err
 	})
 	if err != nil {
 		return nil, err
 	}
 	var history routeHistory
-	err = h.Comfy.Call(ctx, fmt.Sprint("/history?max_items=", count), nil, &history)
+	err = h.Comfy.Call(ctx, fmt.Sprint("/api/history?max_items=", count), nil, &history)
 	return history.listRoutes(), err
 }

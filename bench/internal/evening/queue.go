@@ -177,7 +177,7 @@ func (h *eveningHome) runQueue(ctx context.Context, prompts []comfyui.Graph) (qu
 	processes := append(h.Cluster.Processes(), h.Comfy.Process)
 	otherSeconds := readOtherCPUSeconds(processes)
 	var result queueResult
-	if err := h.Comfy.Call(ctx, "/distorch/queueing", map[string]int{"count": len(prompts)}, nil); err != nil {
+	if err := h.Comfy.Call(ctx, "/api/distorch/queueing", map[string]int{"count": len(prompts)}, nil); err != nil {
 		return result, err
 	}
 	if err := h.Comfy.Follow(ctx, &result.Timeline, prompts); err != nil {

@@ -100,7 +100,7 @@ func (c *comfyClient) queue(ctx context.Context, n, steps int) (ids []string, er
 		var answer struct {
 			ID string `json:"prompt_id"`
 		}
-		if err := c.call(ctx, http.MethodPost, "/prompt", map[string]any{"prompt": json.RawMessage(graph), "client_id": c.id}, &answer); err != nil {
+		if err := c.call(ctx, http.MethodPost, "/api/prompt", map[string]any{"prompt": json.RawMessage(graph), "client_id": c.id}, &answer); err != nil {
 			return nil, err
 		}
 		ids = append(ids, answer.ID)
@@ -232,7 +232,7 @@ func (c *comfyClient) results(ctx context.Context, ids []string, all map[string]
 			Images []struct{ Filename, Subfolder, Type string }
 		}
 	}
-	if err := c.call(ctx, http.MethodGet, "/history", nil, &history); err != nil {
+	if err := c.call(ctx, http.MethodGet, "/api/history", nil, &history); err != nil {
 		return 0, 0, err
 	}
 	names := map[string]bool{}
@@ -251,7 +251,7 @@ func (c *comfyClient) results(ctx context.Context, ids []string, all map[string]
 			continue
 		}
 		names[name] = true
-		if err := c.call(ctx, http.MethodGet, "/view?type=output&filename="+name, nil, nil); err != nil {
+		if err := c.call(ctx, http.MethodGet, "/api/view?type=output&filename="+name, nil, nil); err != nil {
 			return 0, 0, err
 		}
 		results++

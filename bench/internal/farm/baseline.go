@@ -105,7 +105,7 @@ func compareRunning(ctx context.Context, o *harness.Options, r *harness.Report, 
 		}
 		took := time.Since(began) / time.Duration(prompts)
 		var history map[string]promptOutcome
-		if err := b.api.call(ctx, http.MethodGet, fmt.Sprint("/history?max_items=", prompts), nil, &history); err != nil {
+		if err := b.api.call(ctx, http.MethodGet, fmt.Sprint("/api/history?max_items=", prompts), nil, &history); err != nil {
 			return 0, err
 		}
 		if len(history) != prompts {

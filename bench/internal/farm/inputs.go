@@ -45,14 +45,14 @@ func (w statusWriter) WriteHeader(status int) {
 
 func (t *inputTraffic) intercept(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if strings.HasSuffix(r.URL.Path, "/upload/image") {
+		if strings.HasSuffix(r.URL.Path, "/api/upload/image") {
 			t.uploads.Add(1)
 			if f, header, err := r.FormFile("image"); err == nil {
 				defer f.Close()
 				t.uploadedBytes.Add(header.Size)
 			}
 		}
-		if strings.HasSuffix(r.URL.Path, "/view") && r.FormValue("type") == "input" {
+		if strings.HasSuffix(r.URL.Path, "/api/view") && r.FormValue("type") == "input" {
 			if t.hasETags {
 				w.Header().Set("Etag", `"1"`) // no file is overwritten, or the count of uploads shows it
 			}
@@ -181,7 +181,7 @@ func (c *comfyClient) uploadRandom(ctx context.Context, name string) (string, er
 	if err := form.Close(); err != nil {
 		return "", err
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.url+"/upload/image", &body)
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.url+"/api/upload/image", &body)
 	if err != nil {
 		return "", err
 	}

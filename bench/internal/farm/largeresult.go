@@ -57,7 +57,7 @@ func MeasureLargeResult(ctx context.Context, o *harness.Options, r *harness.Repo
 func passLargeResult(ctx context.Context, o *harness.Options, env []string, size int64, digest string) (before, peak float64, err error) {
 	worker, err := comfyworker.Start(comfyworker.Config{Files: comfyFiles(), Intercept: func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if !strings.HasSuffix(r.URL.Path, "/view") {
+			if !strings.HasSuffix(r.URL.Path, "/api/view") {
 				next.ServeHTTP(w, r)
 				return
 			}

@@ -218,7 +218,7 @@ func (d *denoiser) queueOf(ctx context.Context, o *harness.Options, workers int,
 	results, twice, err := c.results(ctx, ids, all)
 	if err == nil && (results != overlapPrompts || twice > 0) {
 		var history json.RawMessage
-		err = c.call(ctx, http.MethodGet, "/history", nil, &history)
+		err = c.call(ctx, http.MethodGet, "/api/history", nil, &history)
 		err = errors.Join(err, fmt.Errorf("%d results, %d twice: %.2000s", results, twice, history))
 	}
 	return took, err

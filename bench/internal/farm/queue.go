@@ -110,7 +110,7 @@ func startStuckWorker() (*comfyworker.Worker, error) {
 func (b *queueBench) awaitClasses(ctx context.Context) error {
 	return b.await(ctx, "the worker's node classes", func() bool {
 		var classes map[string]json.RawMessage
-		return b.api.call(ctx, http.MethodGet, "/object_info/KSampler", nil, &classes) == nil && len(classes) > 0
+		return b.api.call(ctx, http.MethodGet, "/api/object_info/KSampler", nil, &classes) == nil && len(classes) > 0
 	})
 }
 
@@ -147,7 +147,7 @@ func (b *queueBench) fill(ctx context.Context, length int) error {
 			for n := seed.Add(1); n <= int64(length); n = seed.Add(1) {
 				graph := strings.NewReplacer("SEED", fmt.Sprint(n), "STEPS", "20").Replace(comfyGraph)
 				body := map[string]any{"prompt": json.RawMessage(graph), "client_id": fmt.Sprintf("%032x", i)}
-				if err := client.call(ctx, http.MethodPost, "/prompt", body, nil); err != nil {
+				if err := client.call(ctx, http.MethodPost, "/api/prompt", body, nil); err != nil {
 					return err
 				}
 			}
@@ -179,7 +179,7 @@ func (b *queueBench) awaitLength(ctx context.Context, length int) error {
 				Remaining int `json:"queue_remaining"`
 			} `json:"exec_info"`
 		}
-		return b.api.call(ctx, http.MethodGet, "/prompt", nil, &status) == nil && status.Info.Remaining == length
+		return b.api.call(ctx, http.MethodGet, "/api/prompt", nil, &status) == nil && status.Info.Remaining == length
 	})
 }
 

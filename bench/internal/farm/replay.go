@@ -135,13 +135,13 @@ func measureReplay(ctx context.Context, r *harness.Report, replay farmsim.Replay
 	defer client.conn.CloseNow() //nolint:errcheck // the figures are complete
 	var measured, simulated, baseline float64
 	for i, burst := range replay.Bursts {
-		if err := client.call(ctx, http.MethodPost, "/free", map[string]bool{"unload_models": true}, nil); err != nil {
+		if err := client.call(ctx, http.MethodPost, "/api/free", map[string]bool{"unload_models": true}, nil); err != nil {
 			return err
 		}
 		began := time.Now()
 		for j := range burst.Factors {
 			graph := strings.NewReplacer("SEED", fmt.Sprint(i*maxBurst+j), "STEPS", fmt.Sprint(replay.Steps)).Replace(comfyGraph)
-			if err := client.call(ctx, http.MethodPost, "/prompt", map[string]any{"prompt": json.RawMessage(graph), "client_id": client.id}, nil); err != nil {
+			if err := client.call(ctx, http.MethodPost, "/api/prompt", map[string]any{"prompt": json.RawMessage(graph), "client_id": client.id}, nil); err != nil {
 				return err
 			}
 		}

@@ -34,13 +34,13 @@ func (c *comfyClient) submit(ctx context.Context, graph string) (string, error) 
 	var answer struct {
 		ID string `json:"prompt_id"`
 	}
-	err := c.call(ctx, http.MethodPost, "/prompt", map[string]any{"prompt": json.RawMessage(graph)}, &answer)
+	err := c.call(ctx, http.MethodPost, "/api/prompt", map[string]any{"prompt": json.RawMessage(graph)}, &answer)
 	return answer.ID, err
 }
 
 // download writes a result to w.
 func (c *comfyClient) download(ctx context.Context, name string, w io.Writer) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, c.url+"/view?type=output&filename="+url.QueryEscape(name), nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, c.url+"/api/view?type=output&filename="+url.QueryEscape(name), nil)
 	if err != nil {
 		return err
 	}
@@ -87,7 +87,7 @@ func (e promptOutcome) result() (string, error) {
 func (b *queueBench) awaitResult(ctx context.Context, id string) (string, error) {
 	var history map[string]promptOutcome
 	err := b.await(ctx, "the end of prompt "+id, func() bool {
-		return b.api.call(ctx, http.MethodGet, "/history/"+id, nil, &history) == nil && len(history) > 0
+		return b.api.call(ctx, http.MethodGet, "/api/history/"+id, nil, &history) == nil && len(history) > 0
 	})
 	if err != nil {
 		return "", err

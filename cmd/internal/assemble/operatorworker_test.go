@@ -137,7 +137,7 @@ func (w *dayWorker) listModels(ctx context.Context) (problem string) {
 func (w *dayWorker) servePack(comfyUI http.Handler) http.Handler {
 	return http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		switch {
-		case r.URL.Path == "/distorch/connection":
+		case r.URL.Path == "/api/distorch/connection":
 			line, _ := io.ReadAll(r.Body)
 			if problem := w.tryLine(r.Context(), string(line)); problem != "" {
 				http.Error(rw, problem, http.StatusBadRequest)
@@ -147,7 +147,7 @@ func (w *dayWorker) servePack(comfyUI http.Handler) http.Handler {
 			w.line, w.listExpires = string(line), time.Time{}
 			w.mu.Unlock()
 			_, _ = io.WriteString(rw, "{}")
-		case strings.HasPrefix(r.URL.Path, "/object_info"):
+		case strings.HasPrefix(r.URL.Path, "/api/object_info"):
 			plain := httptest.NewRecorder()
 			comfyUI.ServeHTTP(plain, r)
 			maps.Copy(rw.Header(), plain.Header())

@@ -169,8 +169,8 @@ func TestPauseAndResume(t *testing.T) {
 		time.Sleep(time.Second)
 		spec := `{"model": "demo", "workload": {"width": 64, "height": 64, "text_tokens": 5}}`
 		for route, body := range map[string]string{
-			"PUT /other": spec, "POST ": `{"name": "other", "spec": ` + spec + `}`, "GET /demo?wait=30s": "",
-			"POST /demo/forward": string(safetensorsOf(t, tensor.F32, map[string]string{"run": "batch", "step": "9"}, r.inputs...)),
+			"PUT /other": spec, "POST ": `{"name": "other", "spec": ` + spec + `}`, "GET /api/demo?wait=30s": "",
+			"POST /api/demo/forward": string(safetensorsOf(t, tensor.F32, map[string]string{"run": "batch", "step": "9"}, r.inputs...)),
 		} {
 			method, path, _ := strings.Cut(route, " ")
 			status, answer := r.client.do(method, "/v1/deployments"+path, []byte(body))
@@ -277,14 +277,14 @@ type ownComfyUI struct {
 // startOwnComfyUI serves ComfyUI's queue length and POST /free with a Server header. onUnload may be nil.
 func startOwnComfyUI(t *testing.T, server string, onUnload func()) *ownComfyUI {
 	c, routes := &ownComfyUI{}, http.NewServeMux()
-	routes.HandleFunc("GET /prompt", func(w http.ResponseWriter, _ *http.Request) {
+	routes.HandleFunc("GET /api/prompt", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Server", server)
 		fmt.Fprintf(w, `{"exec_info": {"queue_remaining": %d}}`, c.prompts.Load())
 	})
-	routes.HandleFunc("POST /free", func(_ http.ResponseWriter, r *http.Request) {
+	routes.HandleFunc("POST /api/free", func(_ http.ResponseWriter, r *http.Request) {
 		var flags map[string]bool
 		if err := json.NewDecoder(r.Body).Decode(&flags); err != nil || !flags["unload_models"] || flags["free_memory"] {
-			t.Errorf("POST /free has the flags %v (%v), want only unload_models", flags, err)
+			t.Errorf("POST /api/free has the flags %v (%v), want only unload_models", flags, err)
 		}
 		c.unloads.Add(1)
 		if onUnload != nil {

@@ -83,7 +83,7 @@ func (e *UnreachableError) Unwrap() error { return e.Err }
 
 // call asks for a path and reads at most limit bytes.
 func (c *Client) call(ctx context.Context, method, path string, query url.Values, kind string, body io.Reader, limit int64) (status int, answer []byte, err error) {
-	u := c.base.JoinPath(path)
+	u := c.base.JoinPath("api", path)
 	u.RawQuery = query.Encode()
 	req, err := http.NewRequestWithContext(ctx, method, u.String(), body)
 	if err != nil {

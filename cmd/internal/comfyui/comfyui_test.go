@@ -60,15 +60,15 @@ func TestRun(t *testing.T) {
 		"another server": {says("<html>"), "", "is not a ComfyUI's"},
 	} {
 		c := serve(t, answers{
-			"POST /prompt": func(r *http.Request) (int, string) {
+			"POST /api/prompt": func(r *http.Request) (int, string) {
 				var sent struct{ Prompt map[string]Node }
 				if err := json.NewDecoder(r.Body).Decode(&sent); err != nil || sent.Prompt["a"].Class != "SaveImage" {
 					t.Errorf("%s: sent %v, %v", name, sent, err)
 				}
 				return tc.queued(r)
 			},
-			"GET /history/p1": says(tc.history),
-			"GET /queue":      says(`{"queue_running":[],"queue_pending":[]}`),
+			"GET /api/history/p1": says(tc.history),
+			"GET /api/queue":      says(`{"queue_running":[],"queue_pending":[]}`),
 		})
 		files, err := c.Run(t.Context(), prompt, "images")
 		if tc.want == "" && (err != nil || len(files) != 1 || files[0] != (File{"x.png", "s", "output"})) {
@@ -82,11 +82,11 @@ func TestRun(t *testing.T) {
 
 func TestFiles(t *testing.T) {
 	c := serve(t, answers{
-		"GET /view": func(r *http.Request) (int, string) {
+		"GET /api/view": func(r *http.Request) (int, string) {
 			q := r.URL.Query()
 			return http.StatusOK, q.Get("type") + "/" + q.Get("subfolder") + "/" + q.Get("filename")
 		},
-		"POST /upload/image": func(r *http.Request) (int, string) {
+		"POST /api/upload/image": func(r *http.Request) (int, string) {
 			f, h, err := r.FormFile("image")
 			if err != nil {
 				return http.StatusBadRequest, ""
@@ -94,9 +94,9 @@ func TestFiles(t *testing.T) {
 			content, _ := io.ReadAll(f)
 			return http.StatusOK, fmt.Sprintf(`{"name":"%s of %d"}`, h.Filename, len(content))
 		},
-		"GET /object_info/CLIPLoader": says(`{"CLIPLoader":{"input":{"required":{"clip_name":[["a.safetensors","b.safetensors"]]}}}}`),
-		"GET /object_info/VAELoader":  says(`{"VAELoader":{"input":{"required":{"vae_name":["COMBO",{"options":["c.safetensors"]}]}}}}`),
-		"GET /object_info/Missing":    says(`{}`),
+		"GET /api/object_info/CLIPLoader": says(`{"CLIPLoader":{"input":{"required":{"clip_name":[["a.safetensors","b.safetensors"]]}}}}`),
+		"GET /api/object_info/VAELoader":  says(`{"VAELoader":{"input":{"required":{"vae_name":["COMBO",{"options":["c.safetensors"]}]}}}}`),
+		"GET /api/object_info/Missing":    says(`{}`),
 	})
 	if got, err := c.Fetch(t.Context(), File{"x y.png", "s", "output"}); err != nil || string(got) != "output/s/x y.png" {
 		t.Errorf("%s, %v", got, err)

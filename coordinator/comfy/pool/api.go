@@ -36,7 +36,7 @@ const (
 )
 
 // statsPath is the route of the first request to a worker.
-const statsPath = "/system_stats"
+const statsPath = "/api/system_stats"
 
 // ParseURL validates the address of a ComfyUI and returns its canonical form: scheme, host, port and, behind a proxy,
 // a path.
@@ -168,12 +168,12 @@ func (a api) read(ctx context.Context, method, path string, q url.Values, body a
 }
 
 func (a api) objectInfo(ctx context.Context) ([]byte, error) {
-	return a.read(ctx, http.MethodGet, "/object_info", nil, nil, maxInfoBytes)
+	return a.read(ctx, http.MethodGet, "/api/object_info", nil, nil, maxInfoBytes)
 }
 
 // connect gives distorch's node pack a connection line, which is a secret.
 func (a api) connect(ctx context.Context, line string) error {
-	resp, err := a.request(ctx, http.MethodPost, "/distorch/connection", nil, "text/plain", strings.NewReader(line))
+	resp, err := a.request(ctx, http.MethodPost, "/api/distorch/connection", nil, "text/plain", strings.NewReader(line))
 	if err != nil {
 		return err
 	}
@@ -185,7 +185,7 @@ func (a api) connect(ctx context.Context, line string) error {
 		return errors.New("it has no distorch node pack; `distorch comfy install DIR` installs one into its custom_nodes")
 	}
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // a partial body is still shown
-	return &statusError{"/distorch/connection", resp.StatusCode, text}
+	return &statusError{"/api/distorch/connection", resp.StatusCode, text}
 }
 
 // workerQueue has the ids of the prompts in a worker's queue.
@@ -196,7 +196,7 @@ func (q workerQueue) has(id string) bool {
 }
 
 func (a api) queue(ctx context.Context) (workerQueue, error) {
-	raw, err := a.read(ctx, http.MethodGet, "/queue", nil, nil, maxResponseBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/queue", nil, nil, maxResponseBytes)
 	if err != nil {
 		return workerQueue{}, err
 	}
@@ -205,7 +205,7 @@ func (a api) queue(ctx context.Context) (workerQueue, error) {
 		Pending []json.RawMessage `json:"queue_pending"`
 	}
 	if err := json.Unmarshal(raw, &answer); err != nil {
-		return workerQueue{}, fmt.Errorf("/queue: %w", err)
+		return workerQueue{}, fmt.Errorf("/api/queue: %w", err)
 	}
 	ids := func(items []json.RawMessage) (out []string) {
 		for _, item := range items {
@@ -226,7 +226,7 @@ func (a api) stats(ctx context.Context) (json.RawMessage, error) {
 		return nil, err
 	}
 	if _, err := parseObject(raw); err != nil {
-		return nil, fmt.Errorf("/system_stats: %w", err)
+		return nil, fmt.Errorf("/api/system_stats: %w", err)
 	}
 	return raw, nil
 }
@@ -235,7 +235,7 @@ func (a api) stats(ctx context.Context) (json.RawMessage, error) {
 func (a api) supportsFeatureFlags(ctx context.Context) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	_, err := a.read(ctx, http.MethodGet, "/features", nil, nil, maxErrorBytes)
+	_, err := a.read(ctx, http.MethodGet, "/api/features", nil, nil, maxErrorBytes)
 	if s, ok := errors.AsType[*statusError](err); ok && s.status == http.StatusNotFound {
 		return false, nil
 	}
@@ -254,7 +254,7 @@ func (a api) modelSizes(ctx context.Context) map[modelFile]int64 {
 
 // replacements returns the successors of removed node classes. ComfyUI before 0.14 has none.
 func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replacement, err error) {
-	raw, err := a.read(ctx, http.MethodGet, "/node_replacements", nil, nil, maxResponseBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/node_replacements", nil, nil, maxResponseBytes)
 	if s, ok := errors.AsType[*statusError](err); ok && s.status == http.StatusNotFound {
 		return nil, nil
 	}
@@ -262,14 +262,14 @@ func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replaceme
 		return nil, err
 	}
 	if err := json.Unmarshal(raw, &out); err != nil {
-		return nil, fmt.Errorf("/node_replacements: %w", err)
+		return nil, fmt.Errorf("/api/node_replacements: %w", err)
 	}
 	return out, nil
 }
 
 // prompt queues a prompt and returns the id that the worker gave it.
 func (a api) prompt(ctx context.Context, body any) (string, error) {
-	raw, err := a.read(ctx, http.MethodPost, "/prompt", nil, body, maxResponseBytes)
+	raw, err := a.read(ctx, http.MethodPost, "/api/prompt", nil, body, maxResponseBytes)
 	if err != nil {
 		return "", err
 	}
@@ -277,20 +277,20 @@ func (a api) prompt(ctx context.Context, body any) (string, error) {
 		PromptID string `json:"prompt_id"`
 	}
 	if err := json.Unmarshal(raw, &answer); err != nil || answer.PromptID == "" {
-		return "", fmt.Errorf("/prompt: the answer has no prompt_id: %.200s", raw)
+		return "", fmt.Errorf("/api/prompt: the answer has no prompt_id: %.200s", raw)
 	}
 	return answer.PromptID, nil
 }
 
 // history returns the history entry of one prompt. ok is false until the prompt has ended.
 func (a api) history(ctx context.Context, id string) (entry *object, ok bool, err error) {
-	raw, err := a.read(ctx, http.MethodGet, "/history/"+url.PathEscape(id), nil, nil, maxResponseBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/history/"+url.PathEscape(id), nil, nil, maxResponseBytes)
 	if err != nil {
 		return nil, false, err
 	}
 	all, err := parseObject(raw)
 	if err != nil {
-		return nil, false, fmt.Errorf("/history: %w", err)
+		return nil, false, fmt.Errorf("/api/history: %w", err)
 	}
 	v, ok := all.Get(id)
 	if !ok {
@@ -302,7 +302,7 @@ func (a api) history(ctx context.Context, id string) (entry *object, ok bool, er
 
 // withdraw takes a prompt out of the worker's queue, or interrupts it if it runs.
 func (a api) withdraw(ctx context.Context, id string) error {
-	_, err := a.read(ctx, http.MethodPost, "/queue", nil, map[string][]string{"delete": {id}}, maxErrorBytes)
+	_, err := a.read(ctx, http.MethodPost, "/api/queue", nil, map[string][]string{"delete": {id}}, maxErrorBytes)
 	q, qerr := a.queue(ctx)
 	if qerr != nil {
 		return errors.Join(err, qerr)
@@ -311,7 +311,7 @@ func (a api) withdraw(ctx context.Context, id string) error {
 	if !slices.Contains(q.running, id) {
 		return err
 	}
-	_, ierr := a.read(ctx, http.MethodPost, "/interrupt", nil, map[string]string{"prompt_id": id}, maxErrorBytes)
+	_, ierr := a.read(ctx, http.MethodPost, "/api/interrupt", nil, map[string]string{"prompt_id": id}, maxErrorBytes)
 	return errors.Join(err, ierr)
 }
 
@@ -338,7 +338,7 @@ func (a api) viewRequest(ctx context.Context, f file, v comfy.View) (*http.Reque
 			all.Set(k, x)
 		}
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, a.base+"/view?"+all.Encode(), nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, a.base+"/api/view?"+all.Encode(), nil)
 	if err != nil {
 		return nil, err
 	}

@@ -122,7 +122,7 @@ func ConnectPack(ctx context.Context, worker, url string, connection func(contex
 
 // packLoader returns the pack's loader as /object_info describes it, or nil without a pack.
 func (a api) packLoader(ctx context.Context) (json.RawMessage, error) {
-	raw, err := a.read(ctx, http.MethodGet, "/object_info/"+DefaultLoader, nil, nil, maxInfoBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/object_info/"+DefaultLoader, nil, nil, maxInfoBytes)
 	if err != nil {
 		return nil, err
 	}

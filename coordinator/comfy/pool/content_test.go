@@ -221,7 +221,7 @@ type faultyViews struct {
 
 func (f *faultyViews) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := f.RoundTripper.RoundTrip(r)
-	if err == nil && r.URL.Path == "/view" && f.left.Add(-1) >= 0 {
+	if err == nil && r.URL.Path == "/api/view" && f.left.Add(-1) >= 0 {
 		f.spoil(resp)
 	}
 	return resp, err

@@ -179,7 +179,7 @@ func (c copier) send(ctx context.Context, at file, f comfy.StoredFile, overwrite
 	defer content.Close()
 	source := &watchedReader{r: content}
 	tctx, stalled, end := c.transfer(ctx)
-	theirs, err := c.api.upload(tctx, "/upload/image", at, overwrite, nil, &progressReader{source, stalled, c.pool.cfg.Silence})
+	theirs, err := c.api.upload(tctx, "/api/upload/image", at, overwrite, nil, &progressReader{source, stalled, c.pool.cfg.Silence})
 	cause := context.Cause(tctx)
 	end()
 	switch {

@@ -29,8 +29,8 @@ func (w *worker) crawlPages(ctx context.Context) {
 	}
 	before := readBody(m.loadPage("/", nil))
 	next := []string{
-		"/extensions", "/models", "/experiment/models", "/embeddings", "/workflow_templates", "/i18n", "/global_subgraphs", "/node_replacements",
-		"/internal/folder_paths", "/",
+		"/api/extensions", "/api/models", "/api/experiment/models", "/api/embeddings", "/api/workflow_templates", "/api/i18n",
+		"/api/global_subgraphs", "/api/node_replacements", "/api/default_workflow", "/internal/folder_paths", "/",
 	}
 	seen := map[string]bool{}
 	for _, path := range next {
@@ -85,7 +85,7 @@ func readBody(resp *http.Response) []byte {
 // linkedPaths returns the paths that a response refers to: model folders, or the files of a page.
 func linkedPaths(path string, text []byte) (out []string) {
 	switch path {
-	case "/models", "/experiment/models":
+	case "/api/models", "/api/experiment/models":
 		var folders []json.RawMessage
 		if json.Unmarshal(text, &folders) != nil {
 			return nil
@@ -100,7 +100,7 @@ func linkedPaths(path string, text []byte) (out []string) {
 			}
 		}
 		return out
-	case "/", "/extensions":
+	case "/", "/api/extensions":
 	default:
 		if !strings.HasSuffix(path, "js") && !strings.HasSuffix(path, ".css") {
 			return nil

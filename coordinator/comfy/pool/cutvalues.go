@@ -99,7 +99,7 @@ func (s *valueSpool) download(ctx context.Context, l *lease, theirs file) (*spoo
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return nil, &statusError{"/view", resp.StatusCode, nil}
+		return nil, &statusError{"/api/view", resp.StatusCode, nil}
 	}
 	f, err := s.create()
 	if err != nil {
@@ -127,7 +127,7 @@ func (v *spooledValue) upload(ctx context.Context, l *lease, pieceBytes int64) (
 	for offset := int64(0); offset < v.size; offset += pieceBytes {
 		f := file{Type: kindInput, Subfolder: valuesFolder, Name: fmt.Sprintf("%x-%d.safetensors", stem[:20], len(names))}
 		piece := io.NewSectionReader(v.file, offset, min(pieceBytes, v.size-offset))
-		theirs, err := l.worker.api.upload(ctx, "/upload/image", f, true, nil, &progressReader{piece, stalled, l.pool.cfg.Silence})
+		theirs, err := l.worker.api.upload(ctx, "/api/upload/image", f, true, nil, &progressReader{piece, stalled, l.pool.cfg.Silence})
 		if err != nil {
 			return "", cmp.Or(context.Cause(ctx), err)
 		}

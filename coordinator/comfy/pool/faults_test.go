@@ -23,7 +23,7 @@ import (
 func refusing(t *testing.T, status int) *comfyworker.Worker {
 	return scripted(t, comfyworker.Config{Intercept: func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if r.Method == http.MethodPost && r.URL.Path == "/prompt" {
+			if r.Method == http.MethodPost && r.URL.Path == "/api/prompt" {
 				w.WriteHeader(status)
 				return
 			}
@@ -65,7 +65,7 @@ func TestPromptRunsOnceAfterAProxysTimeout(t *testing.T) {
 func testPromptRunsOnceAfterAProxysTimeout(t *testing.T) {
 	w := scripted(t, comfyworker.Config{Intercept: func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if r.Method == http.MethodPost && r.URL.Path == "/prompt" {
+			if r.Method == http.MethodPost && r.URL.Path == "/api/prompt" {
 				next.ServeHTTP(httptest.NewRecorder(), r)
 				w.WriteHeader(http.StatusGatewayTimeout)
 				return

@@ -80,7 +80,7 @@ func TestNamesReachTheWorkerUnchanged(t *testing.T) {
 	w := p.liveWorkers()[0]
 	for _, name := range unusualParts() {
 		f := file{Type: kindInput, Name: name}
-		if got, err := w.api.upload(t.Context(), "/upload/image", f, true, nil, strings.NewReader(name)); err != nil || got != f {
+		if got, err := w.api.upload(t.Context(), "/api/upload/image", f, true, nil, strings.NewReader(name)); err != nil || got != f {
 			t.Fatalf("%q arrived as %q: %v", name, got.Name, err)
 		}
 		resp, err := w.api.view(t.Context(), f)

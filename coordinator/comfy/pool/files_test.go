@@ -117,7 +117,7 @@ func TestGetIsAUnion(t *testing.T) {
 	a, b := scripted(t, comfyworker.Config{}), scripted(t, comfyworker.Config{Files: other})
 	p := started(t, Config{}, a, b)
 	for path, want := range map[string]string{
-		"/models/diffusion_models": `["flux.safetensors","wan.safetensors"]`, "/models": `["checkpoints","diffusion_models","vae"]`, "/models/none": "", "/embeddings": "[]",
+		"/api/models/diffusion_models": `["flux.safetensors","wan.safetensors"]`, "/api/models": `["checkpoints","diffusion_models","vae"]`, "/api/models/none": "", "/api/embeddings": "[]",
 	} {
 		resp, err := p.Get(t.Context(), path, nil)
 		if err != nil {

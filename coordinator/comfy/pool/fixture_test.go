@@ -60,7 +60,12 @@ func scripted(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(w.Kill)
+	t.Cleanup(func() {
+		w.Kill()
+		if requests := w.DeprecatedRequests(); len(requests) > 0 {
+			t.Errorf("the worker got requests without the prefix /api: %v", requests)
+		}
+	})
 	return w
 }
 

@@ -102,7 +102,7 @@ func (w *worker) modelSizes() map[string]int64 {
 
 // embeddings returns the sorted names of the worker's embeddings.
 func (a api) embeddings(ctx context.Context) ([]string, error) {
-	raw, err := a.read(ctx, http.MethodGet, "/embeddings", nil, nil, maxResponseBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/embeddings", nil, nil, maxResponseBytes)
 	list, _ := asList(raw)
 	var names []string
 	for _, item := range list {
@@ -121,7 +121,7 @@ func (a api) folderSizes(ctx context.Context, folders []string) map[string]int64
 	defer cancel()
 	sizes := map[string]int64{}
 	for _, folder := range folders {
-		raw, err := a.read(ctx, http.MethodGet, "/experiment/models/"+folder, nil, nil, maxResponseBytes)
+		raw, err := a.read(ctx, http.MethodGet, "/api/experiment/models/"+folder, nil, nil, maxResponseBytes)
 		var files []struct {
 			Name string
 			Size int64

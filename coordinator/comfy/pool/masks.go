@@ -84,7 +84,7 @@ func (w *worker) applyMask(ctx context.Context, u *comfy.Upload, original io.Rea
 	if err = errors.Join(err, rewind(u.Content), rewind(out), out.Truncate(0)); err != nil {
 		return 0, err
 	}
-	result, err := w.api.upload(ctx, "/upload/mask", scratchName(u.Name), true, map[string]string{"original_ref": string(ref)}, u.Content)
+	result, err := w.api.upload(ctx, "/api/upload/mask", scratchName(u.Name), true, map[string]string{"original_ref": string(ref)}, u.Content)
 	if err != nil {
 		return 0, err
 	}
@@ -94,7 +94,7 @@ func (w *worker) applyMask(ctx context.Context, u *comfy.Upload, original io.Rea
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return 0, &statusError{"/view", resp.StatusCode, nil}
+		return 0, &statusError{"/api/view", resp.StatusCode, nil}
 	}
 	size, err := io.Copy(out, io.LimitReader(resp.Body, w.pool.cfg.Storage+1)) // the store refuses the excess
 	return size, errors.Join(err, rewind(out))
@@ -112,7 +112,7 @@ func (w *worker) provideOriginal(ctx context.Context, f file, content io.ReadSee
 	if err := rewind(content); err != nil {
 		return f, err
 	}
-	return w.api.upload(ctx, "/upload/image", scratchName(f.Name), true, nil, content)
+	return w.api.upload(ctx, "/api/upload/image", scratchName(f.Name), true, nil, content)
 }
 
 // scratchName returns a temporary file on a worker that no concurrent request uses. It keeps the extension

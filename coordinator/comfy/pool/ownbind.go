@@ -208,7 +208,7 @@ func (p *Pool) snapshot(ctx context.Context, w *worker, f comfy.StoredFile) erro
 		}
 		defer resp.Body.Close()
 		if resp.StatusCode != http.StatusOK {
-			return &statusError{"/view", resp.StatusCode, nil}
+			return &statusError{"/api/view", resp.StatusCode, nil}
 		}
 		return write(&progressReader{resp.Body, stalled, p.cfg.Silence})
 	})

@@ -304,7 +304,7 @@ func (w *worker) statFile(ctx context.Context, f file, cached ownFile, etag stri
 	case http.StatusNotFound, http.StatusForbidden, http.StatusBadRequest:
 		return ownFile{}, "", nil
 	default:
-		return ownFile{}, "", &statusError{"/view", resp.StatusCode, nil}
+		return ownFile{}, "", &statusError{"/api/view", resp.StatusCode, nil}
 	}
 	info := ownFile{exists: true, size: resp.ContentLength}
 	if info.size <= maxSize {

@@ -51,7 +51,7 @@ func TestPromptGoesToTheWorkerWithTheFile(t *testing.T) {
 type stalledViews struct{ http.RoundTripper }
 
 func (s stalledViews) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.URL.Path == "/view" {
+	if r.URL.Path == "/api/view" {
 		<-r.Context().Done()
 		return nil, r.Context().Err()
 	}

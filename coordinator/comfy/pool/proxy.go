@@ -105,7 +105,7 @@ func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q ur
 }
 
 func isListRoute(path string) bool {
-	return path == "/embeddings" || path == "/models" || strings.HasPrefix(path, "/models/") || path == "/extensions"
+	return path == "/api/embeddings" || path == "/api/models" || strings.HasPrefix(path, "/api/models/") || path == "/api/extensions"
 }
 
 // firstSuccess returns the first successful response of a worker, or else the last error response.
@@ -144,7 +144,7 @@ func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	for _, w := range p.liveWorkers() {
 		g.Go(func() error {
 			err := w.withCallTimeout(ctx, func(ctx context.Context) error {
-				_, err := w.api.read(ctx, http.MethodPost, "/free", nil, body, maxErrorBytes)
+				_, err := w.api.read(ctx, http.MethodPost, "/api/free", nil, body, maxErrorBytes)
 				return err
 			})
 			if err != nil {

@@ -102,7 +102,7 @@ func Probe(ctx context.Context, url string) (version string, err error) {
 	}
 	var stats comfy.SystemStats
 	if json.Unmarshal(raw, &stats) != nil || stats.System.ComfyUIVersion == "" && stats.System.PythonVersion == "" {
-		return "", explainProbe(errors.New("/system_stats: the response is not from ComfyUI"))
+		return "", explainProbe(errors.New("/api/system_stats: the response is not from ComfyUI"))
 	}
 	return stats.System.ComfyUIVersion, nil
 }

@@ -247,7 +247,7 @@ func (r *run) copyResult(storeCtx context.Context, theirs, ours file) (int64, er
 		return -1, cmp.Or(context.Cause(ctx), err)
 	}
 	if resp.StatusCode != http.StatusOK {
-		return -1, &statusError{"/view", resp.StatusCode, nil}
+		return -1, &statusError{"/api/view", resp.StatusCode, nil}
 	}
 	var body io.Reader = resp.Body
 	if resp.ContentLength < 0 && resp.ProtoMajor < 2 && !slices.Contains(resp.TransferEncoding, "chunked") && !resp.Uncompressed {

@@ -255,7 +255,7 @@ func (s stuck) RoundTrip(r *http.Request) (*http.Response, error) {
 // TestFilesThatStick: a file that does not get through, from the worker or to it, holds
 // a prompt neither for ever nor against an interrupt.
 func TestFilesThatStick(t *testing.T) {
-	for _, route := range []string{"/view", "/upload/image"} {
+	for _, route := range []string{"/api/view", "/api/upload/image"} {
 		for _, tc := range []struct {
 			name          string
 			silence, halt time.Duration
@@ -271,7 +271,7 @@ func TestFilesThatStick(t *testing.T) {
 					way := stuck{newTransport(), route, make(chan struct{}, 10)}
 					p := started(t, Config{Silence: tc.silence, Halt: tc.halt, Transport: way}, w)
 					graph := basic
-					if route == "/upload/image" {
+					if route == "/api/upload/image" {
 						uploaded(t, p, file{Type: "input", Name: "cat.png"}, false, "cat")
 						uploaded(t, p, file{Type: "input", Subfolder: "sub", Name: "dog.png"}, false, "dog")
 						graph = withImage
@@ -285,7 +285,7 @@ func TestFilesThatStick(t *testing.T) {
 						go func() { <-way.reached; l.Interrupt() }()
 					}
 					err = runOf(t, l, &heard{})
-					if route == "/view" && tc.interrupt && err == nil {
+					if route == "/api/view" && tc.interrupt && err == nil {
 						return // the picture was the last that the prompt made
 					}
 					if !errors.Is(err, tc.want) {

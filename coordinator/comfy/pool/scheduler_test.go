@@ -55,7 +55,7 @@ func TestWorkersBecomeCold(t *testing.T) {
 		func() error { return p.Free(t.Context(), []byte(`{"unload_models":true}`)) },
 		func() error { w.BreakSockets(); return nil },
 		func() error {
-			res, err := http.Post(w.URL()+"/prompt", "application/json", strings.NewReader(`{"prompt":`+seeded(7)+`}`))
+			res, err := http.Post(w.URL()+"/api/prompt", "application/json", strings.NewReader(`{"prompt":`+seeded(7)+`}`))
 			if err == nil {
 				err = res.Body.Close()
 			}

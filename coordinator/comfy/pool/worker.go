@@ -274,7 +274,7 @@ func (w *worker) fetchStatus(ctx context.Context) error {
 	}
 	var stats comfy.SystemStats
 	if err := json.Unmarshal(raw, &stats); err != nil {
-		return fmt.Errorf("/system_stats: %w", err)
+		return fmt.Errorf("/api/system_stats: %w", err)
 	}
 	q, err := w.api.queue(ctx)
 	if err != nil {

@@ -18,6 +18,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/base/filecache"
@@ -105,8 +106,9 @@ func pageHeaders() []string {
 	return []string{"Content-Type", "Cache-Control", "Last-Modified", "Etag", "Content-Disposition", "Content-Security-Policy"}
 }
 
+// pageFile returns the name of a cached response. A route has one name with and without the prefix /api.
 func pageFile(path string, q url.Values) string {
-	sum := sha256.Sum256([]byte(path + "?" + q.Encode()))
+	sum := sha256.Sum256([]byte(strings.TrimPrefix(path, "/api") + "?" + q.Encode()))
 	return hex.EncodeToString(sum[:])
 }
 

@@ -63,7 +63,7 @@ func TestScaledWorkersAreRemembered(t *testing.T) {
 	here <- []Registration{{Name: "pod-0", URL: w.URL(), Scaled: true}}
 	eventually(t, p, "the worker answers", func() bool { return len(p.liveWorkers()) == 1 })
 	offered, _ := p.ObjectInfo()
-	models, version := got(t, p, "/models/diffusion_models"), p.Stats().System.ComfyUIVersion
+	models, version := got(t, p, "/api/models/diffusion_models"), p.Stats().System.ComfyUIVersion
 	eventually(t, p, "its page was looked at", func() bool { return p.cache.loadPage("/assets/style-3.css", nil) != nil })
 	here <- nil
 	eventually(t, p, "the worker is gone", func() bool { return len(p.liveWorkers()) == 0 })
@@ -74,7 +74,7 @@ func TestScaledWorkersAreRemembered(t *testing.T) {
 		if d := cmp.Diff(offered, after); d != "" {
 			t.Errorf("%s: object_info: %s", name, d)
 		}
-		if is := got(t, p, "/models/diffusion_models"); is != models || !strings.Contains(is, "flux.safetensors") {
+		if is := got(t, p, "/api/models/diffusion_models"); is != models || !strings.Contains(is, "flux.safetensors") {
 			t.Errorf("%s: models %s, want %s", name, is, models)
 		}
 		if is := got(t, p, "/") + got(t, p, "/assets/view-2.js"); !strings.Contains(is, "index-1.js") || !strings.HasSuffix(is, " view") {

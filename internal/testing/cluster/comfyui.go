@@ -76,7 +76,7 @@ func LaunchComfyUI(cfg ComfyUIConfig) (*ComfyUI, error) {
 
 // AwaitStart waits until ComfyUI answers a request. It fails like Await.
 func (c *ComfyUI) AwaitStart(ctx context.Context) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, c.URL+"/queue", http.NoBody)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, c.URL+"/api/queue", http.NoBody)
 	if err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ import (
 func (w *Worker) routes() http.Handler {
 	mux := http.NewServeMux()
 	for pattern, h := range map[string]http.HandlerFunc{
-		"GET /ws": w.socket, "GET /prompt": w.remaining, "POST /prompt": w.post, "GET /queue": w.queue, "POST /queue": w.change,
+		"GET /prompt": w.remaining, "POST /prompt": w.post, "GET /queue": w.queue, "POST /queue": w.change,
 		"GET /history": w.past, "GET /history/{id}": w.past, "POST /history": empty, "POST /interrupt": w.stopRun, "POST /free": w.free,
 		"GET /object_info": w.info, "GET /object_info/{class}": w.info, "GET /system_stats": w.stats, "GET /features": features,
 		"GET /view": w.view, "POST /upload/image": w.upload, "POST /upload/mask": w.upload, "GET /models": w.models, "GET /embeddings": w.models,
@@ -33,11 +33,27 @@ func (w *Worker) routes() http.Handler {
 		"POST /distorch/connection": w.connect,
 	} {
 		method, path, _ := strings.Cut(pattern, " ")
-		mux.HandleFunc(pattern, h)
+		mux.HandleFunc(pattern, w.refuseDeprecated)
 		mux.HandleFunc(method+" /api"+path, h)
 	}
+	mux.HandleFunc("GET /ws", w.socket)
 	mux.HandleFunc("GET /", w.page)
 	return mux
+}
+
+// refuseDeprecated answers a route that was called without the prefix /api, which ComfyUI has deprecated.
+func (w *Worker) refuseDeprecated(rw http.ResponseWriter, r *http.Request) {
+	w.mu.Lock()
+	w.deprecated = append(w.deprecated, r.Method+" "+r.URL.Path)
+	w.mu.Unlock()
+	http.Error(rw, r.URL.Path+" is deprecated; use /api"+r.URL.Path, http.StatusGone)
+}
+
+// DeprecatedRequests returns the refused requests that lacked the prefix /api. A client may hide such a refusal.
+func (w *Worker) DeprecatedRequests() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.deprecated)
 }
 
 func (w *Worker) page(rw http.ResponseWriter, r *http.Request) {

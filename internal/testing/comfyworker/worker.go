@@ -88,22 +88,23 @@ type Worker struct {
 	stop    context.CancelFunc
 	done    chan struct{}
 
-	mu        sync.Mutex
-	changed   chan struct{} // closed when the queue grows
-	sockets   map[string]*session
-	pending   []*item
-	running   *item
-	number    int
-	history   []*item
-	cache     map[string]json.RawMessage // ui output by signature of a node
-	files     map[string][]byte          // by type/subfolder/name
-	counters  map[string]int
-	prompts   []json.RawMessage
-	uploads   int
-	freed     int
-	line      string
-	node      string // that runs
-	interrupt context.CancelFunc
+	mu         sync.Mutex
+	changed    chan struct{} // closed when the queue grows
+	sockets    map[string]*session
+	pending    []*item
+	running    *item
+	number     int
+	history    []*item
+	cache      map[string]json.RawMessage // ui output by signature of a node
+	files      map[string][]byte          // by type/subfolder/name
+	counters   map[string]int
+	prompts    []json.RawMessage
+	uploads    int
+	freed      int
+	deprecated []string
+	line       string
+	node       string // that runs
+	interrupt  context.CancelFunc
 }
 
 // item is one prompt.

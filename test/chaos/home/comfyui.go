@@ -86,7 +86,7 @@ func (c *comfyUI) countRemaining(ctx context.Context) (int, error) {
 			Remaining int `json:"queue_remaining"`
 		} `json:"exec_info"`
 	}
-	err := c.call(ctx, "GET", "/prompt", nil, &answer)
+	err := c.call(ctx, "GET", "/api/prompt", nil, &answer)
 	return answer.Info.Remaining, err
 }
 
@@ -119,7 +119,7 @@ func (c *comfyUI) queuePrompt(ctx context.Context) error {
 	var answer struct {
 		ID string `json:"prompt_id"`
 	}
-	if err := c.call(ctx, "POST", "/prompt", body, &answer); err != nil {
+	if err := c.call(ctx, "POST", "/api/prompt", body, &answer); err != nil {
 		return err
 	}
 	c.ids = append(c.ids, answer.ID)
@@ -175,7 +175,7 @@ func (c *comfyUI) readImage(ctx context.Context, index int) ([]byte, error) {
 		Status  json.RawMessage
 		Outputs map[string]struct{ Images []struct{ Filename string } }
 	}
-	if err := c.call(ctx, "GET", "/history/"+c.ids[index], nil, &history); err != nil {
+	if err := c.call(ctx, "GET", "/api/history/"+c.ids[index], nil, &history); err != nil {
 		return nil, err
 	}
 	entry := history[c.ids[index]]

@@ -68,7 +68,7 @@ func (a api) send(ctx context.Context, method, path, contentType string, body io
 
 // submit sends the body of a prompt, and returns its id.
 func (a api) submit(ctx context.Context, body []byte) (string, error) {
-	answer, err := a.call(ctx, http.MethodPost, "/prompt", body)
+	answer, err := a.call(ctx, http.MethodPost, "/api/prompt", body)
 	var accepted struct {
 		ID string `json:"prompt_id"`
 	}
@@ -81,7 +81,7 @@ func (a api) submit(ctx context.Context, body []byte) (string, error) {
 // upload stores an input file, and overwrites any file of that name.
 func (a api) upload(ctx context.Context, name string, content []byte) error {
 	body, contentType := uploadForm(name, content, map[string]string{"overwrite": "true"})
-	_, err := a.send(ctx, http.MethodPost, "/upload/image", contentType, body)
+	_, err := a.send(ctx, http.MethodPost, "/api/upload/image", contentType, body)
 	return err
 }
 
@@ -105,7 +105,7 @@ type outcome struct {
 }
 
 func (a api) historyEntry(ctx context.Context, id string) (string, error) {
-	answer, err := a.call(ctx, http.MethodGet, "/history/"+id, nil)
+	answer, err := a.call(ctx, http.MethodGet, "/api/history/"+id, nil)
 	if err != nil {
 		return "", err
 	}
@@ -118,7 +118,7 @@ func (a api) historyEntry(ctx context.Context, id string) (string, error) {
 
 func (a api) awaitEmptyQueue(ctx context.Context) error {
 	return retry(ctx, func() error {
-		answer, err := a.call(ctx, http.MethodGet, "/prompt", nil)
+		answer, err := a.call(ctx, http.MethodGet, "/api/prompt", nil)
 		var status struct {
 			Info map[string]int `json:"exec_info"`
 		}

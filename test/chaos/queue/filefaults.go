@@ -58,10 +58,10 @@ func fileFaults() []fileFault {
 		{name: "the body of a prompt is damaged", whileWaiting: (*fileTrial).damageBody},
 		{name: "a history entry is damaged", whileWaiting: (*fileTrial).damageHistory},
 		{name: "the blobs of batches are damaged", whileWaiting: (*fileTrial).damageBatches},
-		{name: "copies of results are refused", whileWaiting: failCopies("/view", refuseCopy)},
-		{name: "copies of results are truncated", whileWaiting: failCopies("/view", truncateDownload)},
+		{name: "copies of results are refused", whileWaiting: failCopies("/api/view", refuseCopy)},
+		{name: "copies of results are truncated", whileWaiting: failCopies("/api/view", truncateDownload)},
 		{name: "copies of inputs are truncated", whileWaiting: func(t *fileTrial, ctx context.Context) error {
-			return errors.Join(t.resetWorkers(ctx), failCopies("/upload/image", truncateUpload)(t, ctx))
+			return errors.Join(t.resetWorkers(ctx), failCopies("/api/upload/image", truncateUpload)(t, ctx))
 		}},
 		{name: "a backup without results is restored", whileWaiting: (*fileTrial).restoreBackup},
 	}

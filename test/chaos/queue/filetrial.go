@@ -189,7 +189,7 @@ func (t *fileTrial) check(ctx context.Context) (err error) {
 	if fault := t.copyFault.Load(); fault != nil && fault.remaining.Load() > 0 {
 		err = fmt.Errorf("the fault found too few copies to break on %s", fault.path)
 	}
-	for _, path := range []string{"/history", "/queue", "/api/jobs"} {
+	for _, path := range []string{"/api/history", "/api/queue", "/api/jobs"} {
 		_, problem := t.api.call(ctx, http.MethodGet, path, nil)
 		err = errors.Join(err, problem)
 	}
@@ -225,7 +225,7 @@ func (t *fileTrial) checkJob(ctx context.Context, j *job) error {
 	default:
 		return fmt.Errorf("it did not end with one image: %s", raw[max(0, len(raw)-700):])
 	}
-	content, err := t.api.call(ctx, http.MethodGet, "/view?type=output&filename="+url.QueryEscape(j.file), nil)
+	content, err := t.api.call(ctx, http.MethodGet, "/api/view?type=output&filename="+url.QueryEscape(j.file), nil)
 	// A lost result must give 404. Only damage that is found after the first block may break the download instead.
 	j.hasLostResult = errors.Is(err, errNotFound) || errors.Is(err, io.ErrUnexpectedEOF)
 	return j.checkImage(content, err, j.mayLoseResult && j.hasLostResult)

@@ -163,6 +163,6 @@ func (t *trial) checkPrompt(ctx context.Context, j *job) error {
 	if err := json.Unmarshal([]byte(now), &entry); err != nil || !entry.Status.Completed || len(entry.Outputs["8"].Images) != 1 {
 		return fmt.Errorf("it did not end with one image: %s", now)
 	}
-	content, err := t.api.call(ctx, http.MethodGet, "/view?type=output&filename="+url.QueryEscape(entry.Outputs["8"].Images[0].Filename), nil)
+	content, err := t.api.call(ctx, http.MethodGet, "/api/view?type=output&filename="+url.QueryEscape(entry.Outputs["8"].Images[0].Filename), nil)
 	return j.checkImage(content, err, false)
 }

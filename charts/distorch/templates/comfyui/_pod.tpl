@@ -85,7 +85,7 @@ spec:
       env: {{- include "distorch.comfyui.workerEnv" (dict "gpu" $gpu "comfyui" $c) | trim | nindent 8 }}
       ports: [{name: http, containerPort: 8188}]
       # No liveness probe: a ComfyUI that loads a model may be silent for minutes.
-      readinessProbe: {httpGet: {path: /queue, port: http}, periodSeconds: 2, timeoutSeconds: 2}
+      readinessProbe: {httpGet: {path: /api/queue, port: http}, periodSeconds: 2, timeoutSeconds: 2}
       lifecycle:
         preStop: {exec: {command: [/opt/distorch/distorch, comfy, wait, "http://127.0.0.1:8188"]}}
       resources: {{- toYaml $resources | nindent 8 }}

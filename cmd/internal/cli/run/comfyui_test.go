@@ -18,7 +18,7 @@ import (
 // A ComfyUI without the VAE is found out before a step is made.
 func TestComfyDecodes(t *testing.T) {
 	comfy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path != "/object_info/VAELoader" {
+		if r.URL.Path != "/api/object_info/VAELoader" {
 			t.Errorf("asked for %s", r.URL)
 		}
 		_, _ = io.WriteString(w, `{"VAELoader": {"input": {"required": {"vae_name": [["ae.safetensors", "mine.safetensors"]]}}}}`)
