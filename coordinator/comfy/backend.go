@@ -145,24 +145,25 @@ type Upload struct {
 type SystemStats struct {
 	System  SystemInfo    `json:"system"`
 	Devices []DeviceStats `json:"devices"`
+	// Features is the GET /features of the worker that System describes, or nil.
+	Features json.RawMessage `json:"-"`
 }
 
 // SystemInfo is the part of SystemStats about a host.
 type SystemInfo struct {
-	OS                        string `json:"os"`
-	RAMTotal                  int64  `json:"ram_total"`
-	RAMFree                   int64  `json:"ram_free"`
-	ComfyUIVersion            string `json:"comfyui_version"`
-	RequiredFrontendVersion   string `json:"required_frontend_version"`
-	InstalledTemplatesVersion string `json:"installed_templates_version"`
-	RequiredTemplatesVersion  string `json:"required_templates_version"`
-	// PackageVersions and DeployEnvironment are there since 2026.
-	PackageVersions   json.RawMessage `json:"comfy_package_versions,omitempty"`
-	PythonVersion     string          `json:"python_version"`
-	PyTorchVersion    string          `json:"pytorch_version"`
-	EmbeddedPython    bool            `json:"embedded_python"`
-	DeployEnvironment string          `json:"deploy_environment,omitempty"`
-	Argv              []string        `json:"argv"`
+	OS                        string          `json:"os"`
+	RAMTotal                  int64           `json:"ram_total"`
+	RAMFree                   int64           `json:"ram_free"`
+	ComfyUIVersion            string          `json:"comfyui_version"`
+	RequiredFrontendVersion   string          `json:"required_frontend_version"`
+	InstalledTemplatesVersion string          `json:"installed_templates_version"`
+	RequiredTemplatesVersion  string          `json:"required_templates_version"`
+	PackageVersions           json.RawMessage `json:"comfy_package_versions,omitempty"`
+	PythonVersion             string          `json:"python_version"`
+	PyTorchVersion            string          `json:"pytorch_version"`
+	EmbeddedPython            bool            `json:"embedded_python"`
+	DeployEnvironment         string          `json:"deploy_environment,omitempty"`
+	Argv                      []string        `json:"argv"`
 }
 
 // DeviceStats is one device of SystemStats. Index is nil for a CPU.

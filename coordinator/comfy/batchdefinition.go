@@ -143,7 +143,7 @@ func describeNodeErrors(nodeErrors jsontext.Value) error {
 // checkValues validates the seeds and every varied value. It converts the values and sets Choices.
 func (s *Server) checkValues(ctx context.Context, d *batchDefinition) error {
 	files := newFileFinder(s.cfg.Backend)
-	v := newValidator(ctx, files, &s.cat, s.release())
+	v := newValidator(ctx, files, &s.cat)
 	graph, err := readObject(jsontext.Value(d.Prompt.Graph))
 	if err != nil {
 		return err

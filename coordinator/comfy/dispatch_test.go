@@ -89,7 +89,7 @@ func TestLostWorkersPromptKeepsItsPlace(t *testing.T) {
 // TestStaleDecisionStartsNothing queues a prompt at the front between a decision and its reservation.
 func TestStaleDecisionStartsNothing(t *testing.T) {
 	b := newFake(t, 0, succeed)
-	s, err := New(Config{Backend: b, Dir: t.TempDir()})
+	s, err := New(Config{Backend: b, Dir: t.TempDir()}.AcceptingAnyID())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -305,7 +305,7 @@ func TestOneIDTwice(t *testing.T) {
 		<-g.began
 		g.open <- nil
 	}
-	for !strings.Contains(string(waitRecord(t, s, "same").item), `{"n":2}`) {
+	for !strings.Contains(string(waitRecord(t, s, "same").item), `{"n":2,`) {
 	}
 	if o, err := readObject(mustCompact(t, get(t, base+"/history"))); err != nil || len(o.Members()) != 1 {
 		t.Errorf("%v: %v", o, err)

@@ -92,7 +92,7 @@ func (b *scriptedBackend) RetryWhenFull(_ context.Context, _ int64, write func()
 func (f *scriptedFarm) restart() {
 	f.stop()
 	b := &scriptedBackend{fakeBackend: f.fakeBackend, farm: f}
-	s, err := New(Config{Backend: b, Dir: f.t.TempDir(), Blobs: &f.faultyStorage, Records: faultyRecords{&f.db, &f.faultyStorage}, Events: f.events})
+	s, err := New(Config{Backend: b, Dir: f.t.TempDir(), Blobs: &f.faultyStorage, Records: faultyRecords{&f.db, &f.faultyStorage}, Events: f.events}.AcceptingAnyID())
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -8,3 +8,9 @@ func (s *Server) SetPaused(isPaused bool) error { return s.setPaused(isPaused) }
 
 // RetryUnreadable spares the tests the wait for the next attempt.
 func (s *Server) RetryUnreadable() { s.dispatcher.retryUnreadable(s.term) }
+
+// AcceptingAnyID lets a test give its prompts readable ids instead of UUIDs.
+func (c Config) AcceptingAnyID() Config {
+	c.acceptsAnyID = true
+	return c
+}

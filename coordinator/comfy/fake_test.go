@@ -5,7 +5,6 @@ package comfy
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -17,6 +16,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -34,7 +34,7 @@ type fakeBackend struct {
 	play         script
 	answers      map[string][]byte // of Get, by path; nil body is 404
 	headers      http.Header       // of its answers
-	version      string            // "": 0.3.64
+	stats        SystemStats
 	replacements map[string]Replacement
 
 	mu      sync.Mutex
@@ -49,7 +49,7 @@ type fakeBackend struct {
 
 func newFake(t testing.TB, workers int, play script) *fakeBackend {
 	t.Helper()
-	return &fakeBackend{classes: recordedClasses(t), play: play, free: workers, changed: make(chan struct{}), never: make(chan struct{}), files: map[FileRef][]byte{}}
+	return &fakeBackend{classes: recordedClasses(t), stats: recordedStats(t), play: play, free: workers, changed: make(chan struct{}), never: make(chan struct{}), files: map[FileRef][]byte{}}
 }
 
 func (b *fakeBackend) ObjectInfo() (map[string]json.RawMessage, <-chan struct{}) {
@@ -163,8 +163,11 @@ func (b *fakeBackend) Get(_ context.Context, at string, _ url.Values) (*http.Res
 		return response(http.StatusNotFound, "", nil), nil
 	}
 	kind := "application/json; charset=utf-8"
-	if at == "/" {
+	switch at {
+	case "/":
 		kind = "text/html"
+	case "/api/default_workflow": // a file, which has no charset
+		kind = "application/json"
 	}
 	r := response(http.StatusOK, kind, body)
 	r.Header.Set("Cache-Control", "no-cache")
@@ -181,13 +184,7 @@ func (b *fakeBackend) Free(_ context.Context, body json.RawMessage) error {
 	return nil
 }
 
-func (b *fakeBackend) Stats() SystemStats {
-	return SystemStats{
-		System: SystemInfo{OS: "posix", RAMTotal: 1 << 34, RAMFree: 1 << 33, ComfyUIVersion: cmp.Or(b.version, "0.3.64"), RequiredFrontendVersion: "1.27.10",
-			InstalledTemplatesVersion: "0.1.95", RequiredTemplatesVersion: "0.1.95", PythonVersion: "3.11.2", PyTorchVersion: "2.8.0", Argv: []string{"main.py"}},
-		Devices: []DeviceStats{{Name: "cpu", Type: "cpu", VRAMTotal: 1 << 34, VRAMFree: 1 << 33, TorchVRAMTotal: 1 << 34, TorchVRAMFree: 1 << 33}},
-	}
-}
+func (b *fakeBackend) Stats() SystemStats { return b.stats }
 
 type fakeLease struct {
 	b     *fakeBackend
@@ -219,8 +216,7 @@ func say(sink Sink, kind, format string, args ...any) {
 	sink.Text(Message{kind, json.RawMessage(fmt.Sprintf(format, args...))})
 }
 
-// recordedClasses are the classes of object-info.json, with the files that the
-// recorded prompts name, and ImageInvert, which one of them has besides.
+// recordedClasses are the classes of object-info.json, with the files that the recorded prompts name.
 func recordedClasses(t testing.TB) map[string]json.RawMessage {
 	t.Helper()
 	classes := map[string]json.RawMessage{}
@@ -233,15 +229,32 @@ func recordedClasses(t testing.TB) map[string]json.RawMessage {
 			t.Fatal(err)
 		}
 		for name, info := range one {
-			file := map[string]string{"UNETLoader": "<unet>", "CLIPLoader": "<clip>", "VAELoader": "<vae>"}[name]
+			file := map[string]string{"UNETLoader": "<unet>", "CLIPLoader": "<clip>", "VAELoader": "<vae>", "LoadLoraModel": "<lora>"}[name]
 			if file != "" {
 				info = bytes.ReplaceAll(info, []byte("<file>"), []byte(file))
 			}
 			classes[name] = info
 		}
 	}
-	classes["ImageInvert"] = json.RawMessage(`{"input":{"required":{"image":["IMAGE"]}},"input_order":{"required":["image"]},"output":["IMAGE"],"output_is_list":[false],"output_name":["IMAGE"],"name":"ImageInvert","display_name":"Invert Image","description":"","python_module":"nodes","category":"image","output_node":false}`)
 	return classes
+}
+
+// recordedAnswer returns the body of an item of http-reading.json.
+func recordedAnswer(t testing.TB, name string) json.RawMessage {
+	t.Helper()
+	items := recording(t, "http-reading")
+	return items[slices.IndexFunc(items, func(item recorded) bool { return item.Name == name })].Response.Body
+}
+
+// recordedStats are the statistics and the feature flags of the recorded ComfyUI.
+func recordedStats(t testing.TB) SystemStats {
+	t.Helper()
+	stats := SystemStats{Features: recordedAnswer(t, "features")}
+	filled := strings.NewReplacer(`"<bytes>"`, "8589934592", "<version>", "0.50.0").Replace(string(recordedAnswer(t, "system_stats")))
+	if err := json.Unmarshal([]byte(filled), &stats); err != nil {
+		t.Fatal(err)
+	}
+	return stats
 }
 
 // recorded is one item of a recording.
@@ -282,6 +295,12 @@ func serve(t testing.TB, cfg Config) (*Server, string) {
 
 // serveOn is serve on the network of a context.
 func serveOn(on context.Context, t testing.TB, cfg Config) (*Server, string) {
+	t.Helper()
+	return serveExactly(on, t, cfg.AcceptingAnyID())
+}
+
+// serveExactly is serveOn for a server that requires UUIDs, as outside of tests.
+func serveExactly(on context.Context, t testing.TB, cfg Config) (*Server, string) {
 	t.Helper()
 	if cfg.Dir == "" {
 		cfg.Dir = t.TempDir()

@@ -24,23 +24,14 @@ func FuzzPrompt(f *testing.F) {
 		f.Add([]byte(s))
 	}
 	f.Add([]byte(`{"prompt":{"1":{"class_type":"Old","inputs":{"a":["1",0]}},"2":{"class_type":"PreviewImage","inputs":{"images":["1",1]}}}}`))
-	var servers []*Server
-	for _, version := range []string{"0.3.64", "0.33.0"} {
-		b := newFake(f, 0, succeed)
-		b.version = version
-		b.replacements = map[string]Replacement{"Old": {Class: "ImageInvert", Inputs: []ReplacedInput{{Name: "image", From: "a"}}, Outputs: []ReplacedOutput{{From: 1}}}}
-		s, err := New(Config{Backend: b, Dir: f.TempDir()})
-		if err != nil {
-			f.Fatal(err)
-		}
-		f.Cleanup(func() { s.user.Close() })
-		servers = append(servers, s)
+	b := newFake(f, 0, succeed)
+	b.replacements = map[string]Replacement{"Old": {Class: "ImageInvert", Inputs: []ReplacedInput{{Name: "image", From: "a"}}, Outputs: []ReplacedOutput{{From: 1}}}}
+	s, err := New(Config{Backend: b, Dir: f.TempDir()})
+	if err != nil {
+		f.Fatal(err)
 	}
-	f.Fuzz(func(t *testing.T, body []byte) {
-		for _, s := range servers {
-			readTwice(t, s, body)
-		}
-	})
+	f.Cleanup(func() { s.user.Close() })
+	f.Fuzz(func(t *testing.T, body []byte) { readTwice(t, s, body) })
 }
 
 // readTwice holds a prompt that was read against itself read again.

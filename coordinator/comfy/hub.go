@@ -4,8 +4,10 @@
 package comfy
 
 import (
+	"encoding/binary"
 	"encoding/json"
 	"encoding/json/jsontext"
+	"slices"
 	"sync"
 )
 
@@ -15,6 +17,14 @@ type frame struct {
 	status     bool // a status that a later one replaces
 	isProgress bool // a later frame makes it obsolete
 	data       []byte
+	promptID   string // of a progress text, or ""
+}
+
+// withPromptID returns a progress text whose prompt id precedes its node id.
+func (f frame) withPromptID() frame {
+	head := binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(nil, eventText), uint32(len(f.promptID)))
+	f.data = slices.Concat(head, []byte(f.promptID), f.data[4:])
+	return f
 }
 
 // textFrame writes type first: clients look at the first bytes.
@@ -133,13 +143,15 @@ func (h *hub) describes(client string) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	s := h.sockets[client]
-	return s != nil && s.metadata
+	return s != nil && s.flags.previewMetadata
 }
 
-func (h *hub) setMetadata(s *socket, on bool) {
+// setFlags records a client's feature flags, and queues the reply. All later frames follow those flags.
+func (h *hub) setFlags(s *socket, flags clientFlags, reply frame) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	s.metadata = on
+	s.flags = flags
+	s.queue(reply)
 }
 
 func (h *hub) subscribeLogs(client string, on bool) {

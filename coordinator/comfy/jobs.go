@@ -23,7 +23,7 @@ const (
 	jobCancelled = "cancelled"
 )
 
-// job is a prompt as newer versions of ComfyUI list it. Times are in ms.
+// job is a prompt as /api/jobs lists it. Times are in ms.
 type job struct {
 	id, status            string
 	number                jsontext.Value
@@ -189,6 +189,7 @@ func (s *Server) findJob(ctx context.Context, id string) (*object, jsontext.Valu
 		o := done.job.object()
 		o.Set("outputs", shownOutputs(done.outputs))
 		o.Set("execution_status", done.status)
+		o.Set("execution_meta", done.meta)
 		return o, done.item, nil
 	case len(queued) == 0:
 		return nil, nil, err
@@ -254,8 +255,7 @@ func (s *Server) cancelJobs(w http.ResponseWriter, r *http.Request) {
 	s.cancelAll(w, names)
 }
 
-// knows says whether a prompt of that id waits, runs or is done: older releases of
-// ComfyUI take any text for one.
+// knows reports whether a prompt of that id waits, runs or is done. A stored prompt may have any text as its id.
 func (s *Server) knows(id string) bool {
 	queued, _, ended := s.lookUp(id)
 	return len(queued) > 0 || ended != nil

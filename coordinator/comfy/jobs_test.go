@@ -6,6 +6,7 @@ package comfy
 import (
 	"context"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"fmt"
 	"io"
 	"net/http"
@@ -273,7 +274,7 @@ func TestLogs(t *testing.T) {
 
 // TestAnswersWithoutTheLock: a client that reads its answer slowly holds up nobody.
 func TestAnswersWithoutTheLock(t *testing.T) {
-	s, err := New(Config{Backend: newFake(t, 0, nil), Dir: t.TempDir()}) // nothing else runs
+	s, err := New(Config{Backend: newFake(t, 0, nil), Dir: t.TempDir()}.AcceptingAnyID()) // nothing else runs
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -322,4 +323,50 @@ func (a *underLock) look() {
 		return
 	}
 	a.s.mu.Unlock()
+}
+
+// TestJobsShow holds a job's summary against outputs of all kinds.
+func TestJobsShow(t *testing.T) {
+	long := strings.Repeat("ä", maxPreviewText+1)
+	for _, tc := range []struct{ name, outputs, want string }{
+		{"a text alone", `{"5":{"text":["a cat"]}}`, `0 0 {"content":"a cat","nodeId":"5","mediaType":"text"}`},
+		{"a long text", `{"5":{"text":["` + long + `"]}}`, `0 0 {"content":"` + long[:2*maxPreviewText] + `","truncated":true,"nodeId":"5","mediaType":"text"}`},
+		{"a text before a picture", `{"5":{"text":["x"]},"6":{"images":[{"filename":"a.png","type":"temp"}]}}`, `1 1 {"filename":"a.png","type":"temp","nodeId":"6","mediaType":"images"}`},
+		{"the name of a 3D model", `{"5":{"result":["m.GLB",null]}}`, `1 1 {"filename":"m.GLB","type":"output","subfolder":"","mediaType":"3d","nodeId":"5"}`},
+		{"a saved text and a temporary clip", `{"5":{"files":[{"filename":"a.md","type":"output"}]},"6":{"gifs":[{"filename":"a.webm","format":"video/webm","type":"temp"}]}}`, `2 2 {"filename":"a.webm","format":"video/webm","type":"temp","nodeId":"6","mediaType":"gifs"}`},
+		{"a latent", `{"5":{"latents":[{"filename":"a.latent","type":"output"}],"animated":[true]}}`, `1 0 null`},
+	} {
+		o, err := readObject(mustCompact(t, []byte(tc.outputs)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		var j job
+		j.summarise(o)
+		if d := cmp.Diff(tc.want, fmt.Sprintf("%d %d %s", j.outputs, j.previewable, j.preview)); d != "" {
+			t.Errorf("%s: %s", tc.name, d)
+		}
+	}
+	if got := string(shownOutputs(jsontext.Value(`{"5":{"result":["m.glb"],"text":["x"]}}`))); got != `{"5":{"result":[{"filename":"m.glb","type":"output","subfolder":"","mediaType":"3d"}],"text":["x"]}}` {
+		t.Errorf("outputs %s", got)
+	}
+}
+
+// TestJobsThatWait can be opened in the editor, and an empty filter filters nothing.
+func TestJobsThatWait(t *testing.T) {
+	g := newGate()
+	_, base := serve(t, Config{Backend: newFake(t, 1, g.play)})
+	ids := []string{"00000000-0000-4000-8000-000000000001", "00000000-0000-4000-8000-000000000002"}
+	for _, id := range ids {
+		asked(t, "POST", base+"/prompt", `{"prompt":`+fmt.Sprintf(picture, 1)+`,"prompt_id":"`+id+`","extra_data":{"extra_pnginfo":{"workflow":{"id":"w"}}}}`, nil)
+	}
+	<-g.began
+	for _, id := range ids {
+		_, _, body := asked(t, "GET", base+"/api/jobs/"+id, "", nil)
+		if !strings.Contains(within(t, body, "workflow", "prompt"), "EmptyImage") || within(t, body, "workflow", "extra_data", "extra_pnginfo", "workflow", "id") != `"w"` {
+			t.Errorf("job %s", body)
+		}
+	}
+	if _, _, body := asked(t, "GET", base+"/api/jobs?workflow_id=", "", nil); within(t, body, "pagination", "total") != "2" {
+		t.Errorf("jobs %s", body)
+	}
 }

@@ -353,7 +353,7 @@ func TestGuard(t *testing.T) {
 			if tc.allow != "" {
 				cfg.Allow = []netip.Prefix{netip.MustParsePrefix(tc.allow)}
 			}
-			s, err := New(cfg)
+			s, err := New(cfg.AcceptingAnyID())
 			if err != nil {
 				t.Fatal(err)
 			}

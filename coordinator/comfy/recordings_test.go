@@ -24,6 +24,7 @@ import (
 // deviations are the recorded items that are compared but for one part, with why.
 var deviations = map[string]string{
 	"prompt-errors/unknown_class": "error.details goes on with the worker to add",
+	"http-reading/features":       "flags of routes that are not served are left out",
 }
 
 // replay sends a recorded request and holds the answer against the recorded one.
@@ -120,6 +121,7 @@ func (l ledger) each(t *testing.T, file string, f func(t *testing.T, item record
 }
 
 // TestRecordings replays every recorded item of a real ComfyUI, in order.
+// comfyui/tests/real/record_api.py records them.
 func TestRecordings(t *testing.T) {
 	l := ledger{}
 	files := map[string]func(*testing.T, ledger){
@@ -145,7 +147,7 @@ func TestRecordings(t *testing.T) {
 	}
 	for _, e := range entries {
 		name := strings.TrimSuffix(e.Name(), ".json")
-		if files[name] == nil && name != "frontend-load" {
+		if files[name] == nil {
 			t.Errorf("%s is replayed by no test", e.Name())
 		}
 	}
@@ -153,35 +155,40 @@ func TestRecordings(t *testing.T) {
 }
 
 func replayErrors(t *testing.T, l ledger) {
-	_, base := serve(t, Config{Backend: newFake(t, 0, succeed)})
+	_, base := serveExactly(t.Context(), t, Config{Backend: newFake(t, 0, succeed)})
 	l.each(t, "prompt-errors", func(t *testing.T, item recorded) {
 		if deviations["prompt-errors/"+item.Name] != "" {
 			item.Response.Body = bytes.Replace(item.Response.Body, []byte("Node ID '#7'"),
 				[]byte("Node ID '#7': no ComfyUI worker has NoSuchNode; add one that does with `distorch comfy add URL`, or start one that `distorch comfy list` shows as unreachable"), 1)
 		}
-		replay(t, base, item, &marks{map[string]string{"<seed>": "1"}})
+		replay(t, base, item, &marks{})
 	})
 }
 
 func replayReading(t *testing.T, l ledger) {
 	b := newFake(t, 1, succeed)
-	paths := `{"checkpoints":["/m/checkpoints"]`
-	for _, folder := range []string{"configs", "loras", "vae", "text_encoders", "diffusion_models", "clip_vision", "style_models", "embeddings", "diffusers", "vae_approx", "controlnet", "gligen", "upscale_models", "custom_nodes", "hypernetworks", "photomaker", "classifiers", "model_patches", "audio_encoders"} {
-		paths += fmt.Sprintf(`,%q:["/m/%s"]`, folder, folder)
-	}
-	folders, _ := readObject(jsontext.Value(paths + "}"))
-	var names []string
-	for _, m := range folders.Members() {
-		names = append(names, m.Name)
-	}
-	b.answers = map[string][]byte{
-		"/": []byte("<html>"), "/api/embeddings": []byte("[]"), "/api/models": encode(names), "/api/models/loras": []byte(`["a.safetensors"]`),
-		"/api/models/nothing": nil, "/api/experiment/models": []byte(`[{"name":"checkpoints","folders":["/m/checkpoints"]}]`),
-		"/api/view_metadata/loras": nil, "/api/extensions": []byte(`["/extensions/core/a.js"]`), "/api/workflow_templates": []byte("{}"),
-		"/api/i18n": []byte("{}"), "/internal/folder_paths": folders.JSON(), "/internal/files/output": []byte(`["a.png"]`),
+	b.answers, b.headers = map[string][]byte{}, http.Header{}
+	for _, item := range recording(t, "http-reading") { // The backend gives only the answers that the server asks it for.
+		path, _, _ := strings.Cut(item.Request.Path, "?")
+		if b.answers[path] = nil; item.Response.Status == http.StatusOK {
+			b.answers[path] = item.Response.Body
+		}
+		if path == "/" {
+			b.headers.Set("Cache-Control", item.Response.Headers["cache-control"])
+		}
 	}
 	_, base := serve(t, Config{Backend: b})
-	l.each(t, "http-reading", func(t *testing.T, item recorded) { replay(t, base, item, &marks{}) })
+	l.each(t, "http-reading", func(t *testing.T, item recorded) {
+		if item.Name == "features" {
+			item.Response.Body = withoutUnservedFlags(item.Response.Body)
+		}
+		replay(t, base, item, &marks{})
+	})
+}
+
+// withoutUnservedFlags removes the feature flags of ComfyUI-Manager and of the assets, whose routes the endpoint lacks.
+func withoutUnservedFlags(recorded []byte) []byte {
+	return []byte(strings.NewReplacer(`"extension":{"manager":{"supports_v4":true}},`, "", `"supports_model_type_tags":true,`, "").Replace(string(recorded)))
 }
 
 func replayObjectInfo(t *testing.T, l ledger) {
@@ -198,8 +205,8 @@ func replayObjectInfo(t *testing.T, l ledger) {
 }
 
 func replayAccepted(t *testing.T, l ledger) {
-	s, base := serve(t, Config{Backend: newFake(t, 1, succeed)})
-	m := &marks{map[string]string{"<prompt:1>": `"an id of the client's"`, "<seed>": "5"}}
+	s, base := serveExactly(t.Context(), t, Config{Backend: newFake(t, 1, succeed)})
+	m := &marks{map[string]string{"<prompt:1>": `"00000000-0000-4000-8000-000000000001"`}}
 	var last jsontext.Value // the answer before
 	// entry is what history has of the last prompt, once it is done.
 	entry := func(t *testing.T) *object {
@@ -307,37 +314,4 @@ func replayFiles(t *testing.T, l ledger) {
 		req.Header.Set("Content-Type", w.FormDataContentType())
 		compareAnswer(t, req, item, m)
 	})
-}
-
-// TestFrontendLoads asks for what the web frontend asks for while it loads: whatever
-// is not a file of its own is answered.
-func TestFrontendLoads(t *testing.T) {
-	b := newFake(t, 1, succeed)
-	b.answers = map[string][]byte{"/": []byte("<html>")}
-	_, base := serve(t, Config{Backend: b})
-	raw, err := os.ReadFile("testdata/recordings/frontend-load.json")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var load struct{ Paths []string }
-	if err := json.Unmarshal(raw, &load); err != nil {
-		t.Fatal(err)
-	}
-	for _, p := range load.Paths {
-		want := http.StatusOK
-		switch {
-		case strings.HasPrefix(p, "/api/userdata"), !strings.HasPrefix(p, "/api/") && p != "/" && p != "/ws":
-			want = http.StatusNotFound // nothing is stored yet; files of the frontend are a worker's
-		case p == "/ws":
-			want = http.StatusUpgradeRequired
-		}
-		resp, err := http.Get(base + p)
-		if err != nil {
-			t.Fatal(err)
-		}
-		resp.Body.Close()
-		if resp.StatusCode != want {
-			t.Errorf("%s: status %d, want %d", p, resp.StatusCode, want)
-		}
-	}
 }

@@ -12,7 +12,6 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // handler is Handler behind the server's own guard.
@@ -47,6 +46,8 @@ func (s *Server) Handler() http.Handler {
 		mux.HandleFunc("GET "+at, h)
 		mux.HandleFunc("GET /api"+at, h)
 	}
+	mux.HandleFunc("/api/assets", refuseAssets)
+	mux.HandleFunc("/api/assets/", refuseAssets)
 	mux.HandleFunc("/", s.elsewhere)
 	return mux
 }
@@ -221,18 +222,6 @@ func (s *Server) objectInfo(w http.ResponseWriter, _ *http.Request) {
 
 func (s *Server) oneObjectInfo(w http.ResponseWriter, r *http.Request) {
 	answer(w, http.StatusOK, s.cat.Info(r.PathValue("class")))
-}
-
-func (s *Server) showFeatures(w http.ResponseWriter, _ *http.Request) {
-	answer(w, http.StatusOK, s.features())
-}
-
-func (s *Server) features() []byte {
-	o := fields("supports_preview_metadata", true, "max_upload_size", s.cfg.MaxUploadBytes)
-	if s.release() >= version.WithReplacements {
-		o.Set("node_replacements", encode(true))
-	}
-	return o.JSON()
 }
 
 // elsewhere answers what no route does: files of the web frontend, of a worker.

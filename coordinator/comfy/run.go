@@ -36,6 +36,8 @@ type run struct {
 	failure  jsontext.Value
 	endFrame jsontext.Value // data of the frame that ended it, held back until the outcome is durable
 
+	cachedMetadata *object // nil until metadata has read it
+
 	preview []byte // waits for the progress frame of its step
 }
 
@@ -70,6 +72,7 @@ func (r *run) update(change func()) {
 // Events of binary frames.
 const (
 	eventPreview         = 1 // u32 format, picture
+	eventText            = 3 // u32 length, node id, text
 	eventPreviewDescribe = 4 // u32 length, JSON, picture
 )
 
@@ -226,7 +229,7 @@ func (r *run) keepOutput(o *object) {
 // relay sends a frame to whom ComfyUI sends it: the client that queued the prompt.
 // A prompt without one shows its progress to all and nothing else.
 func (r *run) relay(kind string, data jsontext.Value) {
-	f := textFrame(kind, data)
+	f := textFrame(kind, r.addMetadata(data))
 	if !r.e.hasClient {
 		switch kind {
 		case "execution_start", "execution_cached", "execution_success", "execution_error", "executing", "executed":
@@ -268,7 +271,12 @@ func (r *run) Binary(data []byte) {
 	case event == eventPreviewDescribe && !describes:
 		r.preview = plainPreview(data)
 	case event == eventPreview && describes:
-		r.deliver(frame{binary: true, data: r.describedPreview(data)})
+		r.deliver(r.describedPreview(data))
+	case event == eventPreviewDescribe:
+		description := describedBy(data)
+		r.deliver(r.previewFrame(description, data[8+len(description):]))
+	case event == eventText:
+		r.deliver(frame{binary: true, data: data, promptID: r.e.id})
 	default:
 		r.deliver(frame{binary: true, data: data})
 	}
@@ -303,7 +311,7 @@ func plainPreview(data []byte) []byte {
 }
 
 // describedPreview makes event 4 of event 1.
-func (r *run) describedPreview(data []byte) []byte {
+func (r *run) describedPreview(data []byte) frame {
 	kind := "image/jpeg"
 	if binary.BigEndian.Uint32(data[4:]) == formatPNG {
 		kind = "image/png"
@@ -314,9 +322,7 @@ func (r *run) describedPreview(data []byte) []byte {
 	}
 	info := fields("node_id", r.node, "prompt_id", r.e.id, "display_node_id", state.display,
 		"parent_node_id", state.parent, "real_node_id", state.real, "image_type", kind).JSON()
-	out := binary.BigEndian.AppendUint32(nil, eventPreviewDescribe)
-	out = binary.BigEndian.AppendUint32(out, uint32(len(info)))
-	return append(append(out, info...), data[8:]...)
+	return r.previewFrame(info, data[8:])
 }
 
 // end returns the history entry of the run. It makes up the last frame if the worker sent none.

@@ -61,7 +61,7 @@ func newTimedFarm(t *testing.T, cfg Config, workers ...*timedWorker) *timedFarm 
 	cfg.Backend, cfg.Dir = f, t.TempDir()
 	cfg.Events = func(e event.Event) { f.locked(func() { f.events = append(f.events, e) }) }
 	var err error
-	if f.server, err = New(cfg); err != nil {
+	if f.server, err = New(cfg.AcceptingAnyID()); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())

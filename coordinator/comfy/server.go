@@ -67,6 +67,9 @@ type Config struct {
 	// Events is told of prompts; may be nil.
 	Events event.Sink
 	Log    *slog.Logger
+
+	// acceptsAnyID lets tests give their prompts readable ids.
+	acceptsAnyID bool
 }
 
 func (c Config) withDefaults() Config {
@@ -151,7 +154,7 @@ func New(cfg Config) (*Server, error) {
 	s.monitor = &monitor{dispatcher: s.dispatcher}
 	var err error
 	s.user, err = userdata.Open(context.Background(), userdata.Config{
-		Dir: cfg.Dir, Blobs: cfg.Blobs, MaxBodyBytes: cfg.maxBufferedBytes(), Log: cfg.Log, Release: s.release, Notify: s.note,
+		Dir: cfg.Dir, Blobs: cfg.Blobs, MaxBodyBytes: cfg.maxBufferedBytes(), Log: cfg.Log, Notify: s.note,
 		Query: query, ReadBody: s.body, ReadObject: s.readJSON, Fail: s.trouble, RefuseForStorage: s.refuseForStorage,
 	})
 	if err != nil {

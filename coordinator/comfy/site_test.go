@@ -220,7 +220,7 @@ func (s *site) start() *dispatcher {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	server, err := comfy.New(comfy.Config{Backend: p, Dir: s.t.TempDir(), Blobs: s.blobs, Records: s.db.nextTerm(), HistoryEntries: 3, Attempts: 2})
+	server, err := comfy.New(comfy.Config{Backend: p, Dir: s.t.TempDir(), Blobs: s.blobs, Records: s.db.nextTerm(), HistoryEntries: 3, Attempts: 2}.AcceptingAnyID())
 	if err != nil {
 		s.t.Fatal(err)
 	}

@@ -8,7 +8,6 @@ import (
 	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
-	"encoding/json/jsontext"
 	"net/http"
 	"slices"
 	"sync"
@@ -33,10 +32,10 @@ const (
 
 // socket is one WebSocket: a queue of frames and the goroutine that writes them.
 type socket struct {
-	id       string
-	giveUp   context.CancelFunc // ends the connection, a write that hangs too
-	metadata bool               // guarded by the hub, as left
-	left     bool
+	id     string
+	giveUp context.CancelFunc // ends the connection, a write that hangs too
+	flags  clientFlags        // guarded by the hub, as left
+	left   bool
 
 	mu      sync.Mutex
 	waiting []frame
@@ -49,8 +48,17 @@ func newSocket(id string, giveUp context.CancelFunc) *socket {
 	return &socket{id: id, giveUp: giveUp, wake: make(chan struct{}, 1)}
 }
 
-// queue adds a frame, or gives the socket up.
+// clientFlags are the optional forms of frames that a client has asked for.
+type clientFlags struct {
+	previewMetadata bool // previews are event 4
+	textMetadata    bool // progress texts have the prompt id
+}
+
+// queue adds a frame, or gives the socket up. The hub's lock is held.
 func (s *socket) queue(f frame) {
+	if f.promptID != "" && s.flags.textMetadata {
+		f = f.withPromptID()
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.dropped {
@@ -187,16 +195,15 @@ func (s *Server) readSocket(ctx context.Context, c *websocket.Conn, k *socket) {
 			continue
 		}
 		var m struct {
-			Type string `json:"type"`
-			Data struct {
-				Metadata any `json:"supports_preview_metadata"`
-			} `json:"data"`
+			Type string         `json:"type"`
+			Data map[string]any `json:"data"`
 		}
 		if json.Unmarshal(data, &m) != nil || m.Type != "feature_flags" {
 			continue
 		}
-		on, _ := m.Data.Metadata.(bool)
-		s.hub.setMetadata(k, on)
-		k.queue(textFrame("feature_flags", jsontext.Value(s.features())))
+		var flags clientFlags
+		flags.previewMetadata, _ = m.Data[previewMetadataFlag].(bool)
+		flags.textMetadata, _ = m.Data[textMetadataFlag].(bool)
+		s.hub.setFlags(k, flags, textFrame("feature_flags", s.features()))
 	}
 }

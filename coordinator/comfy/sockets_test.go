@@ -42,7 +42,7 @@ func connect(t testing.TB, base, id string, flags bool) *client {
 	t.Cleanup(func() { _ = c.CloseNow() })
 	c.SetReadLimit(64 << 20)
 	if flags {
-		hello := `{"type":"feature_flags","data":{"supports_preview_metadata":true}}`
+		hello := `{"type":"feature_flags","data":{"supports_preview_metadata":true,"supports_progress_text_metadata":true}}`
 		if err := c.Write(t.Context(), websocket.MessageText, []byte(hello)); err != nil {
 			t.Fatal(err)
 		}
@@ -75,6 +75,13 @@ func (c *client) next() (frame any, raw []byte) {
 	case json.Number("1"):
 		out["format"] = number(raw[4:])
 		out["image"] = describe(raw[8:])
+	case json.Number("3"): // texts with their lengths, and the rest
+		texts, rest := []any{}, raw[4:]
+		for len(rest) >= 4 && int(binary.BigEndian.Uint32(rest)) <= len(rest)-4 {
+			end := 4 + binary.BigEndian.Uint32(rest)
+			texts, rest = append(texts, string(rest[4:end])), rest[end:]
+		}
+		out["texts"] = append(texts, string(rest))
 	case json.Number("4"):
 		n := binary.BigEndian.Uint32(raw[4:])
 		if out["metadata"], err = decodeAny(raw[8 : 8+n]); err != nil {
@@ -89,7 +96,7 @@ func (c *client) next() (frame any, raw []byte) {
 func (c *client) expect(m *marks, recorded ...json.RawMessage) {
 	c.t.Helper()
 	for i, want := range recorded {
-		wanted, err := decodeAny(want)
+		wanted, err := decodeAny(withoutUnservedFlags(want))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -132,7 +139,7 @@ func workerFrames(frames []json.RawMessage) (out []json.RawMessage) {
 // emit sends a recorded frame as a worker does. A worker that describes its previews
 // sends them as event 4.
 func emit(m *marks, sink Sink, raw json.RawMessage, describes bool) {
-	raw = m.fill(raw)
+	raw = bytes.ReplaceAll(m.fill(raw), []byte(`"workflow_id":"tab-1",`), nil) // A worker gets no metadata.
 	for mark, v := range map[string]string{`"<ms>"`: strconv.FormatInt(time.Now().UnixMilli(), 10), "<n>": "00001", "<5 letters>": "abcde", "<repr>": "x", "<line>": "at x"} {
 		raw = bytes.ReplaceAll(raw, []byte(mark), []byte(v))
 	}
@@ -141,6 +148,7 @@ func emit(m *marks, sink Sink, raw json.RawMessage, describes bool) {
 		Data     json.RawMessage
 		Event    uint32 `json:"binary_event"`
 		Format   uint32
+		Texts    []string // prompt id, node id, text
 		Metadata json.RawMessage
 		Image    struct {
 			Image         string
@@ -152,6 +160,11 @@ func emit(m *marks, sink Sink, raw json.RawMessage, describes bool) {
 	}
 	if f.Event == 0 {
 		sink.Text(Message{f.Type, f.Data})
+		return
+	}
+	if f.Event == eventText { // The pool does not ask for the prompt id.
+		head := binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(nil, eventText), uint32(len(f.Texts[1])))
+		sink.Binary(append(head, f.Texts[1]+f.Texts[2]...))
 		return
 	}
 	picture := emptyPicture(f.Image.Image, max(f.Image.Width, 1), max(f.Image.Height, 1), 2)
@@ -224,8 +237,10 @@ func submissionOf(t *testing.T, m *marks, history map[string]json.RawMessage) (i
 		id = m.inText(mark)
 		extra, _ := readObject(parts[3])
 		out := fields("prompt", parts[2], "prompt_id", id, "extra_data", extra.Without("client_id"))
-		if c, ok := extra.Get("client_id"); ok {
-			out.Set("client_id", c)
+		for _, name := range []string{"client_id", metadataKey} {
+			if value, ok := extra.Get(name); ok {
+				out.Set(name, value)
+			}
 		}
 		return id, m.fill(out.JSON())
 	}
@@ -272,7 +287,7 @@ func answered(t testing.TB, resp *http.Response, err error, status int) []byte {
 }
 
 func recordedMarks() *marks {
-	m := &marks{map[string]string{"<seed>": "7", "<seed2>": "8", "<seed3>": "9", "<colour>": "5"}}
+	m := &marks{map[string]string{}}
 	for i := range 20 {
 		m.values[fmt.Sprintf("<prompt:%d>", i)] = fmt.Sprintf(`"prompt-%d"`, i)
 		m.values[fmt.Sprintf("<client:%d>", i)] = fmt.Sprintf(`"client-%d"`, i)
@@ -377,7 +392,7 @@ func replaySockets(t *testing.T, l ledger) {
 			if status := waitRecord(t, s, "prompt-6").status; !strings.Contains(string(status), `"status_str":`+string(item.Value)) {
 				t.Errorf("status %s, want %s", status, item.Value)
 			}
-		case "interrupt_when_idle", "interrupt_bad_body":
+		case "interrupt_when_idle", "interrupt_bad_body", "job_of_loop":
 			replay(t, base, item, m)
 		case "run_after_idle_interrupt":
 			b.plays(succeed)
@@ -596,11 +611,20 @@ func replayHistory(t *testing.T, l ledger) {
 		all[item.Name] = item
 	}
 	var one struct {
-		Entry struct{ Prompt []json.RawMessage } `json:"<prompt:4>"`
+		Entry struct {
+			Prompt  []json.RawMessage
+			Outputs map[string]json.RawMessage
+		} `json:"<prompt:4>"`
 	}
 	if err := json.Unmarshal(all["one"].Response.Body, &one); err != nil {
 		t.Fatal(err)
 	}
+	b.plays(func(_ context.Context, p *Prompt, sink Sink, _ <-chan struct{}) error {
+		say(sink, "execution_start", `{"prompt_id":%q,"timestamp":1}`, p.ID)
+		say(sink, "execution_cached", `{"nodes":[],"prompt_id":%q,"timestamp":1}`, p.ID)
+		emit(m, sink, textFrame("executed", fields("node", "2", "output", jsontext.Value(one.Entry.Outputs["2"]), "prompt_id", p.ID).JSON()).data, false)
+		return nil
+	})
 	for i := 4; i <= 6; i++ {
 		body := fields("prompt", mustCompact(t, one.Entry.Prompt[2]), "prompt_id", fmt.Sprintf("prompt-%d", i), "client_id", m.inText("<client:2>"))
 		post(t, base+"/prompt", body.JSON(), http.StatusOK)

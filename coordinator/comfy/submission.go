@@ -78,6 +78,10 @@ func readSubmission(body []byte) (s submission, err error) {
 	if client, ok := o.Get("client_id"); ok {
 		s.extra.Set("client_id", client)
 	}
+	s.extra = s.extra.Without(metadataKey)
+	if metadata := chooseMetadata(firstOf(o, metadataKey), s.extra); metadata != nil {
+		s.extra.Set(metadataKey, metadata)
+	}
 	if client, ok := s.extra.Get("client_id"); ok && client.Kind() != 'n' {
 		s.client, s.hasClient = pyClient(client), true
 	}

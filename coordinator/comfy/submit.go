@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // submit is POST /prompt.
@@ -64,11 +63,10 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	if sub.prompt == nil {
 		return nil, nil, &refusal{Kind: "no_prompt", Message: "No prompt provided", Details: "No prompt provided"}, nil
 	}
-	speaks := s.release()
-	if !sub.canonical && speaks >= version.WithCanonicalIDs {
+	if !sub.canonical && !s.cfg.acceptsAnyID {
 		return nil, nil, &refusal{
-			Kind: "invalid_prompt_id", Message: "prompt_id is not a UUID in ComfyUI's format",
-			Details: "write it in lower case with hyphens, or omit it so that the server generates one",
+			Kind: "invalid_prompt_id", Message: "prompt_id must be a valid UUID",
+			Details: "prompt_id must be a UUID string in canonical lowercase hyphenated form; omit it to let the server generate one",
 		}, nil
 	}
 	if _, named := sub.extra.Get("comfy_usage_source"); !named && source != "" {
@@ -92,9 +90,7 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 		return nil, nil, nil, err
 	}
 	extra := sub.extra.Without(secrets()...)
-	if speaks >= version.WithCreateTime {
-		extra.Set("create_time", encode(now.UnixMilli()))
-	}
+	extra.Set("create_time", encode(now.UnixMilli()))
 	e := newEntry(&body{prompt: p, shown: c.Shown, extra: extra.JSON()}, number, now)
 	e.client, e.hasClient, e.needsKey = sub.client, sub.hasClient, s.usesPaidService(p, sub.extra)
 	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.NodeErrors).JSON(), nil, nil

@@ -102,7 +102,7 @@ func (s *Server) validate(ctx context.Context, files *fileFinder, graph, targets
 	if err != nil {
 		return nil, nil, err
 	}
-	c, refused, err := newValidator(ctx, files, &s.cat, s.release()).Check(graph, want)
+	c, refused, err := newValidator(ctx, files, &s.cat).Check(graph, want)
 	if c != nil {
 		files.locateChoices(ctx, c.Choices)
 	}

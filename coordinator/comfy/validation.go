@@ -7,7 +7,6 @@ import (
 	"context"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 type (
@@ -24,9 +23,9 @@ type (
 )
 
 // newValidator returns a validator for the classes and files of a backend.
-func newValidator(ctx context.Context, files *fileFinder, classes *validate.Catalogue, release version.Release) *validate.Validator {
+func newValidator(ctx context.Context, files *fileFinder, classes *validate.Catalogue) *validate.Validator {
 	return validate.New(validate.Config{
-		Catalogue: classes, Release: release, Replacements: files.backend.Replacements,
+		Catalogue: classes, Replacements: files.backend.Replacements,
 		HasFile: func(name string) bool {
 			ref, err := ParseFileName(name, "input")
 			return err == nil && files.has(ctx, ref)

@@ -32,6 +32,8 @@ func (f localFarm) ServeFarm(w http.ResponseWriter, r *http.Request, client stri
 	return nil
 }
 
+const firstID, secondID = "00000000-0000-4000-8000-000000000001", "00000000-0000-4000-8000-000000000002"
+
 const samplerPrompt = `{"prompt_id":%q,"prompt":{
 "1":{"class_type":"CheckpointLoaderSimple","inputs":{"ckpt_name":"sd.safetensors"}},
 "2":{"class_type":"CLIPTextEncode","inputs":{"text":"a","clip":["1",1]}},
@@ -41,8 +43,8 @@ const samplerPrompt = `{"prompt_id":%q,"prompt":{
 "5":{"class_type":"VAEDecode","inputs":{"samples":["4",0],"vae":["1",2]}},
 "6":{"class_type":"PreviewImage","inputs":{"images":["5",0]}}}}`
 
-// newBusyFarm returns a farm in which the prompt "first" of the client "other" stays in its second
-// step, and the prompt "second" of the client "run" waits.
+// newBusyFarm returns a farm in which the prompt firstID of the client "other" stays in its second
+// step, and the prompt secondID of the client "run" waits.
 func newBusyFarm(t *testing.T) localFarm {
 	t.Helper()
 	must := func(err error) {
@@ -78,7 +80,7 @@ func newBusyFarm(t *testing.T) localFarm {
 	running.Go(func() { _ = server.RunQueue(t.Context(), func() { close(ready) }) })
 	<-ready
 	until(t, "the worker answers", func() bool { return workers.Check(&comfy.Prompt{}) == nil })
-	for _, p := range [][2]string{{"first", "other"}, {"second", "run"}} {
+	for _, p := range [][2]string{{firstID, "other"}, {secondID, "run"}} {
 		w, ctx := httptest.NewRecorder(), comfy.WithCaller(t.Context(), p[1], false)
 		server.Handler().ServeHTTP(w, httptest.NewRequestWithContext(ctx, "POST", "/prompt", strings.NewReader(fmt.Sprintf(samplerPrompt, p[0]))))
 		if w.Code != http.StatusOK {
@@ -100,9 +102,9 @@ func (r *rig) queueAnswers() {
 	q := newRig(r.T, func(cfg *Config) { cfg.Farm = farm })
 	q.api = r.api
 	until(r.T, "the first step is done", func() bool {
-		return strings.Contains(string(q.do("watch", "GET", "/v1/prompts/first", nil).body), `"step":1,"steps":3,"previews":1`)
+		return strings.Contains(string(q.do("watch", "GET", "/v1/prompts/"+firstID, nil).body), `"step":1,"steps":3,"previews":1`)
 	})
-	q.checkQueueObjects(`"models":["sd.safetensors"]`, `"second":{`, "1 prompt running and 1 waiting on 1 worker.")
+	q.checkQueueObjects(`"models":["sd.safetensors"]`, secondID+`":{`, "1 prompt running and 1 waiting on 1 worker.")
 	for _, c := range []struct {
 		token, method, path string
 		status              int
@@ -115,25 +117,25 @@ func (r *rig) queueAnswers() {
 		{"watch", "GET", "/v1/prompts?limit=1000000000", 400, "from 1 to 1000"},
 		{"watch", "GET", "/v1/prompts?state=done", 400, "give waiting or running"},
 		{"watch", "GET", "/v1/prompts/third", 404, "third"},
-		{"watch", "GET", "/v1/prompts/first/preview", 200, "\xff\xd8"},
-		{"run", "GET", "/v1/prompts/first/preview", 403, "another client"},
-		{"run", "GET", "/v1/prompts/second/preview", 204, ""},
+		{"watch", "GET", "/v1/prompts/" + firstID + "/preview", 200, "\xff\xd8"},
+		{"run", "GET", "/v1/prompts/" + firstID + "/preview", 403, "another client"},
+		{"run", "GET", "/v1/prompts/" + secondID + "/preview", 204, ""},
 		{"run", "POST", "/v1/queue/pause", 403, "operate"},
 		{"operate", "POST", "/v1/queue/pause", 200, `"paused":true`},
-		{"watch", "GET", "/v1/prompts/second", 200, `"reason":"queue_paused"`},
+		{"watch", "GET", "/v1/prompts/" + secondID, 200, `"reason":"queue_paused"`},
 		{"operate", "POST", "/v1/queue/resume", 200, `"paused":false`},
-		{"watch", "POST", "/v1/prompts/second/cancel", 403, "scope"},
-		{"run", "POST", "/v1/prompts/first/cancel", 403, "another client"},
-		{"run", "POST", "/v1/prompts/second/cancel", 200, `"state":"cancelled"`},
-		{"run", "POST", "/v1/prompts/second/cancel", 404, "second"},
-		{"operate", "POST", "/v1/prompts/first/cancel", 200, `"id":"first"`},
+		{"watch", "POST", "/v1/prompts/" + secondID + "/cancel", 403, "scope"},
+		{"run", "POST", "/v1/prompts/" + firstID + "/cancel", 403, "another client"},
+		{"run", "POST", "/v1/prompts/" + secondID + "/cancel", 200, `"state":"cancelled"`},
+		{"run", "POST", "/v1/prompts/" + secondID + "/cancel", 404, secondID},
+		{"operate", "POST", "/v1/prompts/" + firstID + "/cancel", 200, `"id":"` + firstID},
 	} {
 		if a := q.do(c.token, c.method, c.path, nil); a.status != c.status || !strings.Contains(string(a.body), c.text) {
 			r.Errorf("%s %s as %s: %d %.600s, want %d with %q", c.method, c.path, c.token, a.status, a.body, c.status, c.text)
 		}
 	}
 	until(r.T, "the running prompt is cancelled", func() bool {
-		return strings.Contains(string(q.do("run", "GET", "/v1/prompts/first", nil).body), `"state":"cancelled"`)
+		return strings.Contains(string(q.do("run", "GET", "/v1/prompts/"+firstID, nil).body), `"state":"cancelled"`)
 	})
 }
 

@@ -32,7 +32,7 @@ func testComfyWorkerIsRegistered(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if added.Worker.Version != "0.3.64" || added.Worker.Record.Url != w.URL() {
+	if added.Worker.Version != "0.50.0" || added.Worker.Record.Url != w.URL() {
 		t.Errorf("added %v", added.Worker)
 	}
 	var list *pb.ListComfyWorkersResponse

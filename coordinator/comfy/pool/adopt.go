@@ -178,7 +178,7 @@ func (r *run) resume(ctx context.Context) error {
 	var listening sync.WaitGroup
 	defer listening.Wait()
 	defer cancel()
-	if s, err := dial(ctx, r.api.http, r.worker.registration.URL, r.client, false); err != nil {
+	if s, err := dial(ctx, r.api.http, r.worker.registration.URL, r.client); err != nil {
 		r.worker.log.Warn("cannot open the socket of an adopted prompt", "prompt_id", r.prompt.ID, "error", err)
 	} else {
 		listening.Go(func() {

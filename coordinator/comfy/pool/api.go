@@ -231,15 +231,21 @@ func (a api) stats(ctx context.Context) (json.RawMessage, error) {
 	return raw, nil
 }
 
-// supportsFeatureFlags reports whether a ComfyUI supports feature flags.
-func (a api) supportsFeatureFlags(ctx context.Context) (bool, error) {
+// features returns the worker's feature flags.
+func (a api) features(ctx context.Context) (json.RawMessage, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	_, err := a.read(ctx, http.MethodGet, "/api/features", nil, nil, maxErrorBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/features", nil, nil, maxErrorBytes)
 	if s, ok := errors.AsType[*statusError](err); ok && s.status == http.StatusNotFound {
-		return false, nil
+		return nil, fmt.Errorf("%w; update its ComfyUI", err)
 	}
-	return err == nil, err
+	if err != nil {
+		return nil, err
+	}
+	if _, err := parseObject(raw); err != nil {
+		return nil, fmt.Errorf("/api/features: %w", err)
+	}
+	return raw, nil
 }
 
 // modelSizes returns the sizes of the files in the folders of loaderInputs, as far as folderSizes finds them.
@@ -252,7 +258,7 @@ func (a api) modelSizes(ctx context.Context) map[modelFile]int64 {
 	return out
 }
 
-// replacements returns the successors of removed node classes. ComfyUI before 0.14 has none.
+// replacements returns the successors of removed node classes. It returns none if the worker lacks the route.
 func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replacement, err error) {
 	raw, err := a.read(ctx, http.MethodGet, "/api/node_replacements", nil, nil, maxResponseBytes)
 	if s, ok := errors.AsType[*statusError](err); ok && s.status == http.StatusNotFound {

@@ -6,10 +6,13 @@ package pool
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/dynamic"
 )
 
 const maxClasses = 50_000
@@ -19,6 +22,10 @@ type class struct {
 	raw     json.RawMessage
 	inputs  map[string]input // required and optional ones
 	outputs []string         // their types
+	// tree has the inputs with their parts. It is nil unless an input is dynamic.
+	tree dynamic.Inputs[input]
+	// parts maps the paths of the inputs in tree to whether they are required.
+	parts map[string]bool
 }
 
 // input describes the values that a node's input accepts. options is nil unless the input is a fixed menu. Menus of
@@ -65,6 +72,7 @@ func parseClasses(raw []byte) (map[string]class, error) {
 			c.inputs[name] = in
 			return spec
 		})
+		c.parseTree(info)
 		types, _ := info.Get("output")
 		list, _ := asList(types)
 		for _, t := range list {
@@ -74,6 +82,48 @@ func parseClasses(raw []byte) (map[string]class, error) {
 		out[m.Name] = c
 	}
 	return out, nil
+}
+
+// parseTree reads the parts of the class's dynamic inputs.
+func (c *class) parseTree(info *object) {
+	groups, _ := info.Get("input")
+	if !bytes.Contains(groups, []byte(`"COMFY_`)) { // Most classes need no second pass.
+		return
+	}
+	tree, err := dynamic.Parse(jsontext.Value(groups), func(_ string, spec jsontext.Value) (input, error) {
+		return parseInput(json.RawMessage(spec)), nil
+	})
+	if err != nil || !tree.HasDynamic() {
+		return
+	}
+	c.tree, c.parts = tree, map[string]bool{}
+	tree.Walk(func(path string, in dynamic.Input[input]) { c.parts[path] = in.IsRequired })
+}
+
+// inputsOf returns the inputs that the class has for a node: its own, and the parts that the node's values select.
+// The caller must not modify the result.
+func (c class) inputsOf(n node) map[string]input {
+	if c.tree == nil {
+		return c.inputs
+	}
+	inputs := maps.Clone(c.inputs)
+	expanded, _ := dynamic.Expand(c.tree, n.inputs) // Rows that this worker would refuse count as undeclared.
+	for _, in := range expanded {
+		in.Spec.isRequired = in.IsRequired
+		inputs[in.Name] = in.Spec
+	}
+	return inputs
+}
+
+// mapAllInputs is mapInputs, and includes the parts of dynamic inputs. A place is a group, or a path to a nested one.
+func mapAllInputs(info *object, fn func(place, name string, spec json.RawMessage) json.RawMessage) *object {
+	groups, ok := info.Get("input")
+	if !ok {
+		return info
+	}
+	return info.With("input", json.RawMessage(dynamic.Rewrite(jsontext.Value(groups), func(place, name string, spec jsontext.Value) jsontext.Value {
+		return jsontext.Value(fn(place, name, json.RawMessage(spec)))
+	})))
 }
 
 // mapInputs replaces the spec of each required and optional input of a node class with the result of fn.
@@ -118,9 +168,21 @@ func parseInput(spec json.RawMessage) input {
 	}
 	in.options = make(map[string]bool, len(choices))
 	for _, c := range choices {
-		in.options[canonicalJSON(c)] = true
+		in.options[choiceKey(c)] = true
 	}
 	return in
+}
+
+// choiceKey returns the canonicalJSON of the value that selects a menu entry. An entry of a dynamic menu is an object
+// with that value and its own inputs.
+func choiceKey(choice json.RawMessage) string {
+	if bytes.HasPrefix(choice, []byte("{")) {
+		entry, _ := asObject(choice)
+		if key, ok := entry.Get("key"); ok {
+			return canonicalJSON(key)
+		}
+	}
+	return canonicalJSON(choice)
 }
 
 // choicesOf returns the menu entries and the options of an input's spec. choices is nil if the input is no menu.
@@ -135,7 +197,7 @@ func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options *object
 	if choices, ok := asList(l[0]); ok {
 		return append([]json.RawMessage{}, choices...), options
 	}
-	if kind, _ := asText(l[0]); kind == "COMBO" {
+	if kind, _ := asText(l[0]); kind == "COMBO" || kind == dynamic.Combo {
 		raw, _ := options.Get("options")
 		if choices, ok := asList(raw); ok {
 			return choices, options
@@ -190,7 +252,7 @@ func mergeClass(name string, raw json.RawMessage, others []map[string]class) jso
 			continue
 		}
 		info, _ := asObject(c.raw)
-		mapInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
+		mapAllInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
 			choices, _ := choicesOf(spec)
 			extra[group+"/"+input] = append(extra[group+"/"+input], choices...)
 			return spec
@@ -209,18 +271,18 @@ func withExtraChoices(raw json.RawMessage, more func(group, input string) []json
 		return raw
 	}
 	changed := false
-	info = mapInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
+	info = mapAllInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
 		choices, _ := choicesOf(spec)
 		if choices == nil {
 			return spec
 		}
 		seen := map[string]bool{}
 		for _, c := range choices {
-			seen[canonicalJSON(c)] = true
+			seen[choiceKey(c)] = true
 		}
 		before := len(choices)
 		for _, c := range more(group, input) {
-			if k := canonicalJSON(c); !seen[k] {
+			if k := choiceKey(c); !seen[k] {
 				seen[k] = true
 				choices = append(choices, c)
 			}

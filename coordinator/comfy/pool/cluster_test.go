@@ -325,7 +325,7 @@ func TestLoadersOfOtherPacks(t *testing.T) {
 // TestWorkersOfTwoReleases: one has a class still, the other what replaced it.
 func TestWorkersOfTwoReleases(t *testing.T) {
 	w := scripted(t, comfyworker.Config{
-		Version: "0.33.0", Argv: []string{"main.py", "--disable-api-nodes", "--tls-keyfile", "secret"},
+		Argv:         []string{"main.py", "--offline", "--enable-manager", "--tls-keyfile", "secret"},
 		Classes:      map[string]json.RawMessage{"VAEDecode": json.RawMessage("null"), "Decode": json.RawMessage(`{"input": {"required": {}}, "output": ["IMAGE"]}`)},
 		Replacements: json.RawMessage(`{"VAEDecode": [{"new_node_id": "Decode", "old_node_id": "VAEDecode"}], "Gone": [{"new_node_id": "Nowhere"}]}`),
 	})
@@ -336,8 +336,11 @@ func TestWorkersOfTwoReleases(t *testing.T) {
 	if d := cmp.Diff(map[string]comfy.Replacement{"VAEDecode": {Class: "Decode"}}, p.Replacements()); d != "" {
 		t.Error(d)
 	}
-	if d := cmp.Diff([]string{"--disable-api-nodes"}, p.Stats().System.Argv); d != "" {
+	if d := cmp.Diff([]string{"--offline"}, p.Stats().System.Argv); d != "" {
 		t.Errorf("arguments that the page is told: %s", d)
+	}
+	if flags := string(p.Stats().Features); !strings.Contains(flags, `"local_web_sso":true`) {
+		t.Errorf("the worker's feature flags are %q", flags)
 	}
 }
 

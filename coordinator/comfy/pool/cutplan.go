@@ -131,12 +131,13 @@ func (pl *planner) problem(workers []*worker) *cut.Problem {
 		out.CanTransfer[w.registration.Name] = w.canTransfer()
 	}
 	out.Workers = slices.Sorted(maps.Keys(out.CanTransfer))
+	isInLoop := pl.graph.findLoopNodes(pl.demand.Outputs)
 	for _, id := range pl.graph.ids {
 		n := cut.Node{ID: id, Class: pl.graph.nodes[id].class, Assigned: pl.assigned(id)}
 		for _, m := range pl.graph.nodes[id].inputs.Members() {
 			if from, slot, ok := parseLink(m.Value); ok {
 				v := cut.Value{Node: from, Slot: slot}
-				n.Links = append(n.Links, cut.Link{Input: m.Name, From: v, Type: pl.outputType(workers, v)})
+				n.Links = append(n.Links, cut.Link{Input: m.Name, From: v, Type: pl.outputType(workers, v), IsInLoop: isInLoop[from]})
 			}
 		}
 		for _, w := range workers {

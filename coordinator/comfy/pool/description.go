@@ -16,6 +16,7 @@ import (
 type descriptionHeader struct {
 	Name       string                         `json:"name,omitempty"`
 	Stats      comfy.SystemStats              `json:"stats"`
+	Features   json.RawMessage                `json:"features,omitempty"`
 	Renamed    map[string][]comfy.Replacement `json:"renamed,omitempty"`
 	Sizes      []modelSize                    `json:"sizes,omitempty"`
 	Embeddings []string                       `json:"embeddings,omitempty"`
@@ -31,7 +32,7 @@ type modelSize struct {
 func (w *worker) copyDescription(as Registration) *worker {
 	return &worker{
 		pool: w.pool, registration: as, classes: w.classes, digest: w.digest, listed: w.listed,
-		modelFiles: w.modelFiles, sizes: w.sizes, renamed: w.renamed, inventory: w.inventory, stats: w.stats,
+		modelFiles: w.modelFiles, sizes: w.sizes, renamed: w.renamed, inventory: w.inventory, stats: w.stats, features: w.features,
 	}
 }
 
@@ -42,10 +43,8 @@ func (w *worker) describesSame(o *worker) bool {
 
 // encodeDescription returns the stored form of a worker. The pool's lock is held.
 func (w *worker) encodeDescription(objectInfo []byte) ([]byte, error) {
-	h := descriptionHeader{Name: w.registration.Name, Stats: w.stats, Renamed: w.renamed, Embeddings: w.inventory.embeddings}
-	if h.Stats.System.Argv = nil; slices.Contains(w.stats.System.Argv, offlineFlag) { // other flags may contain secrets
-		h.Stats.System.Argv = []string{offlineFlag}
-	}
+	h := descriptionHeader{Name: w.registration.Name, Stats: w.stats, Features: w.features, Renamed: w.renamed, Embeddings: w.inventory.embeddings}
+	h.Stats.System.Argv = publicFlags(h.Stats.System.Argv)
 	for f, n := range w.sizes {
 		h.Sizes = append(h.Sizes, modelSize{f.input, f.name, n})
 	}
@@ -70,6 +69,6 @@ func (p *Pool) decodeDescription(encoded []byte) (*worker, error) {
 	}
 	return &worker{
 		pool: p, registration: Registration{Name: h.Name}, classes: classes, digest: sha256.Sum256(objectInfo), listed: listedFiles(classes),
-		modelFiles: modelFiles(classes), sizes: sizes, renamed: h.Renamed, inventory: newInventory(h.Embeddings, h.Stats.System.OS, nil), stats: h.Stats,
+		modelFiles: modelFiles(classes), sizes: sizes, renamed: h.Renamed, inventory: newInventory(h.Embeddings, h.Stats.System.OS, nil), stats: h.Stats, features: h.Features,
 	}, nil
 }

@@ -136,7 +136,7 @@ func TestGetIsAUnion(t *testing.T) {
 		t.Errorf("free: %v, %d and %d calls", err, a.Freed(), b.Freed())
 	}
 	s := p.Stats()
-	if len(s.Devices) != 2 || s.Devices[1].Name != "b: cuda:0 scripted" || s.System.RAMTotal != 128<<30 || s.System.ComfyUIVersion != "0.3.64" {
+	if len(s.Devices) != 2 || s.Devices[1].Name != "b: cuda:0 scripted" || s.System.RAMTotal != 128<<30 || s.System.ComfyUIVersion != "0.50.0" {
 		t.Errorf("%+v", s)
 	}
 }

@@ -6,8 +6,11 @@ package pool
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
+	"github.com/distorch/distorch/coordinator/comfy/internal/loops"
 )
 
 // node is one node of a prompt in ComfyUI's API form.
@@ -74,4 +77,38 @@ func parseLink(raw json.RawMessage) (from string, slot int, ok bool) {
 	}
 	from, ok = asText(l[0])
 	return from, slot, ok && json.Unmarshal(l[1], &slot) == nil
+}
+
+// findLoopNodes returns the nodes whose values exist only within a loop: the starts and the bodies. If it cannot pair the
+// boundaries, it returns all nodes, so that a worker gets the prompt whole.
+func (g graph) findLoopNodes(outputs []string) map[string]bool {
+	nodes, boundaries := make(map[string]loops.Node, len(g.nodes)), 0
+	for id, n := range g.nodes {
+		described := loops.Node{Class: n.class}
+		for _, m := range n.inputs.Members() {
+			if from, _, ok := parseLink(m.Value); ok {
+				described.Sources = append(described.Sources, from)
+			}
+		}
+		if nodes[id] = described; n.class == loops.StartClass || n.class == loops.EndClass {
+			boundaries++
+		}
+	}
+	if boundaries == 0 {
+		return nil
+	}
+	needed := g.upstream(outputs)
+	if boundaries > loops.MaxBoundaries {
+		return needed
+	}
+	found, err := loops.Find(nodes, outputs, slices.Collect(maps.Keys(needed)))
+	if err != nil {
+		return needed
+	}
+	inside := map[string]bool{}
+	for _, l := range found {
+		inside[l.Start] = true
+		maps.Copy(inside, l.Body)
+	}
+	return inside
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/dynamic"
 	"github.com/distorch/distorch/coordinator/comfy/internal/needs"
 )
 
@@ -51,7 +52,7 @@ func (p *Pool) unevenness() *unevenness {
 		for name, c := range w.classes {
 			if other, ok := first[name]; !ok {
 				first[name] = c
-			} else if !maps.EqualFunc(c.inputs, other.inputs, func(a, b input) bool { return a.isRequired == b.isRequired }) {
+			} else if !maps.EqualFunc(c.inputs, other.inputs, func(a, b input) bool { return a.isRequired == b.isRequired }) || !maps.Equal(c.parts, other.parts) {
 				u.classes[name] = true
 			}
 		}
@@ -60,12 +61,20 @@ func (p *Pool) unevenness() *unevenness {
 	return &p.uneven
 }
 
-// declares reports whether the class has an input. The parts of a dynamic input are named INPUT.PART.
-func (c class) declares(name string) bool {
-	parent, _, _ := strings.Cut(name, ".")
-	_, hasName := c.inputs[name]
-	_, hasParent := c.inputs[parent]
-	return hasName || hasParent
+// undeclared returns the names of the node's values that the class ignores. A name INPUT.PART counts as declared
+// with its INPUT, unless the class describes the parts of that input.
+func (c class) undeclared(n node) map[string]bool {
+	inputs, names := c.inputsOf(n), map[string]bool{}
+	for _, m := range n.inputs.Members() {
+		parent, _, _ := strings.Cut(m.Name, ".")
+		_, hasName := inputs[m.Name]
+		_, hasParent := c.inputs[parent]
+		isDescribed := slices.ContainsFunc(c.tree, func(in dynamic.Input[input]) bool { return in.Name == parent && in.IsDynamic() })
+		if !hasName && (!hasParent || isDescribed) {
+			names[m.Name] = true
+		}
+	}
+	return names
 }
 
 // sets reports whether the node has a value for an input or for one of its parts.
@@ -109,17 +118,26 @@ func (p *Pool) lackedByNodes(w *worker, d *demand) (out []string) {
 // lackedInputs returns why w's class does not fit a node's inputs, where a peer's class does.
 func lackedInputs(w *worker, n node, peers []*worker) (out []string) {
 	c := w.classes[n.class]
-	for _, m := range n.inputs.Members() {
-		if other := firstName(peers, func(o *worker) bool { return o.classes[n.class].declares(m.Name) }); other != "" && !c.declares(m.Name) {
-			out = append(out, fmt.Sprintf("%s with the input %s (worker %s has it)", n.class, m.Name, other))
+	if undeclared := c.undeclared(n); len(undeclared) > 0 {
+		for _, o := range peers {
+			theirs := o.classes[n.class].undeclared(n)
+			for name := range undeclared {
+				if !theirs[name] {
+					out = append(out, fmt.Sprintf("%s with the input %s (worker %s has it)", n.class, name, o.registration.Name))
+					delete(undeclared, name)
+				}
+			}
 		}
 	}
-	for name, in := range c.inputs {
+	for name, in := range c.inputsOf(n) {
+		if !in.isRequired || n.sets(name) {
+			continue
+		}
 		isOptional := func(o *worker) bool {
 			theirs, ok := o.classes[n.class]
-			return ok && !theirs.inputs[name].isRequired
+			return ok && !theirs.inputsOf(n)[name].isRequired
 		}
-		if other := firstName(peers, isOptional); other != "" && in.isRequired && !n.sets(name) {
+		if other := firstName(peers, isOptional); other != "" {
 			out = append(out, fmt.Sprintf("%s without the required input %s (worker %s has it)", n.class, name, other))
 		}
 	}
@@ -149,7 +167,7 @@ func (p *Pool) awaitsPeer(w *worker, d *demand) bool {
 	}
 	for _, n := range d.parsed().nodes {
 		c, ok := w.classes[n.class]
-		if ok && slices.ContainsFunc(n.inputs.Members(), func(m member) bool { return !c.declares(m.Name) }) ||
+		if ok && len(c.undeclared(n)) > 0 ||
 			slices.ContainsFunc(n.embeddings(), func(name string) bool { return !w.inventory.hasEmbedding(name) }) {
 			return true
 		}

@@ -81,15 +81,16 @@ func findString(value json.RawMessage, matches func(string) bool) (string, bool)
 
 // hideWorkerCopies removes relocated inputs and the values of split prompts from the menus of classes.
 func hideWorkerCopies(classes map[string]json.RawMessage) {
-	isCopy := func(choice json.RawMessage) bool {
-		return bytes.Contains(choice, []byte(relocatedFolder)) || bytes.Contains(choice, []byte(valuesFolder))
+	namesCopy := func(raw json.RawMessage) bool {
+		return bytes.Contains(raw, []byte(relocatedFolder)) || bytes.Contains(raw, []byte(valuesFolder))
 	}
+	isCopy := func(choice json.RawMessage) bool { return choice[0] == '"' && namesCopy(choice) }
 	for name, raw := range classes {
-		if !isCopy(raw) {
+		if !namesCopy(raw) {
 			continue
 		}
 		info, _ := asObject(raw)
-		classes[name] = mapInputs(info, func(_, _ string, spec json.RawMessage) json.RawMessage {
+		classes[name] = mapAllInputs(info, func(_, _ string, spec json.RawMessage) json.RawMessage {
 			if choices, _ := choicesOf(spec); slices.ContainsFunc(choices, isCopy) {
 				return withChoices(spec, slices.DeleteFunc(choices, isCopy))
 			}

@@ -26,12 +26,13 @@ import (
 
 // Defaults of Config.
 const (
-	defaultStorage = 20 << 30
-	defaultPoll    = 2 * time.Second
-	defaultRefresh = 20 * time.Second
-	defaultGrace   = 10 * time.Second
-	defaultSilence = 30 * time.Second
-	defaultHalt    = 3 * time.Second
+	defaultStorage     = 20 << 30
+	defaultPoll        = 2 * time.Second
+	defaultRefresh     = 20 * time.Second
+	defaultGrace       = 10 * time.Second
+	defaultSilence     = 30 * time.Second
+	defaultHalt        = 3 * time.Second
+	defaultStopTimeout = 30 * time.Second
 	// DefaultLoader is the node of distorch's pack that loads a MODEL of the cluster.
 	DefaultLoader = "DistorchLoadDiffusionModel"
 )
@@ -90,10 +91,12 @@ type Config struct {
 	// Silence is the timeout of a ping. It is long, because a ComfyUI that loads a model answers late.
 	Silence time.Duration
 	// Halt is how long a file transfer from or to a worker may continue after the prompt is interrupted.
-	Halt      time.Duration
-	Transport http.RoundTripper // for tests
-	Events    event.Sink        // receives the connections and losses of workers; may be nil
-	Log       *slog.Logger
+	Halt time.Duration
+	// StopTimeout is how long a cancelled prompt waits for its worker to stop. It then ends without the worker.
+	StopTimeout time.Duration
+	Transport   http.RoundTripper // for tests
+	Events      event.Sink        // receives the connections and losses of workers; may be nil
+	Log         *slog.Logger
 }
 
 // Pool implements comfy.Backend. It has workers only while Run is running.
@@ -156,7 +159,7 @@ func New(cfg Config) (*Pool, error) {
 	for _, d := range []struct {
 		value *time.Duration
 		or    time.Duration
-	}{{&cfg.Poll, defaultPoll}, {&cfg.Refresh, defaultRefresh}, {&cfg.Grace, defaultGrace}, {&cfg.Silence, defaultSilence}, {&cfg.Halt, defaultHalt}} {
+	}{{&cfg.Poll, defaultPoll}, {&cfg.Refresh, defaultRefresh}, {&cfg.Grace, defaultGrace}, {&cfg.Silence, defaultSilence}, {&cfg.Halt, defaultHalt}, {&cfg.StopTimeout, defaultStopTimeout}} {
 		if *d.value <= 0 {
 			*d.value = d.or
 		}
@@ -364,7 +367,7 @@ func (w *worker) replacement(old string) (comfy.Replacement, bool) {
 type WorkerState struct {
 	Registration
 	Live     bool
-	Problem  string // why it is not live, or why its node pack cannot use the cluster
+	Problem  string // why it takes no prompts, or why its node pack cannot use the cluster
 	Version  string // of ComfyUI
 	Classes  int
 	Busy     bool // runs a prompt of this pool
@@ -389,6 +392,9 @@ func (p *Pool) State() (out []WorkerState) {
 		if w.live {
 			problem = p.packProblem(w)
 			replaces = replaces && problem == ""
+			if w.stuck != "" {
+				problem = "it still runs a cancelled prompt, and gets no other until that ends; restart its ComfyUI if this lasts"
+			}
 		}
 		out = append(out, WorkerState{
 			Registration: w.registration, Live: w.live, Problem: problem, Version: w.stats.System.ComfyUIVersion,

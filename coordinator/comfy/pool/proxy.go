@@ -162,9 +162,13 @@ func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	return g.Wait()
 }
 
-// offlineFlag keeps ComfyUI's page from contacting outside services. Stats reports no other flag, because flags may
-// contain paths and secrets.
-const offlineFlag = "--disable-api-nodes"
+// publicFlags returns those of a worker's command-line flags that restrict its page's use of outside services. Stats
+// reports no others, because they may contain paths and secrets, or announce routes that the endpoint lacks.
+func publicFlags(argv []string) []string {
+	return slices.DeleteFunc(append([]string{}, argv...), func(flag string) bool {
+		return flag != "--offline" && flag != "--disable-partner-nodes" && flag != "--disable-api-nodes"
+	})
+}
 
 // Stats implements comfy.Backend: the versions of the first worker, the memory of
 // all, and their devices under the workers' names.
@@ -175,11 +179,8 @@ func (p *Pool) Stats() comfy.SystemStats {
 	for i, w := range p.knownWorkersLocked() {
 		ram, free := out.System.RAMTotal, out.System.RAMFree
 		if i == 0 {
-			out.System = w.stats.System
-			out.System.Argv = []string{}
-			if slices.Contains(w.stats.System.Argv, offlineFlag) { // the page comes from this worker, and checks the flag
-				out.System.Argv = []string{offlineFlag}
-			}
+			out.System, out.Features = w.stats.System, w.features
+			out.System.Argv = publicFlags(out.System.Argv)
 		}
 		if !w.live && w != p.cachedWorker { // an absent worker gives only its versions
 			out.System.RAMTotal, out.System.RAMFree = ram, free

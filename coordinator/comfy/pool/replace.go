@@ -225,13 +225,13 @@ func (in input) findOption(value string) (string, bool) {
 
 // matchSlashes rewrites a node's menu values with the worker's slashes.
 func (w *worker) matchSlashes(n node) {
-	c := w.classes[n.class]
+	inputs := w.classes[n.class].inputsOf(n)
 	for _, m := range n.inputs.Members() {
 		value, ok := asText(m.Value)
 		if !ok || !strings.ContainsAny(value, `/\`) {
 			continue
 		}
-		if other, ok := c.inputs[m.Name].findOption(value); ok && other != value {
+		if other, ok := inputs[m.Name].findOption(value); ok && other != value {
 			n.inputs.Set(m.Name, quote(other))
 		}
 	}

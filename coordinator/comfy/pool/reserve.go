@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/dynamic"
 )
 
 // maxMissing limits the number of items that an error lists.
@@ -67,7 +68,10 @@ func (p *Pool) acceptsChoice(w *worker, d *demand, c comfy.Choice) (why string, 
 	if !there {
 		return "", true // the class itself is missing
 	}
-	in := class.inputs[c.Input]
+	in, isDeclared := class.inputs[c.Input]
+	if !isDeclared && class.tree != nil {
+		in = class.inputsOf(d.parsed().nodes[c.Node])[c.Input]
+	}
 	if in.isUpload || c.File {
 		return "", p.canLoad(w, c.Value, d.isBound(c))
 	}
@@ -133,7 +137,7 @@ func (p *Pool) Check(pr *comfy.Prompt) error {
 
 // isFree reports whether a worker can take a prompt now. The lock is held.
 func (w *worker) isFree() bool {
-	return w.live && w.lease == nil && !w.closing && w.pool.adoptions[w.registration.Name] == 0
+	return w.live && w.lease == nil && w.stuck == "" && !w.closing && w.pool.adoptions[w.registration.Name] == 0
 }
 
 // Reserve implements comfy.Backend. Among the free workers that can run the prompt, it prefers the one with the
@@ -298,12 +302,16 @@ func formatAnnotated(f file, like string) string {
 // listedFiles returns the input files that a worker's nodes offer.
 func listedFiles(classes map[string]class) map[string]bool {
 	out := map[string]bool{}
+	add := func(in input) {
+		for _, f := range in.files {
+			out[f] = true
+		}
+	}
 	for _, c := range classes {
 		for _, in := range c.inputs {
-			for _, f := range in.files {
-				out[f] = true
-			}
+			add(in)
 		}
+		c.tree.Walk(func(_ string, in dynamic.Input[input]) { add(in.Spec) })
 	}
 	return out
 }

@@ -4,6 +4,7 @@
 package pool
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/json"
@@ -221,7 +222,9 @@ func (r *run) post(ctx context.Context, g graph) error {
 		PromptID  string          `json:"prompt_id"`
 		ExtraData json.RawMessage `json:"extra_data"`
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
-	}{g.encode(), r.client, r.promptID(), extra, r.prompt.Outputs}
+		// Metadata is empty, so that the worker derives none. The endpoint adds the client's to all frames.
+		Metadata struct{} `json:"workflow_metadata"`
+	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra, Targets: r.prompt.Outputs}
 	p := r.pool
 	p.mu.Lock()
 	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
@@ -273,7 +276,7 @@ func newRefusal(err error) *comfy.PromptError {
 func (r *run) follow(ctx context.Context) error {
 	poll := time.NewTicker(r.pool.cfg.Poll)
 	defer poll.Stop()
-	var grace <-chan time.Time
+	var grace, stopped <-chan time.Time
 	if r.isInterrupted() {
 		r.Interrupt() // the interrupt arrived during the submission
 	}
@@ -286,7 +289,11 @@ func (r *run) follow(ctx context.Context) error {
 			r.quiet, r.absent = 0, 0
 			err = r.relayFrame(ctx, f)
 		case <-r.stopping:
-			err = r.interrupt(ctx)
+			if err = r.interrupt(ctx); stopped == nil {
+				stopped = time.After(r.pool.cfg.StopTimeout)
+			}
+		case <-stopped:
+			err = r.leaveRunning()
 		case <-r.woken:
 			switch live, refused, session := r.connection(); {
 			case refused:
@@ -331,6 +338,16 @@ func (r *run) interrupt(ctx context.Context) error {
 		return nil // its final frame will follow
 	}
 	return r.findPrompt(ctx, func() error { return comfy.ErrInterrupted })
+}
+
+// leaveRunning ends a cancelled run whose node ignores the interrupt. The worker gets no prompt until that one has ended.
+func (r *run) leaveRunning() error {
+	r.worker.log.Warn("comfyui worker does not stop a cancelled prompt", "prompt_id", r.prompt.ID, "node", r.reached.node, "timeout", r.pool.cfg.StopTimeout)
+	id := r.promptID()
+	r.pool.mu.Lock()
+	defer r.pool.mu.Unlock()
+	r.worker.stuck = id
+	return comfy.ErrInterrupted
 }
 
 // pollPrompt asks the worker for the prompt, whose frames may have been missed.
@@ -397,11 +414,16 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	}
 	raw, _ = entry.Get("outputs")
 	outputs, _ := asObject(raw)
+	raw, _ = entry.Get("meta")
+	meta, _ := asObject(raw)
 	for _, m := range outputs.Members() {
 		if r.delivered[m.Name] {
 			continue
 		}
-		data := objectOf(field("node", quote(m.Name)), field("display_node", quote(m.Name)), field("output", m.Value), field("prompt_id", quote(r.promptID())))
+		raw, _ = meta.Get(m.Name)
+		about, _ := asObject(raw)
+		shown := cmp.Or(about.Text("display_node"), m.Name) // A loop's outputs come from copies of its nodes.
+		data := objectOf(field("node", quote(m.Name)), field("display_node", quote(shown)), field("output", m.Value), field("prompt_id", quote(r.promptID())))
 		if err := r.relayMessage(ctx, comfy.Message{Type: "executed", Data: data.JSON()}); err != nil {
 			return err
 		}

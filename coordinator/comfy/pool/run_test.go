@@ -462,3 +462,38 @@ func TestRunCanceled(t *testing.T) {
 		t.Error("the worker runs it still")
 	}
 }
+
+func TestCancelOutlastsANodeThatIgnoresIt(t *testing.T) {
+	simulate(t, testCancelOutlastsANodeThatIgnoresIt)
+}
+
+func testCancelOutlastsANodeThatIgnoresIt(t *testing.T) {
+	began, release := make(chan struct{}), make(chan struct{})
+	w := scripted(t, comfyworker.Config{Node: func(_ context.Context, n comfyworker.Node, step int) error {
+		if n.Class == "KSampler" && step == 1 {
+			close(began)
+			<-release
+		}
+		return nil
+	}})
+	p := started(t, Config{StopTimeout: limit / 2}, w)
+	l, err := p.Reserve(prompted(t, "stuck", basic))
+	if err != nil {
+		t.Fatal(err)
+	}
+	go func() { <-began; l.Interrupt() }()
+	if err := runOf(t, l, &heard{}); !errors.Is(err, comfy.ErrInterrupted) {
+		t.Errorf("the run ended with %v", err)
+	}
+	l.Release()
+	time.Sleep(time.Minute)
+	if _, err := p.Reserve(prompted(t, "next", basic)); !errors.Is(err, comfy.ErrBusy) || !strings.Contains(p.State()[0].Problem, "cancelled prompt") {
+		t.Errorf("Reserve returned %v, and the worker's problem is %q", err, p.State()[0].Problem)
+	}
+	close(release)
+	eventually(t, p, "the worker is free again", func() bool { return p.State()[0].Problem == "" })
+	if l, err = p.Reserve(prompted(t, "next", basic)); err != nil {
+		t.Fatal(err)
+	}
+	l.Release()
+}

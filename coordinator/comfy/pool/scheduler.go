@@ -42,7 +42,7 @@ func (p *Pool) Workers() (all []comfy.WorkerStatus, revision uint64) {
 	all = make([]comfy.WorkerStatus, len(workers))
 	for i, w := range workers {
 		all[i] = comfy.WorkerStatus{
-			Name: w.registration.Name, Live: w.live, Problem: w.problem, Leased: w.lease != nil || p.adoptions[w.registration.Name] > 0, Closing: w.closing,
+			Name: w.registration.Name, Live: w.live, Problem: w.problem, Leased: w.lease != nil || w.stuck != "" || p.adoptions[w.registration.Name] > 0, Closing: w.closing,
 			Foreign: w.foreign, Models: w.loaded, Unloads: w.unloads,
 		}
 		if len(w.stats.Devices) > 0 {

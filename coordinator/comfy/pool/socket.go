@@ -25,10 +25,9 @@ type frame struct {
 // socket is the WebSocket on which a worker reports its progress.
 type socket struct{ conn *websocket.Conn }
 
-// dial opens the socket and announces support for preview metadata. It waits for the worker's first message, because
-// the worker drops a prompt's frames until it has registered the socket. If the worker supports feature flags, it
-// waits for the reply to the announcement.
-func dial(ctx context.Context, client *http.Client, base, id string, flags bool) (*socket, error) {
+// dial opens the socket and announces support for preview metadata. It waits for the worker's reply, because
+// the worker drops a prompt's frames until it has registered the socket.
+func dial(ctx context.Context, client *http.Client, base, id string) (*socket, error) {
 	dctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	conn, resp, err := websocket.Dial(dctx, base+"/ws?clientId="+url.QueryEscape(id), &websocket.DialOptions{HTTPClient: client}) //nolint:bodyclose // closed by the package
@@ -50,7 +49,7 @@ func dial(ctx context.Context, client *http.Client, base, id string, flags bool)
 			s.close()
 			return nil, fmt.Errorf("no first message: %w", err)
 		}
-		if !flags || bytes.HasPrefix(f.body, []byte(`{"type":"feature_flags"`)) || bytes.HasPrefix(f.body, []byte(`{"type": "feature_flags"`)) {
+		if bytes.HasPrefix(f.body, []byte(`{"type":"feature_flags"`)) || bytes.HasPrefix(f.body, []byte(`{"type": "feature_flags"`)) {
 			return s, nil
 		}
 	}

@@ -60,10 +60,12 @@ type worker struct {
 	inventory      inventory
 	own            ownFiles
 	stats          comfy.SystemStats
-	foreign        int      // prompts of other clients in its queue
-	recent         []string // ids of our last prompts on it
-	loaded         []string // see comfy.WorkerStatus.Models; replaced, never modified
-	unloads        uint64   // see comfy.WorkerStatus.Unloads
+	features       json.RawMessage // its feature flags, or nil
+	stuck          string          // id of a cancelled prompt that it still runs, or ""; it gets no other prompt meanwhile
+	foreign        int             // prompts of other clients in its queue
+	recent         []string        // ids of our last prompts on it
+	loaded         []string        // see comfy.WorkerStatus.Models; replaced, never modified
+	unloads        uint64          // see comfy.WorkerStatus.Unloads
 	lease          *lease
 	used           int64 // Pool.leases at its last lease
 	prompts        int64
@@ -147,16 +149,19 @@ func (w *worker) runConnection(ctx context.Context) error {
 	if err := w.fetchStatus(ctx); err != nil {
 		return err
 	}
+	features, err := w.api.features(ctx)
+	if err != nil {
+		return err
+	}
+	w.pool.mu.Lock()
+	w.features = features
+	w.pool.mu.Unlock()
 	w.connectPack(ctx)
 	if err := w.fetchClasses(ctx); err != nil {
 		return err
 	}
 	w.connectRegistered(ctx)
-	flags, err := w.api.supportsFeatureFlags(ctx)
-	if err != nil {
-		return err
-	}
-	s, err := dial(ctx, w.api.http, w.registration.URL, w.client, flags)
+	s, err := dial(ctx, w.api.http, w.registration.URL, w.client)
 	if err != nil {
 		return fmt.Errorf("open socket: %w", err)
 	}
@@ -284,6 +289,10 @@ func (w *worker) fetchStatus(ctx context.Context) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w.stats = stats
+	if w.stuck != "" && !q.has(w.stuck) {
+		w.stuck = ""
+		p.notify()
+	}
 	w.countForeign(len(q.running)+len(q.pending), q.has)
 	return nil
 }

@@ -87,8 +87,12 @@ func reply(rw http.ResponseWriter, status int, body any) {
 
 func empty(http.ResponseWriter, *http.Request) {}
 
+func featureFlags() map[string]any {
+	return map[string]any{"supports_preview_metadata": true, "max_upload_size": 104857600, "node_replacements": true, "assets": false, "local_web_sso": true}
+}
+
 func features(rw http.ResponseWriter, _ *http.Request) {
-	reply(rw, http.StatusOK, map[string]any{"supports_preview_metadata": true, "max_upload_size": 104857600})
+	reply(rw, http.StatusOK, featureFlags())
 }
 
 func (w *Worker) socket(rw http.ResponseWriter, r *http.Request) {
@@ -127,7 +131,7 @@ func (w *Worker) socket(rw http.ResponseWriter, r *http.Request) {
 		if first && json.Unmarshal(body, &m) == nil && m.Type == "feature_flags" {
 			w.mu.Lock()
 			s.metadata = m.Data.Previews
-			w.send(id, "feature_flags", map[string]any{"supports_preview_metadata": true, "max_upload_size": 104857600})
+			w.send(id, "feature_flags", featureFlags())
 			w.mu.Unlock()
 		}
 	}
@@ -276,9 +280,9 @@ func (w *Worker) info(rw http.ResponseWriter, r *http.Request) {
 func (w *Worker) stats(rw http.ResponseWriter, _ *http.Request) {
 	reply(rw, http.StatusOK, map[string]any{
 		"system": map[string]any{
-			"os": "posix", "ram_total": 64 << 30, "ram_free": 32 << 30, "comfyui_version": w.cfg.Version, "python_version": "3.12.3",
+			"os": "linux", "ram_total": 64 << 30, "ram_free": 32 << 30, "comfyui_version": w.cfg.Version, "python_version": "3.12.3",
 			"pytorch_version": "2.9.0+cu128", "embedded_python": false, "argv": w.cfg.Argv,
-			"required_frontend_version": "1.27.10", "installed_templates_version": "0.1.94", "required_templates_version": "0.1.94",
+			"required_frontend_version": "1.62.4", "installed_templates_version": "0.1.94", "required_templates_version": "0.1.94",
 		},
 		"devices": []any{map[string]any{
 			"name": "cuda:0 scripted", "type": "cuda", "index": 0, "vram_total": 24 << 30, "vram_free": 20 << 30, "torch_vram_total": 0, "torch_vram_free": 0,
@@ -392,7 +396,7 @@ func (w *Worker) sizes(rw http.ResponseWriter, r *http.Request) {
 
 func (w *Worker) replacements(rw http.ResponseWriter, _ *http.Request) {
 	if len(w.cfg.Replacements) == 0 {
-		rw.WriteHeader(http.StatusNotFound)
+		reply(rw, http.StatusOK, struct{}{})
 		return
 	}
 	reply(rw, http.StatusOK, w.cfg.Replacements)

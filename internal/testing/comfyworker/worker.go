@@ -27,7 +27,7 @@ import (
 	"github.com/distorch/distorch/internal/base/network"
 )
 
-// classes are node classes of ComfyUI 0.3.64, texts and file lists left out.
+// classes are node classes of ComfyUI 0.50, without texts and file lists. comfyui/tests/real/record_api.py writes them.
 //
 //go:embed classes.json
 var classes []byte
@@ -54,7 +54,7 @@ type Config struct {
 	// some milliseconds, and clients have races that they win by these alone.
 	Begin   time.Duration
 	Version string
-	// Replacements is what /node_replacements answers; empty: a 404, as before 0.14.
+	// Replacements is what /api/node_replacements answers. The default is an empty object.
 	Replacements json.RawMessage
 	// Sizes are those of model files, by name; nil: it does not tell them.
 	Sizes map[string]int64
@@ -127,7 +127,7 @@ type item struct {
 // Start makes a worker that answers.
 func Start(cfg Config) (*Worker, error) {
 	if cfg.Version == "" {
-		cfg.Version = "0.3.64"
+		cfg.Version = "0.50.0"
 	}
 	if cfg.Argv == nil {
 		cfg.Argv = []string{"main.py"}

@@ -20,6 +20,8 @@ type Link struct {
 	Input string
 	From  Value
 	Type  string // of the output; empty if it is not known
+	// IsInLoop is set between the start and the end of a loop. Both nodes then run in one part.
+	IsInLoop bool
 }
 
 // Node is one node of a prompt.
@@ -143,9 +145,13 @@ func (e *LinkError) Error() string {
 	if name == "" {
 		name = "*"
 	}
-	text := fmt.Sprintf("the %s link from %s to input %q of %s carries a live object, which cannot leave its worker, "+
+	why := "carries a live object, which cannot leave its worker"
+	if e.Link.IsInLoop {
+		name, why = "inner", "belongs to a loop, which runs on one worker"
+	}
+	text := fmt.Sprintf("the %s link from %s to input %q of %s %s, "+
 		"but the first node must run on %s and the second on %s; ",
-		name, describe(e.From), e.Link.Input, describe(e.To), listWorkers(e.FromWorkers), listWorkers(e.ToWorkers))
+		name, describe(e.From), e.Link.Input, describe(e.To), why, listWorkers(e.FromWorkers), listWorkers(e.ToWorkers))
 	switch len(e.Assigned) {
 	case 0:
 		return text + "install the node packs and model files of both on one worker"

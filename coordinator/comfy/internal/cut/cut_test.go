@@ -30,7 +30,7 @@ func parse(workers, text string) *Problem {
 		n.Class = strings.ToUpper(n.ID)
 		for _, word := range words[1:] {
 			name, from, _ := strings.Cut(word, ":")
-			n.Links = append(n.Links, Link{Input: strings.ToLower(name), From: Value{Node: from}, Type: name})
+			n.Links = append(n.Links, Link{Input: strings.ToLower(name), From: Value{Node: from}, Type: name, IsInLoop: name == "LOOP"})
 		}
 		if p.Nodes = append(p.Nodes, n); strings.HasPrefix(n.ID, "save") {
 			p.Outputs = append(p.Outputs, n.ID)
@@ -93,6 +93,13 @@ func TestPartition(t *testing.T) {
 			guide CONDITIONING:apply
 			sample@b CONDITIONING:guide
 			save LATENT:sample`, "a: clip text | b: net apply guide sample save"},
+		{"a loop is one part, and waits for the data of its body", "ab", `
+			start
+			save1 LOOP:start
+			image/b
+			body/a LOOP:start IMAGE:image
+			end LOOP:body LOOP:save1
+			save2/a IMAGE:end`, "b: image | a: start save1 body end save2"},
 		{"unused nodes are left out", "ab", "unused/a\nsave/b", "b: save"},
 	} {
 		parts, err := Partition(parse(c.workers, c.graph))
@@ -107,10 +114,11 @@ func TestPartitionErrors(t *testing.T) {
 		"unet@a\nlora MODEL:unet\nsave@b MODEL:lora": `the MODEL link from node lora (LORA) to input "model" of node save (SAVE) carries a live object, ` +
 			"which cannot leave its worker, but the first node must run on worker a and the second on worker b; " +
 			"assign node unet (UNET) and node save (SAVE) to the same worker",
-		"unet/a\nsave@b MODEL:unet":   "change or remove the assignment of node save (SAVE)",
-		"unet/a\nsave/b MODEL:unet":   "install the node packs and model files of both on one worker",
-		"save@a/b":                    "node save (SAVE) is assigned to worker a, which cannot run it",
-		"image@a\nsave@c IMAGE:image": "worker c cannot exchange values",
+		"start\nx/a LOOP:start\ny/b LOOP:start\nsave LOOP:x LOOP:y": "belongs to a loop, which runs on one worker",
+		"unet/a\nsave@b MODEL:unet":                                 "change or remove the assignment of node save (SAVE)",
+		"unet/a\nsave/b MODEL:unet":                                 "install the node packs and model files of both on one worker",
+		"save@a/b":                                                  "node save (SAVE) is assigned to worker a, which cannot run it",
+		"image@a\nsave@c IMAGE:image":                               "worker c cannot exchange values",
 	} {
 		p := parse("abc", graph)
 		p.CanTransfer["c"] = false

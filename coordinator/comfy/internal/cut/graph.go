@@ -130,7 +130,7 @@ func (g *graph) classify(v *vertex) {
 		e.kind = kindOfType(e.Type)
 		holdsObject := e.Type == conditioning && e.source.holdsObject
 		switch {
-		case e.kind == live || holdsObject || g.problem.Live[e.From]:
+		case e.kind == live || holdsObject || e.IsInLoop || g.problem.Live[e.From]:
 			e.kind = live
 		case len(g.problem.Suspected) > 0 && g.problem.Suspected[e.signature()]:
 			e.kind = suspected
@@ -139,6 +139,9 @@ func (g *graph) classify(v *vertex) {
 		}
 		v.holdsObject = v.holdsObject || holdsObject || entersConditioning(e.Type)
 		v.isLoader = v.isLoader && e.kind == live && e.source.isLoader
+	}
+	if slices.ContainsFunc(v.out, func(e *edge) bool { return e.IsInLoop }) {
+		v.isLoader = false
 	}
 	// A node that turns a model into data, such as a text encoder, does real work.
 	if len(v.in) > 0 && slices.ContainsFunc(v.out, func(e *edge) bool { return kindOfType(e.Type) != live }) {

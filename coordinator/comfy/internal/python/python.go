@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"unicode"
+	"unicode/utf16"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/internal/farm/pyjson"
@@ -426,4 +427,33 @@ func Encode(v any) jsontext.Value {
 	default:
 		return jsonvalue.Encode(v)
 	}
+}
+
+// DumpsLength returns the length of json.dumps(v), which puts a space after separators and escapes all but ASCII.
+func DumpsLength(v any) (n int) {
+	switch x := v.(type) {
+	case string:
+		for _, r := range x {
+			switch {
+			case strings.ContainsRune("\"\\\b\f\n\r\t", r):
+				n += len(`\n`)
+			case r < ' ' || r > '~':
+				n += len(`\u0000`) * utf16.RuneLen(r)
+			default:
+				n++
+			}
+		}
+		return n + len(`""`)
+	case []any:
+		for _, element := range x {
+			n += DumpsLength(element) + len(", ")
+		}
+	case *Dict:
+		for key, value := range x.Values {
+			n += DumpsLength(key) + len(": ") + DumpsLength(value) + len(", ")
+		}
+	default:
+		return len(pyjson.Restore(Encode(v)))
+	}
+	return max(n, len("[]")) // The brackets take the place of the last separator.
 }

@@ -19,7 +19,6 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // userPath is a path below the user's folder, without a leading slash; "." is the
@@ -35,11 +34,8 @@ func userPath(p string) (string, bool) {
 }
 
 // fileInfo describes a file; name is as it is to be shown.
-func fileInfo(name string, info fs.FileInfo, speaks version.Release) *jsonvalue.Object {
-	at := python.Encode(float64(info.ModTime().UnixMicro()) / 1e6)
-	if speaks >= version.WithMilliseconds {
-		at = jsonvalue.Encode(info.ModTime().UnixMilli())
-	}
+func fileInfo(name string, info fs.FileInfo) *jsonvalue.Object {
+	at := info.ModTime().UnixMilli()
 	return jsonvalue.Fields("path", name, "size", info.Size(), "modified", at, "created", at)
 }
 
@@ -60,7 +56,7 @@ func (s *Store) listUserData(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	on := func(name string) bool { return strings.EqualFold(q.Get(name), "true") }
-	items, speaks := []jsontext.Value{}, s.cfg.Release()
+	items := []jsontext.Value{}
 	err := s.mirror.walk(dir, func(at string, d fs.DirEntry) error {
 		switch {
 		case strings.HasPrefix(d.Name(), "."):
@@ -83,7 +79,7 @@ func (s *Store) listUserData(w http.ResponseWriter, r *http.Request) {
 			if err != nil {
 				return nil //nolint:nilerr // deleted meanwhile
 			}
-			items = append(items, fileInfo(name, info, speaks).JSON())
+			items = append(items, fileInfo(name, info).JSON())
 		case on("split"):
 			items = append(items, jsonvalue.Encode(append([]string{name}, strings.Split(name, "/")...)))
 		default:
@@ -168,8 +164,8 @@ func (s *Store) readUserData(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	info, err := s.mirror.root.Stat(at)
-	if errors.Is(err, fs.ErrNotExist) && at == "user.css" && s.cfg.Release() >= version.WithUserCSS {
-		w.Header().Set("Content-Type", "text/css")
+	if errors.Is(err, fs.ErrNotExist) && at == userCSS {
+		setFileHeaders(w.Header(), at, "text/css")
 		w.WriteHeader(http.StatusOK)
 		return
 	}
@@ -190,8 +186,22 @@ func (s *Store) readUserData(w http.ResponseWriter, r *http.Request) {
 	case !strings.HasPrefix(base, "image/") || base == "image/svg+xml": // nothing that a browser would run
 		kind = "application/octet-stream"
 	}
-	w.Header().Set("Content-Type", kind)
+	setFileHeaders(w.Header(), at, kind)
 	http.ServeContent(w, r, "", info.ModTime(), f)
+}
+
+// userCSS is the user's style sheet, which the page loads even if there is none.
+const userCSS = "user.css"
+
+// setFileHeaders makes a browser download a file of user data, unless it is the style sheet.
+func setFileHeaders(h http.Header, at, contentType string) {
+	h.Set("Content-Type", contentType)
+	h.Set("X-Content-Type-Options", "nosniff")
+	h.Set("Content-Disposition", "attachment")
+	if at == userCSS {
+		h.Set("Content-Disposition", "inline")
+		h.Set("Cache-Control", "no-cache")
+	}
 }
 
 // refuseUnreadable answers a request that needs a file that cannot be read.
@@ -268,7 +278,7 @@ func (s *Store) answerUserFile(w http.ResponseWriter, r *http.Request, at string
 		s.cfg.Fail(w, r, err)
 		return
 	}
-	reply.JSON(w, http.StatusOK, fileInfo(at, info, s.cfg.Release()).JSON())
+	reply.JSON(w, http.StatusOK, fileInfo(at, info).JSON())
 }
 
 // deleteUserData is DELETE /userdata/{file}.

@@ -15,7 +15,6 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
@@ -25,8 +24,6 @@ type Config struct {
 	Blobs        blobstore.Store // may be nil
 	MaxBodyBytes int64
 	Log          *slog.Logger
-	// Release returns the version of ComfyUI whose answers are imitated.
-	Release func() version.Release
 	// Notify adds a line to the log that ComfyUI's page shows.
 	Notify func(format string, args ...any)
 	// Query parses a request's query.

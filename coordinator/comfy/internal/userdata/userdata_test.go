@@ -18,7 +18,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
@@ -51,8 +50,7 @@ func start(t *testing.T, dir string, blobs blobstore.Store) requester {
 	t.Helper()
 	s, err := Open(t.Context(), Config{
 		Dir: dir, Blobs: blobs, MaxBodyBytes: 1 << 20, Log: slog.New(slog.DiscardHandler), Notify: t.Logf,
-		Release: func() version.Release { return version.WithUserCSS },
-		Query:   func(r *http.Request) url.Values { return r.URL.Query() },
+		Query: func(r *http.Request) url.Values { return r.URL.Query() },
 		ReadBody: func(_ http.ResponseWriter, r *http.Request) ([]byte, bool) {
 			body, err := io.ReadAll(r.Body)
 			return body, err == nil

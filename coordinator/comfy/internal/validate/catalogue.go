@@ -4,6 +4,9 @@
 package validate
 
 import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"encoding/json/jsontext"
 	"fmt"
@@ -12,6 +15,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/dynamic"
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
@@ -19,17 +23,19 @@ import (
 // class is a node class, as object_info describes it.
 type class struct {
 	name    string
-	inputs  []input // the required ones first, in the class's order
-	outputs []any   // type names; a list where an output is one of a list
-	output  bool    // an output node
-	custom  bool    // of a node pack: how it checks its inputs is not known here
-	untyped bool    // it checks the types of its links itself, or may
-	dynamic bool    // has inputs whose names depend on others' values
+	inputs  dynamic.Inputs[*input]
+	outputs []any // type names; a list where an output is one of a list
+	output  bool  // an output node
+	custom  bool  // of a node pack: how it checks its inputs is not known here
+	// mayBoundLoop is set for a node pack's class that controls the executor, as the start or end of a loop does.
+	mayBoundLoop bool
 }
 
+// input is the spec of an input.
 type input struct {
-	name     string
+	name     string // in the prompt; see class.expand
 	required bool
+	isPart   bool           // of a dynamic input
 	kind     any            // the type's name, or nil with options
 	config   jsontext.Value // [type, options]
 	options  []any          // what the value is one of
@@ -45,7 +51,7 @@ type input struct {
 // bounds or its list would be looked at. What node packs check is not known.
 func judges(class, name string) bool {
 	switch class {
-	case "Load3D", "Load3DAdvanced", "CustomCombo":
+	case "Load3D", "Load3DAdvanced", "CustomCombo", "HeyGenReferenceToVideoNode", "HeyGenImageToVideoNode", "Kling4EditVideoNode":
 		return true
 	case "SelectModelDevice", "SelectCLIPDevice", "SelectVAEDevice":
 		return name == "device"
@@ -72,8 +78,11 @@ func fileInput(class, name string) string {
 	return ""
 }
 
-// dynamicType tells the types whose inputs are expanded when a prompt is run.
-func dynamicType(kind any) bool {
+// matchType is the type of an input or output that takes the type of another.
+const matchType = "COMFY_MATCHTYPE_V3"
+
+// isSpecialType reports whether ComfyUI interprets a type itself, so that it cannot be compared by name.
+func isSpecialType(kind any) bool {
 	s, ok := kind.(string)
 	return ok && strings.HasPrefix(s, "COMFY_") && strings.HasSuffix(s, "_V3")
 }
@@ -87,30 +96,14 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 	if err != nil {
 		return nil, fmt.Errorf("object_info of %s: %w", name, err)
 	}
-	c := &class{name: name}
-	inputs, _ := o.Get("input")
-	groups, err := jsonvalue.ReadObject(inputs)
+	c := &class{name: name, custom: strings.HasPrefix(o.Text("python_module"), "custom_nodes.")}
+	c.inputs, err = dynamic.Parse(jsonvalue.Get(o, "input"), func(inputName string, spec jsontext.Value) (*input, error) {
+		in, err := readInput(name, jsonvalue.Member{Name: inputName, Value: spec})
+		in.judged = c.custom || judges(name, inputName)
+		return &in, err
+	})
 	if err != nil {
-		return nil, fmt.Errorf("object_info of %s: input: %w", name, err)
-	}
-	for _, group := range []string{"required", "optional"} {
-		members, ok := groups.Get(group)
-		if !ok || members.Kind() == 'n' {
-			continue
-		}
-		named, err := jsonvalue.ReadObject(members)
-		if err != nil {
-			return nil, fmt.Errorf("object_info of %s: %s: %w", name, group, err)
-		}
-		for _, m := range named.Members() {
-			in, err := readInput(name, m)
-			if err != nil {
-				return nil, fmt.Errorf("object_info of %s: input %s: %w", name, m.Name, err)
-			}
-			in.required = group == "required"
-			c.dynamic = c.dynamic || dynamicType(in.kind)
-			c.inputs = append(c.inputs, in)
-		}
+		return nil, fmt.Errorf("object_info of %s: %w", name, err)
 	}
 	if outputs, ok := o.Get("output"); ok && outputs.Kind() == '[' {
 		parsed, err := python.Parse(outputs)
@@ -121,14 +114,33 @@ func readClass(name string, info json.RawMessage) (*class, error) {
 	}
 	flag, _ := o.Get("output_node")
 	c.output = flag.Kind() == 't'
-	module, _ := o.Get("python_module")
-	path, _ := jsonvalue.AsText(module)
-	c.custom = strings.HasPrefix(path, "custom_nodes.")
-	c.untyped = c.custom || name == "TripoConversionNode"
-	for i := range c.inputs {
-		c.inputs[i].judged = c.custom || judges(name, c.inputs[i].name)
-	}
+	groups, _ := jsonvalue.ReadObject(jsonvalue.Get(o, "input"))
+	c.mayBoundLoop = c.custom && bytes.Contains(jsonvalue.Get(groups, "hidden"), []byte(`"EXECUTION_LIST"`))
 	return c, nil
+}
+
+// expand returns the inputs that a node of the class has with these values.
+func (c *class) expand(values *jsonvalue.Object) ([]input, *dynamic.Error) {
+	expanded, err := dynamic.Expand(c.inputs, values)
+	inputs := make([]input, len(expanded))
+	for i, in := range expanded {
+		inputs[i] = *in.Spec
+		inputs[i].name, inputs[i].required, inputs[i].isPart = in.Name, in.IsRequired, in.Name != in.Spec.name
+		if isSpecialType(in.Spec.kind) && in.Spec.kind != matchType && !in.IsDynamic() {
+			inputs = append(inputs, linkedParts(in.Name, values)...)
+		}
+	}
+	return inputs, err
+}
+
+// linkedParts returns the linked parts of a dynamic input of an unknown kind, so that their sources are validated.
+func linkedParts(name string, values *jsonvalue.Object) (parts []input) {
+	for _, m := range values.Members() {
+		if strings.HasPrefix(m.Name, name+".") && m.Value.Kind() == '[' {
+			parts = append(parts, input{name: m.Name, kind: "*", config: jsontext.Value(`["*",{}]`)})
+		}
+	}
+	return parts
 }
 
 func readInput(class string, m jsonvalue.Member) (in input, err error) {
@@ -201,6 +213,7 @@ type Catalogue struct {
 	infos   map[string]json.RawMessage
 	classes map[string]*class
 	all     []byte // GET /object_info
+	digest  string // of all
 }
 
 func (c *Catalogue) refresh() {
@@ -249,6 +262,20 @@ func (c *Catalogue) Info(name string) []byte {
 func (c *Catalogue) All() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.encode()
+	return c.all
+}
+
+// Digest returns 32 hexadecimal digits that change when All does.
+func (c *Catalogue) Digest() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.encode()
+	return c.digest
+}
+
+// encode brings all and digest up to date. c.mu is held.
+func (c *Catalogue) encode() {
 	c.refresh()
 	if c.all == nil {
 		o := &jsonvalue.Object{}
@@ -256,8 +283,9 @@ func (c *Catalogue) All() []byte {
 			o.Set(name, jsontext.Value(c.infos[name]))
 		}
 		c.all = o.JSON()
+		sum := sha256.Sum256(c.all)
+		c.digest = hex.EncodeToString(sum[:16])
 	}
-	return c.all
 }
 
 // Choices returns the texts that an input's menu offers. It is empty for an unknown class or input.
@@ -267,8 +295,8 @@ func (c *Catalogue) Choices(className, inputName string) (choices []string) {
 		return nil
 	}
 	for _, in := range k.inputs {
-		for _, option := range in.options {
-			if choice, ok := option.(string); ok && in.name == inputName {
+		for _, option := range in.Spec.options {
+			if choice, ok := option.(string); ok && in.Name == inputName {
 				choices = append(choices, choice)
 			}
 		}

@@ -12,7 +12,6 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // link validates an input that another node gives: [node_id, slot].
@@ -36,7 +35,7 @@ func (v *Validator) link(n *node, in *input, value jsontext.Value, out *verdict,
 	}
 	// A node pack's types may compare in ways of their own, which object_info does not
 	// show; the worker judges.
-	if !n.class.untyped && !from.class.custom && !dynamicType(in.kind) && !matches(received, in) {
+	if !n.class.custom && !from.class.custom && !isSpecialType(in.kind) && !matches(received, in) {
 		out.add("return_type_mismatch", "Return type mismatch between linked nodes",
 			fmt.Sprintf("%s, received_type(%s) mismatch input_type(%s)", in.name, python.Str(received), python.Str(in.kind)),
 			jsonvalue.Fields("input_name", in.name, "input_config", in.config, "received_type", python.Encode(received), "linked_node", value))
@@ -101,7 +100,7 @@ func outputType(c *class, slot jsontext.Value) (any, *python.Exception) {
 func matches(received any, in *input) bool {
 	a, textA := received.(string)
 	b, textB := in.kind.(string)
-	if a == "*" || b == "*" || dynamicType(received) {
+	if a == "*" || b == "*" || isSpecialType(received) {
 		return true
 	}
 	if !textA || !textB {
@@ -122,12 +121,9 @@ func matches(received any, in *input) bool {
 // shownCycle is how many nodes of a cycle are named.
 const shownCycle = 32
 
-// cycle returns the verdict of a node that is part of a dependency cycle. For releases before
-// version.WithCycles, the verdict is invalid but has no error.
+// cycle returns the verdict of a node that is part of a dependency cycle.
 func (v *Validator) cycle(n *node) *verdict {
-	if v.speaks < version.WithCycles {
-		return &verdict{}
-	}
+	v.hasCycle = true
 	round := v.path[slices.Index(v.path, n):]
 	named := round[:min(len(round), shownCycle)]
 	var ids, steps []string
@@ -143,7 +139,7 @@ func (v *Validator) cycle(n *node) *verdict {
 		v.done[m.id] = &verdict{}
 	}
 	for _, m := range named {
-		v.done[m.id].add("dependency_cycle", "The node needs its own output", way, jsonvalue.Fields("node_id", m.id, "cycle_nodes", ids))
+		v.done[m.id].add("dependency_cycle", "Dependency cycle detected", way, jsonvalue.Fields("node_id", m.id, "cycle_nodes", ids))
 	}
 	return v.done[n.id]
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/dynamic"
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
@@ -69,6 +70,9 @@ func (v *Validator) literal(n *node, in *input, raw jsontext.Value, out *verdict
 			return nil
 		}
 	}
+	if key, ok := value.(string); ok && in.kind == dynamic.Combo { // The key is listed, or the input would not be validated.
+		n.choices = append(n.choices, Choice{Node: n.id, Class: n.class.name, Input: in.name, Value: key})
+	}
 	if in.choice {
 		v.choose(n, in, value, raw, out)
 	}
@@ -110,19 +114,19 @@ func (v *Validator) choose(n *node, in *input, value any, raw jsontext.Value, ou
 	if l, ok := value.([]any); ok && in.several {
 		picked = l
 	}
-	listed := true
+	var unlisted []any
 	for _, p := range picked {
 		if !contains(in.options, p) {
-			listed = false
+			unlisted = append(unlisted, p)
 		} else if s, ok := p.(string); ok {
 			n.choices = append(n.choices, Choice{Node: n.id, Class: n.class.name, Input: in.name, Value: s})
 		}
 	}
-	if folder, ok := value.(string); !listed && ok && v.hasFolder != nil {
-		listed = v.hasFolder(in.name, folder)
+	if folder, ok := value.(string); unlisted != nil && ok && v.hasFolder != nil && v.hasFolder(in.name, folder) {
+		return
 	}
-	if !listed && !in.judged {
-		notListed(in, value, raw, out)
+	if unlisted != nil && !in.judged {
+		notListed(in, unlisted, raw, out)
 	}
 }
 
@@ -145,12 +149,16 @@ func respelt(options []any, value any) (any, bool) {
 
 func slashed(path string) string { return strings.ReplaceAll(path, `\`, "/") }
 
-func notListed(in *input, value any, raw jsontext.Value, out *verdict) {
+func notListed(in *input, values []any, raw jsontext.Value, out *verdict) {
+	shown := make([]string, len(values))
+	for i, value := range values {
+		shown[i] = python.Repr(value)
+	}
 	config, options := in.config, python.Repr(in.options)
 	if len(in.options) > longList {
 		config, options = jsontext.Value("null"), fmt.Sprintf("(list of length %d)", len(in.options))
 	}
-	out.add("value_not_in_list", "Value not in list", fmt.Sprintf("%s: '%s' not in %s", in.name, python.Str(value), options),
+	out.add("value_not_in_list", "Value not in list", fmt.Sprintf("%s: %s not in %s", in.name, strings.Join(shown, ", "), options),
 		jsonvalue.Fields("input_name", in.name, "input_config", config, "received_value", raw))
 }
 
@@ -170,7 +178,7 @@ func (v *Validator) file(n *node, in *input, value any, raw jsontext.Value, out 
 			continue
 		}
 		if in.checks == "" {
-			notListed(in, value, raw, out)
+			notListed(in, []any{p}, raw, out)
 			return
 		}
 		out.add("custom_validation_failed", "Custom validation failed for node",

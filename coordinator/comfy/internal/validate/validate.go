@@ -16,7 +16,6 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
-	"github.com/distorch/distorch/coordinator/comfy/internal/version"
 )
 
 // deepest is how long a chain of links may be. ComfyUI gives up at Python's
@@ -77,13 +76,12 @@ func (v *verdict) add(kind, message, details string, info *jsonvalue.Object) {
 }
 
 // Validator checks one prompt against the node classes, and converts its values in place. It returns
-// the errors of ComfyUI v0.3.64, with the later changes up to Config.Release.
+// the errors of ComfyUI 0.50.
 type Validator struct {
 	class          func(name string) (*class, error)
 	hasFile        func(name string) bool
 	hasFolder      func(input, name string) bool
 	explainMissing func(class string) string
-	speaks         version.Release
 	// replacements are those of node classes, by the old one; asked for when one is missing.
 	replacements func() map[string]Replacement
 
@@ -92,12 +90,13 @@ type Validator struct {
 	done  map[string]*verdict
 	open  map[string]bool // nodes whose validation has begun
 	path  []*node         // the same, each linked to the next
+
+	hasCycle bool
 }
 
 // Config describes the workers for which a prompt is validated.
 type Config struct {
 	Catalogue *Catalogue
-	Release   version.Release
 	// HasFile reports whether a file input's text, such as "a/b.png [output]", names a known file.
 	HasFile func(name string) bool
 	// HasFolder reports whether a menu's text names an uploaded folder, which no worker lists. It may be nil.
@@ -111,7 +110,7 @@ type Config struct {
 // New returns a validator for one prompt.
 func New(c Config) *Validator {
 	return &Validator{
-		class: c.Catalogue.class, speaks: c.Release, hasFile: c.HasFile, hasFolder: c.HasFolder,
+		class: c.Catalogue.class, hasFile: c.HasFile, hasFolder: c.HasFolder,
 		replacements: c.Replacements, explainMissing: c.ExplainMissing,
 	}
 }
@@ -127,11 +126,6 @@ type Checked struct {
 
 // Check validates the outputs that want selects. It returns an error where ComfyUI answers 500.
 func (v *Validator) Check(prompt jsontext.Value, want func(id string) bool) (*Checked, *Refusal, error) {
-	if k := prompt.Kind(); k == '[' || k == '"' {
-		if string(prompt) == "[]" || string(prompt) == `""` {
-			return nil, noOutputs(), nil
-		}
-	}
 	graph, err := jsonvalue.ReadObject(prompt)
 	if err != nil {
 		return nil, nil, fmt.Errorf("prompt is %s, not an object", jsonvalue.KindName(prompt))
@@ -218,23 +212,23 @@ func (v *Validator) read(m jsonvalue.Member) (*node, *Refusal, error) {
 // missing returns the refusal for a node whose class is absent or unknown to all workers. advice is
 // appended to the details.
 func (v *Validator) missing(n *node, class jsontext.Value, advice string) *Refusal {
-	r := &Refusal{Kind: "invalid_prompt", Message: "Cannot execute because a node is missing the class_type property.", Details: "Node ID '#" + n.id + "'" + advice}
-	value, _ := python.Parse(class)
-	if r.lacksClass = class != nil; r.lacksClass {
-		r.Message = fmt.Sprintf("Cannot execute because node %s does not exist.", python.Str(value))
+	about, _ := jsonvalue.ReadObject(jsonvalue.Get(n.fields, "_meta"))
+	title, hasTitle := about.Get("title")
+	if !hasTitle {
+		title = class
 	}
-	if v.speaks < version.WithMissingNode {
-		return r
+	name, _ := python.Parse(orNull(title))
+	r := &Refusal{
+		Kind: "missing_node_type", Message: fmt.Sprintf("Node '%s' not found. The custom node may not be installed.", python.Str(name)),
+		Details: "Node ID '#" + n.id + "'" + advice, lacksClass: class != nil,
+		info: jsonvalue.Fields("node_id", n.id, "class_type", orNull(class), "node_title", orNull(title)),
 	}
-	r.Kind = "missing_node_type"
-	about, _ := n.fields.Get("_meta")
-	title := class
-	if o, err := jsonvalue.ReadObject(about); err == nil {
-		if given, ok := o.Get("title"); ok {
-			title = given
+	if class == nil {
+		if !python.Bool(name) {
+			name = "ID #" + n.id
 		}
+		r.Message = fmt.Sprintf("Node '%s' has no class_type. The workflow may be corrupted or a custom node is missing.", python.Str(name))
 	}
-	r.info = jsonvalue.Fields("node_id", n.id, "class_type", orNull(class), "node_title", orNull(title))
 	return r
 }
 
@@ -264,21 +258,42 @@ func (v *Validator) judge(outputs []*node) (*Checked, *Refusal, error) {
 		details = append(details, verdict.text...)
 	}
 	errors := v.nodeErrors(bad)
+	if e := v.checkLoops(outputs); e != nil {
+		v.addLoopError(errors, e)
+		good = slices.DeleteFunc(good, func(id string) bool { _, found := slices.BinarySearch(e.Outputs, id); return found })
+		details = append(details, e.Message+": "+e.Details)
+	}
 	if len(good) == 0 {
 		return nil, &Refusal{Kind: "prompt_outputs_failed_validation", Message: "Prompt outputs failed validation", Details: strings.Join(details, "\n"), Nodes: errors}, nil
 	}
 	c := &Checked{Outputs: good, NodeErrors: errors}
 	c.Graph, c.Shown = v.graph()
+	var refused *Refusal
 	v.upstream(good, func(n *node) bool {
-		c.Choices = append(c.Choices, n.choices...)
-		return true
+		c.Choices, refused = append(c.Choices, n.choices...), refuseChat(n)
+		return refused == nil
 	})
+	if refused != nil {
+		return nil, refused, nil
+	}
 	for _, n := range v.nodes {
 		c.Classes = append(c.Classes, n.class.name)
 	}
 	slices.Sort(c.Classes)
 	c.Classes = slices.Compact(c.Classes)
 	return c, nil, nil
+}
+
+// refuseChat returns a refusal if a node waits for a message on /api/chat/input, which the endpoint does not serve.
+// Such a prompt would block its worker until that restarts, because ComfyUI cannot interrupt the wait.
+func refuseChat(n *node) *Refusal {
+	if n.class.name != "ChatInput" || n.class.custom {
+		return nil
+	}
+	return &Refusal{
+		Kind: "invalid_prompt", Message: "Cannot execute because the remote worker endpoint does not forward chat messages.",
+		Details: "node " + n.id + " (ChatInput) would wait forever; run this workflow in a worker's own ComfyUI",
+	}
 }
 
 // verdictOf is the verdict of a node whose validation raised; info is what the
@@ -324,20 +339,14 @@ func (v *Validator) node(n *node, depth int) (*verdict, *python.Exception) {
 		n.inputs = &jsonvalue.Object{} // of a list: no input is in it
 	}
 	out := &verdict{valid: true}
-	for i := range n.class.inputs {
-		if raised := v.input(n, &n.class.inputs[i], out, depth); raised != nil {
-			return nil, raised
-		}
+	inputs, invalid := n.class.expand(n.inputs)
+	if invalid != nil {
+		out.add("invalid_dynamic_input", "Invalid dynamic input", invalid.Message, jsonvalue.Fields("input_name", invalid.Input))
+		inputs = nil
 	}
-	if n.class.dynamic {
-		for _, m := range n.inputs.Members() {
-			if slices.ContainsFunc(n.class.inputs, func(in input) bool { return in.name == m.Name }) || m.Value.Kind() != '[' {
-				continue
-			}
-			any := input{name: m.Name, kind: "*", config: jsonvalue.Array(jsonvalue.Text("*"), (&jsonvalue.Object{}).JSON())}
-			if raised := v.input(n, &any, out, depth); raised != nil {
-				return nil, raised
-			}
+	for i := range inputs {
+		if raised := v.input(n, &inputs[i], out, depth); raised != nil {
+			return nil, raised
 		}
 	}
 	if cycle := v.done[n.id]; cycle != nil {
@@ -351,8 +360,12 @@ func (v *Validator) node(n *node, depth int) (*verdict, *python.Exception) {
 func (v *Validator) input(n *node, in *input, out *verdict, depth int) *python.Exception {
 	value, ok := n.inputs.Get(in.name)
 	if !ok {
-		if in.required && !dynamicType(in.kind) {
-			out.add("required_input_missing", "Required input is missing", in.name, jsonvalue.Fields("input_name", in.name))
+		if in.required && (in.kind == matchType || !isSpecialType(in.kind)) { // An unknown dynamic type may need no value.
+			shown := in.name
+			if in.isPart {
+				shown = shown[strings.LastIndexByte(shown, '.')+1:]
+			}
+			out.add("required_input_missing", "Required input is missing", shown, jsonvalue.Fields("input_name", in.name))
 		}
 		return nil
 	}

@@ -31,6 +31,9 @@ func testClasses() map[string]json.RawMessage {
 		"Model3D":   class(`{"file":[["a.obj"],{"file_upload":true}]}`, `{}`, `[]`, `,"output_node":true`),
 		"LoadImage": class(`{"image":[["a.png"],{"image_upload":true}]}`, `{}`, `["IMAGE"]`, `,"output_node":true`),
 		"Dynamic":   class(`{"mode":["COMFY_DYNAMICCOMBO_V3",{"options":[]}],"images":["COMFY_AUTOGROW_V3",{}]}`, `{}`, `["COMFY_MATCHTYPE_V3"]`, `,"output_node":true`),
+		"Slot":      class(`{}`, `{"x":["COMFY_DYNAMICSLOT_V3",{"slotType":"INT","inputs":{"required":{"n":["INT"]}}}]}`, `[]`, `,"output_node":true`),
+		"StartLoop": class(`{}`, `{}`, `["INT"]`, ``),
+		"PackEnd":   class(`{"x":["*"]}`, `{},"hidden":{"execution_list":["EXECUTION_LIST"]}`, `[]`, `,"output_node":true,"python_module":"custom_nodes.pack"`),
 		"Broken":    json.RawMessage(`{"input":7}`),
 	}
 }
@@ -101,15 +104,15 @@ func TestValidation(t *testing.T) {
 	good := func(inputs string) string { return "200 " + sink(inputs) + " outputs [k]" }
 	for _, tc := range []struct{ name, prompt, want string }{
 		{"nothing", `{}`, "400 prompt_no_outputs: Prompt has no outputs []"},
-		{"an empty text", `""`, "400 prompt_no_outputs: Prompt has no outputs []"},
+		{"an empty text", `""`, "500 prompt is a text, not an object"},
 		{"a text", `"x"`, "500 prompt is a text, not an object"},
 		{"a list", `[1]`, "500 prompt is a list, not an object"},
 		{"a number", `7`, "500 prompt is a number, not an object"},
 		{"a node that is a number", `{"1":5}`, "500 node 1 is a number, not an object"},
-		{"a node that is a list", `{"1":[]}`, "400 invalid_prompt: Cannot execute because a node is missing the class_type property. [Node ID '#1']"},
-		{"a class that is a number", `{"1":{"class_type":5}}`, "400 invalid_prompt: Cannot execute because node 5 does not exist. [Node ID '#1': no worker has 5]"},
+		{"a node that is a list", `{"1":[]}`, "400 missing_node_type: Node 'ID #1' has no class_type. The workflow may be corrupted or a custom node is missing. [Node ID '#1']"},
+		{"a class that is a number", `{"1":{"class_type":5}}`, "400 missing_node_type: Node '5' not found. The custom node may not be installed. [Node ID '#1': no worker has 5]"},
 		{"a class that is a list", `{"1":{"class_type":[]}}`, "500 class_type of node 1 is a list, not a string"},
-		{"a class that cannot be read", `{"1":{"class_type":"Broken"}}`, "400 invalid_prompt: Cannot execute because node Broken does not exist. [Node ID '#1': its worker describes it in a way that cannot be read: object_info of Broken: input: a number where an object is expected]"},
+		{"a class that cannot be read", `{"1":{"class_type":"Broken"}}`, "400 missing_node_type: Node 'Broken' not found. The custom node may not be installed. [Node ID '#1': its worker describes it in a way that cannot be read: object_info of Broken: input: a number where an object is expected]"},
 		{"no output node", `{"1":{"class_type":"Source","inputs":{}}}`, "400 prompt_no_outputs: Prompt has no outputs []"},
 		{"an output without inputs", `{"1":{"class_type":"Sink"}}`, bad + "[Exception when validating node: 'inputs']\n1 exception_during_validation: 'inputs'"},
 		{"inputs that are null", `{"1":{"class_type":"Sink","inputs":null}}`, bad + "[Exception when validating node: argument of type 'NoneType' is not iterable]\n1 exception_during_validation: argument of type 'NoneType' is not iterable"},
@@ -124,12 +127,12 @@ func TestValidation(t *testing.T) {
 		{"a bound of what is no number", sink(`"odd":"x"`), bad + "[Exception when validating node: '<' not supported between instances of 'str' and 'int']\nk exception_during_validation: '<' not supported between instances of 'str' and 'int'"},
 		{"infinity exceeds a bound", sink(`"float":"inf"`), bad + "[Value inf bigger than max of 1e-05: float]\nk value_bigger_than_max: float"},
 		{"NaN exceeds no bound", sink(`"float":NaN,"text":-Infinity`), good(`"float":` + pyjson.NaN + `,"text":"-inf"`)},
-		{"NaN is in no list", sink(`"combo":NaN`), bad + "[Value not in list: combo: 'nan' not in ['x', 'y']]\nk value_not_in_list: combo: 'nan' not in ['x', 'y']"},
+		{"NaN is in no list", sink(`"combo":NaN`), bad + "[Value not in list: combo: nan not in ['x', 'y']]\nk value_not_in_list: combo: nan not in ['x', 'y']"},
 
 		{"in a list", sink(`"list":"b","combo":"y"`), good(`"list":"b","combo":"y"`) + " Sink.list=b Sink.combo=y"},
 		{"as equal as Python has it", sink(`"list":1`), good(`"list":1`)},
 		{"not in a list", sink(`"list":"c"`), bad + "[Value not in list: list: 'c' not in ['a', 'b', 3, True]]\nk value_not_in_list: list: 'c' not in ['a', 'b', 3, True]"},
-		{"not in a combo", sink(`"combo":5`), bad + "[Value not in list: combo: '5' not in ['x', 'y']]\nk value_not_in_list: combo: '5' not in ['x', 'y']"},
+		{"not in a combo", sink(`"combo":5`), bad + "[Value not in list: combo: 5 not in ['x', 'y']]\nk value_not_in_list: combo: 5 not in ['x', 'y']"},
 		{"several of a list", sink(`"several":{"__value__":["x","y"]}`), "200 " + sink(`"several":["x","y"]`) + " outputs [k] worker's " + sink(`"several":{"__value__":["x","y"]}`) + " Sink.several=x Sink.several=y"},
 		{"a list that the client fetches", sink(`"remote":"whatever"`), good(`"remote":"whatever"`)},
 		{"a wrapped text", sink(`"text":{"__value__":["s",0]}`), good(`"text":"['s', 0]"`)},
@@ -156,7 +159,10 @@ func TestValidation(t *testing.T) {
 		{"a node pack checks for itself", `{"1":{"class_type":"Custom","inputs":{"file":"b.png"}}}`, `200 {"1":{"class_type":"Custom","inputs":{"file":"b.png"}}} outputs [1]`},
 		{"dynamic inputs", `{"s":{"class_type":"Source","inputs":{}},"1":{"class_type":"Dynamic","inputs":{"mode":"a","mode.x":["s",0]}}}`, `200 {"s":{"class_type":"Source","inputs":{}},"1":{"class_type":"Dynamic","inputs":{"mode":"a","mode.x":["s",0]}}} outputs [1]`},
 		{"a dynamic input that leads nowhere", `{"1":{"class_type":"Dynamic","inputs":{"images.0":["s",0]}}}`, bad + "[Exception when validating node: 's']\n1 exception_during_validation: 's'"},
-		{"a node that is its own input", `{"1":{"class_type":"Dynamic","inputs":{"x":["1",0]}}}`, bad + "[]"},
+		{"a node that is its own input", `{"1":{"class_type":"Dynamic","inputs":{"images.x":["1",0]}}}`, bad + "[Dependency cycle detected: 1 (Dynamic) -> 1 (Dynamic)]\n1 dependency_cycle: 1 (Dynamic) -> 1 (Dynamic)"},
+		{"an unconnected slot", `{"1":{"class_type":"Slot","inputs":{}}}`, `200 {"1":{"class_type":"Slot","inputs":{}}} outputs [1]`},
+		{"a connected slot", `{"s":{"class_type":"Source","inputs":{}},"1":{"class_type":"Slot","inputs":{"x":["s",0]}}}`, bad + "[Required input is missing: n]\n1 required_input_missing: n"},
+		{"a loop that a node pack may close", `{"1":{"class_type":"StartLoop","inputs":{}},"2":{"class_type":"PackEnd","inputs":{"x":["1",0]}}}`, `200 {"1":{"class_type":"StartLoop","inputs":{}},"2":{"class_type":"PackEnd","inputs":{"x":["1",0]}}} outputs [2]`},
 		{"one output of two", `{"s":{"class_type":"Source","inputs":{}},"1":{"class_type":"Custom","inputs":{"file":"a.png"}},"2":{"class_type":"Custom","inputs":{}}}`,
 			`200 {"s":{"class_type":"Source","inputs":{}},"1":{"class_type":"Custom","inputs":{"file":"a.png"}},"2":{"class_type":"Custom","inputs":{}}} outputs [1] Custom.file=a.png` + "\n2 required_input_missing: file"},
 	} {
@@ -175,9 +181,9 @@ func chain(n int, closed bool) string {
 	for i := range n {
 		inputs := `{}`
 		if i > 0 {
-			inputs = fmt.Sprintf(`{"x":["%d",0]}`, i-1)
+			inputs = fmt.Sprintf(`{"images.x":["%d",0]}`, i-1)
 		} else if closed {
-			inputs = fmt.Sprintf(`{"x":["%d",0]}`, n-1)
+			inputs = fmt.Sprintf(`{"images.x":["%d",0]}`, n-1)
 		}
 		fmt.Fprintf(&b, `"%d":{"class_type":"Dynamic","inputs":%s},`, i, inputs)
 	}
@@ -193,7 +199,7 @@ func TestChainsAndCycles(t *testing.T) {
 		closed bool
 		want   string
 	}{{1000, false, "200 "}, {3, true, nothing}, {1000, true, nothing}} {
-		if got := outcome(t, chain(tc.n, tc.closed)); !strings.HasPrefix(got, tc.want) || strings.Contains(got, "\n") {
+		if got := outcome(t, chain(tc.n, tc.closed)); !strings.HasPrefix(got, tc.want) || strings.Contains(got, "dependency_cycle") != tc.closed {
 			t.Errorf("chain of %d, closed %v: %.200s", tc.n, tc.closed, got)
 		}
 	}

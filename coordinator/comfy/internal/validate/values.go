@@ -30,18 +30,21 @@ func (v *Validator) Load(graph *jsonvalue.Object, outputs []string) (map[string]
 // CheckValue validates one value of an input. It returns the converted value and its choices.
 func (v *Validator) CheckValue(id, name string, value jsontext.Value) (jsontext.Value, []Choice, error) {
 	class := v.byID[id].class
-	i := slices.IndexFunc(class.inputs, func(in input) bool { return in.name == name })
+	inputs, invalid := class.expand(v.byID[id].inputs.With(name, value))
+	i := slices.IndexFunc(inputs, func(in input) bool { return in.name == name })
 	switch {
-	case i < 0 && (class.dynamic || class.custom): // Only the worker knows all inputs of such a class.
+	case invalid != nil:
+		return nil, nil, invalid
+	case i < 0 && (class.inputs.HasDynamic() || class.custom): // It may depend on another varied value, or only the worker knows it.
 		return value, nil, nil
 	case i < 0:
 		return nil, nil, fmt.Errorf("the class %s has no such input", class.name)
 	}
-	if class.inputs[i].kind == "INT" && hasFraction(value) {
+	if inputs[i].kind == "INT" && hasFraction(value) {
 		return nil, nil, errors.New("the input takes whole numbers")
 	}
 	n, out := &node{id: id, class: class, inputs: jsonvalue.Fields(name, value)}, &verdict{valid: true}
-	if raised := v.literal(n, &class.inputs[i], value, out); raised != nil {
+	if raised := v.literal(n, &inputs[i], value, out); raised != nil {
 		return nil, nil, raised
 	}
 	if !out.valid {
