@@ -262,7 +262,7 @@ backup:
 # `livenessProbe`. They have a startup or liveness probe only if you set one of its fields.
 comfyui:
   enabled: false
-  # An image with ComfyUI 0.3.64 or newer and all that it needs. distorch's nodes are added.
+  # An image with ComfyUI 0.48 or newer and all that it needs. distorch's nodes are added.
   image: ""
   # The command that starts ComfyUI.
   command: [python3, main.py]

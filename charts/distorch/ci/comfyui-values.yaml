@@ -2,7 +2,7 @@ agents:
   ram: {memory: 16Gi}
 comfyui:
   enabled: true
-  image: registry.example.com/studio/comfyui:0.33
+  image: registry.example.com/studio/comfyui:0.50
   directory: /opt/ComfyUI
   args: [--lowvram]
   allow: [10.0.0.0/8]

@@ -31,7 +31,7 @@ agents:
         securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 comfyui:
   enabled: true
-  image: registry.example.com/comfyui:0.33
+  image: registry.example.com/comfyui:0.50
   gpu: {vendor: nvidia, access: dra, runtimeClass: nvidia}
   allow: [10.0.0.0/8]
   service: {type: LoadBalancer}

@@ -1,7 +1,7 @@
 {{- $c := .Values.comfyui }}
 {{- if $c.enabled }}
 {{- if not $c.image }}
-  {{- fail "comfyui.image: name an image with ComfyUI 0.3.64 or newer and all that it needs" }}
+  {{- fail "comfyui.image: name an image with ComfyUI 0.48 or newer and all that it needs" }}
 {{- end }}
 {{- if gt (int $c.workers.min) (int $c.workers.max) }}
   {{- fail (printf "comfyui.workers: min, %v, is more than max, %v" $c.workers.min $c.workers.max) }}
