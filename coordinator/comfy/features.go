@@ -33,7 +33,7 @@ func (s *Server) showFeatures(w http.ResponseWriter, _ *http.Request) {
 func (s *Server) features() jsontext.Value {
 	flags := fields(previewMetadataFlag, true, textMetadataFlag, true, "max_upload_size", s.cfg.MaxUploadBytes, "node_replacements", true,
 		"assets", false, "deploy_to_cloud", false, "server_boot_id", s.cat.Digest())
-	ofWorker, _ := readObject(jsontext.Value(s.cfg.Backend.Stats().Features))
+	ofWorker, _ := readObject(s.cfg.Backend.Stats().Features)
 	for _, name := range pageFlags() {
 		if value, ok := ofWorker.Get(name); ok {
 			flags.Set(name, value)

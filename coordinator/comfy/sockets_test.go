@@ -622,7 +622,7 @@ func replayHistory(t *testing.T, l ledger) {
 	b.plays(func(_ context.Context, p *Prompt, sink Sink, _ <-chan struct{}) error {
 		say(sink, "execution_start", `{"prompt_id":%q,"timestamp":1}`, p.ID)
 		say(sink, "execution_cached", `{"nodes":[],"prompt_id":%q,"timestamp":1}`, p.ID)
-		emit(m, sink, textFrame("executed", fields("node", "2", "output", jsontext.Value(one.Entry.Outputs["2"]), "prompt_id", p.ID).JSON()).data, false)
+		emit(m, sink, textFrame("executed", fields("node", "2", "output", one.Entry.Outputs["2"], "prompt_id", p.ID).JSON()).data, false)
 		return nil
 	})
 	for i := 4; i <= 6; i++ {

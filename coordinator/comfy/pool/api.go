@@ -273,19 +273,19 @@ func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replaceme
 	return out, nil
 }
 
-// prompt queues a prompt and returns the id that the worker gave it.
-func (a api) prompt(ctx context.Context, body any) (string, error) {
+// prompt queues a prompt.
+func (a api) prompt(ctx context.Context, body any) error {
 	raw, err := a.read(ctx, http.MethodPost, "/api/prompt", nil, body, maxResponseBytes)
 	if err != nil {
-		return "", err
+		return err
 	}
 	var answer struct {
 		PromptID string `json:"prompt_id"`
 	}
 	if err := json.Unmarshal(raw, &answer); err != nil || answer.PromptID == "" {
-		return "", fmt.Errorf("/api/prompt: the answer has no prompt_id: %.200s", raw)
+		return fmt.Errorf("/api/prompt: the answer has no prompt_id: %.200s", raw)
 	}
-	return answer.PromptID, nil
+	return nil
 }
 
 // history returns the history entry of one prompt. ok is false until the prompt has ended.
@@ -313,7 +313,6 @@ func (a api) withdraw(ctx context.Context, id string) error {
 	if qerr != nil {
 		return errors.Join(err, qerr)
 	}
-	// A ComfyUI that does not know prompt_id interrupts whatever runs.
 	if !slices.Contains(q.running, id) {
 		return err
 	}

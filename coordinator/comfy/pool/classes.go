@@ -6,7 +6,6 @@ package pool
 import (
 	"bytes"
 	"encoding/json"
-	"encoding/json/jsontext"
 	"fmt"
 	"maps"
 	"slices"
@@ -90,9 +89,7 @@ func (c *class) parseTree(info *object) {
 	if !bytes.Contains(groups, []byte(`"COMFY_`)) { // Most classes need no second pass.
 		return
 	}
-	tree, err := dynamic.Parse(jsontext.Value(groups), func(_ string, spec jsontext.Value) (input, error) {
-		return parseInput(json.RawMessage(spec)), nil
-	})
+	tree, err := dynamic.Parse(groups, func(_ string, spec json.RawMessage) (input, error) { return parseInput(spec), nil })
 	if err != nil || !tree.HasDynamic() {
 		return
 	}
@@ -116,14 +113,12 @@ func (c class) inputsOf(n node) map[string]input {
 }
 
 // mapAllInputs is mapInputs, and includes the parts of dynamic inputs. A place is a group, or a path to a nested one.
-func mapAllInputs(info *object, fn func(place, name string, spec json.RawMessage) json.RawMessage) *object {
+func mapAllInputs(info *object, fn dynamic.Rewriter) *object {
 	groups, ok := info.Get("input")
 	if !ok {
 		return info
 	}
-	return info.With("input", json.RawMessage(dynamic.Rewrite(jsontext.Value(groups), func(place, name string, spec jsontext.Value) jsontext.Value {
-		return jsontext.Value(fn(place, name, json.RawMessage(spec)))
-	})))
+	return info.With("input", dynamic.Rewrite(groups, fn))
 }
 
 // mapInputs replaces the spec of each required and optional input of a node class with the result of fn.

@@ -15,8 +15,8 @@ import (
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
-// dynamicKinds has a dynamic input x of each kind, and the values that give one of its parts a value. Both have a
-// placeholder: for the inputs that x stands for, and for that value.
+// dynamicKinds has a dynamic input x of each kind, and the values that give one of its parts a value. Both are
+// format strings, of the inputs that x stands for and of that value.
 func dynamicKinds() map[string][2]string {
 	return map[string][2]string{
 		"group":    {`["COMFY_DYNAMICGROUP_V3",{"template":%s,"min":1,"max":5}]`, `"x.3.file":%q`},

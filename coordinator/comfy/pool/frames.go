@@ -83,7 +83,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 		r.reached = position{node, string(step)}
 	case "executing":
 		r.reached = position{node: node}
-		if node == "" { // the prompt has ended; ComfyUI before 2024 sends no other final message
+		if node == "" { // the prompt has ended, and its final message was missed
 			return r.pollPrompt(ctx)
 		}
 	case "execution_cached":

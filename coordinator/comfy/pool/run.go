@@ -231,11 +231,7 @@ func (r *run) post(ctx context.Context, g graph) error {
 	p.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
-	id, err := r.api.prompt(ctx, body)
-	if err == nil {
-		r.setPromptID(id) // an old ComfyUI chooses its own
-	}
-	return err
+	return r.api.prompt(ctx, body)
 }
 
 // refusedType is the PromptError.Type of a worker's refusal that has no type of its own.

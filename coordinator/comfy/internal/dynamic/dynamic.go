@@ -16,7 +16,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 )
 
@@ -198,22 +197,18 @@ func (e *Error) Error() string { return e.Message }
 // Expand returns the inputs that a node with these values has, under their names in the prompt. An Autogrow or a
 // Group is replaced by its parts. A Combo or a Slot is listed only if the node's value selects something.
 // After an error, the result lacks the rows of the Group at fault.
-func Expand[T any, V ~[]byte](inputs Inputs[T], values *jsonobject.Object[V]) (Inputs[T], *Error) {
+func Expand[T any](inputs Inputs[T], values *jsonvalue.Object) (Inputs[T], *Error) {
 	if !inputs.HasDynamic() {
 		return inputs, nil
 	}
-	e := expansion[T]{names: values.Names(), value: func(name string) jsontext.Value {
-		v, _ := values.Get(name)
-		return jsontext.Value(v)
-	}}
+	e := expansion[T]{values: values}
 	e.add("", inputs)
 	return e.inputs, e.err
 }
 
 // expansion is the state of one call of Expand.
 type expansion[T any] struct {
-	names  []string                         // of the node's values
-	value  func(name string) jsontext.Value // nil if the node has none
+	values *jsonvalue.Object // of the node
 	inputs Inputs[T]
 	err    *Error // the first one
 }
@@ -221,7 +216,7 @@ type expansion[T any] struct {
 func (e *expansion[T]) add(prefix string, inputs Inputs[T]) {
 	for _, in := range inputs {
 		in.Name = prefix + in.Name
-		switch value := e.value(in.Name); in.kind {
+		switch value := jsonvalue.Get(e.values, in.Name); in.kind {
 		case Combo:
 			if i := slices.IndexFunc(in.options, func(o option[T]) bool { return isSameKey(o.key, value) }); i >= 0 {
 				e.inputs = append(e.inputs, in)
@@ -235,7 +230,7 @@ func (e *expansion[T]) add(prefix string, inputs Inputs[T]) {
 		case Autogrow:
 			e.addNames(in)
 		case Group:
-			rows, err := findRows(in, e.names)
+			rows, err := findRows(in, e.values.Names())
 			e.err = cmp.Or(e.err, err)
 			for _, row := range rows {
 				e.add(in.Name+"."+strconv.Itoa(row)+".", in.parts)
@@ -255,7 +250,7 @@ func (e *expansion[T]) addNames(in Input[T]) {
 	for i, name := range in.names {
 		part := in.parts[0]
 		part.Name, part.IsRequired = in.Name+"."+name, part.IsRequired && i < in.min
-		if part.IsRequired || e.value(part.Name) != nil {
+		if part.IsRequired || jsonvalue.Get(e.values, part.Name) != nil {
 			e.inputs = append(e.inputs, part)
 		}
 	}
