@@ -59,6 +59,11 @@ VALUES = [
     ["9", 0],
     ["1", 5],
 ]
+RESIZES = [
+    ("scale dimensions", {"width": 16, "height": 4, "crop": "center"}),
+    ("scale by multiplier", {"multiplier": 2}),
+    ("scale longer dimension", {"longer_size": 12}),
+]
 ROUNDS = 30
 
 Graph = dict[str, dict[str, Any]]
@@ -122,7 +127,7 @@ class Client:
 
     def view(self, file: dict[str, str], options: dict[str, str]) -> None:
         """Logs the status and the pixels of a file."""
-        status, body = self.call("/view?" + urllib.parse.urlencode(file | options))
+        status, body = self.call("/api/view?" + urllib.parse.urlencode(file | options))
         pixels = None
         if status == 200:
             image = Image.open(io.BytesIO(body))
@@ -130,7 +135,7 @@ class Client:
         self.note("view", options, status, pixels)
 
     def upload(self, route: str, name: str, content: bytes, fields: dict[str, str]) -> dict[str, str] | None:
-        """Returns the stored file as /view names it, or None after a refusal."""
+        """Returns the stored file as /api/view names it, or None after a refusal."""
         part = "--boundary\r\nContent-Disposition: form-data; name="
         head = "".join(f'{part}"{key}"\r\n\r\n{value}\r\n' for key, value in fields.items())
         body = f'{head}{part}"image"; filename="{name}"\r\n\r\n'.encode() + content + b"\r\n--boundary--\r\n"
@@ -145,14 +150,17 @@ class Client:
 
     def execute(self, graph: Graph, is_ordered: bool = True) -> list[dict[str, str]]:
         """Logs a prompt's errors or outputs, and returns its images."""
-        status, body = self.call("/prompt", json.dumps({"prompt": graph}).encode())
+        status, body = self.call("/api/prompt", json.dumps({"prompt": graph}).encode())
         answer = json.loads(body) if status in (200, 400) else {}
-        errors = {key: [e["type"] for e in value["errors"]] for key, value in answer.get("node_errors", {}).items()}
+        errors = {
+            key: sorted(e["extra_info"].get("loop_error_type", e["type"]) for e in value["errors"])
+            for key, value in answer.get("node_errors", {}).items()
+        }
         self.note("prompt", status, answer.get("error", {}).get("type"), errors)
         if status != 200:
             return []
         prompt_id = answer["prompt_id"]
-        entry = wait_for(lambda: self.get(f"/history/{prompt_id}").get(prompt_id), "a prompt")
+        entry = wait_for(lambda: self.get(f"/api/history/{prompt_id}").get(prompt_id), "a prompt")
         images = [file for _, output in sorted(entry["outputs"].items()) for file in output.pop("images", [])]
         self.note("history", entry["status"]["status_str"], entry["outputs"], [result_series(file) for file in images])
         self.image_count += len(images)
@@ -169,25 +177,27 @@ def load_and_save(client: Client, rng: random.Random, file: dict[str, str]) -> l
     name = os.path.join(file["subfolder"], file["filename"])
     if rng.random() < 0.5 or file["type"] != "input":
         name += f" [{file['type']}]"
-    return client.execute({
-        "1": node("LoadImage", image={"__value__": name} if rng.random() < 0.1 else name),
-        "2": node("SaveImage", images=["1", 0], filename_prefix=rng.choice(PREFIXES)),
-        "3": node("MaskToImage", mask=["1", 1]),
-        "4": node("PreviewImage", images=["3", 0]),
-    })
+    return client.execute(
+        {
+            "1": node("LoadImage", image={"__value__": name} if rng.random() < 0.1 else name),
+            "2": node("SaveImage", images=["1", 0], filename_prefix=rng.choice(PREFIXES)),
+            "3": node("MaskToImage", mask=["1", 1]),
+            "4": node("PreviewImage", images=["3", 0]),
+        }
+    )
 
 
 def exercise_files(client: Client, rng: random.Random) -> None:
     """Uploads an image, views and loads it, and then masks it and loads its result."""
     fields = {"subfolder": rng.choice(SUBFOLDERS), "type": rng.choice(["input", "input", "temp", "output"])}
     fields["overwrite"] = rng.choice(["true", "false", "1"])
-    file = client.upload("/upload/image", rng.choice(NAMES) + ".png", random_png(rng), fields)
+    file = client.upload("/api/upload/image", rng.choice(NAMES) + ".png", random_png(rng), fields)
     if file is None:
         return
     client.view(file, rng.choice(VIEWS))
     results = load_and_save(client, rng, file)
     fields = {"subfolder": "clipspace", "original_ref": json.dumps(file)}
-    if masked := client.upload("/upload/mask", rng.choice(NAMES) + ".png", random_png(rng), fields):
+    if masked := client.upload("/api/upload/mask", rng.choice(NAMES) + ".png", random_png(rng), fields):
         load_and_save(client, rng, masked)
     if results:
         load_and_save(client, rng, results[0])
@@ -199,11 +209,11 @@ def exercise_folders(client: Client, rng: random.Random) -> None:
     parent = f"set {rng.randrange(1 << 32)}"
     folder = rng.choice([parent, f"{parent}/{rng.choice(NAMES)}"])
     for name in rng.sample(NAMES, rng.randint(1, 3)):
-        client.upload("/upload/image", name + ".png", random_png(rng), {"subfolder": folder})
+        client.upload("/api/upload/image", name + ".png", random_png(rng), {"subfolder": folder})
         if rng.random() < 0.5:
-            client.upload("/upload/image", name + ".txt", b"a caption", {"subfolder": folder})
+            client.upload("/api/upload/image", name + ".txt", b"a caption", {"subfolder": folder})
     if rng.random() < 0.3:
-        client.upload("/upload/image", "nested.png", random_png(rng), {"subfolder": folder + "/more"})
+        client.upload("/api/upload/image", "nested.png", random_png(rng), {"subfolder": folder + "/more"})
     loader = rng.choice(["LoadImageDataSetFromFolder", "LoadImageTextDataSetFromFolder"])
     graph = {
         "1": node(loader, folder=rng.choice([folder, folder, folder, parent, folder + "/absent"])),
@@ -232,15 +242,63 @@ def exercise_values(client: Client, rng: random.Random) -> None:
     client.execute(graph)
 
 
-def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) -> tuple[Client, Client]:
-    """Returns clients of the reference ComfyUI and of the farm. The stack stops all processes."""
+def exercise_dynamic_inputs(client: Client, rng: random.Random) -> None:
+    """Sends a prompt with a dynamic menu and a growing input, one of whose parts may be odd or missing."""
+    graph = {
+        "1": node("EmptyImage", width=8, height=8, batch_size=1, color=rng.randrange(1 << 24)),
+        "2": node("ResizeImageMaskNode", input=["1", 0], scale_method="area"),
+        "3": node("BatchImagesNode", **{f"images.image{n}": ["2", 0] for n in rng.sample(range(3), rng.randint(1, 3))}),
+        "4": node("PreviewImage", images=["3", 0]),
+    }
+    key, parts = rng.choice(RESIZES)
+    parts = {f"resize_type.{name}": value for name, value in parts.items()}
+    if rng.random() < 0.4:
+        parts[rng.choice(list(parts))] = rng.choice(["7", "x", -1, 10**30, None, [], ["1", 0]])
+    elif rng.random() < 0.2:
+        del parts[rng.choice(list(parts))]
+    graph["2"]["inputs"] |= {"resize_type": key, **parts}
+    client.note("input", graph["2"], graph["3"])
+    client.execute(graph)
+
+
+def exercise_loops(client: Client, rng: random.Random) -> None:
+    """Sends one or two nested loops. Some links lead to other earlier nodes."""
+    start = {"mode": "simple", "mode.num_iterations": 2, "cache_iterations": False}
+    graph = {"0": node("PrimitiveInt", value=rng.randrange(1 << 24))}
+    depth = rng.randint(1, 2)
+    for kind in ["StartLoop"] * depth + ["EndLoop"] * depth:
+        source = [rng.choice(list(graph)) if rng.random() < 0.25 else str(len(graph) - 1), 0]
+        inputs = (
+            {**start, "parent_iteration": source}
+            if kind == "StartLoop"
+            else {"output_value": source, "accumulate": False}
+        )
+        graph[str(len(graph))] = node(kind, **inputs)
+    for index, source in enumerate([str(len(graph) - 1), *rng.sample(list(graph), rng.randint(0, 1))]):
+        graph[f"image {index}"] = node("EmptyImage", width=8, height=8, batch_size=1, color=[source, 0])
+        graph[f"show {index}"] = node("PreviewImage", images=[f"image {index}", 0])
+    client.note("input", graph)
+    client.execute(graph)
+
+
+def start_farm(
+    stack: contextlib.ExitStack,
+    comfyui: Path,
+    distorch: Path,
+    workers: int,
+    others: int = 0,
+    frontend: Path | None = None,
+) -> tuple[Client, list[ComfyUIProcess]]:
+    """Returns a client of a farm, and its ComfyUIs followed by the others. The stack stops all processes."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     env = {key: value for key, value in os.environ.items() if not key.startswith("DISTORCH_")}
     env.update(HOME=str(folder), OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="1")
 
     servers = []
-    for name in ("reference", "worker-1", "worker-2"):
-        servers.append(ComfyUIProcess(Path(sys.executable), comfyui, folder / name, env))
+    for index in range(workers + others):
+        servers.append(
+            ComfyUIProcess(Path(sys.executable), comfyui, folder / f"comfyui-{index}", env, frontend=frontend)
+        )
         stack.callback(servers[-1].stop)
     farm = Client(processes.free_port())
     at = [f"127.0.0.1:{processes.free_port()}" for _ in range(4)]
@@ -267,7 +325,7 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
     for server in servers:
         wait_for_api(server, server.port)
     wait_for_api(coordinator, farm.port)
-    for index in (1, 2):
+    for index in range(workers):
         command = [
             str(distorch),
             "comfy",
@@ -282,8 +340,8 @@ def start_servers(stack: contextlib.ExitStack, comfyui: Path, distorch: Path) ->
             check=True,
             stdout=subprocess.DEVNULL,
         )
-    wait_for(lambda: len(farm.get("/system_stats").get("devices", [])) == 2, "the workers to connect")
-    return Client(servers[0].port), farm
+    wait_for(lambda: len(farm.get("/api/system_stats").get("devices", [])) == workers, "the workers to connect")
+    return farm, servers
 
 
 def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
@@ -291,11 +349,12 @@ def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
     cases = [
         (exercise, f"{seed}/{n}")
         for n in range(rounds)
-        for exercise in (exercise_files, exercise_folders, exercise_values)
+        for exercise in (exercise_files, exercise_folders, exercise_values, exercise_dynamic_inputs, exercise_loops)
     ]
     failures, exercises_with_images = 0, set()
     with contextlib.ExitStack() as stack:
-        reference, farm = start_servers(stack, comfyui.resolve(), distorch.resolve())
+        farm, servers = start_farm(stack, comfyui.resolve(), distorch.resolve(), workers=2, others=1)
+        reference = Client(servers[-1].port)
         for exercise, case_seed in cases:
             earlier_images = reference.image_count
             for client in (reference, farm):

@@ -124,7 +124,9 @@ def describe_image(content: bytes) -> dict[str, Any]:
         return {"image": "webp" if content.startswith(b"RIFF") else "jpeg"}
     if len(content) < 26:
         return {"image": "png"}
-    header = dict(zip(("width", "height", "bit_depth", "colour_type"), struct.unpack(">IIBB", content[16:26]), strict=True))
+    header = dict(
+        zip(("width", "height", "bit_depth", "colour_type"), struct.unpack(">IIBB", content[16:26]), strict=True)
+    )
     return {"image": "png", **header, "text_chunks": [["tEXt", key] for key in Image.open(io.BytesIO(content)).text]}
 
 
@@ -149,7 +151,9 @@ def build_form(item: Item) -> aiohttp.MultipartWriter:
             continue
         png = io.BytesIO()
         Image.new("RGB", (8, 9 if item["name"] == "upload_same_name_other_content" else 8)).save(png, "PNG")
-        form.append(png.getvalue()).set_content_disposition("form-data", quote_fields=False, name=key, filename=fill(value))
+        form.append(png.getvalue()).set_content_disposition(
+            "form-data", quote_fields=False, name=key, filename=fill(value)
+        )
     return form
 
 
@@ -235,7 +239,9 @@ class Recorder:
         """Queues a prompt as a recorded queue or history shows it."""
         extra = {key: value for key, value in queue_item[3].items() if key != "create_time"}
         fields |= {key: extra.pop(key) for key in ("client_id", "workflow_metadata") if key in extra}
-        await self.call("/api/prompt", {"prompt": queue_item[2], "prompt_id": queue_item[1], "extra_data": extra, **fields})
+        await self.call(
+            "/api/prompt", {"prompt": queue_item[2], "prompt_id": queue_item[1], "extra_data": extra, **fields}
+        )
 
     async def await_history(self, prompt_id: str) -> dict[str, Any]:
         """Returns the history entry of a prompt, once its last frames have been sent."""
@@ -252,7 +258,9 @@ class Recorder:
     async def record_object_info(self, items: list[Item]) -> None:
         await self.record_requests(items)
         for item in items:
-            item["response"] = json.loads(re.sub(f"<({'|'.join(MODELS)})>|example.png", "<file>", json.dumps(item["response"])))
+            item["response"] = json.loads(
+                re.sub(f"<({'|'.join(MODELS)})>|example.png", "<file>", json.dumps(item["response"]))
+            )
         classes = {name: info for item in items[1:] for name, info in item["response"]["body"].items()}
         lines = [f'"{name}": {encode(classes[name])}' for name in json.loads(WORKER_CLASSES.read_text())]
         WORKER_CLASSES.write_text("{\n" + ",\n".join(lines) + "\n}\n")
@@ -282,7 +290,9 @@ class Recorder:
             if item["name"] == "front_goes_first":
                 item["value"] = mark([queued[1] for queued in sorted((await self.call("/api/queue"))["queue_pending"])])
             elif item["name"] == "status_frames":
-                item["value"] = list(map(read_remaining, await watcher.read_until(lambda frame: read_remaining(frame) == 0)))
+                item["value"] = list(
+                    map(read_remaining, await watcher.read_until(lambda frame: read_remaining(frame) == 0))
+                )
             else:
                 await self.send(item)
 
@@ -313,33 +323,33 @@ class Recorder:
         graphs = {item["name"]: entry["prompt"][2] for item in items for entry in item.get("history", {}).values()}
         bystander = None
         for item in items:
-            match item["name"]:
-                case "connect" | "connect_without_client_id" | "feature_flags":
-                    client = item["frames"][0]["data"]["sid"].replace("<hex32>", "")
-                    item["frames"] = mark((await self.connect(client, FLAGS.get(item["name"]))).frames)
-                case "interrupt":
-                    bystander = await self.connect("<client:8>")
-                case "interrupted_seen_by_another_client":
-                    item["frames"] = await bystander.read_until(lambda frame: read_remaining(frame) == 0)
-                case "interrupt_other_prompt_id":
-                    socket = await self.connect("<client:9>")
-                    await self.submit([0, "<prompt:6>", graphs["interrupted"], {"client_id": "<client:9>"}])
-                    await socket.read_until(is_preview)
-                case "still_running_after_that":
-                    await asyncio.sleep(1)
-                    item["value"] = bool((await self.call("/api/queue"))["queue_running"])
-                case "then_status":
-                    item["value"] = (await self.await_history("<prompt:6>"))["status"]["status_str"]
-                case "run_after_idle_interrupt":
-                    await self.submit([0, "<prompt:7>", graphs["success"], {}])
-                    item["value"] = (await self.await_history("<prompt:7>"))["status"]["status_str"]
-                case "reconnect_while_running":
-                    socket = await self.connect("<client:13>")
-                    await self.submit([0, "<prompt:10>", graphs["interrupted"], {"client_id": "<client:13>"}])
-                    await socket.read_until(is_preview)
-                    item["frames"] = await (await self.connect("<client:13>")).read_until(is_preview)
-                    await self.call("/api/interrupt", {})
-                    await self.await_history("<prompt:10>")
+            name = item["name"]
+            if name in ("connect", "connect_without_client_id", "feature_flags"):
+                client = item["frames"][0]["data"]["sid"].replace("<hex32>", "")
+                item["frames"] = mark((await self.connect(client, FLAGS.get(item["name"]))).frames)
+            elif name == "interrupt":
+                bystander = await self.connect("<client:8>")
+            elif name == "interrupted_seen_by_another_client":
+                item["frames"] = await bystander.read_until(lambda frame: read_remaining(frame) == 0)
+            elif name == "interrupt_other_prompt_id":
+                socket = await self.connect("<client:9>")
+                await self.submit([0, "<prompt:6>", graphs["interrupted"], {"client_id": "<client:9>"}])
+                await socket.read_until(is_preview)
+            elif name == "still_running_after_that":
+                await asyncio.sleep(1)
+                item["value"] = bool((await self.call("/api/queue"))["queue_running"])
+            elif name == "then_status":
+                item["value"] = (await self.await_history("<prompt:6>"))["status"]["status_str"]
+            elif name == "run_after_idle_interrupt":
+                await self.submit([0, "<prompt:7>", graphs["success"], {}])
+                item["value"] = (await self.await_history("<prompt:7>"))["status"]["status_str"]
+            elif name == "reconnect_while_running":
+                socket = await self.connect("<client:13>")
+                await self.submit([0, "<prompt:10>", graphs["interrupted"], {"client_id": "<client:13>"}])
+                await socket.read_until(is_preview)
+                item["frames"] = await (await self.connect("<client:13>")).read_until(is_preview)
+                await self.call("/api/interrupt", {})
+                await self.await_history("<prompt:10>")
             if "history" in item:
                 await self.record_run(item)
             elif "request" in item:
@@ -351,10 +361,19 @@ def encode(value: Any) -> str:
 
 
 async def record(port: int) -> None:
-    """Updates the recordings, with one item on each line. The order keeps ComfyUI's cache and files as each expects them."""
+    """Updates the recordings, with one item on each line. Their order matters for ComfyUI's cache and files."""
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         recorder = Recorder(session, port)
-        for name in ("http-reading", "object-info", "prompt-errors", "ws", "history", "queue", "prompt-accepted", "files"):
+        for name in (
+            "http-reading",
+            "object-info",
+            "prompt-errors",
+            "ws",
+            "history",
+            "queue",
+            "prompt-accepted",
+            "files",
+        ):
             file = RECORDINGS / f"{name}.json"
             items = json.loads(file.read_text())
             await getattr(recorder, "record_" + name.replace("-", "_"), recorder.record_requests)(items)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Lets ComfyUI's text-to-image nodes run with empty model files. Their classes, the server and the executor stay real."""
+"""Lets ComfyUI's text-to-image nodes run with empty model files. The server and the executor stay real."""
 
 import time
 
@@ -15,7 +15,7 @@ NODE_CLASS_MAPPINGS = {}
 SLOW_STEPS = 100  # A sampler with more steps waits in each, so that a client can interrupt it.
 
 
-class Placeholder:
+class Opaque:
     """A model or a conditioning."""
 
     def __repr__(self):
@@ -34,6 +34,6 @@ def sample(_, steps, latent_image, **_inputs):
 
 
 for loader in (nodes.UNETLoader, nodes.CLIPLoader, nodes.VAELoader, nodes.CLIPTextEncode):
-    setattr(loader, loader.FUNCTION, lambda *_, **_inputs: (Placeholder(),))
+    setattr(loader, loader.FUNCTION, lambda *_, **_inputs: (Opaque(),))
 nodes.KSampler.sample = sample
 nodes.VAEDecode.decode = lambda *_, **_inputs: (torch.zeros(1, 64, 64, 3),)
