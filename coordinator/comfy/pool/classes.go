@@ -65,11 +65,10 @@ func parseClasses(raw []byte) (map[string]class, error) {
 		if !ok {
 			continue
 		}
-		mapInputs(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+		eachInput(info, func(group, name string, spec json.RawMessage) {
 			in := parseInput(spec)
 			in.isRequired = group == "required"
 			c.inputs[name] = in
-			return spec
 		})
 		c.parseTree(info)
 		types, _ := info.Get("output")
@@ -112,8 +111,8 @@ func (c class) inputsOf(n node) map[string]input {
 	return inputs
 }
 
-// mapAllInputs is mapInputs, and includes the parts of dynamic inputs. A place is a group, or a path to a nested one.
-func mapAllInputs(info *object, fn dynamic.Rewriter) *object {
+// mapInputs replaces the spec of each input of a node class, including the parts of dynamic inputs, with the result of fn.
+func mapInputs(info *object, fn dynamic.Rewriter) *object {
 	groups, ok := info.Get("input")
 	if !ok {
 		return info
@@ -121,25 +120,17 @@ func mapAllInputs(info *object, fn dynamic.Rewriter) *object {
 	return info.With("input", dynamic.Rewrite(groups, fn))
 }
 
-// mapInputs replaces the spec of each required and optional input of a node class with the result of fn.
-func mapInputs(info *object, fn func(group, name string, spec json.RawMessage) json.RawMessage) *object {
+// eachInput visits the required and optional inputs of a node class, without the parts of dynamic ones.
+func eachInput(info *object, visit func(group, name string, spec json.RawMessage)) {
 	raw, _ := info.Get("input")
-	groups, ok := asObject(raw)
-	if !ok {
-		return info
-	}
+	groups, _ := asObject(raw)
 	for _, group := range []string{"required", "optional"} {
-		raw, found := groups.Get(group)
-		inputs, ok := asObject(raw)
-		if !found || !ok {
-			continue
-		}
+		raw, _ := groups.Get(group)
+		inputs, _ := asObject(raw)
 		for _, m := range inputs.Members() {
-			inputs.Set(m.Name, fn(group, m.Name, m.Value))
+			visit(group, m.Name, m.Value)
 		}
-		groups = groups.With(group, inputs.JSON())
 	}
-	return info.With("input", groups.JSON())
 }
 
 // parseInput reads [[choices...], {...}], ["COMBO", {"options": [...]}] or
@@ -247,7 +238,7 @@ func mergeClass(name string, raw json.RawMessage, others []map[string]class) jso
 			continue
 		}
 		info, _ := asObject(c.raw)
-		mapAllInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
+		mapInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
 			choices, _ := choicesOf(spec)
 			extra[group+"/"+input] = append(extra[group+"/"+input], choices...)
 			return spec
@@ -266,7 +257,7 @@ func withExtraChoices(raw json.RawMessage, more func(group, input string) []json
 		return raw
 	}
 	changed := false
-	info = mapAllInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
+	info = mapInputs(info, func(group, input string, spec json.RawMessage) json.RawMessage {
 		choices, _ := choicesOf(spec)
 		if choices == nil {
 			return spec

@@ -30,13 +30,12 @@ func connectionProblem(worker string, loader json.RawMessage) string {
 // menuProblemOf returns why the pack's loader lists no model, or problemNone.
 func menuProblemOf(loader json.RawMessage) (problem menuProblem) {
 	info, _ := asObject(loader)
-	mapInputs(info, func(_, name string, spec json.RawMessage) json.RawMessage {
+	eachInput(info, func(_, name string, spec json.RawMessage) {
 		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
 			if only, _ := asText(choices[0]); only == noCluster {
 				problem = cmp.Or(menuProblem(options.Text(problemOption)), releasedMenuProblem(options.Text("tooltip")))
 			}
 		}
-		return spec
 	})
 	return problem
 }

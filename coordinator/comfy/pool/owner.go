@@ -90,7 +90,7 @@ func hideWorkerCopies(classes map[string]json.RawMessage) {
 			continue
 		}
 		info, _ := asObject(raw)
-		classes[name] = mapAllInputs(info, func(_, _ string, spec json.RawMessage) json.RawMessage {
+		classes[name] = mapInputs(info, func(_, _ string, spec json.RawMessage) json.RawMessage {
 			if choices, _ := choicesOf(spec); slices.ContainsFunc(choices, isCopy) {
 				return withChoices(spec, slices.DeleteFunc(choices, isCopy))
 			}

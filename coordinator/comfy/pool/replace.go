@@ -269,7 +269,7 @@ func (p *Pool) packLoaderOf(w *worker) *packLoader {
 	raw, _ = groups.Get("hidden")
 	hidden, _ := asObject(raw)
 	_, out.canCompare = hidden.Get(insteadInput)
-	mapInputs(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+	eachInput(info, func(group, name string, spec json.RawMessage) {
 		choices, options := choicesOf(spec)
 		switch value, ok := options.Get("default"); {
 		case name == modelInput:
@@ -284,7 +284,6 @@ func (p *Pool) packLoaderOf(w *worker) *packLoader {
 		case len(choices) > 0:
 			out.inputs.Set(name, choices[0])
 		}
-		return spec
 	})
 	return out
 }
