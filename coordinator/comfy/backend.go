@@ -42,8 +42,8 @@ type Backend interface {
 	// names it. The answer has the name that it was stored under. An upload whose
 	// place is outside the folder is ErrBadFile.
 	Upload(ctx context.Context, u *Upload) (FileRef, error)
-	// Get passes a GET on to a worker, path without the prefix /api. Where several
-	// workers have lists (of models, say) the answer is their union.
+	// Get forwards a GET to a worker. The path of an API route has the prefix /api. If several
+	// workers return lists, such as of models, the response is their union.
 	Get(ctx context.Context, path string, query url.Values) (*http.Response, error)
 	// Free is POST /free to every worker; body is a JSON object.
 	Free(ctx context.Context, body json.RawMessage) error
@@ -145,24 +145,25 @@ type Upload struct {
 type SystemStats struct {
 	System  SystemInfo    `json:"system"`
 	Devices []DeviceStats `json:"devices"`
+	// Features is the GET /features of the worker that System describes, or nil.
+	Features json.RawMessage `json:"-"`
 }
 
 // SystemInfo is the part of SystemStats about a host.
 type SystemInfo struct {
-	OS                        string `json:"os"`
-	RAMTotal                  int64  `json:"ram_total"`
-	RAMFree                   int64  `json:"ram_free"`
-	ComfyUIVersion            string `json:"comfyui_version"`
-	RequiredFrontendVersion   string `json:"required_frontend_version"`
-	InstalledTemplatesVersion string `json:"installed_templates_version"`
-	RequiredTemplatesVersion  string `json:"required_templates_version"`
-	// PackageVersions and DeployEnvironment are there since 2026.
-	PackageVersions   json.RawMessage `json:"comfy_package_versions,omitempty"`
-	PythonVersion     string          `json:"python_version"`
-	PyTorchVersion    string          `json:"pytorch_version"`
-	EmbeddedPython    bool            `json:"embedded_python"`
-	DeployEnvironment string          `json:"deploy_environment,omitempty"`
-	Argv              []string        `json:"argv"`
+	OS                        string          `json:"os"`
+	RAMTotal                  int64           `json:"ram_total"`
+	RAMFree                   int64           `json:"ram_free"`
+	ComfyUIVersion            string          `json:"comfyui_version"`
+	RequiredFrontendVersion   string          `json:"required_frontend_version"`
+	InstalledTemplatesVersion string          `json:"installed_templates_version"`
+	RequiredTemplatesVersion  string          `json:"required_templates_version"`
+	PackageVersions           json.RawMessage `json:"comfy_package_versions,omitempty"`
+	PythonVersion             string          `json:"python_version"`
+	PyTorchVersion            string          `json:"pytorch_version"`
+	EmbeddedPython            bool            `json:"embedded_python"`
+	DeployEnvironment         string          `json:"deploy_environment,omitempty"`
+	Argv                      []string        `json:"argv"`
 }
 
 // DeviceStats is one device of SystemStats. Index is nil for a CPU.

@@ -10,6 +10,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/dynamic"
 )
 
 const maxClasses = 50_000
@@ -19,6 +21,10 @@ type class struct {
 	raw     json.RawMessage
 	inputs  map[string]input // required and optional ones
 	outputs []string         // their types
+	// tree has the inputs with their parts. It is nil unless an input is dynamic.
+	tree dynamic.Inputs[input]
+	// parts maps the paths of the inputs in tree to whether they are required.
+	parts map[string]bool
 }
 
 // input describes the values that a node's input accepts. options is nil unless the input is a fixed menu. Menus of
@@ -59,12 +65,12 @@ func parseClasses(raw []byte) (map[string]class, error) {
 		if !ok {
 			continue
 		}
-		mapInputs(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+		eachInput(info, func(group, name string, spec json.RawMessage) {
 			in := parseInput(spec)
 			in.isRequired = group == "required"
 			c.inputs[name] = in
-			return spec
 		})
+		c.parseTree(info)
 		types, _ := info.Get("output")
 		list, _ := asList(types)
 		for _, t := range list {
@@ -76,25 +82,55 @@ func parseClasses(raw []byte) (map[string]class, error) {
 	return out, nil
 }
 
-// mapInputs replaces the spec of each required and optional input of a node class with the result of fn.
-func mapInputs(info *object, fn func(group, name string, spec json.RawMessage) json.RawMessage) *object {
-	raw, _ := info.Get("input")
-	groups, ok := asObject(raw)
+// parseTree reads the parts of the class's dynamic inputs.
+func (c *class) parseTree(info *object) {
+	groups, _ := info.Get("input")
+	if !bytes.Contains(groups, []byte(`"COMFY_`)) { // Most classes need no second pass.
+		return
+	}
+	tree, err := dynamic.Parse(groups, func(_ string, spec json.RawMessage) (input, error) { return parseInput(spec), nil })
+	if err != nil || !tree.HasDynamic() {
+		return
+	}
+	c.tree, c.parts = tree, map[string]bool{}
+	tree.Walk(func(path string, in dynamic.Input[input]) { c.parts[path] = in.IsRequired })
+}
+
+// inputsOf returns the inputs that the class has for a node: its own, and the parts that the node's values select.
+// The caller must not modify the result.
+func (c class) inputsOf(n node) map[string]input {
+	if c.tree == nil {
+		return c.inputs
+	}
+	inputs := maps.Clone(c.inputs)
+	expanded, _ := dynamic.Expand(c.tree, n.inputs) // Rows that this worker would refuse count as undeclared.
+	for _, in := range expanded {
+		in.Spec.isRequired = in.IsRequired
+		inputs[in.Name] = in.Spec
+	}
+	return inputs
+}
+
+// mapInputs replaces the spec of each input of a node class, including the parts of dynamic inputs, with the result of fn.
+func mapInputs(info *object, fn dynamic.Rewriter) *object {
+	groups, ok := info.Get("input")
 	if !ok {
 		return info
 	}
+	return info.With("input", dynamic.Rewrite(groups, fn))
+}
+
+// eachInput visits the required and optional inputs of a node class, without the parts of dynamic ones.
+func eachInput(info *object, visit func(group, name string, spec json.RawMessage)) {
+	raw, _ := info.Get("input")
+	groups, _ := asObject(raw)
 	for _, group := range []string{"required", "optional"} {
-		raw, found := groups.Get(group)
-		inputs, ok := asObject(raw)
-		if !found || !ok {
-			continue
-		}
+		raw, _ := groups.Get(group)
+		inputs, _ := asObject(raw)
 		for _, m := range inputs.Members() {
-			inputs.Set(m.Name, fn(group, m.Name, m.Value))
+			visit(group, m.Name, m.Value)
 		}
-		groups = groups.With(group, inputs.JSON())
 	}
-	return info.With("input", groups.JSON())
 }
 
 // parseInput reads [[choices...], {...}], ["COMBO", {"options": [...]}] or
@@ -118,9 +154,21 @@ func parseInput(spec json.RawMessage) input {
 	}
 	in.options = make(map[string]bool, len(choices))
 	for _, c := range choices {
-		in.options[canonicalJSON(c)] = true
+		in.options[choiceKey(c)] = true
 	}
 	return in
+}
+
+// choiceKey returns the canonicalJSON of the value that selects a menu entry. An entry of a dynamic menu is an object
+// with that value and its own inputs.
+func choiceKey(choice json.RawMessage) string {
+	if bytes.HasPrefix(choice, []byte("{")) {
+		entry, _ := asObject(choice)
+		if key, ok := entry.Get("key"); ok {
+			return canonicalJSON(key)
+		}
+	}
+	return canonicalJSON(choice)
 }
 
 // choicesOf returns the menu entries and the options of an input's spec. choices is nil if the input is no menu.
@@ -135,7 +183,7 @@ func choicesOf(spec json.RawMessage) (choices []json.RawMessage, options *object
 	if choices, ok := asList(l[0]); ok {
 		return append([]json.RawMessage{}, choices...), options
 	}
-	if kind, _ := asText(l[0]); kind == "COMBO" {
+	if kind, _ := asText(l[0]); kind == "COMBO" || kind == dynamic.Combo {
 		raw, _ := options.Get("options")
 		if choices, ok := asList(raw); ok {
 			return choices, options
@@ -216,11 +264,11 @@ func withExtraChoices(raw json.RawMessage, more func(group, input string) []json
 		}
 		seen := map[string]bool{}
 		for _, c := range choices {
-			seen[canonicalJSON(c)] = true
+			seen[choiceKey(c)] = true
 		}
 		before := len(choices)
 		for _, c := range more(group, input) {
-			if k := canonicalJSON(c); !seen[k] {
+			if k := choiceKey(c); !seen[k] {
 				seen[k] = true
 				choices = append(choices, c)
 			}

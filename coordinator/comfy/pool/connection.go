@@ -30,13 +30,12 @@ func connectionProblem(worker string, loader json.RawMessage) string {
 // menuProblemOf returns why the pack's loader lists no model, or problemNone.
 func menuProblemOf(loader json.RawMessage) (problem menuProblem) {
 	info, _ := asObject(loader)
-	mapInputs(info, func(_, name string, spec json.RawMessage) json.RawMessage {
+	eachInput(info, func(_, name string, spec json.RawMessage) {
 		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
 			if only, _ := asText(choices[0]); only == noCluster {
 				problem = cmp.Or(menuProblem(options.Text(problemOption)), releasedMenuProblem(options.Text("tooltip")))
 			}
 		}
-		return spec
 	})
 	return problem
 }
@@ -122,7 +121,7 @@ func ConnectPack(ctx context.Context, worker, url string, connection func(contex
 
 // packLoader returns the pack's loader as /object_info describes it, or nil without a pack.
 func (a api) packLoader(ctx context.Context) (json.RawMessage, error) {
-	raw, err := a.read(ctx, http.MethodGet, "/object_info/"+DefaultLoader, nil, nil, maxInfoBytes)
+	raw, err := a.read(ctx, http.MethodGet, "/api/object_info/"+DefaultLoader, nil, nil, maxInfoBytes)
 	if err != nil {
 		return nil, err
 	}

@@ -117,7 +117,7 @@ func TestGetIsAUnion(t *testing.T) {
 	a, b := scripted(t, comfyworker.Config{}), scripted(t, comfyworker.Config{Files: other})
 	p := started(t, Config{}, a, b)
 	for path, want := range map[string]string{
-		"/models/diffusion_models": `["flux.safetensors","wan.safetensors"]`, "/models": `["checkpoints","diffusion_models","vae"]`, "/models/none": "", "/embeddings": "[]",
+		"/api/models/diffusion_models": `["flux.safetensors","wan.safetensors"]`, "/api/models": `["checkpoints","diffusion_models","vae"]`, "/api/models/none": "", "/api/embeddings": "[]",
 	} {
 		resp, err := p.Get(t.Context(), path, nil)
 		if err != nil {
@@ -136,7 +136,7 @@ func TestGetIsAUnion(t *testing.T) {
 		t.Errorf("free: %v, %d and %d calls", err, a.Freed(), b.Freed())
 	}
 	s := p.Stats()
-	if len(s.Devices) != 2 || s.Devices[1].Name != "b: cuda:0 scripted" || s.System.RAMTotal != 128<<30 || s.System.ComfyUIVersion != "0.3.64" {
+	if len(s.Devices) != 2 || s.Devices[1].Name != "b: cuda:0 scripted" || s.System.RAMTotal != 128<<30 || s.System.ComfyUIVersion != "0.50.0" {
 		t.Errorf("%+v", s)
 	}
 }

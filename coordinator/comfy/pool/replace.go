@@ -225,13 +225,13 @@ func (in input) findOption(value string) (string, bool) {
 
 // matchSlashes rewrites a node's menu values with the worker's slashes.
 func (w *worker) matchSlashes(n node) {
-	c := w.classes[n.class]
+	inputs := w.classes[n.class].inputsOf(n)
 	for _, m := range n.inputs.Members() {
 		value, ok := asText(m.Value)
 		if !ok || !strings.ContainsAny(value, `/\`) {
 			continue
 		}
-		if other, ok := c.inputs[m.Name].findOption(value); ok && other != value {
+		if other, ok := inputs[m.Name].findOption(value); ok && other != value {
 			n.inputs.Set(m.Name, quote(other))
 		}
 	}
@@ -269,7 +269,7 @@ func (p *Pool) packLoaderOf(w *worker) *packLoader {
 	raw, _ = groups.Get("hidden")
 	hidden, _ := asObject(raw)
 	_, out.canCompare = hidden.Get(insteadInput)
-	mapInputs(info, func(group, name string, spec json.RawMessage) json.RawMessage {
+	eachInput(info, func(group, name string, spec json.RawMessage) {
 		choices, options := choicesOf(spec)
 		switch value, ok := options.Get("default"); {
 		case name == modelInput:
@@ -284,7 +284,6 @@ func (p *Pool) packLoaderOf(w *worker) *packLoader {
 		case len(choices) > 0:
 			out.inputs.Set(name, choices[0])
 		}
-		return spec
 	})
 	return out
 }

@@ -215,7 +215,7 @@ func TestInterrupt(t *testing.T) {
 	}
 
 	// In the worker's own queue, behind a prompt of somebody else.
-	if _, err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(seeded(2))}); err != nil {
+	if err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(seeded(2))}); err != nil {
 		t.Fatal(err)
 	}
 	<-inStep
@@ -255,7 +255,7 @@ func (s stuck) RoundTrip(r *http.Request) (*http.Response, error) {
 // TestFilesThatStick: a file that does not get through, from the worker or to it, holds
 // a prompt neither for ever nor against an interrupt.
 func TestFilesThatStick(t *testing.T) {
-	for _, route := range []string{"/view", "/upload/image"} {
+	for _, route := range []string{"/api/view", "/api/upload/image"} {
 		for _, tc := range []struct {
 			name          string
 			silence, halt time.Duration
@@ -271,7 +271,7 @@ func TestFilesThatStick(t *testing.T) {
 					way := stuck{newTransport(), route, make(chan struct{}, 10)}
 					p := started(t, Config{Silence: tc.silence, Halt: tc.halt, Transport: way}, w)
 					graph := basic
-					if route == "/upload/image" {
+					if route == "/api/upload/image" {
 						uploaded(t, p, file{Type: "input", Name: "cat.png"}, false, "cat")
 						uploaded(t, p, file{Type: "input", Subfolder: "sub", Name: "dog.png"}, false, "dog")
 						graph = withImage
@@ -285,7 +285,7 @@ func TestFilesThatStick(t *testing.T) {
 						go func() { <-way.reached; l.Interrupt() }()
 					}
 					err = runOf(t, l, &heard{})
-					if route == "/view" && tc.interrupt && err == nil {
+					if route == "/api/view" && tc.interrupt && err == nil {
 						return // the picture was the last that the prompt made
 					}
 					if !errors.Is(err, tc.want) {
@@ -461,4 +461,39 @@ func TestRunCanceled(t *testing.T) {
 	case <-time.After(limit):
 		t.Error("the worker runs it still")
 	}
+}
+
+func TestCancelOutlastsANodeThatIgnoresIt(t *testing.T) {
+	simulate(t, testCancelOutlastsANodeThatIgnoresIt)
+}
+
+func testCancelOutlastsANodeThatIgnoresIt(t *testing.T) {
+	began, release := make(chan struct{}), make(chan struct{})
+	w := scripted(t, comfyworker.Config{Node: func(_ context.Context, n comfyworker.Node, step int) error {
+		if n.Class == "KSampler" && step == 1 {
+			close(began)
+			<-release
+		}
+		return nil
+	}})
+	p := started(t, Config{StopTimeout: limit / 2}, w)
+	l, err := p.Reserve(prompted(t, "stuck", basic))
+	if err != nil {
+		t.Fatal(err)
+	}
+	go func() { <-began; l.Interrupt() }()
+	if err := runOf(t, l, &heard{}); !errors.Is(err, comfy.ErrInterrupted) {
+		t.Errorf("the run ended with %v", err)
+	}
+	l.Release()
+	time.Sleep(time.Minute)
+	if _, err := p.Reserve(prompted(t, "next", basic)); !errors.Is(err, comfy.ErrBusy) || !strings.Contains(p.State()[0].Problem, "cancelled prompt") {
+		t.Errorf("Reserve returned %v, and the worker's problem is %q", err, p.State()[0].Problem)
+	}
+	close(release)
+	eventually(t, p, "the worker is free again", func() bool { return p.State()[0].Problem == "" })
+	if l, err = p.Reserve(prompted(t, "next", basic)); err != nil {
+		t.Fatal(err)
+	}
+	l.Release()
 }

@@ -25,7 +25,7 @@ import (
 func (w *Worker) routes() http.Handler {
 	mux := http.NewServeMux()
 	for pattern, h := range map[string]http.HandlerFunc{
-		"GET /ws": w.socket, "GET /prompt": w.remaining, "POST /prompt": w.post, "GET /queue": w.queue, "POST /queue": w.change,
+		"GET /prompt": w.remaining, "POST /prompt": w.post, "GET /queue": w.queue, "POST /queue": w.change,
 		"GET /history": w.past, "GET /history/{id}": w.past, "POST /history": empty, "POST /interrupt": w.stopRun, "POST /free": w.free,
 		"GET /object_info": w.info, "GET /object_info/{class}": w.info, "GET /system_stats": w.stats, "GET /features": features,
 		"GET /view": w.view, "POST /upload/image": w.upload, "POST /upload/mask": w.upload, "GET /models": w.models, "GET /embeddings": w.models,
@@ -33,11 +33,27 @@ func (w *Worker) routes() http.Handler {
 		"POST /distorch/connection": w.connect,
 	} {
 		method, path, _ := strings.Cut(pattern, " ")
-		mux.HandleFunc(pattern, h)
+		mux.HandleFunc(pattern, w.refuseDeprecated)
 		mux.HandleFunc(method+" /api"+path, h)
 	}
+	mux.HandleFunc("GET /ws", w.socket)
 	mux.HandleFunc("GET /", w.page)
 	return mux
+}
+
+// refuseDeprecated answers a route that was called without the prefix /api, which ComfyUI has deprecated.
+func (w *Worker) refuseDeprecated(rw http.ResponseWriter, r *http.Request) {
+	w.mu.Lock()
+	w.deprecated = append(w.deprecated, r.Method+" "+r.URL.Path)
+	w.mu.Unlock()
+	http.Error(rw, r.URL.Path+" is deprecated; use /api"+r.URL.Path, http.StatusGone)
+}
+
+// DeprecatedRequests returns the refused requests that lacked the prefix /api. A client may hide such a refusal.
+func (w *Worker) DeprecatedRequests() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.deprecated)
 }
 
 func (w *Worker) page(rw http.ResponseWriter, r *http.Request) {
@@ -71,8 +87,12 @@ func reply(rw http.ResponseWriter, status int, body any) {
 
 func empty(http.ResponseWriter, *http.Request) {}
 
+func featureFlags() map[string]any {
+	return map[string]any{"supports_preview_metadata": true, "max_upload_size": 104857600, "node_replacements": true, "assets": false, "local_web_sso": true}
+}
+
 func features(rw http.ResponseWriter, _ *http.Request) {
-	reply(rw, http.StatusOK, map[string]any{"supports_preview_metadata": true, "max_upload_size": 104857600})
+	reply(rw, http.StatusOK, featureFlags())
 }
 
 func (w *Worker) socket(rw http.ResponseWriter, r *http.Request) {
@@ -111,7 +131,7 @@ func (w *Worker) socket(rw http.ResponseWriter, r *http.Request) {
 		if first && json.Unmarshal(body, &m) == nil && m.Type == "feature_flags" {
 			w.mu.Lock()
 			s.metadata = m.Data.Previews
-			w.send(id, "feature_flags", map[string]any{"supports_preview_metadata": true, "max_upload_size": 104857600})
+			w.send(id, "feature_flags", featureFlags())
 			w.mu.Unlock()
 		}
 	}
@@ -260,9 +280,9 @@ func (w *Worker) info(rw http.ResponseWriter, r *http.Request) {
 func (w *Worker) stats(rw http.ResponseWriter, _ *http.Request) {
 	reply(rw, http.StatusOK, map[string]any{
 		"system": map[string]any{
-			"os": "posix", "ram_total": 64 << 30, "ram_free": 32 << 30, "comfyui_version": w.cfg.Version, "python_version": "3.12.3",
+			"os": "linux", "ram_total": 64 << 30, "ram_free": 32 << 30, "comfyui_version": w.cfg.Version, "python_version": "3.12.3",
 			"pytorch_version": "2.9.0+cu128", "embedded_python": false, "argv": w.cfg.Argv,
-			"required_frontend_version": "1.27.10", "installed_templates_version": "0.1.94", "required_templates_version": "0.1.94",
+			"required_frontend_version": "1.62.4", "installed_templates_version": "0.1.94", "required_templates_version": "0.1.94",
 		},
 		"devices": []any{map[string]any{
 			"name": "cuda:0 scripted", "type": "cuda", "index": 0, "vram_total": 24 << 30, "vram_free": 20 << 30, "torch_vram_total": 0, "torch_vram_free": 0,
@@ -376,7 +396,7 @@ func (w *Worker) sizes(rw http.ResponseWriter, r *http.Request) {
 
 func (w *Worker) replacements(rw http.ResponseWriter, _ *http.Request) {
 	if len(w.cfg.Replacements) == 0 {
-		rw.WriteHeader(http.StatusNotFound)
+		reply(rw, http.StatusOK, struct{}{})
 		return
 	}
 	reply(rw, http.StatusOK, w.cfg.Replacements)
