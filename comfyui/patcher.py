@@ -299,7 +299,8 @@ def sampling(executor, *args, **kwargs):
 def find_reasons(guider) -> list[str]:
     """Names everything in a sampling that the hand-written graph cannot compute."""
     patcher, options = guider.model_patcher, guider.model_options
-    found = refuse.in_conditions(guider.conds) + refuse.in_options(options.get("transformer_options") or {})
+    found = refuse.in_conditions(guider.conds)
+    found += refuse.in_options(options.get("transformer_options") or {}, patcher.remote.step_inputs)
     found += refuse.in_patcher(patcher) + inside.named(patcher.forms.watch.changes())
     found += patcher.forms.find_replaced_code(patcher)
     return found + (refuse.in_guidance(options) if patcher.forms.can_record_sampling else [])

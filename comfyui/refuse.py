@@ -9,6 +9,8 @@ is a reason to record the model. It is an error only if the cluster cannot run r
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import comfy.model_sampling
 from comfy.patcher_extension import WrappersMP
 
@@ -37,6 +39,38 @@ SAMPLINGS = {
     "EDM": "Playground v2.5 and similar",
     "EPS": "Stable Diffusion 1.x, 2.x and SDXL",
 }
+
+# The keys of transformer_options that in_patches and in_options examine one by one.
+EXAMINED_OPTIONS = (
+    "patches",
+    "patches_replace",
+    "wrappers",
+    "chunked_attention_override",
+    speed.OVERRIDE,
+    "stg_skip_self_attn",
+    "rope_options",
+)
+# The keys that change no forward of a family with a hand-written graph. Every other key needs a recorded graph.
+HARMLESS_OPTIONS = (
+    # The sampler describes its call.
+    "cond_or_uncond",
+    "uuids",
+    "sigmas",
+    "sample_sigmas",
+    "context_window",
+    # Code around the model reads these, and it runs in ComfyUI.
+    "callbacks",
+    easycache.KEY,
+    "ar_config",
+    "ar_state",
+    # These manage the memory of a local model.
+    "prefetch_dynamic_vbars",
+    "qwen_image21_cache",
+    speed.IGNORED,
+    speed.DTYPE,
+)
+# The types of wrappers that ComfyUI calls outside the diffusion model.
+OUTER_WRAPPERS = ("outer_sample", "prepare_sampling", "sampler_sample", "predict_noise", "calc_cond_batch", "apply_model")
 
 
 class Refusal(NeedsLocalModel):
@@ -98,10 +132,35 @@ def sampling(obj) -> list[str]:
     return []
 
 
-def in_options(options: dict) -> list[str]:
-    """What transformer_options have that the model's inside would read. Empty
-    dictionaries and lists are always there and mean nothing.
+def in_options(options: dict, inputs: Collection[str] = ()) -> list[str]:
+    """Names the transformer_options that a hand-written graph would leave out. inputs are the keys that it reads.
+
+    The other model_options need no check. They never reach the diffusion model, and ComfyUI's own sampler applies them.
     """
+    found = in_patches(options)
+    if rope(options.get("rope_options") or {}):
+        found.append("changed rope positions (rope_options)")
+    for kind, keyed in (options.get("wrappers") or {}).items():
+        if kind not in (*OUTER_WRAPPERS, WrappersMP.DIFFUSION_MODEL) and not is_empty(keyed):
+            found.append(f"a wrapper of the type {kind}")
+    return found + [f"the option {key}" for key in find_unknown_options(options) if key not in inputs]
+
+
+def find_unknown_options(options: dict) -> dict:
+    """Returns the transformer_options that are set, and whose effect this pack does not know."""
+    known = (*EXAMINED_OPTIONS, *HARMLESS_OPTIONS)
+    return {key: value for key, value in options.items() if key not in known and not is_empty(value)}
+
+
+def is_empty(value) -> bool:
+    """Returns whether an option is unset. False and 0 are settings, because they may switch a part of the model off."""
+    if isinstance(value, dict):
+        return all(map(is_empty, value.values()))
+    return value is None or (isinstance(value, (list, tuple, set, frozenset)) and not value)
+
+
+def in_patches(options: dict) -> list[str]:
+    """Names the transformer_options that add or replace code inside the model."""
     found = [patch(n) for n, v in (options.get("patches") or {}).items() if v]
     found += [replacement(n) for n, v in (options.get("patches_replace") or {}).items() if v]
     wrappers = options.get("wrappers") or {}
@@ -114,8 +173,6 @@ def in_options(options: dict) -> list[str]:
         found.append(attention(options[speed.OVERRIDE]))
     if options.get("stg_skip_self_attn"):
         found.append("skipped self-attention (stg_skip_self_attn)")
-    if rope(options.get("rope_options") or {}):
-        found.append("changed rope positions (rope_options)")
     return found
 
 

@@ -186,6 +186,7 @@ class RemoteModel:
 
     def __init__(self, target, info: dict, dtype: torch.dtype, own: torch.nn.Module):
         self.target, self.info, self.dtype, self.own = target, info, dtype, own
+        self.step_inputs: list[str] = info.get("step_inputs") or []  # conditions or transformer_options
         self.watch = inside.Watch(own)
         # The methods that ComfyUI calls once for each text, and that are part of the cluster's graph.
         self.preparers = [n for n in entries.list_public_methods(type(own)) if n != "forward" and self.substitute(n)]
@@ -232,7 +233,7 @@ class RemoteModel:
             )
         options = transformer_options or {}
         patcher = find_patcher(self.owner())
-        found = refuse.in_options(options) + (refuse.in_patcher(patcher) if patcher is not None else [])
+        found = refuse.in_options(options, self.step_inputs) + (refuse.in_patcher(patcher) if patcher is not None else [])
         found += inside.shorten(self.code.find_replaced())
         found += self._find_edited_text(conditions.get("txt_states", context))
         refuse.check(found + inside.named(self.watch.changes()) + (["ControlNet"] if control is not None else []))
@@ -312,7 +313,7 @@ class RemoteModel:
         transformer_options: tensors with a row for each picture, and those for all of them.
         """
         rows, whole = {}, {}
-        for name in self.info.get("step_inputs") or []:
+        for name in self.step_inputs:
             value = conditions.pop(name, None)
             if torch.is_tensor(value):
                 rows[name] = plain(value)

@@ -207,13 +207,23 @@ def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in:
 
 
 def has_patches(options: Options) -> bool:
-    """Returns whether the options add code inside or around the model."""
+    """Returns whether the options add code inside or around the model, or unknown data that may describe rows."""
     inner = options.get("transformer_options") or {}
     wrappers = inner.get("wrappers") or {}
     is_wrapped = any(
         any((wrappers.get(k) or {}).values()) for k in (WrappersMP.APPLY_MODEL, WrappersMP.DIFFUSION_MODEL)
     )
-    return is_wrapped or "model_function_wrapper" in options or bool(refuse.in_options({**inner, "rope_options": {}}))
+    has_data = not _is_setting(refuse.find_unknown_options(inner))
+    return is_wrapped or has_data or "model_function_wrapper" in options or bool(refuse.in_patches(inner))
+
+
+def _is_setting(value: object) -> bool:
+    """Returns whether a value consists of numbers and strings only, without tensors, functions or other objects."""
+    if isinstance(value, dict):
+        return all(map(_is_setting, value.values()))
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return all(map(_is_setting, value))
+    return value is None or isinstance(value, (int, float, str))
 
 
 def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[tuple[Any, Options]]:

@@ -83,6 +83,10 @@ class BeforeSampling(case.Connected):
         self.refuses("replaced attn1 blocks", lambda m: options(m, "patches_replace", {"attn1": {("input", 1): 1}}))
         self.refuses("attention override", lambda m: options(m, "optimized_attention_override", 1))
         self.refuses("rope positions", lambda m: options(m, "rope_options", {"scale_x": 2.0, "shift_x": 0.0}))
+        self.refuses("the option seamless_tiling", lambda m: options(m, "seamless_tiling", (True, False)))
+        self.refuses("the option run_audio", lambda m: options(m, "run_audio", False))
+        self.refuses("the option gates", lambda m: options(m, "gates", {"first": torch.ones(2)}))
+        self.refuses("a wrapper of the type block", lambda m: m.add_wrapper("block", id))
         self.refuses("weight wrapper of w", lambda m: m.weight_wrapper_patches.update(w=[id]))
         replacing = HookGroup(Hook({"diffusion_model.img_in.weight": ("set", (torch.ones(2, 2),))}))
         self.refuses("a LoRA hook with the patch of img_in.weight", lambda m: None, hooks=replacing)
@@ -115,7 +119,10 @@ class BeforeSampling(case.Connected):
             callbacks={"on_pre_run": {}},
             rope_options={"scale_x": 1.0, "shift_x": 0.0},
             prefetch_dynamic_vbars=False,
+            seamless_tiling=None,
+            blocks={"double": []},
         )
+        patcher.model_options["read_by_the_sampler"] = True
         self.sample(patcher, steps=1)
 
 
@@ -131,6 +138,7 @@ class InForward(case.Connected):
             ("replaced dit blocks", {"patches_replace": {"dit": {("double_block", 1): 1}}}, {}),
             ("ControlNet", {}, {"control": {"input": [x]}}),
             ("wrapper w around the model", {"wrappers": {"diffusion_model": {"w": [id]}}}, {}),
+            ("option unknown", {"unknown": 1}, {}),
             ("input clip_fea", {}, {"clip_fea": x}),
             ("input frame_rate", {}, {"frame_rate": 25}),
         ):
@@ -140,7 +148,7 @@ class InForward(case.Connected):
             model.diffusion_model(
                 x.to(torch.bfloat16),
                 torch.ones(1),
-                transformer_options={"sigmas": 1, "sample_sigmas": 1, "unknown": 1},
+                transformer_options={"sigmas": 1, "sample_sigmas": 1},
                 **good,
             ).shape,
             x.shape,

@@ -35,6 +35,8 @@ class SmallModel(model_base.DiffusionModel):
             h = patch(h, timestep[0])
         if control is not None:
             h = h + control
+        if transformer_options.get("squash") is not None:
+            h = h.tanh()
         return torch.nn.functional.linear(h, self.final_layer.linear.weight).reshape(x.shape)
 
 
@@ -131,6 +133,23 @@ class Recorded(WithBothForms):
         self.assertNotIn("recorded graph", show.call_args.args[0])
         self.assertTrue(torch.equal(self.sample(self.model, steps=1), plain))
         self.assertEqual(len(self.server.forwards), 2)
+
+    def test_an_unknown_option_is_recorded(self):
+        model = self.model.clone()
+        model.model_options["transformer_options"]["squash"] = (True, False)
+        with self.assertLogs("distorch", "INFO") as logs:
+            torch.testing.assert_close(self.sample(model, steps=1), self.expected())
+        self.assertIn("recorded graph, because of the option squash", logs.output[0])
+        self.assertEqual(self.server.forwards, [])
+
+    def test_an_unknown_option_with_a_tensor_keeps_the_conditions_together(self):
+        self.model.forms.records_apart = True
+        for value, graphs in (((True, False), 2), ([torch.ones(2)], 1)):
+            model = self.model.clone()
+            model.model_options["transformer_options"]["squash"] = value
+            self.backend.graphs.clear()
+            self.sample(model, cfg=2.0, steps=1)
+            self.assertEqual(len(self.backend.graphs), graphs)
 
     def test_samplings_have_equal_setups_until_a_patch_or_a_shape_changes(self):
         model = self.patched()
