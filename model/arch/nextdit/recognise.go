@@ -45,6 +45,9 @@ func (family Lumina2) Recognise(file arch.File) (*arch.Recognised, error) {
 // Recognise reads the hyper-parameters from shapes and checks every tensor
 // against them.
 func (family ZImage) Recognise(file arch.File) (*arch.Recognised, error) {
+	if isMingImage(file) {
+		return nil, arch.Unsupported("variant", "this is Ming-Image, whose latents have frames; %s", supported)
+	}
 	own := diffusersOfZImage()
 	if !arch.Has(file.Tensors, "all_x_embedder.") {
 		own = ownNames()
@@ -54,6 +57,20 @@ func (family ZImage) Recognise(file arch.File) (*arch.Recognised, error) {
 		return nil, err
 	}
 	return fit(family, file, ZImageModel{s}, own)
+}
+
+// supported names the models to use instead of a refused relative.
+const supported = "Lumina 2, Z-Image and Z-Image-Turbo run"
+
+// isMingImage reports whether ComfyUI runs a file with Z-Image's layers as Ming-Image (comfy/model_detection.py). Its
+// variant Layer has a mark in a tensor or in the metadata, and its variant Design has no pad tokens.
+func isMingImage(file arch.File) bool {
+	has := func(prefix string) bool { return arch.Has(file.Tensors, prefix) }
+	if has("dec_net.") { // A Z-Image that works on pixels may lack pad tokens too.
+		return false
+	}
+	return has("__ming_image__") || file.TransformerConfig()["image_model"] == "ming_image" ||
+		!has("cap_pad_token") && !has("x_pad_token")
 }
 
 // relatives have further parts, without which they compute something else.
@@ -126,7 +143,7 @@ func (n names) apart() bool { return n.q != "" }
 
 // read takes the sizes from shapes; usual are the axes of published files.
 func read(family arch.Family, file arch.File, n names, usual ...int64) (s Sizes, err error) {
-	if err := arch.RefuseRelatives(file.Tensors, relatives(), "Lumina 2, Z-Image and Z-Image-Turbo run"); err != nil {
+	if err := arch.RefuseRelatives(file.Tensors, relatives(), supported); err != nil {
 		return s, err
 	}
 	extents := file.Extents(family, &err)

@@ -113,3 +113,30 @@ func TestRefusals(t *testing.T) {
 		}
 	}
 }
+
+func TestMingImageIsNotZImage(t *testing.T) {
+	for name, tc := range map[string]struct {
+		change   func(map[string]arch.Tensor)
+		metadata map[string]string
+	}{
+		"marked by a tensor": {change: func(m map[string]arch.Tensor) {
+			m["__ming_image__"] = arch.Tensor{Shape: tensor.Shape{0}, DType: tensor.F32}
+		}},
+		"marked by metadata": {metadata: map[string]string{"config": `{"transformer":{"image_model":"ming_image"}}`}},
+		"without pad tokens": {change: func(m map[string]arch.Tensor) {
+			delete(m, "cap_pad_token")
+			delete(m, "x_pad_token")
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			tensors := own(published()[0].Params)
+			if tc.change != nil {
+				tc.change(tensors)
+			}
+			_, err := families.Recognise(tensors, tc.metadata)
+			if !errors.Is(err, arch.ErrNotSupported) || !strings.Contains(err.Error(), "this is Ming-Image") {
+				t.Errorf("got %v, want a refusal that names Ming-Image", err)
+			}
+		})
+	}
+}
