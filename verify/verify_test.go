@@ -106,7 +106,7 @@ func TestGoldenCases(t *testing.T) {
 		"flux/lora-kohya": 7, "flux/lora-peft": 7, "flux/lora-native": 7, "flux/lora-bfl-control": 6, "flux/lora-bf16": 5, "flux/lora-unknown-key": 5, "flux/lora-wrong-rank": 5,
 		"bad/model": 12, "bad/gguf": 32, "testdata": 25, "flux/fp8-scaled": 15, "gguf/flux-k": 18,
 		"gguf/types": 20, "gguf/metadata": 3, "gguf/five-dimensions": 7, "gguf/orig-shape": 3,
-		"quantised/layers": 29, "quantised/scaled-fp8": 4, "quantised/flux-int8-convrot": 9, "quantised/flux-int8-convrot-exact": 1,
+		"quantised/layers": 29, "quantised/layers-w3-w5": 12, "quantised/scaled-fp8": 4, "quantised/flux-int8-convrot": 9, "quantised/flux-int8-convrot-exact": 1,
 		"flux2/t2i":                      10,
 		"flux2/edit_no_guidance":         10,
 		"qwen_image/edit_index":          12,
@@ -180,6 +180,26 @@ func TestSameBits(t *testing.T) {
 		mixed = append(mixed, on(t, set, 1+i%3))
 	}
 	check("a set per stage", verify.Layout{Engines: mixed, Stages: 4})
+}
+
+// Layers of 3 and 5 bits have comfy-kitchen's values, in the narrowest type that holds them.
+func TestLayersOfThreeAndFiveBits(t *testing.T) {
+	got := map[string]string{}
+	for _, r := range run(t, plain(t), filepath.Join(goldenRoot, "quantised", "layers-w3-w5")) {
+		if !r.OK() {
+			t.Errorf("%+v", r)
+		}
+		if layer, ok := strings.CutPrefix(r.Output, "weight."); ok {
+			got[layer] = r.DType
+		}
+	}
+	want := map[string]string{
+		"w3": "I8_H256", "w3_f32_scales": "I8_H64",
+		"w5": "I6S_H256", "w5_h64": "I6S_H64", "w5_h16": "I6S_H16", "w5_f32_scales": "I8_H256",
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("types by layer\n got %v\nwant %v", got, want)
+	}
 }
 
 // Models whose layers are multiplied as int8 codes give what ComfyUI's quantised

@@ -136,6 +136,12 @@ func TestRefusesWeightsByName(t *testing.T) {
 	describe := func(s string) safetensors.Data { return text("a.comfy_quant", s) }
 	whole, row := floats("a.weight_scale", nil, 1), floats("a.weight_scale", tensor.Shape{4, 1}, 1, 1, 1, 1)
 	weight := func(d tensor.DType, n, k int64) safetensors.Data { return codes("a.weight", d, n, k) }
+	grouped := func(bits int64) []safetensors.Data {
+		return []safetensors.Data{
+			weight(tensor.I8, 4, 8*bits), floats("a.weight_s_channel", nil, 1), codes("a.weight_s_rel", tensor.F8E4M3, 4, 4),
+			describe(fmt.Sprintf(`{"format":"w%da8_int8","convrot_groupsize":64}`, bits)),
+		}
+	}
 	for _, c := range []struct {
 		sound   bool
 		message string
@@ -155,6 +161,9 @@ func TestRefusesWeightsByName(t *testing.T) {
 		{true, `F8_E4M3 with the scale "a.weight_quantizer._scale"`, []safetensors.Data{weight(tensor.F8E4M3, 4, 64), floats("a.input_scale", nil, 2), floats("a.weight_quantizer._scale", nil, 2)}},
 		{true, `U8 with the scale "a.scale"`, []safetensors.Data{weight(tensor.U8, 4, 64), floats("a.scale", tensor.Shape{4, 1}, 1, 1, 1, 1)}},
 		{false, `scale "a.weight_codebook" is NaN`, []safetensors.Data{weight(tensor.I8, 4, 64), floats("a.weight_s_channel", nil, 1), floats("a.weight_s_rel", tensor.Shape{4, 1}, 1, 1, 1, 1), floats("a.weight_codebook", tensor.Shape{16}, append(make([]float32, 15), float32(math.NaN()))...), describe(`{"format":"asym_w4a8_int8","convrot_groupsize":64,"group_size":128}`)}},
+		{false, "no a.weight_codebook", grouped(3)},
+		{false, "must be F32 [8] in a layer of 3 bits", append(grouped(3), floats("a.weight_codebook", tensor.Shape{16}, make([]float32, 16)...))},
+		{false, "a layer of 5 bits, which has no codebook", append(grouped(5), floats("a.weight_codebook", tensor.Shape{32}, make([]float32, 32)...))},
 		{false, "names no format", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe(`{}`)}},
 		{false, "no JSON object", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe(`"int8"`)}},
 		{false, "no JSON object", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe("{\x00")}},
@@ -342,6 +351,7 @@ func FuzzQuantised(f *testing.F) {
 		f.Add(s, byte(tensor.I8), uint16(4), uint16(64), byte(tensor.F32), uint16(4), uint16(1), []byte{0, 0, 128, 63})
 		f.Add(s, byte(tensor.U8), uint16(16), uint16(32), byte(tensor.F8E4M3), uint16(128), uint16(4), []byte{0x38})
 	}
+	f.Add(`{"format":"w5a8_int8","convrot_groupsize":64}`, byte(tensor.I8), uint16(4), uint16(40), byte(tensor.F32), uint16(4), uint16(4), []byte{0, 0, 128, 63})
 	f.Fuzz(func(t *testing.T, said string, dtype byte, n, k uint16, scaleType byte, rows, columns uint16, fill []byte) {
 		const most = 1 << 16 // bytes of a tensor
 		repeated := func(name string, d tensor.DType, shape tensor.Shape) (safetensors.Data, bool) {

@@ -20,9 +20,9 @@
 //
 //   - float8_e4m3fn, float8_e5m2: code·s, as F8_E4M3 or F8_E5M2, or as F8_E4M3_B64 if each row has a scale.
 //   - int8_tensorwise: code·s, as I8_B64. With convrot it is s·(codes·H), as I8_H256, I8_H64 or I8_H16.
-//   - convrot_w4a4, asym_w4a8_int8, w6a8_int8: the same, with the int8 codes that the narrow codes stand for.
-//     The dtype is I4_H…, I4S_H… or I6S_H…, as narrow as in the file. Layers with codebooks, F32 scales or
-//     groups below 16 use I8_H….
+//   - convrot_w4a4, w3a8_int8, asym_w4a8_int8, w5a8_int8, w6a8_int8: the same, with the int8 codes that the
+//     narrow codes stand for. The dtype is I4_H… or I4S_H… for 4 bits, and I6S_H… for 5 and 6 bits. Layers with
+//     codebooks, F32 scales or groups below 16 use I8_H…. A layer of 3 bits always has a codebook.
 //   - mxfp8: code·2^(e − 127), with one e per 32 columns, as F8_MX32.
 //   - nvfp4: code·(scale of 16 columns)·(global scale), as F4_NV64. Input factors (pre_quant_scale) are folded
 //     into the weight, which is then F32.

@@ -153,14 +153,18 @@ func (r *reader) levels(l *layer, d description, bits int64, shape tensor.Shape)
 		x.book[i] = float32(i - len(x.book)/2)
 	}
 	b, ok := l.beside[codebook]
-	if !ok {
+	switch {
+	case !ok && bits == 3: // This width has no uniform levels.
+		return nil, missing(l, codebook), nil
+	case !ok:
 		return x, nil, nil
-	}
-	if bits != 4 || b.DType != tensor.F32 || !b.Shape.Equal(tensor.Shape{16}) {
-		return nil, broken("%s is %v %v: must be F32 [16], of a layer of 4 bits; download the file again", plaintext.Quote(b.Name), b.DType, b.Shape), nil
+	case bits > 4:
+		return nil, broken("%s belongs to a layer of %d bits, which has no codebook; download the file again", plaintext.Quote(b.Name), bits), nil
+	case b.DType != tensor.F32 || !b.Shape.Equal(tensor.Shape{1 << bits}):
+		return nil, broken("%s is %v %v: must be F32 [%d] in a layer of %d bits; download the file again", plaintext.Quote(b.Name), b.DType, b.Shape, 1<<bits, bits), nil
 	}
 	x.uniform = false
-	raw := make([]byte, 64)
+	raw := make([]byte, 4*len(x.book))
 	if err := r.read(raw, b.Name, 0); err != nil {
 		return nil, nil, err
 	}
@@ -175,16 +179,30 @@ func (r *reader) levels(l *layer, d description, bits int64, shape tensor.Shape)
 	return x, nil, nil
 }
 
+// joinPlanes writes the unsigned codes of a packed row. The row has a plane for each of 4, 2 and 1 bits that the width
+// of a code contains, in this order. The first plane holds the lowest bits of all codes, and a byte holds its first
+// column in its lowest bits.
+func joinPlanes(codes, packed []byte, bits int64) {
+	clear(codes)
+	shift := 0
+	for width := 4; width > 0; width /= 2 {
+		if bits&int64(width) == 0 {
+			continue
+		}
+		mask := byte(1)<<width - 1
+		for i := range codes {
+			at := i * width
+			codes[i] |= (packed[at>>3] >> (at & 7) & mask) << shift
+		}
+		packed, shift = packed[len(codes)*width/8:], shift+width
+	}
+}
+
 // unpack writes round(level·scale) of a row, the product in float32, nearest
 // even, within ±127.
 func (x *levels) unpack(codes, packed, relative []byte) error {
 	k := int64(len(codes))
-	nibbles(codes, packed[:k/2], 0, false)
-	if x.bits == 6 {
-		for i := range codes {
-			codes[i] |= packed[k/2+int64(i/4)] >> (i % 4 * 2) & 3 << 4
-		}
-	}
+	joinPlanes(codes, packed, x.bits)
 	scales := make([]float32, k/x.group)
 	if err := tensor.ToF32(scales, relative, x.relative); err != nil {
 		return err

@@ -193,8 +193,12 @@ func (r *reader) decide(w *Weight, l *layer, d description) (*Refusal, error) {
 		return r.int8(w, l, d, packing{bits: 8})
 	case "convrot_w4a4":
 		return r.int8(w, l, d, packing{bits: 4, rotated: true})
+	case "w3a8_int8":
+		return r.int8(w, l, d, packing{bits: 3, rotated: true, relative: true})
 	case "asym_w4a8_int8":
 		return r.int8(w, l, d, packing{bits: 4, rotated: true, relative: true})
+	case "w5a8_int8":
+		return r.int8(w, l, d, packing{bits: 5, rotated: true, relative: true})
 	case "w6a8_int8":
 		return r.int8(w, l, d, packing{bits: 6, rotated: true, relative: true})
 	case "mxfp8":

@@ -11,7 +11,7 @@ import (
 )
 
 // narrowRows joins codes of 4 or 6 bits, as they are in the file, with the scales
-// of their row and of their columns.
+// of their row and of their columns. Codes of 5 bits become codes of 6 bits.
 type narrowRows struct {
 	byRow
 	levels *levels // nil where codes are int8 codes of 4 bits
@@ -52,22 +52,41 @@ func (m *narrowRows) rows(dst []byte, _, n int64, in [][]byte) error {
 		return err
 	}
 	packed, row := int64(len(in[0]))/n, int64(len(dst))/n
+	var widened []byte
 	for i := range n {
+		codes := in[0][i*packed:][:packed]
+		low, high := codes[:m.k/2], codes[m.k/2:]
 		var relative []byte
 		if m.levels != nil {
 			relative = in[1][i*m.levels.size:][:m.levels.size]
+			if m.levels.bits == 5 {
+				widened = appendWidenedPlane(widened[:0], high)
+				high = widened
+			}
 		}
-		if err := m.join(dst[i*row:][:row], in[0][i*packed:][:packed], relative, scales[min(i, int64(len(scales)-1))]); err != nil {
+		if err := m.join(dst[i*row:][:row], low, high, relative, scales[min(i, int64(len(scales)-1))]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// join writes a row.
-func (m *narrowRows) join(dst, codes, relative []byte, scale float32) error {
+// appendWidenedPlane appends the top two bits of 6-bit codes for a plane with the top bit of 5-bit codes. The level
+// c − 16 of 5 bits is the level (c + 16) − 32 of 6 bits, so the low four bits stay and the top bits grow by 1.
+func appendWidenedPlane(dst, plane []byte) []byte {
+	for _, b := range plane {
+		v := uint16(b) // The next lines move bit i to bit 2i.
+		v = (v | v<<4) & 0x0f0f
+		v = (v | v<<2) & 0x3333
+		v = (v | v<<1) & 0x5555
+		dst = binary.LittleEndian.AppendUint16(dst, v+0x5555)
+	}
+	return dst
+}
+
+// join writes a row. low has the low four bits of each code, and high the top two bits, if the codes have any.
+func (m *narrowRows) join(dst, low, high, relative []byte, scale float32) error {
 	n, _ := m.to.Block()
-	low, high := codes[:m.k/2], codes[m.k/2:]
 	for at := int64(0); at < m.k; at += int64(n) {
 		binary.LittleEndian.PutUint32(dst, math.Float32bits(scale))
 		dst = dst[4:]
