@@ -13,6 +13,8 @@ import torch
 # ComfyUI's classes of conditions whose tensors are repeated or cut to the size of the batch.
 TENSOR_CLASSES = ("CONDRegular", "CONDNoiseShape", "CONDCrossAttn", "CONDList")
 PADDED_CLASS = "CONDCrossAttn"
+CACHE_CLASS = "CONDKVCache"  # a K/V cache of the text and the references, allocated for the whole batch
+EXACT_CACHE = "default"  # the cache_dtype of a cache that is not quantised
 UNET_CLASS = "UNetModel"
 FRAME_COUNT = "num_video_frames"  # of video models whose rows are the frames of one video
 
@@ -21,16 +23,39 @@ Condition = dict[str, Any]
 
 def are_independent(conds: list[Any]) -> bool:
     """Returns whether each row of a batch can be computed alone. Anything unknown keeps the rows together."""
-    return all(_is_divisible(condition) for listed in conds for condition in listed or [])
+    return _are_divisible(drop_caches(conds))
 
 
 def are_uniform(conds: list[Any]) -> bool:
-    """Returns whether the same conditions fit any part of a batch. ComfyUI slices a longer mask or hint from row 0."""
+    """Returns whether the same conditions fit any part of a batch. ComfyUI slices a longer mask or hint from row 0.
+
+    A K/V cache fits only the whole batch, so call drop_caches first and compute each part with its result.
+    """
     conditions = [condition for listed in conds for condition in listed or []]
     values = [condition.get("mask") for condition in conditions]
     values += [value.cond for condition in conditions for value in (condition.get("model_conds") or {}).values()]
     members = (member for value in values for member in (value if isinstance(value, list) else [value]))
-    return are_independent(conds) and all(len(member) == 1 for member in members if torch.is_tensor(member))
+    return _are_divisible(conds) and all(len(member) == 1 for member in members if torch.is_tensor(member))
+
+
+def drop_caches(conds: list[Any]) -> list[Any]:
+    """Returns the conditions without the K/V caches that a part of the batch can do without.
+
+    The model then computes the cached tokens in every step, which costs little for a text. A cache stays if it also
+    holds reference images, or if it is quantised and so changes the result.
+    """
+    return [listed and [_drop_cache(condition) for condition in listed] for listed in conds]
+
+
+def _drop_cache(condition: Condition) -> Condition:
+    values = condition.get("model_conds") or {}
+    kept = {name: value for name, value in values.items() if not _is_exact_cache(value)}
+    return condition if len(kept) == len(values) or "ref_latents" in values else {**condition, "model_conds": kept}
+
+
+def _is_exact_cache(value: Any) -> bool:
+    slots = value.cond.values() if type(value).__name__ == CACHE_CLASS else ()  # one for each device
+    return bool(slots) and all(getattr(slot, "cache_dtype", None) == EXACT_CACHE for slot in slots)
 
 
 def depend_on_padding(model: Any, conds: list[Any]) -> bool:
@@ -62,12 +87,16 @@ def _list_hints(control: Any) -> list[Any]:
 
 def select(conds: list[Any], row: int) -> list[Any]:
     """Returns the conditions for a batch that consists of one row. are_independent must hold."""
-    return [listed and [_select_condition(condition, row) for condition in listed] for listed in conds]
+    return [listed and [_select_condition(condition, row) for condition in listed] for listed in drop_caches(conds)]
 
 
 def row_of(tensor: torch.Tensor, row: int) -> torch.Tensor:
     """Returns one row of a tensor that ComfyUI would repeat to the size of the batch."""
     return tensor if tensor.shape[0] == 1 else tensor[row % tensor.shape[0]].unsqueeze(0).clone()
+
+
+def _are_divisible(conds: list[Any]) -> bool:
+    return all(_is_divisible(condition) for listed in conds for condition in listed or [])
 
 
 def _is_divisible(condition: Condition) -> bool:

@@ -274,6 +274,10 @@ class CONDConstant(CONDRegular):
     pass
 
 
+class CONDKVCache(CONDConstant):
+    pass
+
+
 class OtherPacksCondition(CONDRegular):
     pass
 
@@ -290,6 +294,20 @@ class Rows(unittest.TestCase):
             (got["text"].item(), [t.item() for t in got["references"]], got["method"]), (2, [1, 0], "index")
         )
         self.assertEqual((selected["mask"].item(), absent), (1, None))
+
+    def test_a_part_of_a_batch_goes_without_the_cache_of_the_whole(self) -> None:
+        def cached(dtype: str, **more: Any) -> list[Any]:
+            cache = CONDKVCache({"cuda:0": types.SimpleNamespace(cache_dtype=dtype)})
+            return [[{"model_conds": {"text": CONDRegular(torch.ones(1, 2)), "prefix_cache": cache, **more}}], None]
+
+        conds = cached("default")
+        self.assertTrue(rows.are_independent(conds))
+        self.assertEqual(list(rows.select(conds, 1)[0][0]["model_conds"]), ["text"])
+        self.assertTrue(rows.are_uniform(rows.drop_caches(conds)))
+        self.assertFalse(rows.are_uniform(conds))  # the original keeps its cache
+        for needed in (cached("int8"), cached("default", ref_latents=CONDList([torch.ones(1, 2)]))):
+            self.assertFalse(rows.are_independent(needed))
+            self.assertFalse(rows.are_uniform(rows.drop_caches(needed)))
 
     def test_unknown_conditions_keep_the_rows_together(self) -> None:
         def control(images: int, previous: Any = None) -> Any:
