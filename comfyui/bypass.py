@@ -21,19 +21,23 @@ except ImportError:  # ComfyUI of 2025 has no such loader
     BypassForwardHook = ()
 
 KEY = "bypass_lora"  # under which ComfyUI's loader sets its injection
+# A hook sets this attribute, so that no fused kernel skips its layer's forward.
+FORCE_FORWARD = "comfy_force_forward"
 # Where an adapter keeps the magnitudes of a DoRA, which a layer's bypass does not read.
 MAGNITUDES = {"lora": 4, "loha": 7, "lokr": 8}
 
 
-def read(changes: dict, keys: dict) -> list[lora.LoRA] | None:
-    """The LoRAs that these changes of the model are; None if one is something else.
-    keys are ComfyUI's names of the weights to the checkpoint's.
-    """
+def find_hooks(changes: dict) -> dict | None:
+    """Returns the bypass hooks that made these changes of a model, by layer, or None if a change has another cause."""
+    hooks = {part: getattr(value, "__self__", None) for (part, name), value in changes.items() if name == "forward"}
+    is_explained = all(part in hooks and name in ("forward", FORCE_FORWARD) for part, name in changes)
+    return hooks if is_explained and all(isinstance(hook, BypassForwardHook) for hook in hooks.values()) else None
+
+
+def read(hooks: dict, keys: dict) -> list[lora.LoRA]:
+    """Returns the LoRAs that the result of find_hooks adds. keys maps ComfyUI's names of weights to the checkpoint's."""
     by_strength: dict[float, dict] = {}
-    for (part, attribute), value in changes.items():
-        hook = getattr(value, "__self__", None)
-        if attribute != "forward" or not isinstance(hook, BypassForwardHook):
-            return None
+    for part, hook in hooks.items():
         by_strength.setdefault(float(hook.multiplier), {})[f"{lora.PREFIX}{part}.weight"] = _patch(hook.adapter)
     return [lora.read(patches, keys, strength) for strength, patches in by_strength.items()]
 

@@ -128,7 +128,7 @@ class Watch:
 
     def _tidy(self):
         """Undoes changes that leave the formula as it is: torch.compile's marks and wrappers,
-        and a module's own method that was assigned to it as an attribute.
+        and a module's own method or its class's constant that was assigned to it as an attribute.
         """
         for part, module in self._parts:
             for name, child in module._modules.items():
@@ -137,6 +137,9 @@ class Watch:
                     self.compiled |= module._modules[name] is not child
             for name, value in list(vars(module).items()):
                 was = _value(self._was.get((part, name), (None, [None])))
+                if (part, name) not in self._was and _repeats_class(module, name, value):
+                    del vars(module)[name]
+                    continue
                 if value is was or isinstance(value, (dict, torch.Tensor)):
                     continue
                 method = speed.uncompiled(value)
@@ -174,6 +177,12 @@ def _is_helper(value) -> bool:
         return False
     is_settings = dataclasses.is_dataclass(value) or isinstance(value, SimpleNamespace)
     return is_settings or type(value).__module__.startswith("comfy.ldm")
+
+
+def _repeats_class(module: torch.nn.Module, name: str, value) -> bool:
+    """Returns whether an attribute has the value that the module would get from its class without it."""
+    is_constant = value is None or isinstance(value, (int, float, str))
+    return is_constant and hasattr(type(module), name) and getattr(type(module), name) is value
 
 
 def _is_small(t) -> bool:

@@ -240,15 +240,16 @@ class RemotePatcher(ClusterPatcher):
         changed = inside.injected(
             watch, lambda: [i.inject(self) for i in injections], lambda: [i.eject(self) for i in injections]
         )
+        hooks = bypass.find_hooks(changed)
+        if not hooks or watch.changes():
+            return
         try:
-            loras = bypass.read(changed, self._keys) if changed and not watch.changes() else None
+            self.distorch_injected[key] = bypass.read(hooks, self._keys)
         except lora.Unsupported:
             if self.forms.deployment is None:
                 raise
             return
-        if loras is not None:
-            self.distorch_injected[key] = loras
-            self.distorch_bypass_hooks[key] = [forward.__self__ for forward in changed.values()]
+        self.distorch_bypass_hooks[key] = list(hooks.values())
 
     def _forget_bypass(self, key):
         self.distorch_injected.pop(key, None)

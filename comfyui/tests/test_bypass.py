@@ -3,6 +3,7 @@
 
 
 import json
+from unittest import mock
 
 import torch
 
@@ -30,6 +31,31 @@ class Bypass(case.Connected):
         (patch,) = json.loads(metadata["distorch_lora"])
         self.assertEqual((patch["key"], patch["alpha"]), ("double_blocks.0.img_attn.qkv.weight", 4.0))
         torch.testing.assert_close(tensors["0.up"].float(), up.to(torch.bfloat16).float())
+
+    def test_a_hook_may_force_the_forward_of_its_layer(self):
+        """ComfyUI's hook sets a flag on its layer, and afterwards assigns the value of the layer's class."""
+
+        class Forcing(bypass.BypassForwardHook):
+            flag = "comfy_force_forward"
+
+            def inject(self):
+                super().inject()
+                setattr(self.module, self.flag, True)
+
+            def eject(self):
+                super().eject()
+                setattr(self.module, self.flag, False)
+
+        plain = self.load()
+        layer = type(plain.model.get_submodule(QKV.removesuffix(".weight")))
+        self.enterContext(mock.patch.multiple(layer, comfy_force_forward=False, is_skipped=False, create=True))
+        self.enterContext(mock.patch.object(bypass, "BypassForwardHook", Forcing))
+        patcher = bypass.load(plain, {QKV: LoRAAdapter(*pair(1))}, 0.5)
+        self.assertEqual([u["strength"] for u in self.blobs(patcher)[0]], [0.5])
+        self.assertEqual(self.blobs(plain)[0], [])
+        Forcing.flag = "is_skipped"
+        with self.refused("the injection bypass_lora"):
+            self.sample(bypass.load(plain, {QKV: LoRAAdapter(*pair(1))}, 0.5))
 
     def test_beside_others(self):
         patcher = self.load().clone()
