@@ -166,9 +166,9 @@ def named(changes: dict[tuple[str, str], object]) -> list[str]:
     return shorten([f"the changed {attribute.strip('_')} of {part or 'the model'}" for part, attribute in changes])
 
 
-def shorten(names: list[str]) -> list[str]:
+def shorten(names: list[str], kind: str = "changes") -> list[str]:
     """Returns the first few names, and the number of the others."""
-    return names[:SAID] + ([f"{len(names) - SAID} more changes"] if len(names) > SAID else [])
+    return names[:SAID] + ([f"{len(names) - SAID} more {kind}"] if len(names) > SAID else [])
 
 
 def _is_helper(value) -> bool:

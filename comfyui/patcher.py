@@ -77,7 +77,7 @@ class RemotePatcher(ClusterPatcher):
 
     def find_weight_reasons(self) -> list[str]:
         """Names everything that would make ComfyUI's weights differ from those of the hand-written graph."""
-        reasons = list(self.distorch_reasons)
+        reasons = self.distorch_reasons + (self.remote.differences if self.remote is not None else [])
         if weight_patches.fingerprint_all(self.patches) != self.distorch_added:
             reasons.append("weights that were patched without add_patches")
         hooks = (hook for listed in self.distorch_bypass_hooks.values() for hook in listed)

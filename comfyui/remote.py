@@ -187,6 +187,7 @@ class RemoteModel:
     def __init__(self, target, info: dict, dtype: torch.dtype, own: torch.nn.Module):
         self.target, self.info, self.dtype, self.own = target, info, dtype, own
         self.step_inputs: list[str] = info.get("step_inputs") or []  # conditions or transformer_options
+        self.differences: list[str] = []  # parts of the file that ComfyUI's model has and the graph lacks
         self.watch = inside.Watch(own)
         # The methods that ComfyUI calls once for each text, and that are part of the cluster's graph.
         self.preparers = [n for n in entries.list_public_methods(type(own)) if n != "forward" and self.substitute(n)]

@@ -19,6 +19,7 @@ from ..cluster import MODEL_FOLDERS, Cluster, Target
 from ..endpoint import causal_loading, coded_state, exclusion, precision
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, Unreachable
+from ..handwritten import lookalikes
 from ..handwritten.causal import CausalModel
 from ..recording import headers, loading
 from ..recording.deployment import Deployment
@@ -112,9 +113,9 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
     cluster, model, deployment = target.cluster, None, None
     dtype = DTYPES.get(options.get("dtype", "")) or DTYPES.get(info.get("dtype", "")) or torch.bfloat16
     is_causal = causal_loading.is_causal(info, options)
+    file = loading.File(info["name"])
 
     def load_recorded_form() -> tuple[Any, Deployment]:
-        file = loading.File(info["name"])
         file.header = headers.get(cluster, "/header", id=info["id"])
         if is_causal:
             file.header["metadata"] = causal_loading.mark(file.header.get("metadata"))
@@ -145,6 +146,11 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
         {key: tuple(t.shape) for key, t in own.items()},
         (getattr(latent, "spacial_downscale_ratio", 8), getattr(latent, "temporal_downscale_ratio", 4)),
     )
+    if deployment is not None:
+        stored = [t["name"] for t in file.header.get("tensors") or []]
+        mark = causal_loading.mark(None) if is_causal else None
+        remote.differences += lookalikes.find_other_class(model.model_config, given, mark)
+        remote.differences += lookalikes.find_unread_weights(model.diffusion_model, own, stored)
     obstacle = obstacle or coded_state.describe_obstacle(options, "" if target.owned else target.name)
     return patcher.build(model, remote, deployment, obstacle)
 

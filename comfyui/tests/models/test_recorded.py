@@ -122,6 +122,45 @@ class WithBothForms(case.Connected):
         return {name for _, name, *_ in json.loads(graph.text)["weights"]}
 
 
+class Lookalikes(WithBothForms):
+    """The cluster takes the file for FLUX, and ComfyUI's loader finds more in it."""
+
+    def sample_changed(self, change, stored=()):
+        """Samples a model that its loader has changed, and returns the line that names the form."""
+
+        def run_loader(*args):
+            model = self.run_loader(*args)
+            change(model)
+            return model
+
+        with (
+            mock.patch.object(headers, "get", return_value={"id": "m1", "tensors": [{"name": n} for n in stored]}),
+            mock.patch.multiple(diffusion, _run_loader=run_loader, _deployment=lambda *args: self.backend),
+        ):
+            model = self.load("tiny", "f32")
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.sample(model, steps=1)
+        return logs.output[0]
+
+    def test_a_further_weight_is_recorded(self):
+        gate = self.backend.weights("m2", {"gate": torch.ones(64, 64)})["gate"]
+        form = self.sample_changed(lambda model: model.diffusion_model.register_buffer("gate", gate))
+        self.assertIn("recorded graph, because of the unknown weight gate", form)
+
+    def test_a_buffer_counts_only_if_the_file_has_it(self):
+        def add(model):
+            model.diffusion_model.register_buffer("mark", torch.empty(0))
+
+        self.assertIn("because of the unknown weight mark", self.sample_changed(add, ["model.diffusion_model.mark"]))
+        self.assertIn("hand-written graph", self.sample_changed(add, ["watermark"]))
+
+    def test_another_class_is_recorded(self):
+        def reclassify(model):
+            model.model_config.__class__ = type("Variant", (model_detection.Config,), {})
+
+        self.assertIn("recorded graph, because of the model class Variant", self.sample_changed(reclassify))
+
+
 class Recorded(WithBothForms):
     def test_each_sampling_chooses_its_form(self):
         plain = self.sample(self.model, steps=1)
