@@ -25,6 +25,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from .. import boundary
 from . import calls, graph, masks, reading, rewrites
 from . import state as recording_state
+from .ahead import is_equal
 from .calls import Call, TensorType
 from .graph import Graph, Input, Macro, Value, Weight
 from .refusal import Refused
@@ -52,6 +53,8 @@ aten = torch.ops.aten
 MAX_READS = 2  # of values in the middle of one call; each is a round trip that downloads all live values
 MAX_CONSTANT_ELEMENTS = 16  # of a real tensor that may be part of a value that is made of weights
 RETURN_SECONDS = 5.0  # that a thread waits for another one to stop recording; that one may be waiting for it
+MIN_MERGED_BYTES = 1 << 12  # of an input; smaller ones cost little, and are often equal by chance
+MAX_COMPARED_INPUTS = 4  # earlier inputs of the same type, with which a new one is compared
 MAX_CACHED_CALLS = 1 << 14
 LARGE_STATE_BYTES = 8 << 20  # state that returns to ComfyUI is logged from this size
 
@@ -189,6 +192,7 @@ class Recorder(TorchDispatchMode):
         self._cyclic: list[Value] = []  # roots that their own writers refer to
         self._changed: list[Value] = []  # older persistent roots that this call wrote into
         self._storages: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
+        self._inputs: dict[TensorType, list[Value]] = {}  # the latest distinct ones
         # Real storages that a Remote was written into. Their bytes are stale until the graph is computed.
         self._written: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
@@ -491,9 +495,25 @@ class Recorder(TorchDispatchMode):
             place = of.layout._replace(offset=offset)
             with calls.unrecorded():
                 given = Input(calls.copy_bytes(storage, place), known.origin if known else None, place)
-            value = Value(of, given, owner=self if known else None)
+            value = self._merge_input(Value(of, given, owner=self)) if known else Value(of, given)
         if known is not None:
             known.inputs[of, offset] = value
+        return value
+
+    def _merge_input(self, value: Value) -> Value:
+        """Returns an earlier input with the same bytes, or else the value itself.
+
+        ComfyUI's language models build the same table of rotations in every layer. Each copy would be uploaded, and
+        would cross every cut before its layer. A sampling's inputs stay apart, because its graphs and captures are
+        reused in later steps, where they may differ.
+        """
+        if self.module_cache is not None or value.type.layout.bytes < MIN_MERGED_BYTES:
+            return value
+        earlier = self._inputs.setdefault(value.type, [])
+        for other in earlier:
+            if not other.writers and is_equal(other.source.data, value.source.data):
+                return other
+        earlier[:] = [value, *earlier[: MAX_COMPARED_INPUTS - 1]]
         return value
 
     def _make_zeros(self, of: TensorType) -> Value:
@@ -633,6 +653,7 @@ class Recorder(TorchDispatchMode):
         self._made, self._cyclic, self._changed, self.observe = [], [], [], None
         self._first_position = next(_positions)
         self._storages.clear()
+        self._inputs.clear()
         self._written.clear()
 
 

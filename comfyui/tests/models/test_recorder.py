@@ -215,6 +215,16 @@ class Recording(Case):
         self.assert_like_local(lambda w: torch.cat([torch.zeros(4096, 8), w]) + torch.zeros(8, 4104).t())
         self.assertEqual(self.backend.graphs[0].inputs, [])
 
+    def test_equal_inputs_are_sent_once(self):
+        def rotate(w):
+            tables = noise(2, 128, 1, 8)
+            for layer in range(6):
+                w = w * tables[layer % 2].cos()  # each layer builds one of two tables again
+            return w
+
+        self.assert_like_local(rotate)
+        self.assertEqual(len(self.backend.graphs[0].inputs), 2)
+
     def test_a_mask_of_equal_planes_is_sent_once(self):
         def masked(w, last):
             mask = torch.ones(2, 512, 64, 8)
