@@ -103,6 +103,14 @@ def inputs(info: dict) -> list[tuple[str, object, dict, bool]]:
     return found
 
 
+def default(kind, options: dict):
+    """Returns the value that the editor gives a new widget."""
+    if "default" in options:
+        return options["default"]
+    first = (kind if isinstance(kind, list) else options["options"])[0]
+    return first["key"] if isinstance(first, dict) else first
+
+
 def added(name: str, options: dict) -> list:
     """Values of the widgets that the editor adds behind this one."""
     if name in SEEDS or options.get("control_after_generate"):
@@ -212,8 +220,13 @@ def to_editor(prompt: dict, classes: dict) -> dict:
 
 
 def write(classes: dict):
-    """Makes the editor's forms anew from the prompts."""
+    """Gives the prompts the defaults of new widgets, and makes the editor's forms from them."""
     for path in sorted((FOLDER / "api").glob("*.json")):
         prompt = json.loads(path.read_text(encoding="utf-8"))
+        for node in prompt.values():
+            for name, kind, options, widget in inputs(classes[node["class_type"]]):
+                if widget and name not in node["inputs"]:
+                    node["inputs"][name] = default(kind, options)
+        path.write_text(json.dumps(prompt, indent=1) + "\n", encoding="utf-8")
         editor = with_note(to_editor(prompt, classes), prompt)
         (FOLDER / path.name).write_text(json.dumps(editor, indent=1) + "\n", encoding="utf-8")
