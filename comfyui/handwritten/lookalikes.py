@@ -21,7 +21,7 @@ from .. import inside, recording
 log = logging.getLogger("distorch")
 
 
-def find_unread_weights(module: torch.nn.Module, read: Collection[str], stored: Collection[str]) -> list[str]:
+def find_unread_weights(module: torch.nn.Module, read: dict[str, torch.Tensor], stored: Collection[str]) -> list[str]:
     """Names the weights that ComfyUI has loaded from the file, and that the hand-written graph does not read.
 
     read has the graph's weights by ComfyUI's names. stored has the file's tensors, which may have a prefix.
@@ -34,6 +34,10 @@ def find_unread_weights(module: torch.nn.Module, read: Collection[str], stored: 
         return recording.is_remote(weights[name]) or any(f".{each}".endswith(f".{name}") for each in stored)
 
     unread = [name for name, weight in weights.items() if id(weight) not in shared and is_loaded(name)]
+    # The graph may have a weight under other names, such as the three parts of a fused qkv. Their sizes are then equal.
+    renamed = sum(weight.numel() for name, weight in read.items() if name not in weights)
+    if sum(weights[name].numel() for name in unread) <= renamed:
+        unread = [name for name in unread if not weights[name].numel()]  # marks
     return inside.shorten([f"the unknown weight {name}" for name in unread], "unknown weights")
 
 

@@ -147,6 +147,13 @@ class Lookalikes(WithBothForms):
         form = self.sample_changed(lambda model: model.diffusion_model.register_buffer("gate", gate))
         self.assertIn("recorded graph, because of the unknown weight gate", form)
 
+    def test_a_weight_under_another_name_is_known(self):
+        def rename(model):
+            layer = model.diffusion_model.img_in
+            layer.register_parameter("fused", layer._parameters.pop("weight"))
+
+        self.assertIn("hand-written graph", self.sample_changed(rename))
+
     def test_a_buffer_counts_only_if_the_file_has_it(self):
         def add(model):
             model.diffusion_model.register_buffer("mark", torch.empty(0))
