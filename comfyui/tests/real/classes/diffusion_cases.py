@@ -9,22 +9,27 @@ replace these by the settings of the table.
 
 import contextlib
 import dataclasses
+import functools
 import json
 import types
 from unittest import mock
 
+import comfy.ldm.modules.attention
 import comfy.model_detection
 import comfy.model_management
 import comfy.nested_tensor
 import comfy.sample
 import comfy.supported_models
+import comfy.text_encoders.qwen35
 import harness
+import small
 import torch
 from harness import noise
 
 STEPS, CFG, TOKENS = 3, 2.0, 7
 # Detection compares these with the published values, which the small models only pretend to have.
 PUBLISHED_WIDTHS = ("model_channels", "context_dim", "transformer_depth", "dim", "model_dim", "cond_seq_dim")
+CHECKPOINT_PREFIX = "model.diffusion_model."  # ComfyUI's loader removes it
 READS = r"reads .*\.py"  # the refusal of a model whose Python reads values in every block, with the line at fault
 
 
@@ -40,6 +45,8 @@ class Model(harness.Case):
     prefix: str = ""  # of the names in the file
     # Detection finds these settings only at the published width.
     pretended: dict = dataclasses.field(default_factory=dict)
+    is_detected: bool = True  # False if detection finds the class itself only at the published width
+    rewritten: tuple[str, dict] = ("", {})  # the arguments of small.rewriting
     rows: int = 1  # of the batch, which are the frames of Stable Video Diffusion
     stages: int = 3
     refusal: str = ""
@@ -50,11 +57,12 @@ class Model(harness.Case):
     def write(self, folder):
         """Builds the model twice, because detection adds settings that change its weights."""
         cls = getattr(comfy.supported_models, self.cls)
-        weights = self._build(cls({**cls.unet_config, **self.settings}))
+        prefix = self.prefix if self.prefix == CHECKPOINT_PREFIX else ""
         with self.shrink():
-            detected = comfy.model_detection.model_config_from_unet(weights, "", metadata=self.metadata)
-        assert type(detected) is cls, f"ComfyUI detects {type(detected).__name__}"
-        harness.save(folder / "diffusion_models" / self.file, self._build(detected), self.metadata)
+            weights = self._build(cls({**cls.unet_config, **self.settings}))
+            detected = comfy.model_detection.model_config_from_unet(weights, prefix, metadata=self.metadata)
+            assert type(detected) is cls, f"ComfyUI detects {type(detected).__name__}"
+            harness.save(folder / "diffusion_models" / self.file, self._build(detected), self.metadata)
 
     def _build(self, config) -> dict:
         config.unet_config.update(self.settings)
@@ -65,16 +73,21 @@ class Model(harness.Case):
     @contextlib.contextmanager
     def shrink(self):
         match = comfy.model_detection.model_config_from_unet_config
-        published = {
-            k: v for k, v in getattr(comfy.supported_models, self.cls).unet_config.items() if k in PUBLISHED_WIDTHS
-        }
+        own = getattr(comfy.supported_models, self.cls).unet_config
+        published = {k: v for k, v in own.items() if k in PUBLISHED_WIDTHS}
+        detect = comfy.model_detection.detect_unet_config if self.is_detected else lambda *args, **kwargs: dict(own)
 
         def match_and_shrink(unet_config, *args, **kwargs):
             config = match(unet_config | published | self.pretended, *args, **kwargs)
             config.unet_config.update({k: unet_config[k] for k in published if k in unet_config}, **self.settings)
             return config
 
-        with mock.patch.object(comfy.model_detection, "model_config_from_unet_config", match_and_shrink):
+        with (
+            mock.patch.multiple(
+                comfy.model_detection, model_config_from_unet_config=match_and_shrink, detect_unet_config=detect
+            ),
+            small.rewriting(*self.rewritten),
+        ):
             yield
 
     def load_unpatched(self, side):
@@ -88,6 +101,9 @@ class Model(harness.Case):
         model = self.load_unpatched(side)
         assert not (side.is_remote and model.remote and (found := model.forms.find_replaced_code(model))), (
             f"ComfyUI's own code counts as {found}"
+        )
+        assert not (side.is_remote and model.remote and (found := model.remote.differences)), (
+            f"the cluster takes the file for a known family, in spite of {found}"
         )
         # With a patch inside the model, a known family is recorded too. Its hand-written graph has other bits.
         model.add_wrapper_with_key(
@@ -118,6 +134,19 @@ class ImageModel(Model):
         first = model.model.diffusion_model(noise(1, *self.latent), **self.conds)
         during()
         return first, model.model.diffusion_model(noise(1, *self.latent, seed=1), **self.conds)
+
+
+class PixelShuffling(Model):
+    """On a CPU, pixel_shuffle keeps the channels last, so the next convolution rounds unlike a recorded one."""
+
+    @contextlib.contextmanager
+    def shrink(self):
+        shuffle = torch.nn.PixelShuffle.forward
+        with (
+            super().shrink(),
+            mock.patch.object(torch.nn.PixelShuffle, "forward", lambda layer, x: shuffle(layer, x).contiguous()),
+        ):
+            yield
 
 
 def pooled(width: int, **more) -> dict:
@@ -347,6 +376,31 @@ KANDINSKY = dict(
 COGVIDEO = dict(
     num_attention_heads=1, time_embed_dim=32, text_embed_dim=48, num_layers=6, use_rotary_positional_embeddings=True
 )
+IDEOGRAM = dict(
+    num_layers=6,
+    num_attention_heads=2,
+    attention_head_dim=32,
+    intermediate_size=2048,
+    adaln_dim=32,
+    llm_features_dim=48,
+    mrope_section=[6, 5, 5],
+)
+DIRECT3D = dict(hidden_size=96, context_dim=48, num_heads=2, decoder_channels=2, num_decoder_blocks=1)
+DIRECT3D_CONDS = dict(
+    direct3d_coords=torch.tensor([[i, i // 2, 1] for i in range(9)]), direct3d_coord_counts=[9], direct3d_resolution=128
+)
+MUSIC_FLASH_BLOCKS = functools.partial(
+    comfy.text_encoders.qwen35.Qwen35Config,
+    hidden_size=256,
+    intermediate_size=256,
+    num_attention_heads=1,
+    num_key_value_heads=1,
+    linear_num_key_heads=2,
+    linear_num_value_heads=2,
+)
+# On a CPU, this function ignores --use-pytorch-cross-attention.
+PYTORCH_ATTENTION = {"optimized_attention_for_device": lambda device: comfy.ldm.modules.attention.attention_pytorch}
+SENSENOVA = dict(HIDDEN_SIZE=256, INTERMEDIATE_SIZE=1024, NUM_LAYERS=6, NUM_HEADS=2, NUM_KV_HEADS=1)
 SAM = dict(
     img_size=112, pretrain_img_size=56, embed_dim=64, depth=6, window_size=4, global_att_blocks=(2, 5), num_queries=8
 )
@@ -465,6 +519,7 @@ MODELS = [
         ),
         (128, 6, 4),
     ),
+    Model("Flux3", dict(hidden_size=256, num_heads=2, depth=2, depth_single_blocks=24), (128, 6, 4), 20480),
     Model("Chroma", CHROMA, IMAGE16),
     Model("ChromaRadiance", RADIANCE, (3, 16, 12)),
     Model(
@@ -518,6 +573,13 @@ MODELS = [
     Model("Lumina2", LUMINA, IMAGE16),
     Model("ZImage", ZIMAGE, IMAGE16),
     Model(
+        "MingImage",
+        ZIMAGE,
+        FRAME,
+        conds=dict(direct_context=(1, 5, 256), reference_latents=[noise(1, *FRAME)]),
+        pretended=dict(image_model="ming_image"),
+    ),
+    Model(
         "ZImagePixelSpace",
         dict(
             ZIMAGE,
@@ -561,6 +623,22 @@ MODELS = [
         for cls in ("WAN21_SCAIL", "WAN21_SCAIL2")
     ),
     Model("WAN22_WanDancer", dict(WAN, in_dim=36, audio_inject_layers=[0, 4]), VIDEO, conds=VISION),
+    Model(
+        "WAN22_RelayVSR",
+        dict(WAN, in_dim=48, out_dim=48, text_len=8),
+        (48, 2, 4, 6),
+        conds=dict(lq_images=(2, 16, 24, 3)),
+        rewritten=("comfy.ldm.wan.model_vsr", {768: 16, 3072: 16}),
+    ),
+    Model(
+        "PAN2",
+        dict(dim=128, num_heads=1, num_layers=6, text_dim=48, num_refiner_layers=1),
+        (48, 3, 6, 4),
+    ),
+    *(
+        Model(cls, dict(DIRECT3D, depth=depth), (512, 9, 1), conds=DIRECT3D_CONDS)
+        for cls, depth in (("Direct3DV3", 7), ("Direct3DV3_1_1", 22))
+    ),
     Model("Hunyuan3Dv2", HUNYUAN3D, (64, 12)),
     Model("Hunyuan3Dv2mini", {**HUNYUAN3D, "depth": 8}, (64, 12)),
     Model(
@@ -667,6 +745,54 @@ MODELS = [
         (64, 20),
         conds=dict(conditioning_lyrics=(1, 5, 48)),
     ),
+    Model(
+        "AceMusicFlash",
+        {},
+        (128, 12),
+        conds=dict(lyrics=(1, 5, 48), audio_codes=torch.arange(12)[None]),
+        rewritten=(
+            "comfy.ldm.ace.music_flash",
+            {"Qwen35Config": MUSIC_FLASH_BLOCKS, 1024: 48, 2048: 256, 8192: 1024, 10000: 64, 32768: 64},
+        ),
+    ),
+    Model(
+        "MiniMaxMusic3",
+        {},
+        (128, 12),
+        64,
+        dict(conditioning_scale=torch.ones(1, 1, 1)),
+        rewritten=("comfy.ldm.minimax_music.dit", {**PYTORCH_ATTENTION, 2048: 128, 2304: 384, 4096: 8, 8192: 256}),
+    ),
+    Model(
+        "YuE2",
+        dict(
+            config=dict(
+                hidden_size=128,
+                intermediate_size=1024,
+                num_hidden_layers=6,
+                num_attention_heads=2,
+                num_key_value_heads=1,
+                max_position_embeddings=64,
+            )
+        ),
+        (64, 12),
+        6 * 256,  # the keys and values of all layers
+        dict(yue2_chunks=[(0, 12, 0, TOKENS)]),
+        prefix=CHECKPOINT_PREFIX,
+        rewritten=("comfy.ldm.yue2.model", PYTORCH_ATTENTION),
+    ),
+    PixelShuffling(
+        "SenseNovaU15",
+        {},
+        (3, 64, 64),
+        conds=dict(
+            prefix_keys=[noise(1, 1, TOKENS, 128, seed=i) for i in range(6)],
+            prefix_values=[noise(1, 1, TOKENS, 128, seed=6 + i) for i in range(6)],
+            prefix_time=torch.tensor([TOKENS]),
+        ),
+        is_detected=False,
+        rewritten=("comfy.ldm.sensenova.model", {**SENSENOVA, 1024: 64, 256: 16}),
+    ),
     Model("Omnigen2", dict(OMNIGEN, text_feat_dim=48), IMAGE16, conds=dict(attention_mask=ones(1, TOKENS))),
     Model(
         "Boogu",
@@ -675,20 +801,27 @@ MODELS = [
         conds=dict(attention_mask=ones(1, TOKENS)),
     ),
     Model("QwenImage", QWEN, FRAME),
+    Model(
+        "QwenImage21",
+        dict(num_layers=6, num_attention_heads=2, context_in_dim=48),
+        (64, 6, 4),
+        conds=dict(reference_latents=[noise(1, 64, 4, 4)], image_slots=[2]),
+    ),
     Model("MageFlow", {**QWEN, "joint_attention_dim": 2560}, (128, 6, 4), 2560),
     Model("JoyImage", dict(hidden_size=128, num_attention_heads=1, text_dim=48, num_layers=6), FRAME),
+    Model("Ideogram4", IDEOGRAM, (128, 6, 4)),
+    Model("Ideogram46", IDEOGRAM, (128, 6, 4), conds=dict(reference_latents=[noise(1, 128, 4, 4)])),
     Model(
-        "Ideogram4",
-        dict(
-            num_layers=6,
-            num_attention_heads=2,
-            attention_head_dim=32,
-            intermediate_size=2048,
-            adaln_dim=32,
-            llm_features_dim=48,
-            mrope_section=[6, 5, 5],
-        ),
+        "MOSSImage",
+        dict(dim=128, ffn_dim=1024, num_heads=1, num_layers=6, text_dim=48),
         (128, 6, 4),
+        conds=dict(reference_latents=[noise(1, 128, 4, 4)]),
+    ),
+    Model(
+        "Fibo2",
+        dict(dim=256, n_heads=2, n_layers=6, injection_layers=[1, 4], cap_feat_dim=48, ffn_dim=1024),
+        (128, 6, 4),
+        3 * 48,
     ),
     Model(
         "Krea2",
@@ -710,6 +843,11 @@ MODELS = [
     ),
     Model("Kandinsky5", KANDINSKY, VIDEO, conds=pooled(32)),
     Model("Kandinsky5Image", KANDINSKY, IMAGE16, conds=pooled(32)),
+    Model(
+        "KandinskyImageSR",
+        dict(time_dim=32, model_dim=128, ff_dim=1024, num_visual_blocks=6),
+        IMAGE16,
+    ),
     Model(
         "ErnieImage",
         dict(

@@ -54,7 +54,8 @@ SEVERAL_FILES = [
     ("newbie", "GEMMA_3_4B", "JINA_CLIP_2"),
     ("hidream", "CLIP_L", "CLIP_G", "T5_XXL", "LLAMA3_8"),
 ]
-NO_SINGLE_CASE = ("BYT5_SMALL_GLYPH", "JINA_CLIP_2", "QWEN3VL_32B", "GEMMA_3_4B_VISION", "GPT_OSS_20B")
+INSPECTED = ("model.embed_tokens.weight", "thinker.norm.weight")  # ComfyUI reads their sizes or dtypes
+NO_PLAIN_CASE = ("BYT5_SMALL_GLYPH", "JINA_CLIP_2", "QWEN3VL_32B", "GEMMA_3_4B_VISION", "GPT_OSS_20B", "MING_IMAGE")
 
 
 @functools.cache
@@ -107,11 +108,12 @@ def find_target(clip_type: str, kinds: tuple[str, ...]):
     """Returns the classes that ComfyUI chooses for these files."""
     clip_type = getattr(comfy.sd.CLIPType, clip_type.upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
     with detecting_by_name(), mock.patch.object(comfy.sd, "CLIP", lambda target, **_: target):
-        return comfy.sd.load_text_encoder_state_dicts([describe(kind) for kind in kinds], clip_type=clip_type)
+        files = [{**describe(kind), **{name: torch.zeros(WIDTH, 1) for name in INSPECTED}} for kind in kinds]
+        return comfy.sd.load_text_encoder_state_dicts(files, clip_type=clip_type)
 
 
-def encode(clip, text: str, **images):
-    return clip.encode_from_tokens_scheduled(clip.tokenize(text, **images))
+def encode(clip, text: str, **inputs):
+    return clip.encode_from_tokens_scheduled(clip.tokenize(text, **inputs))
 
 
 class TextEncoder(small.Part):
@@ -135,7 +137,10 @@ class TextEncoder(small.Part):
         target = find_target(self.type, self.kinds)
         with self.shrink():
             model = target.clip(**target.params, dtype=torch.float32, device="cpu", model_options={})
-        encoders = [m.transformer for m in model.modules() if isinstance(m, comfy.sd1_clip.SDClipModel)]
+        for layer in model.modules():
+            if hasattr(layer, "_orig_shape"):  # a layer of mixed precision, which gets its weight from the file
+                layer.weight = torch.nn.Parameter(torch.empty(layer._orig_shape))
+        encoders = [m.transformer for m in model.modules() if hasattr(m, "load_sd") and hasattr(m, "transformer")]
         for file, kind, encoder in zip(self.files, self.kinds, encoders, strict=True):
             harness.save(folder / "text_encoders" / file, {**encoder.state_dict(), **describe(kind)})
 
@@ -218,6 +223,64 @@ class Generation(TextEncoder):
 
     def run(self, clip, during):
         return torch.tensor(clip.generate(clip.tokenize(TEXTS[1]), do_sample=True, max_length=8, seed=1))
+
+
+class Experts(TextEncoder):
+    """A mixture of experts reads its routing in every layer, so it cannot be recorded."""
+
+    refusal = Generation.refusal
+
+    def __init__(self, clip_type: str, kind: str):
+        super().__init__(clip_type, kind)
+        self.limits = {**LIMITS, "intermediate_size": WIDTH, "moe_intermediate_size": 8, "num_experts": 16}
+        self.limits.update(num_local_experts=4, output_hidden_size=WIDTH)
+
+    def run(self, clip, during):
+        """The small tokeniser has neither GPT-OSS's long template nor Ming-Image's token for its queries."""
+        rows = [[(i, 1.0) for i in range(100)] + [({"type": "query"}, 1.0)] * (self.kinds == ("MING_IMAGE",))]
+        return clip.encode_from_tokens_scheduled(dict.fromkeys(clip.tokenize(TEXTS[1]), rows))
+
+
+class Unlisted(TextEncoder):
+    """An encoder that ComfyUI detects by its tensors before it looks at the kind, because TEModel has no name for it."""
+
+    def __init__(self, clip_type: str, name: str):
+        super().__init__(clip_type, "CLIP_L")
+        self.name, self.limits = f"text_encoder/{name}", LIMITS
+
+    def build(self) -> dict[str, torch.Tensor]:
+        raise NotImplementedError
+
+    def write(self, folder):
+        with self.shrink():
+            harness.save(folder / "text_encoders" / self.files[0], {**self.build(), **describe(self.kinds[0])})
+
+
+class SenseNova(Unlisted):
+    SIZES = dict(HIDDEN_SIZE=WIDTH, INTERMEDIATE_SIZE=8192, NUM_LAYERS=9, NUM_HEADS=2, NUM_KV_HEADS=1)
+
+    @contextlib.contextmanager
+    def shrink(self):
+        with (
+            small.rewriting("comfy.ldm.sensenova.model", {**self.SIZES, "VOCAB_SIZE": WIDTH, 151643: 0}),
+            super().shrink(),
+        ):
+            yield
+
+    def build(self):
+        return comfy.text_encoders.sensenova.SenseNovaTextEncoder(dtype=torch.float32).state_dict()
+
+
+class YuE2(Unlisted):
+    """It is given the song's codes. Without them, it would generate them, which is refused."""
+
+    def build(self):
+        weights = comfy.text_encoders.yue2.YuE2TEModel(dtype=torch.float32).state_dict()
+        return {**weights, "yue2_tokenizer_json": build_tokenisers()["tokenizer_json"]}
+
+    def run(self, clip, during):
+        during()
+        return encode(clip, TEXTS[1], cot="off", audio_codes=[1, 2, 3])
 
 
 class ImageEncoder(small.Part):
@@ -330,7 +393,7 @@ def classes():
 def single_file_cases():
     """Returns a case for each different encoder that the types of ComfyUI's CLIPLoader select."""
     found = {}
-    for kind in (k.name for k in comfy.sd.TEModel if k.name not in NO_SINGLE_CASE):
+    for kind in (k.name for k in comfy.sd.TEModel if k.name not in NO_PLAIN_CASE):
         for clip_type in nodes.CLIPLoader.INPUT_TYPES()["required"]["type"][0]:
             target = find_target(clip_type, (kind,))
             found.setdefault((kind, target.clip.__module__, target.clip.__qualname__), TextEncoder(clip_type, kind))
@@ -347,6 +410,11 @@ def cases():
         WithLoRA("stable_diffusion", "CLIP_L", variant="lora"),
         ScaledFP8("stable_diffusion", "QWEN3_4B", variant="fp8"),
         Generation("stable_diffusion", "QWEN3_4B", variant="generation"),
+        Generation("stable_diffusion", "GEMMA_3_4B_VISION", variant="generation"),  # ComfyUI cannot encode with it
+        Experts("lens", "GPT_OSS_20B"),
+        Experts("stable_diffusion", "MING_IMAGE"),
+        SenseNova("stable_diffusion", "SenseNova"),
+        YuE2("yue2", "YuE2"),
         FlanT5("stable_audio", "T5_BASE", variant="flan-t5-small"),
         *((DINOv3 if kind == "dinov3" else ImageEncoder)(kind) for kind in ImageEncoder.CONFIGS),
         DINOv2(),

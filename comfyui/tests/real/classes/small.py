@@ -8,6 +8,7 @@ import contextlib
 import functools
 import inspect
 import sys
+import types
 from unittest import mock
 
 import comfy.cli_args
@@ -54,6 +55,34 @@ def _limit(name, value, limits: dict):
     if not isinstance(limits[name], int):
         return limits[name]
     return [min(v, limits[name]) for v in value] if isinstance(value, (list, tuple)) else min(value, limits[name])
+
+
+@contextlib.contextmanager
+def rewriting(module: str, values: dict):
+    """Narrows a module whose classes take no widths as arguments.
+
+    A key that is a name replaces a global. A number or a tuple replaces that literal in the methods of the classes.
+    A number must be at least 256, because Python compiles smaller literals into its instructions.
+    """
+    scope = vars(sys.modules[module]) if values else {}
+    classes = [c for c in scope.values() if inspect.isclass(c) and c.__module__ == module]
+    methods = {f: (f.__code__, f.__defaults__) for c in classes for f in vars(c).values() if inspect.isfunction(f)}
+    with mock.patch.dict(scope, {name: value for name, value in values.items() if isinstance(name, str)}):
+        try:
+            for method, literals in methods.items():
+                method.__code__, method.__defaults__ = _replace_literals(literals, values)
+            yield
+        finally:
+            for method, literals in methods.items():
+                method.__code__, method.__defaults__ = literals
+
+
+def _replace_literals(literal, values: dict):
+    if isinstance(literal, types.CodeType):
+        return literal.replace(co_consts=_replace_literals(literal.co_consts, values))
+    if isinstance(literal, tuple) and not any(literal == key for key in values):
+        return tuple(_replace_literals(item, values) for item in literal)
+    return values.get(literal, literal) if type(literal) in (int, tuple) else literal
 
 
 @functools.cache

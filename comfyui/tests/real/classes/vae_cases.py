@@ -4,6 +4,7 @@
 """A narrow VAE for each class that comfy.sd.VAE builds. ComfyUI has no list of them, so its source is searched."""
 
 import bisect
+import contextlib
 import dataclasses
 import inspect
 import json
@@ -41,10 +42,17 @@ class VAE(small.Part):
     pixels: tuple | None = VIDEO  # None: only a latent is decoded
     latent: tuple | None = None
     metadata: dict | None = None
+    rewritten: tuple[str, dict] = ("", {})  # the arguments of small.rewriting
+    refusal: str = ""
     stages, packages = 1, ("comfy.ldm", "comfy.taesd")
 
     def __post_init__(self):
         self.name = f"vae/{self.cls}"
+
+    @contextlib.contextmanager
+    def shrink(self):
+        with small.rewriting(*self.rewritten), super().shrink():
+            yield
 
     def build(self) -> dict:
         """Returns the names and shapes of the file."""
@@ -100,6 +108,14 @@ class Shape(VAE):
     def run(self, vae, during):
         during()
         return vae.decode(harness.noise(1, 64, 16), {"octree_resolution": 4, "num_chunks": 50, "enable_pbar": False})
+
+
+class Upscaling(VAE):
+    """The decoder also takes the frames of the small video."""
+
+    def run(self, vae, during):
+        during()
+        return vae.decode(harness.noise(1, 48, 2, 4, 4), {"lq_images": small.image(2, 16, 16)})
 
 
 class TooLarge(VAE):
@@ -158,6 +174,8 @@ KL, WIDE = {"ch": 32}, {"block_out_channels": 64}
 FLUX = VAE("modules.diffusionmodules.model.Decoder", {**KL_KEYS, "decoder.conv_in.weight": (128, 16)}, KL, IMAGE)
 WAN_KEYS = {"decoder.middle.0.residual.0.gamma": (1,), "decoder.head.0.gamma": (8,), "decoder.head.2.weight": (3,)}
 WAN = VAE("wan.vae.WanVAE", {**WAN_KEYS, "encoder.conv1.weight": (8, 3)})
+# The decoder's 1024 is also a number of frequencies, so its last block keeps its literals.
+MUSIC_FLASH = {1024: 16, 2048: 32, 8192: 128, (256, 128, 1024, (1, 2)): (256, 128, 1024, (1, 2))}
 SD = VAE("AutoencoderKL", SD_KEYS, KL, IMAGE)
 
 
@@ -216,6 +234,38 @@ def cases():
             "wan.vae2_2.WanVAE",
             {**WAN_KEYS, "decoder.upsamples.0.upsamples.0.residual.2.weight": (1,)},
             {"dec_dim": 16, "num_res_blocks": 1},
+        ),
+        VAE(
+            "wan.vae2_2.WanVAE:qwen image 2.1",
+            {
+                **WAN_KEYS,
+                "decoder.upsamples.0.upsamples.0.residual.2.weight": (1,),
+                "decoder.head.2.weight": (4, 8, 1, 3, 3),
+                "encoder.conv1.weight": (8, 4),
+            },
+            {"num_res_blocks": 1},
+            IMAGE,
+        ),
+        Upscaling(
+            "wan.model_vsr.RelayFlash",
+            {"lr_encoder.layers.0.weight": (1,), "condition_encoder.projection.weight": (1,)},
+            {"dim": 128, "depth": 2, "num_heads": 2, "kv_groups": 1, "hidden_dim": 64},
+            metadata={"config": json.dumps({"upscale_factor": 4})},
+        ),
+        VAE(
+            "ace.music_flash_decoder.AceMusicFlashDecoder",
+            {"bottleneck_block.act.inverse_beta": (1,), "pre_split_block.transposed_conv.weight": (1,)},
+            pixels=None,
+            latent=(1, 128, 2),
+            rewritten=("comfy.ldm.ace.music_flash_decoder", MUSIC_FLASH),
+            refusal="aten.unfold_backward.*ComfyUI's own loader",  # a part of istft
+        ),
+        VAE(
+            "minimax_music.dav.MiniMaxMusic3DAV",
+            {"dec_in_proj.weight": (1,), "decoder.model.0.weight_g": (1,)},
+            pixels=None,
+            latent=(1, 128, 4),
+            rewritten=("comfy.ldm.minimax_music.dav", {1024: 32, 1536: 64}),
         ),
         Shape("hunyuan3d.vae.ShapeVAE", "geo_decoder.cross_attn_decoder.ln_1.bias", {"width": 32, "heads": 2}),
         VAE("AudioOobleckVAE", "decoder.layers.1.layers.0.beta", {"c_mults": 1}, SOUND),
