@@ -237,8 +237,8 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     patches = {
         name: list(filter(known_code.is_known, listed)) for name, listed in (options.get("patches") or {}).items()
     }
-    timed = [p for listed in patches.values() for p in listed if hasattr(p, "sigma_start") and hasattr(p, "models")]
-    starts += [p.sigma_start for p in timed] + hook_conditions.find_starts(conds)
+    timed = [p for listed in patches.values() for p in listed if _find_start(p) is not None and hasattr(p, "models")]
+    starts += [_find_start(p) for p in timed] + hook_conditions.find_starts(conds)
     sigmas = options["sample_sigmas"][:-1].tolist() if starts and "sample_sigmas" in options else []
     late = {max((s for s in sigmas if s <= start), default=None) for start in starts if start < timestep[0]}
     sources = {type(p).__module__ for p in timed}
@@ -247,6 +247,12 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     return [
         (torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(s for s in late if s is not None)
     ]
+
+
+def _find_start(patch: Any) -> float | None:
+    """Returns the noise level at which one of ComfyUI's model patches starts, or None if it has no schedule."""
+    start: float | None = getattr(patch, "sigma_start", getattr(patch, "sigma_range", (None,))[0])
+    return start
 
 
 class _Announced(Exception):

@@ -81,6 +81,16 @@ class LatePatch:
         return h @ self.weight if sigma <= self.sigma_start else h
 
 
+class LateRangePatch:
+    """The same, with the other form in which ComfyUI's patches keep their schedule."""
+
+    sigma_range, models = (0.5, 0.0), list
+    __init__, __deepcopy__ = LatePatch.__init__, LatePatch.__deepcopy__
+
+    def __call__(self, h, sigma):
+        return h @ self.weight if sigma <= self.sigma_range[0] else h
+
+
 def squash(h, sigma):
     return h.tanh()
 
@@ -260,6 +270,11 @@ class Recorded(WithBothForms):
         self.assertEqual(["patch.weight" in self.weight_names(g) for g in self.backend.graphs], [False, False, True])
         self.assertEqual([g.digest for g in self.backend.expected], [self.backend.graphs[2].digest])
         self.assertEqual(len(calls), 3)
+
+    def test_a_patch_with_a_range_of_noise_levels_is_announced(self):
+        weight = self.backend.weights("patch", {"patch.weight": torch.eye(server.HIDDEN)})["patch.weight"]
+        self.sample(self.patched(LateRangePatch(weight)))
+        self.assertEqual([g.digest for g in self.backend.expected], [self.backend.graphs[2].digest])
 
     def test_large_conditions_are_in_flight_together_unless_patched(self):
         scaled = self.model.clone()
