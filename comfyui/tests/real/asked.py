@@ -77,17 +77,27 @@ def value(name: str, kind, options: dict):
     return options.get("default", 0 if kind in ("INT", "FLOAT") else False if kind == "BOOLEAN" else "")
 
 
+def fill(g: Graph, info: dict, model: list, prefix: str = "") -> dict:
+    """Returns the inputs of a node, including those that a chosen option brings, and one row of each group."""
+    given = {}
+    for key, kind, options, widget in inputs(info):
+        if str(kind).startswith("COMFY_DYNAMICGROUP"):
+            given.update(fill(g, {"input": options["template"]}, model, f"{prefix}{key}.0."))
+        elif widget:
+            chosen = given[prefix + key] = value(key, kind, options)
+            for option in options.get("options") or []:
+                if isinstance(option, dict) and option["key"] == chosen:
+                    given.update(fill(g, {"input": option["inputs"]}, model, f"{prefix}{key}."))
+        elif key in info["input"].get("required", {}) or kind in ("MODEL", "CLIP", "LATENT", "CONDITIONING"):
+            given[prefix + key] = source(g, kind, model)
+    return given
+
+
 def graph(name: str, info: dict, model_of) -> tuple[Graph, str]:
     """The node with what it needs before it, and what shows its effect behind it."""
     g = Graph()
     model = model_of(g)
-    given = {}
-    for key, kind, options, widget in inputs(info):
-        if widget or str(kind).startswith("COMFY_DYNAMICCOMBO"):
-            given[key] = value(key, kind, options)
-        elif key in info["input"].get("required", {}) or kind in ("MODEL", "CLIP", "LATENT", "CONDITIONING"):
-            given[key] = source(g, kind, model)
-    node = g.add(name, **given)
+    node = g.add(name, **fill(g, info, model))
     outputs = list(info["output"])
 
     def out(kind: str) -> list:
