@@ -296,7 +296,7 @@ class UNet(Case):
             "a setting": lambda block: mock.patch.object(block.attn1, "heads", 2),
             "a hook": lambda block: block.norm2.register_forward_hook(lambda _, args, out: out + torch.randn_like(out)),
             "a method": lambda _: mock.patch.object(attention.FeedForward, "forward", lambda _, x: x),
-            "a function": lambda _: mock.patch.object(attention, "optimized_attention", lambda q, *_, **__: q),
+            "a function": lambda _: mock.patch.object(attention, "optimized_attention", lambda q, *_, **__: q.take()),
         }.items():
             with (
                 self.subTest(name),
@@ -363,6 +363,7 @@ class Flux(Case):
                 ("skip-layer guidance", skip_layers, "the guidance of SkipLayerGuidanceDiT"),
                 ("NAG", node("nag", "NAGuidance", 5.0, 0.5, 1.5), "attn1_output_patch"),
                 ("rope scaling", node("rope", "ScaleROPE", 2.0, 0.0, 1.5, 0.0, 1.0, 0.0), "rope positions"),
+                ("seamless tiling", node("seamless", "SeamlessTiling", True, True), "the option seamless_tiling"),
                 ("a cache", changed(block_cache), "changed forward of single_blocks.1"),
                 ("a replaced layer", changed(replace_layer), "replaced object diffusion_model.img_in"),
                 ("a LoRA beside a patch", lambda m: with_lora(pair)(skip_layers(m)), "guidance"),
@@ -377,6 +378,14 @@ class Flux(Case):
         after, form = self.sample_remote(self.remote)
         self.assertIn("hand-written graph", form)
         self.assertTrue(torch.equal(after, before))
+
+    def test_a_bypass_lora_keeps_the_hand_written_graph(self):
+        bypass = with_lora(lora("double_blocks.1.img_attn.qkv", 384, 128), load=comfy.sd.load_bypass_lora_for_models)
+        expected = self.sample(bypass(self.local))
+        self.assertGreater((expected - self.unpatched).abs().max(), 0.01, "the LoRA has no effect")
+        latent, form = self.sample_remote(bypass(self.remote))
+        self.assertIn("hand-written graph", form)
+        torch.testing.assert_close(latent, expected, rtol=1e-3, atol=1e-3)
 
     def test_a_model_patch_with_its_own_weights(self):
         from comfy_extras import nodes_model_patch as patches
@@ -396,7 +405,8 @@ class Flux(Case):
 
             def after_block(args, extra):
                 out = extra["original_block"](args)
-                return {**out, "img": patch({"x": noise(1, 16, 16, 16), "img": out["img"], "block_index": 1})["img"]}
+                given = {**args, "x": noise(1, 16, 16, 16), "img": out["img"], "block_index": 1}
+                return {**out, "img": patch(given)["img"]}
 
             return changed(lambda m: m.set_model_patch_replace(after_block, "dit", "double_block", 1))(model)
 
