@@ -242,7 +242,7 @@ class Experts(TextEncoder):
 
 
 class Unlisted(TextEncoder):
-    """An encoder that ComfyUI detects by its tensors before it looks at the kind, because TEModel has no name for it."""
+    """An encoder that ComfyUI detects by its tensors before it looks at the kind. TEModel has no name for it."""
 
     def __init__(self, clip_type: str, name: str):
         super().__init__(clip_type, "CLIP_L")
