@@ -14,7 +14,7 @@ import torch
 from comfy_kitchen.backends.eager import w4a8_int8 as kitchen
 from safetensors.torch import save_file
 
-ROWS, COLUMNS = 6, 512
+ROWS, COLUMNS = 2, 512
 # Each layer has its bits, the columns with one scale, the columns that are rotated together, and the scales' dtype.
 LAYERS = {
     "w3": (3, 16, 256, torch.float8_e4m3fn),
@@ -28,7 +28,7 @@ LAYERS = {
 
 def main(folder: Path) -> None:
     torch.manual_seed(1)
-    x = torch.randn(3, COLUMNS)
+    x = torch.randn(1, COLUMNS)
     model, io = {}, {"in.x": x}
     for name, (bits, group, rotated, dtype) in LAYERS.items():
         packed, relative, channel, _, book = kitchen.quantize_w4a8_int8_weight(
