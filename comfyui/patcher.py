@@ -77,7 +77,7 @@ class RemotePatcher(ClusterPatcher):
 
     def find_weight_reasons(self) -> list[str]:
         """Names everything that would make ComfyUI's weights differ from those of the hand-written graph."""
-        reasons = list(self.distorch_reasons)
+        reasons = self.distorch_reasons + (self.remote.differences if self.remote is not None else [])
         if weight_patches.fingerprint_all(self.patches) != self.distorch_added:
             reasons.append("weights that were patched without add_patches")
         hooks = (hook for listed in self.distorch_bypass_hooks.values() for hook in listed)
@@ -240,15 +240,16 @@ class RemotePatcher(ClusterPatcher):
         changed = inside.injected(
             watch, lambda: [i.inject(self) for i in injections], lambda: [i.eject(self) for i in injections]
         )
+        hooks = bypass.find_hooks(changed)
+        if not hooks or watch.changes():
+            return
         try:
-            loras = bypass.read(changed, self._keys) if changed and not watch.changes() else None
+            self.distorch_injected[key] = bypass.read(hooks, self._keys)
         except lora.Unsupported:
             if self.forms.deployment is None:
                 raise
             return
-        if loras is not None:
-            self.distorch_injected[key] = loras
-            self.distorch_bypass_hooks[key] = [forward.__self__ for forward in changed.values()]
+        self.distorch_bypass_hooks[key] = list(hooks.values())
 
     def _forget_bypass(self, key):
         self.distorch_injected.pop(key, None)
@@ -299,7 +300,8 @@ def sampling(executor, *args, **kwargs):
 def find_reasons(guider) -> list[str]:
     """Names everything in a sampling that the hand-written graph cannot compute."""
     patcher, options = guider.model_patcher, guider.model_options
-    found = refuse.in_conditions(guider.conds) + refuse.in_options(options.get("transformer_options") or {})
+    found = refuse.in_conditions(guider.conds)
+    found += refuse.in_options(options.get("transformer_options") or {}, patcher.remote.step_inputs)
     found += refuse.in_patcher(patcher) + inside.named(patcher.forms.watch.changes())
     found += patcher.forms.find_replaced_code(patcher)
     return found + (refuse.in_guidance(options) if patcher.forms.can_record_sampling else [])

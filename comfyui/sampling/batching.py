@@ -207,13 +207,23 @@ def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in:
 
 
 def has_patches(options: Options) -> bool:
-    """Returns whether the options add code inside or around the model."""
+    """Returns whether the options add code inside or around the model, or unknown data that may describe rows."""
     inner = options.get("transformer_options") or {}
     wrappers = inner.get("wrappers") or {}
     is_wrapped = any(
         any((wrappers.get(k) or {}).values()) for k in (WrappersMP.APPLY_MODEL, WrappersMP.DIFFUSION_MODEL)
     )
-    return is_wrapped or "model_function_wrapper" in options or bool(refuse.in_options({**inner, "rope_options": {}}))
+    has_data = not _is_setting(refuse.find_unknown_options(inner))
+    return is_wrapped or has_data or "model_function_wrapper" in options or bool(refuse.in_patches(inner))
+
+
+def _is_setting(value: object) -> bool:
+    """Returns whether a value consists of numbers and strings only, without tensors, functions or other objects."""
+    if isinstance(value, dict):
+        return all(map(_is_setting, value.values()))
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return all(map(_is_setting, value))
+    return value is None or isinstance(value, (int, float, str))
 
 
 def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[tuple[Any, Options]]:
@@ -227,8 +237,8 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     patches = {
         name: list(filter(known_code.is_known, listed)) for name, listed in (options.get("patches") or {}).items()
     }
-    timed = [p for listed in patches.values() for p in listed if hasattr(p, "sigma_start") and hasattr(p, "models")]
-    starts += [p.sigma_start for p in timed] + hook_conditions.find_starts(conds)
+    timed = [p for listed in patches.values() for p in listed if _find_start(p) is not None and hasattr(p, "models")]
+    starts += [_find_start(p) for p in timed] + hook_conditions.find_starts(conds)
     sigmas = options["sample_sigmas"][:-1].tolist() if starts and "sample_sigmas" in options else []
     late = {max((s for s in sigmas if s <= start), default=None) for start in starts if start < timestep[0]}
     sources = {type(p).__module__ for p in timed}
@@ -237,6 +247,12 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     return [
         (torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(s for s in late if s is not None)
     ]
+
+
+def _find_start(patch: Any) -> float | None:
+    """Returns the noise level at which one of ComfyUI's model patches starts, or None if it has no schedule."""
+    start: float | None = getattr(patch, "sigma_start", getattr(patch, "sigma_range", (None,))[0])
+    return start
 
 
 class _Announced(Exception):

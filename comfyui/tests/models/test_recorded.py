@@ -35,6 +35,8 @@ class SmallModel(model_base.DiffusionModel):
             h = patch(h, timestep[0])
         if control is not None:
             h = h + control
+        if transformer_options.get("squash") is not None:
+            h = h.tanh()
         return torch.nn.functional.linear(h, self.final_layer.linear.weight).reshape(x.shape)
 
 
@@ -79,6 +81,16 @@ class LatePatch:
         return h @ self.weight if sigma <= self.sigma_start else h
 
 
+class LateRangePatch:
+    """The same, with the other form in which ComfyUI's patches keep their schedule."""
+
+    sigma_range, models = (0.5, 0.0), list
+    __init__, __deepcopy__ = LatePatch.__init__, LatePatch.__deepcopy__
+
+    def __call__(self, h, sigma):
+        return h @ self.weight if sigma <= self.sigma_range[0] else h
+
+
 def squash(h, sigma):
     return h.tanh()
 
@@ -120,6 +132,52 @@ class WithBothForms(case.Connected):
         return {name for _, name, *_ in json.loads(graph.text)["weights"]}
 
 
+class Lookalikes(WithBothForms):
+    """The cluster takes the file for FLUX, and ComfyUI's loader finds more in it."""
+
+    def sample_changed(self, change, stored=()):
+        """Samples a model that its loader has changed, and returns the line that names the form."""
+
+        def run_loader(*args):
+            model = self.run_loader(*args)
+            change(model)
+            return model
+
+        with (
+            mock.patch.object(headers, "get", return_value={"id": "m1", "tensors": [{"name": n} for n in stored]}),
+            mock.patch.multiple(diffusion, _run_loader=run_loader, _deployment=lambda *args: self.backend),
+        ):
+            model = self.load("tiny", "f32")
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.sample(model, steps=1)
+        return logs.output[0]
+
+    def test_a_further_weight_is_recorded(self):
+        gate = self.backend.weights("m2", {"gate": torch.ones(64, 64)})["gate"]
+        form = self.sample_changed(lambda model: model.diffusion_model.register_buffer("gate", gate))
+        self.assertIn("recorded graph, because of the unknown weight gate", form)
+
+    def test_a_weight_under_another_name_is_known(self):
+        def rename(model):
+            layer = model.diffusion_model.img_in
+            layer.register_parameter("fused", layer._parameters.pop("weight"))
+
+        self.assertIn("hand-written graph", self.sample_changed(rename))
+
+    def test_a_buffer_counts_only_if_the_file_has_it(self):
+        def add(model):
+            model.diffusion_model.register_buffer("mark", torch.empty(0))
+
+        self.assertIn("because of the unknown weight mark", self.sample_changed(add, ["model.diffusion_model.mark"]))
+        self.assertIn("hand-written graph", self.sample_changed(add, ["watermark"]))
+
+    def test_another_class_is_recorded(self):
+        def reclassify(model):
+            model.model_config.__class__ = type("Variant", (model_detection.Config,), {})
+
+        self.assertIn("recorded graph, because of the model class Variant", self.sample_changed(reclassify))
+
+
 class Recorded(WithBothForms):
     def test_each_sampling_chooses_its_form(self):
         plain = self.sample(self.model, steps=1)
@@ -131,6 +189,23 @@ class Recorded(WithBothForms):
         self.assertNotIn("recorded graph", show.call_args.args[0])
         self.assertTrue(torch.equal(self.sample(self.model, steps=1), plain))
         self.assertEqual(len(self.server.forwards), 2)
+
+    def test_an_unknown_option_is_recorded(self):
+        model = self.model.clone()
+        model.model_options["transformer_options"]["squash"] = (True, False)
+        with self.assertLogs("distorch", "INFO") as logs:
+            torch.testing.assert_close(self.sample(model, steps=1), self.expected())
+        self.assertIn("recorded graph, because of the option squash", logs.output[0])
+        self.assertEqual(self.server.forwards, [])
+
+    def test_an_unknown_option_with_a_tensor_keeps_the_conditions_together(self):
+        self.model.forms.records_apart = True
+        for value, graphs in (((True, False), 2), ([torch.ones(2)], 1)):
+            model = self.model.clone()
+            model.model_options["transformer_options"]["squash"] = value
+            self.backend.graphs.clear()
+            self.sample(model, cfg=2.0, steps=1)
+            self.assertEqual(len(self.backend.graphs), graphs)
 
     def test_samplings_have_equal_setups_until_a_patch_or_a_shape_changes(self):
         model = self.patched()
@@ -195,6 +270,11 @@ class Recorded(WithBothForms):
         self.assertEqual(["patch.weight" in self.weight_names(g) for g in self.backend.graphs], [False, False, True])
         self.assertEqual([g.digest for g in self.backend.expected], [self.backend.graphs[2].digest])
         self.assertEqual(len(calls), 3)
+
+    def test_a_patch_with_a_range_of_noise_levels_is_announced(self):
+        weight = self.backend.weights("patch", {"patch.weight": torch.eye(server.HIDDEN)})["patch.weight"]
+        self.sample(self.patched(LateRangePatch(weight)))
+        self.assertEqual([g.digest for g in self.backend.expected], [self.backend.graphs[2].digest])
 
     def test_large_conditions_are_in_flight_together_unless_patched(self):
         scaled = self.model.clone()
