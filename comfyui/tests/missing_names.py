@@ -63,6 +63,7 @@ def import_comfyui(folder, scratch):
     sys.argv = ["main.py", "--cpu", "--disable-api-nodes", "--database-url=sqlite:///:memory:"]
     sys.argv += [f"--user-directory={scratch / 'user'}", f"--temp-directory={scratch}", f"--front-end-root={scratch}"]
     main = importlib.import_module("main")
+    main.cuda_malloc_warning = lambda: None  # It fails unless main.py runs as a program.
     sys.modules["folder_paths"].folder_names_and_paths["custom_nodes"] = [str(scratch / "custom_nodes")], set()
     sys.modules["nodes"].NODE_CLASS_MAPPINGS["TestImage"] = TestImage
     return main

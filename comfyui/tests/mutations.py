@@ -101,7 +101,10 @@ FAULTS = {
     ),
     "rewritten-prompt": Fault("executor/user_prompt.py", "        overlay.attach()\n", "", SERVED),
     "shared-turn": Fault(
-        "executor/followed_prompt.py", "self._on_switch(self, True)", "pass", "test_prompts_in_flight.InFlight"
+        "executor/followed_prompt.py",
+        "self._on_switch(self, True)",
+        "pass",
+        "test_prompts_in_flight.InFlight.test_both_take_their_jobs_whichever_continues_first",
     ),
     "excluded-texts": Fault(
         "core/cluster_events.py",

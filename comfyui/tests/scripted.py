@@ -137,7 +137,8 @@ class Script(unittest.TestCase):
         latest = None
         if state.is_latest_outdated and (item := state.latest):
             latest = self.find_item(Entry(item.number, item.id, item.prompt, item.extra_data, item.outputs))
-        self.post(events.QueueRead(state.revision, prompts, len(self.queue), state.running is not None, guess, latest))
+        taken = len(state.list_in_flight())
+        self.post(events.QueueRead(state.revision, prompts, len(self.queue), taken, guess, latest))
 
     def read_cluster(self):
         demands = self.state.describe_demands()

@@ -152,6 +152,7 @@ class Scene(Script):
         cluster.client().get.return_value = {"machines": list(self.machines.values()), "models": []}
         installed = installation.Installation()
         installed.hooks = mock.Mock(**{"dispatcher.describe": self.describe_lookahead, "queues.last": self.last_queue})
+        installed.hooks.smoke_test = mock.Mock(is_running=False, describe_failure=lambda: "")
         stored = {
             "distorch.useOtherPCs": self.settings.uses_other_gpus,
             "distorch.prepareNext": self.settings.prepares_next,

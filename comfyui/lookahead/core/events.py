@@ -59,7 +59,7 @@ class QueueRead(Event):
     revision: Revision
     prompts: Sequence[Queued]  # The first ones, in order. The core considers only state.WINDOW of them.
     length: int
-    is_executing: bool = False  # ComfyUI has taken a prompt from the queue.
+    taken: int = 0  # The prompts that ComfyUI has taken from the queue, and has not finished.
     guess: Queued | None = None  # The prompt that Run would queue now.
     latest: Queued | None = None  # The latest prompt with a new plan, if the core has asked for one.
 

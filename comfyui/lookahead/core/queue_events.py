@@ -94,8 +94,8 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         state.outbox.tick_soon()
         return
     state.queue_length = event.length
-    state.is_executing = event.is_executing
-    if state.is_between_turns:
+    state.is_executing = event.taken > 0
+    if state.is_between_turns or event.taken > len(state.list_in_flight()):  # The reading may lack a prompt.
         return
     state.has_outdated_plans = False
     if event.latest is not None:

@@ -21,7 +21,7 @@ from ..core.gpus import GPU
 from ..core.timing.estimates import Estimates
 from ..core.timing.pace import Change
 from ..core.workers.job import Job, Purpose
-from . import stored_origins, stored_times
+from . import stored_origins, stored_proofs, stored_times
 from .checks import Checks
 from .hardware import estimates, memory
 from .hardware.gpus import Usage
@@ -65,7 +65,8 @@ class Effects:
         self.needs_readiness_job = False  # See events.Tick.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
-        self.guests = Guests(post, self.children, read_gpus)
+        self.proofs = stored_proofs.Store()
+        self.guests = Guests(post, self.children, read_gpus, self.proofs)
         self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog

@@ -104,11 +104,11 @@ class Poller:
         with dispatcher.queue.mutex:
             first_entries = heapq.nsmallest(WINDOW, dispatcher.queue.queue, key=lambda entry: entry[:2])
             length = len(dispatcher.queue.queue)
-            is_executing = bool(dispatcher.queue.currently_running)
+            taken = len(dispatcher.queue.currently_running)
         samples_ahead = dispatcher.query(lambda state: state.settings.samples_ahead)
         prompts = [dispatcher.plans.find(Entry(*entry[:5]), rules) for entry in first_entries if samples_ahead]
         guess, latest = (dispatcher.plans.find(entry, rules) if entry else None for entry in (self._guess, outdated))
-        dispatcher.post(events.QueueRead(revision, prompts, length, is_executing, guess, latest))
+        dispatcher.post(events.QueueRead(revision, prompts, length, taken, guess, latest))
 
     def _read_cluster(self) -> Household:
         dispatcher = self._dispatcher

@@ -28,9 +28,8 @@ class Store:
     ComfyUI's executor with its adapter, and a step.
     """
 
-    _lock = threading.Lock()  # All stores share the file.
-
     def __init__(self) -> None:
+        self._lock = threading.Lock()
         self._proofs: list[tuple[str, str]] | None = None  # The pairs and keys, the latest last.
 
     def list_keys(self, pair: str) -> frozenset[str]:
@@ -39,7 +38,6 @@ class Store:
 
     def add(self, pair: str, key: str) -> None:
         with self._lock:
-            self._proofs = None
             self._proofs = [*self._load(), (pair, key)][-MAX_PROOFS:]
             try:
                 private_file.write(_find_path(), json.dumps(self._proofs))

@@ -221,7 +221,7 @@ def empty_cache(executor: Any) -> None:
         return
     caches = list(executor.caches.all)
     for cache in caches:
-        cache.cache.clear()
+        cache.cache = {}
         caches += cache.subcaches.values()
 
 

@@ -38,7 +38,6 @@ from ..core.placement.routes import Route
 from ..core.queued import Inputs, Queued
 from ..core.retries import failures
 from ..core.workers.job import Phase
-from ..driver import stored_proofs
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..driver.job_data import readiness_job
@@ -91,7 +90,7 @@ class SmokeTest:
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._store = stored_proofs.Store()
+        self._store = dispatcher.effects.proofs
         self._sources = ""
         self._due: set[Step] = set()
         self._failures: dict[Step, str] = {}

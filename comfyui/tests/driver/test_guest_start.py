@@ -48,7 +48,7 @@ class LowRAM(unittest.TestCase):
 
     def setUp(self):
         self.posted = []
-        self.guests = guests.Guests(self.posted.append, mock.Mock(), list)
+        self.guests = guests.Guests(self.posted.append, mock.Mock(), list, mock.Mock())
         self.job_run = guests._Run(mock.Mock(job=mock.Mock(id=1, gpu="attic", device="cuda:0")), mock.Mock(), {}, {})
 
     def end_guest(self, is_on_standby=False):
@@ -94,5 +94,5 @@ class Copies(unittest.TestCase):
             mock.patch.object(guests.guest_routes, "provide_files", return_value=mock.Mock(is_ready=False)),
             self.assertRaises(guests._Ended) as raised,
         ):
-            guests.Guests(mock.Mock(), mock.Mock(), list)._provide_files(run, link, {}, ["a.safetensors"])
+            guests.Guests(mock.Mock(), mock.Mock(), list, mock.Mock())._provide_files(run, link, {}, ["a.safetensors"])
         self.assertIn("too old", raised.exception.failure.text)

@@ -24,6 +24,7 @@ EXCEPTIONS = {
         "forwards/model_calls.py:_scheduling",
         "gain/timing.py:_RUNNING",
         "lookahead/driver/planning/remote_loras.py:_IS_LOADING",
+        "lookahead/executor/adapter.py:_own_flight",
         "lookahead/executor/counting.py:_COUNTER",
         "models/vae_batches.py:_thread",
         "recording/api.py:recorder.thread.recorder",

@@ -246,7 +246,8 @@ class World:
         items = [self.find_item(prompt) for prompt in itertools.islice(self.queue, WINDOW)]
         guess = self.guess and self.find_item(self.guess)
         latest = self.find_item(find_prompt(state.latest)) if state.latest and state.is_latest_outdated else None
-        self.post(events.QueueRead(state.revision, items, len(self.queue), self.executor.is_executing, guess, latest))
+        taken = int(self.executor.is_executing)
+        self.post(events.QueueRead(state.revision, items, len(self.queue), taken, guess, latest))
 
     def read_household(self):
         listed = tuple(map(self._read_gpu, self.household.gpus[1:]))

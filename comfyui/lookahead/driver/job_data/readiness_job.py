@@ -36,11 +36,10 @@ class _TestNode:
     FUNCTION = "run"
     CATEGORY = "distorch"
     DEV_ONLY = True  # ComfyUI's page does not offer it.
-    INPUTS: dict[str, tuple[str]] = {}
 
     @classmethod
     def INPUT_TYPES(cls) -> dict[str, Any]:
-        return {"required": cls.INPUTS}
+        return {"required": getattr(cls, "INPUTS", {})}
 
 
 class TestModel(_TestNode):

@@ -29,9 +29,9 @@ WITHOUT_RESULTS = (Purpose.READINESS, Purpose.CHECK, Purpose.PRELOAD, Purpose.VE
 class GuestVersions:
     """Any thread may use it."""
 
-    def __init__(self, post: Callable[[events.Event], object]) -> None:
+    def __init__(self, post: Callable[[events.Event], object], store: stored_proofs.Store) -> None:
         self._post = post
-        self._store = stored_proofs.Store()
+        self._store = store
         self._differs: dict[str, bool] = {}  # By GPU, as of its guest's latest job.
 
     def differs(self, gpu: str) -> bool:

@@ -28,6 +28,7 @@ from ...core.retries import failures
 from ...core.workers.job import Purpose
 from ...protocol import guest, messages, payload
 from ...protocol.messages import JobRequest
+from .. import stored_proofs
 from ..hardware import claims
 from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
@@ -86,14 +87,18 @@ class Guests:
     """Any thread may use it."""
 
     def __init__(
-        self, post: Callable[[events.Event], object], children: Children, read_gpus: Callable[[], Sequence[GPU]]
+        self,
+        post: Callable[[events.Event], object],
+        children: Children,
+        read_gpus: Callable[[], Sequence[GPU]],
+        proofs: stored_proofs.Store,
     ) -> None:
         """read_gpus asks the cluster."""
         self._read_gpus = read_gpus
         self._post = post
         self._children = children
         self._conversions = Conversions()
-        self._versions = GuestVersions(post)
+        self._versions = GuestVersions(post, proofs)
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
         self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
