@@ -21,6 +21,7 @@ import boundary
 import causal_video
 import day
 import differential
+import endpoint_page
 import farm
 import input_rules
 import like_comfyui
@@ -691,7 +692,8 @@ ORDER = {
     Lost: 20,
     Day: 120,
     farm.Farm: 70,
-    differential.Differential: 90,
+    differential.Differential: 150,
+    endpoint_page.EndpointPage: 60,
     simulated_gpu.SimulatedGPU: 150,
     OnePC: 180,
     NodeOutputs: 240,
@@ -725,7 +727,7 @@ def run(a) -> int:
     signal.signal(signal.SIGTERM, stopped)  # so that what was started is ended
     sys.stdout.reconfigure(line_buffering=True)  # keeps the order with the output of child processes
     Asked.record, EveryClass.options = a.write_nodes, a
-    differential.Differential.options = a
+    differential.Differential.options = endpoint_page.EndpointPage.options = a
     visitor.Visitor.options = a
     suite, estimate, left_out = select(a)
     selected = suite.countTestCases()
