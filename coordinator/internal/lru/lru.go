@@ -1,8 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package lru is an in-memory cache that evicts the least recently used (LRU) values. It adds types,
-// a lock and a limit in bytes to the cache of github.com/hashicorp/golang-lru.
+// Package lru is an in-memory cache that evicts the least recently used (LRU) values. It adds
+// a lock and a limit in bytes to the cache of github.com/hashicorp/golang-lru/v2.
 //
 // Packages coordinator and web import it.
 package lru
@@ -12,7 +12,7 @@ import (
 	"math"
 	"sync"
 
-	"github.com/hashicorp/golang-lru/simplelru"
+	"github.com/hashicorp/golang-lru/v2/simplelru"
 )
 
 // Cache holds values by key. It is safe for concurrent use.
@@ -20,7 +20,7 @@ type Cache[K comparable, V any] struct {
 	maxBytes int
 
 	mu      sync.Mutex
-	entries *simplelru.LRU // of entry[V]
+	entries *simplelru.LRU[K, entry[V]]
 	bytes   int
 }
 
@@ -33,7 +33,7 @@ type entry[V any] struct {
 func New[K comparable, V any](maxEntries, maxBytes int) *Cache[K, V] {
 	c := &Cache[K, V]{maxBytes: maxBytes}
 	var err error
-	c.entries, err = simplelru.NewLRU(cmp.Or(maxEntries, math.MaxInt), func(_, removed any) { c.bytes -= removed.(entry[V]).bytes })
+	c.entries, err = simplelru.NewLRU(cmp.Or(maxEntries, math.MaxInt), func(_ K, removed entry[V]) { c.bytes -= removed.bytes })
 	if err != nil {
 		panic(err) // maxEntries is negative
 	}
@@ -44,8 +44,7 @@ func New[K comparable, V any](maxEntries, maxBytes int) *Cache[K, V] {
 func (c *Cache[K, V]) Get(key K) (value V, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	found, _ := c.entries.Get(key)
-	e, ok := found.(entry[V])
+	e, ok := c.entries.Get(key)
 	return e.value, ok
 }
 
