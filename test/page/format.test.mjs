@@ -3,9 +3,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { importSource } from "./harness/source.mjs";
-
-const format = await importSource("format.ts");
+import * as format from "../../internal/page/src/format.ts";
 
 const cases = {
   saving: { "28 %": [0.28], "99 %": [0.998] },

@@ -3,11 +3,9 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Playout } from "../../internal/page/src/views/streams/playout.ts";
 import { audit, launch, press, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
-import { importSource } from "./harness/source.mjs";
-
-const { Playout } = await importSource("views/streams/playout.ts");
 
 /** Feeds chunks of 4 frames every 250 ms to a screen of 60 Hz. Chunks before stalledUntil arrive together. */
 function simulatePlayout(stalledUntil) {
