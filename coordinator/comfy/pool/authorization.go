@@ -16,7 +16,7 @@ import (
 
 type authorizationKey struct{}
 
-// WithAuthorization returns a context with which Probe, ConnectPack and ProbePack send an Authorization header.
+// WithAuthorization returns a context with which Probe and ConnectPack send an Authorization header.
 func WithAuthorization(ctx context.Context, header string) context.Context {
 	return context.WithValue(ctx, authorizationKey{}, header)
 }

@@ -155,15 +155,3 @@ func (p *Pool) packProblem(w *worker) string {
 	}
 	return connectionProblem(w.registration.Name, w.classes[p.cfg.Loader].raw)
 }
-
-// ProbePack returns why the node pack of the ComfyUI at a URL cannot use the cluster. The result
-// is empty if it can, if there is no pack, or if the ComfyUI does not answer.
-func ProbePack(ctx context.Context, worker, url string) string {
-	to, done := newProbe(ctx, url)
-	defer done()
-	loader, err := to.packLoader(ctx)
-	if err != nil {
-		return ""
-	}
-	return connectionProblem(worker, loader)
-}

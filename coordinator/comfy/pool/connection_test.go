@@ -22,9 +22,6 @@ func TestUnconnectedWorkers(t *testing.T) {
 		if got.Replaces != (i == 0) || (got.Problem == "") != (want == "") || !strings.Contains(got.Problem, want) {
 			t.Errorf("worker %s: replaces loaders: %v, problem %q, want %q", got.Name, got.Replaces, got.Problem, want)
 		}
-		if probed := ProbePack(t.Context(), got.Name, got.URL); (probed != "") != (i == 1) {
-			t.Errorf("worker %s is added with the problem %q", got.Name, probed)
-		}
 	}
 }
 
