@@ -23,7 +23,7 @@ import (
 
 const (
 	modulePackage  = "github.com/distorch/distorch/cmd/internal/site/module"
-	maxModuleBytes = 3_500_000 // gzipped
+	maxModuleBytes = 3_700_000 // gzipped
 )
 
 func main() {
