@@ -11,7 +11,7 @@ import (
 )
 
 // ForgetFormer removes the former plan from a deployment's plan, which keeps its epoch. It follows
-// the rules of WritePlan.
+// the rules of Replace.
 func ForgetFormer(ctx context.Context, l *Leadership, b Before) error {
 	key, plan := PlanKey(b.Spec.Value.GetName()), proto.CloneOf(b.Plan.Value)
 	plan.Former = nil

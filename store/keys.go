@@ -19,7 +19,7 @@ import (
 //	copy-requests/<id>/<node>  a coordinator, for a while; the leader deletes it; agents cannot read them
 //	file-names/<kind>          the leader, by Fenced; agents cannot read them
 //	deployments/<name>/spec    a coordinator, by Update
-//	deployments/<name>/plan    the leader, by WritePlan
+//	deployments/<name>/plan    the leader, by Replace
 //	deployments/<name>/next    the leader, by WriteNext: what takes the plan's place once it is loaded
 //	observed/<name>/<node>     that agent, under its lease
 //	tokens/<id>, names/<name>  a coordinator; agents cannot read them
@@ -153,7 +153,7 @@ func Specs() Prefix[*distorchv1.DeploymentSpec] {
 	return newPrefix[*distorchv1.DeploymentSpec](partSpec, kindDeployments)
 }
 
-// PlanKey is a deployment's plan; write it with WritePlan.
+// PlanKey is a deployment's plan; write it with Replace.
 func PlanKey(deployment string) Key[*distorchv1.Plan] {
 	return newKey[*distorchv1.Plan](kindDeployments, deployment, partPlan)
 }

@@ -31,25 +31,19 @@ func (b Before) conditions() []Condition {
 	return []Condition{Unchanged(SpecKey(name), b.Spec.Revision), Unchanged(PlanKey(name), b.Plan.Revision), Unchanged(NextKey(name), b.Next.Revision)}
 }
 
-// WritePlan writes a deployment's next plan: a copy of plan with the epoch after
-// previous's. It happens only if l still leads (ErrNotLeader), the spec is the
-// one that was read, the previous plan is still in place and every condition holds
-// (ErrConflict). previous is the zero Entry if there is none.
-func WritePlan(ctx context.Context, l *Leadership, spec Entry[*distorchv1.DeploymentSpec], previous Entry[*distorchv1.Plan], plan *distorchv1.Plan, conditions ...Condition) (Entry[*distorchv1.Plan], error) {
-	return Replace(ctx, l, Before{Spec: spec, Plan: previous}, plan, conditions...)
-}
-
-// Replace is WritePlan where another plan may be loaded beside, which is given up.
+// Replace writes a copy of plan as a deployment's plan, with the next epoch. It discards a plan that is
+// loaded beside the current one. It returns ErrNotLeader unless l still leads, and ErrConflict unless the
+// records in b are unchanged and every condition holds. b has a zero Entry for an absent plan.
 func Replace(ctx context.Context, l *Leadership, b Before, plan *distorchv1.Plan, conditions ...Condition) (Entry[*distorchv1.Plan], error) {
 	return b.write(ctx, l, false, b.epoch(), plan, conditions...)
 }
 
-// WriteNext has a plan loaded beside the one that serves, under the rules of WritePlan.
+// WriteNext has a plan loaded beside the one that serves, under the rules of Replace.
 func WriteNext(ctx context.Context, l *Leadership, b Before, plan *distorchv1.Plan, conditions ...Condition) (Entry[*distorchv1.Plan], error) {
 	return b.write(ctx, l, true, b.epoch(), plan, conditions...)
 }
 
-// Promote makes the next plan, which is loaded, the deployment's, under the rules of WritePlan.
+// Promote makes the next plan, which is loaded, the deployment's, under the rules of Replace.
 func Promote(ctx context.Context, l *Leadership, b Before) (Entry[*distorchv1.Plan], error) {
 	next := proto.CloneOf(b.Next.Value)
 	next.Relieves = b.Plan.Value.GetEpoch()
@@ -108,7 +102,7 @@ func (b Before) write(ctx context.Context, l *Leadership, beside bool, epoch uin
 }
 
 // DeletePlan removes the plan of a deployment whose spec is gone, under the
-// rules of WritePlan.
+// rules of Replace.
 func DeletePlan(ctx context.Context, l *Leadership, previous Entry[*distorchv1.Plan]) error {
 	name := previous.Part(1)
 	key := PlanKey(name)

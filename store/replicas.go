@@ -14,7 +14,7 @@ import (
 )
 
 // AmendReplicas replaces the on-demand stages of a deployment's plan by those of amended. The plan
-// keeps its epoch and its other stages. It follows the rules of WritePlan.
+// keeps its epoch and its other stages. It follows the rules of Replace.
 func AmendReplicas(ctx context.Context, l *Leadership, b Before, amended *distorchv1.Plan) error {
 	key, plan := PlanKey(b.Spec.Value.GetName()), proto.CloneOf(b.Plan.Value)
 	plan.Stages = slices.DeleteFunc(plan.Stages, (*distorchv1.Stage).GetOnDemand)

@@ -30,11 +30,6 @@ const (
 // restoredKey is written by each restore. Only its revision matters.
 func restoredKey() Key[*emptypb.Empty] { return newKey[*emptypb.Empty](kindOwner, "restored") }
 
-// Restore is RestoreOver without a replaced state.
-func Restore(dir, file, cluster string, logger *slog.Logger) error {
-	return RestoreOver(Revocations{}, dir, file, cluster, logger)
-}
-
 // RestoreOver creates the data directory of an embedded server from a file that Snapshot wrote. dir must be
 // empty or missing. Call Renew before any other client uses the server.
 //

@@ -57,13 +57,13 @@ func TestRestoreRenews(t *testing.T) {
 	}
 
 	dir := b.config(true).Dir
-	if err := Restore(dir, file, b.ca.Cluster(), nil); err == nil {
+	if err := RestoreOver(Revocations{}, dir, file, b.ca.Cluster(), nil); err == nil {
 		t.Fatal("restored over a server's data")
 	}
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
-	if err := Restore(dir, file, b.ca.Cluster(), nil); err != nil {
+	if err := RestoreOver(Revocations{}, dir, file, b.ca.Cluster(), nil); err != nil {
 		t.Fatal(err)
 	}
 	b.etcd = b.start(t, true)
@@ -116,7 +116,7 @@ func TestRestoreRefusesOtherFiles(t *testing.T) {
 		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := Restore(to, file, "c", nil); err == nil {
+		if err := RestoreOver(Revocations{}, to, file, "c", nil); err == nil {
 			t.Errorf("%s: restored", name)
 		}
 		if _, err := os.Stat(to); !errors.Is(err, os.ErrNotExist) {

@@ -410,14 +410,14 @@ func testFencing(t *testing.T, b *bench) {
 		t.Fatal(err)
 	}
 	none := Entry[*distorchv1.Plan]{}
-	one, err := WritePlan(ctx, old, spec, none, &distorchv1.Plan{Deployment: "demo"})
+	one, err := Replace(ctx, old, Before{Spec: spec, Plan: none}, &distorchv1.Plan{Deployment: "demo"})
 	if err != nil || one.Value.GetEpoch() != 1 || one.Value.GetGeneration() != 3 {
 		t.Fatalf("%v, %v", one.Value, err)
 	}
-	if _, err := WritePlan(ctx, old, spec, none, &distorchv1.Plan{}); !errors.Is(err, ErrConflict) {
+	if _, err := Replace(ctx, old, Before{Spec: spec, Plan: none}, &distorchv1.Plan{}); !errors.Is(err, ErrConflict) {
 		t.Errorf("a plan over one that was not read: %v", err)
 	}
-	two, err := WritePlan(ctx, old, spec, one, &distorchv1.Plan{})
+	two, err := Replace(ctx, old, Before{Spec: spec, Plan: one}, &distorchv1.Plan{})
 	if err != nil || two.Value.GetEpoch() != 2 {
 		t.Fatalf("%v, %v", two.Value, err)
 	}
@@ -427,7 +427,7 @@ func testFencing(t *testing.T, b *bench) {
 	if _, err := Update(ctx, s, SpecKey("demo"), &distorchv1.DeploymentSpec{Name: "demo", Generation: 4}, spec.Revision); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := WritePlan(ctx, old, spec, two, &distorchv1.Plan{}); !errors.Is(err, ErrConflict) {
+	if _, err := Replace(ctx, old, Before{Spec: spec, Plan: two}, &distorchv1.Plan{}); !errors.Is(err, ErrConflict) {
 		t.Errorf("a plan for an old spec: %v", err)
 	}
 	spec, err = Get(ctx, s, SpecKey("demo"))
@@ -458,10 +458,10 @@ func testFencing(t *testing.T, b *bench) {
 	if next.Revision() <= old.Revision() {
 		t.Errorf("revision %d after %d", next.Revision(), old.Revision())
 	}
-	if _, err := WritePlan(ctx, old, spec, two, &distorchv1.Plan{}); !errors.Is(err, ErrNotLeader) {
+	if _, err := Replace(ctx, old, Before{Spec: spec, Plan: two}, &distorchv1.Plan{}); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("the old leader's plan: %v", err)
 	}
-	three, err := WritePlan(ctx, next, spec, two, &distorchv1.Plan{})
+	three, err := Replace(ctx, next, Before{Spec: spec, Plan: two}, &distorchv1.Plan{})
 	if err != nil || three.Value.GetEpoch() != 3 {
 		t.Fatalf("%v, %v", three.Value, err)
 	}

@@ -16,7 +16,7 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// nameRecords holds gzipped text files that together list the released names outside Go's API.
+// nameRecords holds gzipped text files that together list the released names.
 // Each line has a kind and a name: "flag plan --coordinator".
 const nameRecords = "testdata/names"
 
@@ -32,8 +32,8 @@ func TestReleasedNames(t *testing.T) {
 	) {
 		current[name] = true
 	}
-	if *recordAPI != "" {
-		writeRecord(t, nameRecords, *recordAPI, current)
+	if *recordNames != "" {
+		writeRecord(t, nameRecords, *recordNames, current)
 	}
 	for _, name := range slices.Sorted(maps.Keys(readRecords(t, nameRecords))) {
 		if !current[name] {

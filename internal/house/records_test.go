@@ -17,7 +17,7 @@ import (
 	"testing"
 )
 
-var recordAPI = flag.String("record-api", "", "at a release: write its new names to `NAME`.txt.gz in testdata/api and testdata/names")
+var recordNames = flag.String("record-names", "", "at a release: write its new names to `NAME`.txt.gz in testdata/names")
 
 // readRecords returns the lines of all releases in a folder of records.
 func readRecords(t *testing.T, folder string) map[string]bool {

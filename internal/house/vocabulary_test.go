@@ -45,7 +45,7 @@ func retiredIn(text string) (found []string) {
 }
 
 // TestVocabulary keeps retired words out of file names, unexported identifiers and pages.
-// Exported names keep their released spelling, and the glossary explains them.
+// The glossary explains the exported names.
 func TestVocabulary(t *testing.T) {
 	found := map[string]string{}
 	sources(t, func(name string, _ fs.FileInfo) {

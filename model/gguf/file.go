@@ -32,10 +32,6 @@ func Open(path string) (*File, error) { return tensorfile.Open("GGUF", path, par
 // closed too when it cannot be used.
 func From(path string, src source.Opened) (*File, error) { return tensorfile.From(path, src, parse) }
 
-// Parse reads and checks the header of src, which must not change while the
-// File is in use.
-func Parse(src Source) (*File, error) { return parse("", src, nil) }
-
 func parse(path string, src Source, closer io.Closer) (*File, error) {
 	h, err := readHeader(src)
 	if err != nil {

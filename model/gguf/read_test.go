@@ -154,7 +154,7 @@ func TestVersion2IsReadAlike(t *testing.T) {
 		t.Fatal(err)
 	}
 	raw[4] = 2
-	old, err := Parse(bytes.NewReader(raw))
+	old, err := parse("", bytes.NewReader(raw), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -243,7 +243,7 @@ func TestHeaderRules(t *testing.T) {
 			start(1, 1).put("comfy.gguf.orig_shape.a", uint32(9), uint32(5), uint64(2), int32(1), int32(2)).put(f32("a", 0)...).put(data), "",
 		},
 	} {
-		_, err := Parse(bytes.NewReader(c.b.Bytes()))
+		_, err := parse("", bytes.NewReader(c.b.Bytes()), nil)
 		if got := reasonOf(err); got != c.want || (err == nil) != (c.want == "") {
 			t.Errorf("%s: got %v, want %q", name, err, c.want)
 		}
@@ -272,12 +272,12 @@ func TestHeaderIsBoundedInLargeFiles(t *testing.T) {
 		"array":   start(0, 1).put("k", uint32(9), uint32(0), uint64(200<<20)),
 		"tensors": start(1<<30, 0),
 	} {
-		if _, err := Parse(large{b.Bytes(), 1 << 40}); reasonOf(err) != HeaderTooLong {
+		if _, err := parse("", large{b.Bytes(), 1 << 40}, nil); reasonOf(err) != HeaderTooLong {
 			t.Errorf("%s: got %v", name, err)
 		}
 	}
 	b := start(1, 0).put("t", uint32(2), uint64(3072), uint64(1<<20), uint32(12), uint64(0))
-	f, err := Parse(large{b.Bytes(), 1 << 40})
+	f, err := parse("", large{b.Bytes(), 1 << 40}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -336,7 +336,7 @@ func FuzzParse(f *testing.F) {
 		f.Add(raw)
 	}
 	f.Fuzz(func(t *testing.T, raw []byte) {
-		s, err := Parse(bytes.NewReader(raw))
+		s, err := parse("", bytes.NewReader(raw), nil)
 		if err != nil {
 			if reasonOf(err) == "" {
 				t.Fatalf("an error without a reason: %v", err)

@@ -170,9 +170,6 @@ func Names(all []Model) map[string]string {
 	return out
 }
 
-// OneOf is [Disambiguate] for a caller that does not know the ambiguous name.
-func OneOf(all, found []Model) string { return Disambiguate(all, found, "") }
-
 // Disambiguate returns advice on how to name each of the models that ref matches. It lists longer forms
 // of ref, or ids if no path is unique. An empty ref matches every path.
 func Disambiguate(all, found []Model, ref string) string {

@@ -92,7 +92,7 @@ func TestOneOf(t *testing.T) {
 		"x": "name one with its folder: krea/x.safetensors, wan/x.safetensors",
 		"y": "name one by its id: 3, 4",
 	} {
-		if got := OneOf(all, Find(all, ref)); got != want {
+		if got := Disambiguate(all, Find(all, ref), ""); got != want {
 			t.Errorf("%s: %s, want %s", ref, got, want)
 		}
 	}

@@ -163,6 +163,3 @@ func Pow(x, y float64) float64 {
 	hi, lo, k := expParts(ph, pl)
 	return sign * math.Ldexp(hi+lo, k)
 }
-
-// Sqrt is the correctly rounded square root.
-func Sqrt(x float64) float64 { return math.Sqrt(x) }

@@ -162,7 +162,7 @@ func TestSpecialValues(t *testing.T) {
 		{"sin -0", Sin(zero), zero}, {"cos 0", Cos(0), 1}, {"sin inf", Sin(inf), nan}, {"cos nan", Cos(nan), nan},
 		{"2^10", Pow(2, 10), 1024}, {"10000^0", Pow(10000, 0), 1}, {"0^-1", Pow(0, -1), inf}, {"-2^3", Pow(-2, 3), -8},
 		{"-2^0.5", Pow(-2, 0.5), nan}, {"2^2000", Pow(2, 2000), inf}, {"2^-2000", Pow(2, -2000), 0}, {"10^-2", Pow(10, -2), 0.01},
-		{"nan^0", Pow(nan, 0), 1}, {"2^inf", Pow(2, inf), inf}, {"sqrt 2", Sqrt(2), math.Sqrt2},
+		{"nan^0", Pow(nan, 0), 1}, {"2^inf", Pow(2, inf), inf},
 	} {
 		if math.Float64bits(c.got) != math.Float64bits(c.want) && (c.got == c.got || c.want == c.want) {
 			t.Errorf("%s: got %g, want %g", c.name, c.got, c.want)

@@ -69,14 +69,6 @@ func BF16FromF32s(dst []uint16, src []float32) {
 	}
 }
 
-// F32FromBF16s expands src into dst; dst must be at least as long.
-func F32FromBF16s(dst []float32, src []uint16) {
-	dst = dst[:len(src)]
-	for i, b := range src {
-		dst[i] = F32FromBF16(b)
-	}
-}
-
 func checkLengths(n int, src []byte, d DType) error {
 	if !d.Float() {
 		return fmt.Errorf("convert %v: not a float dtype this build expands", d)

@@ -266,9 +266,8 @@ func TestPutReadsBack(t *testing.T) {
 	if err := ToBF16(back, raw[:6], BF16); err != nil || back[0] != b[0] || back[1] != b[1] || back[2] != b[2] {
 		t.Errorf("got %v, %v", back, err)
 	}
-	F32FromBF16s(got, b)
-	if got[0] != 1 || got[1] != -2.5 {
-		t.Errorf("got %v", got)
+	if F32FromBF16(b[0]) != 1 || F32FromBF16(b[1]) != -2.5 {
+		t.Errorf("got %#x", b)
 	}
 }
 

@@ -108,6 +108,9 @@ const numberPattern = `([0-9]+(\.[0-9]+|,[0-9]{1,2}|,[0-9]{4,})?|0,[0-9]{3})([eE
 // figure is any number with anything as its unit.
 var figure = regexp.MustCompile(`^\s*([+-]?)([0-9]+([.,][0-9]+)?([eE][+-]?[0-9]{1,3})?)\s*(\S*)\s*$`)
 
+// plainNumber is a number that was written in quotes.
+var plainNumber = regexp.MustCompile(`^[0-9]+(\.[0-9]+)?$`)
+
 // amount reads a figure with its unit; line says that it counted bits.
 func (q quantity) amount(text string) (v float64, line bool, err error) {
 	if len(text) > 100 {
@@ -176,15 +179,6 @@ func (u unit) value(number string) float64 {
 		v = v / 8 * LineShare
 	}
 	return v
-}
-
-// pattern matches what amount takes, but for the range.
-func (q quantity) pattern() string {
-	names := make([]string, len(q.units))
-	for i, u := range q.units {
-		names[i] = regexp.QuoteMeta(u.text)
-	}
-	return `^\s*` + numberPattern + `\s*(` + strings.Join(names, "|") + `)\s*$`
 }
 
 // ParseSize reads "24GB" or "24GiB".

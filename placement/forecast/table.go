@@ -67,18 +67,13 @@ func wrong(line, column int, format string, args ...any) error {
 	return &SyntaxError{line, column, fmt.Sprintf(format, args...)}
 }
 
-// Parse reads a table: a header with the column offload_gb and a name for each
+// Read reads a table: a header with the column offload_gb and a name for each
 // link, then a row per offload, 0 among them, in seconds per iteration. A cell may be
 // empty but for those at offload 0; each link has three values at least. Lines that
 // begin with # are comments; the first that says "N forward passes per iteration" (a
 // number, or one to four as words) sets Forwards, which is 1 otherwise. bench/forecast-validation.md
 // lists what else people's files may have. Errors of content are *SyntaxError.
-func Parse(name string, r io.Reader) (*Table, error) {
-	t, _, err := Read(name, r)
-	return t, err
-}
-
-// Read is Parse, and names the columns that hold no times, such as remarks.
+// leftOut names the columns that hold no times, such as remarks.
 func Read(name string, r io.Reader) (t *Table, leftOut []string, err error) {
 	raw, err := io.ReadAll(io.LimitReader(r, maxFileBytes+1))
 	if err != nil {

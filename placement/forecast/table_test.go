@@ -18,7 +18,7 @@ import (
 )
 
 func TestParse(t *testing.T) {
-	got, err := Parse("mine", strings.NewReader("\ufeff# a card, 2 forward passes per iteration\r\noffload_gb,\"slow, far\", fast\r\n0,1,2\r\n\r\n1,,2.5\r\n# between\r\n2,3,3\r\n4,5e0,\r\n"))
+	got, _, err := Read("mine", strings.NewReader("\ufeff# a card, 2 forward passes per iteration\r\noffload_gb,\"slow, far\", fast\r\n0,1,2\r\n\r\n1,,2.5\r\n# between\r\n2,3,3\r\n4,5e0,\r\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,7 +34,7 @@ func TestParse(t *testing.T) {
 // TestParseForms: one table as people, Excel and shells save it.
 func TestParseForms(t *testing.T) {
 	const clean = "# two forward passes per iteration\noffload_gb,slow,fast\n0,1.5,1.25\n1.5,2,1.5\n3,2.5,\n6,3.5,2\n"
-	want, err := Parse("t", strings.NewReader(clean))
+	want, _, err := Read("t", strings.NewReader(clean))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -86,7 +86,7 @@ func TestParseForms(t *testing.T) {
 		"single spaces":         swap(",", " ", "2.5,", "2.5 -"),
 		"drawn":                 "┌─┬─┬─┐\n│virtual_vram_gb│slow│fast│\n├─┼─┼─┤\n│0│1.5│1.25│\n│1.5│2│1.5│\n│3│2.5││\n│6│3.5│2│\n└─┴─┴─┘\ntwo forward passes per iteration",
 	} {
-		got, err := Parse("t", strings.NewReader(text))
+		got, _, err := Read("t", strings.NewReader(text))
 		if err != nil {
 			t.Errorf("%s: %v\n%s", name, err, text)
 		} else if diff := cmp.Diff(want, got, nearly); diff != "" {
@@ -150,13 +150,13 @@ func TestParseRefuses(t *testing.T) {
 		{"many forwards", "#\n# 999999999 forward passes per iteration\n" + head + rows, "2:3: 999999999 forward passes"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			_, err := Parse("t", strings.NewReader(tc.text))
+			_, _, err := Read("t", strings.NewReader(tc.text))
 			if _, ok := errors.AsType[*SyntaxError](err); !ok || !strings.Contains(err.Error(), tc.want) {
 				t.Errorf("want %q, got %v", tc.want, err)
 			}
 		})
 	}
-	if _, err := Parse("t", iotest.ErrReader(errors.New("disk"))); err == nil || err.Error() != "disk" {
+	if _, _, err := Read("t", iotest.ErrReader(errors.New("disk"))); err == nil || err.Error() != "disk" {
 		t.Errorf("a failing read: %v", err)
 	}
 }
@@ -165,7 +165,7 @@ func TestParseRefuses(t *testing.T) {
 func FuzzParse(f *testing.F) {
 	f.Add("offload_gb,a\n0,1\n1,2\n2,3\n")
 	f.Fuzz(func(t *testing.T, text string) {
-		table, err := Parse("t", strings.NewReader(text))
+		table, _, err := Read("t", strings.NewReader(text))
 		if err != nil {
 			if _, ok := errors.AsType[*SyntaxError](err); !ok {
 				t.Errorf("%T: %v", err, err)

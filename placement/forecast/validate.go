@@ -109,7 +109,7 @@ const fitted = 2
 // Validate fits every column on its two smallest offloads, predicts its other rows
 // and compares. Tables and columns keep their order; the first table is the one
 // whose constants the other-table baseline uses. An error names the table and
-// column that break what Parse guarantees.
+// column that break what Read guarantees.
 func Validate(tables ...*Table) (*Report, error) {
 	for _, t := range tables {
 		if err := t.check(); err != nil {
@@ -203,7 +203,7 @@ func otherTable(tables []*Table, r *Report) *OtherTable {
 	return &OtherTable{from.Name, every.errors(), same.errors()}
 }
 
-// check holds a table against what Parse guarantees.
+// check holds a table against what Read guarantees.
 func (t *Table) check() error {
 	if t.Forwards < 1 || t.Forwards > maxForwards {
 		return fmt.Errorf("table %q: %d forwards per iteration; want 1 to %d", t.Name, t.Forwards, maxForwards)

@@ -33,7 +33,7 @@ func published(t testing.TB) (flux, qwen *Table) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		table, err := Parse(name, bytes.NewReader(text))
+		table, _, err := Read(name, bytes.NewReader(text))
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}

@@ -147,15 +147,6 @@ func (e *NotHereError) Error() string {
 }
 
 // Find returns the Place for an IP address, host name or interface name that the user gave.
-func Find(ctx context.Context, text string) (Place, error) {
-	m, err := This()
-	if err != nil {
-		return Place{}, err
-	}
-	return m.Find(ctx, text)
-}
-
-// Find is the function Find for any machine.
 func (m Machine) Find(ctx context.Context, text string) (Place, error) {
 	text = strings.TrimSpace(text)
 	if number, err := netip.ParseAddr(strings.Trim(text, "[]")); err == nil {

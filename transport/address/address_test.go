@@ -110,7 +110,7 @@ func TestThis(t *testing.T) {
 	if err != nil || !m.hasIP(netip.MustParseAddr("127.0.0.1")) {
 		t.Fatalf("%v, %v", m, err)
 	}
-	if p, err := Find(t.Context(), "127.0.0.1"); err != nil || len(p.Hosts) > 0 {
+	if p, err := m.Find(t.Context(), "127.0.0.1"); err != nil || len(p.Hosts) > 0 {
 		t.Errorf("%v, %v", p, err)
 	}
 }

@@ -167,16 +167,6 @@ type Found struct {
 	Missing error
 }
 
-// Probe starts a worker of a Python, asks what it sees and ends it: ErrAbsent,
-// ErrBroken, ErrTooOld or ErrWorkerLost says why it cannot serve.
-func Probe(ctx context.Context, python string) (Info, error) {
-	e, info, err := start(ctx, Config{Python: python})
-	if err != nil {
-		return Info{}, err
-	}
-	return info, e.Close()
-}
-
 // start is an engine whose worker runs, and what that sees.
 func start(ctx context.Context, cfg Config) (*Engine, Info, error) {
 	e, err := New(cfg)

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package wire converts graphs to and from their protobuf form and its canonical JSON.
+// Package wire converts graphs to and from their protobuf form.
 //
 // The coordinator, the agent and the commands import it to send or store models. It is the only package under
 // model that imports proto. Received bytes are bounded and validated, so every *graph.Model that it returns is
@@ -9,14 +9,11 @@
 package wire
 
 import (
-	"bytes"
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
 	"fmt"
 	"math"
 
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/model/graph"
@@ -55,33 +52,6 @@ func Unmarshal(b []byte) (*graph.Model, error) {
 	}
 	var p pb.Model
 	if err := proto.Unmarshal(b, &p); err != nil {
-		return nil, fmt.Errorf("read model: %w", err)
-	}
-	return FromProto(&p)
-}
-
-// JSON returns the canonical JSON of the protobuf form, with proto field names and no insignificant space.
-// Equal models give equal bytes.
-func JSON(m *graph.Model) ([]byte, error) {
-	b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(ToProto(m))
-	if err != nil {
-		return nil, err
-	}
-	// protojson varies its spacing on purpose.
-	var out bytes.Buffer
-	if err := json.Compact(&out, b); err != nil {
-		return nil, err
-	}
-	return out.Bytes(), nil
-}
-
-// FromJSON reads and validates a model.
-func FromJSON(b []byte) (*graph.Model, error) {
-	if len(b) > 4*MaxBytes {
-		return nil, fmt.Errorf("model of %d bytes of JSON, at most %d", len(b), 4*MaxBytes)
-	}
-	var p pb.Model
-	if err := protojson.Unmarshal(b, &p); err != nil {
 		return nil, fmt.Errorf("read model: %w", err)
 	}
 	return FromProto(&p)

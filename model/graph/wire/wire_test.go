@@ -5,12 +5,14 @@ package wire_test
 
 import (
 	"bytes"
+	"encoding/json/jsontext"
 	"flag"
 	"os"
 	"path/filepath"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
@@ -48,27 +50,20 @@ func TestRoundTrip(t *testing.T) {
 	if d := cmp.Diff(m, back); d != "" {
 		t.Errorf("protobuf round trip (-sent +received):\n%s", d)
 	}
-	j, err := wire.JSON(m)
-	if err != nil {
-		t.Fatal(err)
-	}
-	back, err = wire.FromJSON(j)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if d := cmp.Diff(m, back); d != "" {
-		t.Errorf("JSON round trip (-sent +received):\n%s", d)
-	}
 	again, err := wire.Marshal(back)
 	if err != nil || !bytes.Equal(b, again) {
 		t.Errorf("bytes differ after a round trip (%v)", err)
 	}
 }
 
-// The JSON of a small FLUX.1 is part of the contract with the torch worker.
+// TestCanonicalJSON compares the protobuf form of a small FLUX.1 with a golden file in JSON.
 func TestCanonicalJSON(t *testing.T) {
-	got, err := wire.JSON(small(true))
+	spaced, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(wire.ToProto(small(true)))
 	if err != nil {
+		t.Fatal(err)
+	}
+	got := jsontext.Value(spaced)
+	if err := got.Compact(); err != nil { // protojson varies its spacing on purpose
 		t.Fatal(err)
 	}
 	path := filepath.Join("testdata", "flux-small.json")

@@ -43,10 +43,6 @@ const (
 	CutOff
 )
 
-func (v Verdict) String() string {
-	return [...]string{"gone", "alive", "apart", "cut off"}[v]
-}
-
 // Judge decides a case. One successful probe outweighs all failed ones, because a busy machine answers some
 // probes in time and others late.
 func Judge(c Case) Verdict {

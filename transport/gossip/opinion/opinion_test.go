@@ -33,3 +33,7 @@ func TestJudge(t *testing.T) {
 		}
 	}
 }
+
+func (v Verdict) String() string {
+	return [...]string{"gone", "alive", "apart", "cut off"}[v]
+}

@@ -37,7 +37,7 @@ func report(t *testing.T) *forecast.Report {
 		if err != nil {
 			t.Fatal(err)
 		}
-		table, err := forecast.Parse(name, bytes.NewReader(text))
+		table, _, err := forecast.Read(name, bytes.NewReader(text))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -124,7 +124,7 @@ func TestForecastTakesAnyTable(t *testing.T) {
 		"offload_gb," + strings.Repeat("wide", 20) + ",b,c,d\n0,1,1,1,1\n1e-9,1e9,1,1,1\n1e9,1e-9,1,1,1\n",
 		"offload_gb,flat\n0,1\n1,1\n2,1\n",
 	} {
-		table, err := forecast.Parse("a & "+strings.Repeat("long name ", 30), strings.NewReader(text))
+		table, _, err := forecast.Read("a & "+strings.Repeat("long name ", 30), strings.NewReader(text))
 		if err != nil {
 			t.Fatal(err)
 		}

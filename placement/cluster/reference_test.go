@@ -157,9 +157,6 @@ func (f *field) inAnyCase() []schema {
 	return []schema{{"enum": f.words}, {"type": "string", "pattern": "^(" + strings.Join(patterns, "|") + ")$"}}
 }
 
-// plainNumber is a number that was written in quotes.
-var plainNumber = regexp.MustCompile(`^[0-9]+(\.[0-9]+)?$`)
-
 // Reference is the list of all keys for docs/reference/cluster-file.md, made of the
 // reader's own tables.
 func Reference() string {
@@ -201,4 +198,13 @@ func Reference() string {
 		fmt.Fprintf(&b, "| `%s` | %s | %s | %s |\n", n.name, formatRate(n.bytesPerSecond), latency, n.about)
 	}
 	return b.String()
+}
+
+// pattern matches what amount takes, but for the range.
+func (q quantity) pattern() string {
+	names := make([]string, len(q.units))
+	for i, u := range q.units {
+		names[i] = regexp.QuoteMeta(u.text)
+	}
+	return `^\s*` + numberPattern + `\s*(` + strings.Join(names, "|") + `)\s*$`
 }
