@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
-	"helm.sh/helm/v3/pkg/chart"
-	"helm.sh/helm/v3/pkg/chartutil"
+	chart "helm.sh/helm/v4/pkg/chart/v2"
+	chartutil "helm.sh/helm/v4/pkg/chart/v2/util"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
@@ -307,7 +307,7 @@ func TestAsDependency(t *testing.T) {
 			{Name: "distorch", Version: "*", Alias: "diffusion", Condition: "diffusion.enabled"},
 		}}}
 		c.AddDependency(load(t))
-		if err := chartutil.ProcessDependenciesWithMerge(c, parse(t, values)); err != nil {
+		if err := chartutil.ProcessDependencies(c, parse(t, values)); err != nil {
 			t.Fatal(err)
 		}
 		return c

@@ -17,9 +17,10 @@ import (
 	"slices"
 	"strings"
 
-	"helm.sh/helm/v3/pkg/chart"
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
+	"helm.sh/helm/v4/pkg/chart/common"
+	"helm.sh/helm/v4/pkg/chart/common/util"
+	chart "helm.sh/helm/v4/pkg/chart/v2"
+	"helm.sh/helm/v4/pkg/engine"
 	"k8s.io/apimachinery/pkg/api/meta"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime"
@@ -45,19 +46,19 @@ type Release struct {
 
 // Render is what `helm template` prints, by the template's path, with NOTES.txt.
 func (r Release) Render(c *chart.Chart, values map[string]any) (map[string]string, error) {
-	caps := chartutil.DefaultCapabilities.Copy()
-	version, err := chartutil.ParseKubeVersion(r.Kubernetes)
+	caps := common.DefaultCapabilities.Copy()
+	version, err := common.ParseKubeVersion(r.Kubernetes)
 	if err != nil {
 		return nil, err
 	}
 	caps.KubeVersion = *version
 	caps.APIVersions = append(slices.Clone(caps.APIVersions), r.APIs...)
-	all, err := chartutil.ToRenderValues(c, values, chartutil.ReleaseOptions{Name: r.Name, Namespace: r.Namespace, Revision: 1, IsInstall: true}, caps)
+	all, err := util.ToRenderValues(c, values, common.ReleaseOptions{Name: r.Name, Namespace: r.Namespace, Revision: 1, IsInstall: true}, caps)
 	if err != nil {
 		return nil, err
 	}
 	if r.Has == nil {
-		return engine.Engine{}.Render(c, all)
+		return engine.Render(c, all)
 	}
 	return engine.RenderWithClientProvider(c, all, played{fake.NewSimpleDynamicClient(scheme.Scheme, r.Has...)})
 }
