@@ -27,11 +27,11 @@ type wheelPlatform struct {
 	tags                 string // the wheel's platform tags, joined by full stops
 }
 
-// The Linux program is static, so it runs with any C library. Go 1.26 needs macOS 12.
+// The Linux program is static, so it runs with any C library. Go 1.27 needs macOS 13.
 var wheelPlatforms = []wheelPlatform{
 	{"linux/amd64", "linux", "x86_64", "manylinux_2_17_x86_64.musllinux_1_1_x86_64"},
 	{"linux/arm64", "linux", "aarch64", "manylinux_2_17_aarch64.musllinux_1_1_aarch64"},
-	{"darwin/arm64", "darwin", "arm64", "macosx_12_0_arm64"},
+	{"darwin/arm64", "darwin", "arm64", "macosx_13_0_arm64"},
 	{"windows/amd64", "win32", "AMD64", "win_amd64"},
 }
 

@@ -54,7 +54,7 @@ func TestWheels(t *testing.T) {
 	for _, tc := range []struct{ system, arch, tags, program string }{
 		{"linux", "amd64", "manylinux_2_17_x86_64.musllinux_1_1_x86_64", "distorch"},
 		{"linux", "arm64", "manylinux_2_17_aarch64.musllinux_1_1_aarch64", "distorch"},
-		{"darwin", "arm64", "macosx_12_0_arm64", "distorch"},
+		{"darwin", "arm64", "macosx_13_0_arm64", "distorch"},
 		{"windows", "amd64", "win_amd64", "distorch.exe"},
 	} {
 		if err := r.writeWheel(built{tc.system, tc.arch, binary, []byte("library terms")}); err != nil {
