@@ -347,14 +347,14 @@ test-comfy-worker: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## COMFYUI_URL=U
 	@test -n "$(COMFYUI_URL)" || { echo 'make test-comfy-worker COMFYUI_URL=URL: URL is that of a ComfyUI, such as http://127.0.0.1:8188' >&2; exit 2; }
 	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
 
-# No script of a package runs; Node.js 20 or newer is the machine's own.
+# No script of a package runs; Node.js 26 or newer is the machine's own.
 $(CACHE)/comfy-clients/.done:
-	@command -v npm >/dev/null || { echo 'make test-comfy-clients needs Node.js 20 with npm' >&2; exit 2; }
+	@command -v npm >/dev/null || { echo 'make test-comfy-clients needs Node.js 26 with npm' >&2; exit 2; }
 	mkdir -p $(CACHE)/comfy-clients
 	npm install --prefix $(CACHE)/comfy-clients --no-audit --no-fund --ignore-scripts --save-exact \
-		@saintno/comfyui-sdk@0.3.1 @stable-canvas/comfyui-client@1.5.9 comfy-ui-client@0.1.2 ws@8.23.0
+		@saintno/comfyui-sdk@0.3.1 @stable-canvas/comfyui-client@1.5.9 comfy-ui-client@0.1.2 ws@8.23.4
 	python3 -m venv $(CACHE)/comfy-clients/venv
-	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.23.0
+	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.34.0
 	@touch $@
 
 PAGE_TESTS ?= $(or $(TESTS),all)

@@ -28,17 +28,17 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: node:22-bookworm # Wine and Chromium come from Debian
+      image: node:26-bookworm # Wine and Chromium come from Debian
       options: --init --privileged --shm-size 2g # the tests create network namespaces
     strategy:
       fail-fast: false
       matrix:
         parts: [build generated lint chart, go, race chaos, torch pack, page install, windows cross]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with:
           go-version-file: go.mod
       - run: apt-get update && apt-get install -y --no-install-recommends iproute2 python3-venv
@@ -50,10 +50,10 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with:
           go-version-file: go.mod
       - run: make --keep-going quickstart test
@@ -63,10 +63,10 @@ jobs:
     runs-on: windows-2025
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with:
           go-version-file: go.mod
       - run: choco install make --no-progress

@@ -40,7 +40,7 @@ target() {
 	Linux-x86_64 | Linux-amd64) say linux-amd64 ;;
 	Linux-aarch64 | Linux-arm64) say linux-arm64 ;;
 	Darwin-arm64) say darwin-arm64 ;;
-	*) fail "there is no build for $system on $cpu; run make install in a clone of distorch, with Go 1.26 or newer" ;;
+	*) fail "there is no build for $system on $cpu; run make install in a clone of distorch, with Go 1.27 or newer" ;;
 	esac
 }
 
