@@ -10,7 +10,7 @@ import (
 
 // Sleep waits for d and returns true, or returns false as soon as ctx ends.
 func Sleep(ctx context.Context, d time.Duration) bool {
-	if d <= 0 { // Expired timers can crash Go 1.26's race detector in virtual time.
+	if d <= 0 { // The select would choose at random between an expired timer and an ended ctx.
 		return ctx.Err() == nil
 	}
 	timer := time.NewTimer(d)
