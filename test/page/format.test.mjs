@@ -5,6 +5,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import * as format from "../../internal/page/src/format.ts";
 
+const formatters = { ...format };
 const cases = {
   saving: { "28 %": [0.28], "99 %": [0.998] },
   gib: { "0 GiB": [0], "1 KiB": [3], "12 MiB": [12 * 2 ** 20], "18.2 GiB": [18.2 * 2 ** 30], "–": [Number.NaN] },
@@ -19,7 +20,7 @@ const cases = {
 for (const [name, examples] of Object.entries(cases)) {
   test(name, () => {
     for (const [want, args] of Object.entries(examples)) {
-      assert.equal(format[name](...args).replaceAll("\u00a0", " "), want);
+      assert.equal(formatters[name](...args).replaceAll("\u00a0", " "), want);
     }
   });
 }

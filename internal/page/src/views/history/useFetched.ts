@@ -30,7 +30,7 @@ export function useFetched<T>(path: string, version?: unknown): Fetched<T> {
     async function load() {
       isOutdated = true;
       if (isBusy) return;
-      for (isBusy = true; isOutdated && !abort.signal.aborted; ) {
+      for (isBusy = true; isOutdated && !abort.signal.aborted;) {
         isOutdated = false;
         try {
           setState({ path, data: await request<T>("GET", path, undefined, abort.signal) });
