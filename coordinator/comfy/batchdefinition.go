@@ -80,8 +80,8 @@ func (d *batchDefinition) findInputs(prompt json.RawMessage) error {
 			return err
 		}
 		for i, value := range a.Values {
-			if k := jsontext.Value(value).Kind(); k == '[' || k == '{' || k == 'n' {
-				return fmt.Errorf("value %d of %s is %s; use a text, a number or a boolean", i+1, a.Input, kindName(jsontext.Value(value)))
+			if k := value.Kind(); k == '[' || k == '{' || k == 'n' {
+				return fmt.Errorf("value %d of %s is %s; use a text, a number or a boolean", i+1, a.Input, kindName(value))
 			}
 		}
 	}
@@ -96,7 +96,7 @@ func (d *batchDefinition) findInputs(prompt json.RawMessage) error {
 func (s *Server) readFirstVariation(ctx context.Context, graph jsontext.Value, extra json.RawMessage) (*entry, error) {
 	submission := fields("prompt", graph, "number", 0)
 	if len(extra) > 0 {
-		submission.Set("extra_data", jsontext.Value(extra))
+		submission.Set("extra_data", extra)
 	}
 	e, answered, refused, err := s.read(ctx, submission.JSON(), "")
 	switch {
@@ -144,7 +144,7 @@ func describeNodeErrors(nodeErrors jsontext.Value) error {
 func (s *Server) checkValues(ctx context.Context, d *batchDefinition) error {
 	files := newFileFinder(s.cfg.Backend)
 	v := newValidator(ctx, files, &s.cat, s.release())
-	graph, err := readObject(jsontext.Value(d.Prompt.Graph))
+	graph, err := readObject(d.Prompt.Graph)
 	if err != nil {
 		return err
 	}
@@ -157,7 +157,7 @@ func (s *Server) checkValues(ctx context.Context, d *batchDefinition) error {
 	}
 	for _, in := range d.SeedInputs {
 		for _, seed := range d.variations.SeedBounds() {
-			if _, _, err := v.CheckValue(in.Node, in.Name, jsontext.Value(seed)); err != nil {
+			if _, _, err := v.CheckValue(in.Node, in.Name, seed); err != nil {
 				return fmt.Errorf("seed %s does not fit %s: %w", seed, in, err)
 			}
 		}
@@ -168,12 +168,12 @@ func (s *Server) checkValues(ctx context.Context, d *batchDefinition) error {
 		}
 		choices := make([][]Choice, len(a.Values))
 		for i, value := range a.Values {
-			converted, chosen, err := v.CheckValue(a.Node, a.Name, jsontext.Value(value))
+			converted, chosen, err := v.CheckValue(a.Node, a.Name, value)
 			if err != nil {
 				return fmt.Errorf("value %d of %s, %s, is invalid: %w", i+1, a.Input, plaintext.Truncate(string(value), 80, "…"), err)
 			}
 			files.locateChoices(ctx, chosen)
-			a.Values[i], choices[i] = json.RawMessage(converted), chosen
+			a.Values[i], choices[i] = converted, chosen
 		}
 		d.Choices = append(d.Choices, choices)
 	}
@@ -230,7 +230,7 @@ func setInput(nodes *object, in batch.Input, value json.RawMessage) error {
 	if err != nil {
 		return fmt.Errorf("inputs of node %s: %w", in.Node, err)
 	}
-	inputs.Set(in.Name, jsontext.Value(value))
+	inputs.Set(in.Name, value)
 	n.Set("inputs", inputs.JSON())
 	nodes.Set(in.Node, n.JSON())
 	return nil
@@ -238,17 +238,17 @@ func setInput(nodes *object, in batch.Input, value json.RawMessage) error {
 
 // body returns the body of one prompt. withKeys is extra_data with its secrets, or nil if they are not known.
 func (d *batchDefinition) body(index int, promptID string, withKeys json.RawMessage) (*body, error) {
-	graph, err := d.vary(jsontext.Value(d.Prompt.Graph), index)
+	graph, err := d.vary(d.Prompt.Graph, index)
 	if err != nil {
 		return nil, err
 	}
 	p := d.Prompt
-	p.ID, p.Graph, p.ExtraData = promptID, json.RawMessage(graph), withKeys
+	p.ID, p.Graph, p.ExtraData = promptID, graph, withKeys
 	p.Choices = slices.Concat(p.Choices, d.variedChoices(index))
 	p.Bindings = d.bindings(index)
 	b := &body{prompt: &p, shown: graph, extra: d.Extra}
 	if withKeys == nil {
-		p.ExtraData = json.RawMessage(d.Extra)
+		p.ExtraData = d.Extra
 		if d.NeedsKey {
 			b.failure = errKeyNotStored()
 		}

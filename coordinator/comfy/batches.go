@@ -141,7 +141,7 @@ func (b *batches) describeParameters(id string, index int) (described []queuevie
 		return nil
 	}
 	for _, p := range d.variations.Parameters(index) {
-		value, isText := asText(jsontext.Value(p.Value))
+		value, isText := asText(p.Value)
 		if !isText {
 			value = string(pyjson.Restore(p.Value))
 		}

@@ -4,7 +4,6 @@
 package comfy
 
 import (
-	"encoding/json/jsontext"
 	"maps"
 
 	"github.com/distorch/distorch/internal/farm/batch"
@@ -61,7 +60,7 @@ func (d *batchDefinition) files() []FileRef {
 	}
 	for axis, a := range d.Axes {
 		for i, value := range a.Values {
-			if name, _ := asText(jsontext.Value(value)); isFileName(name) {
+			if name, _ := asText(value); isFileName(name) {
 				add(name)
 			}
 			for _, c := range d.Choices[axis][i] {

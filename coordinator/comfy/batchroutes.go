@@ -119,9 +119,9 @@ func contentDigest(r batch.Request) (digest string, withKeys json.RawMessage, er
 	}
 	public := extra.Without(secrets()...)
 	if len(public.Members()) < len(extra.Members()) {
-		withKeys = json.RawMessage(extra.JSON())
+		withKeys = extra.JSON()
 	}
-	r.Name, r.Key, r.ExtraData = "", "", json.RawMessage(public.JSON())
+	r.Name, r.Key, r.ExtraData = "", "", public.JSON()
 	content, err := json.Marshal(r)
 	sum := sha256.Sum256(content)
 	return hex.EncodeToString(sum[:]), withKeys, err

@@ -5,7 +5,6 @@ package comfy
 
 import (
 	"context"
-	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"slices"
@@ -88,7 +87,7 @@ func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
 	if !d.Prompt.IsBound {
 		return nil
 	}
-	nodes, err := readObject(jsontext.Value(d.Prompt.Graph))
+	nodes, err := readObject(d.Prompt.Graph)
 	if err != nil {
 		return err
 	}
@@ -102,11 +101,11 @@ func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
 			return err
 		}
 		for i, value := range a.Values {
-			if jsontext.Value(value).Kind() != '"' {
+			if value.Kind() != '"' {
 				continue
 			}
 			one := Prompt{Owner: d.Prompt.Owner, Choices: d.Choices[axis][i]}
-			one.Graph = []byte(fields(a.Node, n.With("inputs", fields(a.Name, jsontext.Value(value)).JSON())).JSON())
+			one.Graph = []byte(fields(a.Node, n.With("inputs", fields(a.Name, value).JSON())).JSON())
 			if slices.Contains(d.Prompt.Outputs, a.Node) {
 				one.Outputs = []string{a.Node}
 			}

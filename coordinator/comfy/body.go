@@ -134,7 +134,7 @@ func (s *storage) readBody(ctx context.Context, e *entry) (*body, error) {
 	}
 	b := &body{prompt: &stored.Prompt, shown: stored.Shown, extra: stored.Extra}
 	if b.shown == nil {
-		b.shown = jsontext.Value(b.prompt.Graph)
+		b.shown = b.prompt.Graph
 	}
 	b.prompt.ExtraData = []byte(b.extra)
 	if e.needsKey {

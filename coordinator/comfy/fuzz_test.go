@@ -58,7 +58,7 @@ func readTwice(t *testing.T, s *Server, body []byte) {
 	if !json.Valid(answered) || !json.Valid(e.item(e.body.Load())) {
 		t.Fatalf("answered %s for %s", answered, e.item(e.body.Load()))
 	}
-	again := fields("prompt", jsontext.Value(e.body.Load().prompt.Graph), "partial_execution_targets", e.body.Load().prompt.Outputs, "number", e.number).JSON()
+	again := fields("prompt", e.body.Load().prompt.Graph, "partial_execution_targets", e.body.Load().prompt.Outputs, "number", e.number).JSON()
 	e2, _, refused, err := s.read(t.Context(), again, "")
 	if err != nil || refused != nil {
 		t.Fatalf("%s is not valid again: %v, %v", again, refused, err)

@@ -240,7 +240,7 @@ func (c *Catalogue) Info(name string) []byte {
 	c.refresh()
 	o := &jsonvalue.Object{}
 	if info, ok := c.infos[name]; ok {
-		o.Set(name, jsontext.Value(info))
+		o.Set(name, info)
 	}
 	return o.JSON()
 }
@@ -253,7 +253,7 @@ func (c *Catalogue) All() []byte {
 	if c.all == nil {
 		o := &jsonvalue.Object{}
 		for _, name := range slices.Sorted(maps.Keys(c.infos)) {
-			o.Set(name, jsontext.Value(c.infos[name]))
+			o.Set(name, c.infos[name])
 		}
 		c.all = o.JSON()
 	}

@@ -5,7 +5,6 @@ package validate
 
 import (
 	"encoding/json"
-	"encoding/json/jsontext"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 )
@@ -80,7 +79,7 @@ func (r Replacement) inputs(old *jsonvalue.Object) *jsonvalue.Object {
 	out := &jsonvalue.Object{}
 	for _, in := range r.Inputs {
 		if in.Value != nil {
-			out.Set(in.Name, jsontext.Value(in.Value))
+			out.Set(in.Name, in.Value)
 		} else if value, ok := old.Get(in.From); ok {
 			out.Set(in.Name, value)
 		}
