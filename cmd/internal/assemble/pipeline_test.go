@@ -293,13 +293,13 @@ func request(t testing.TB, prompt string) (conditioning, step []*pb.Tensor) {
 		x[i] = float32(math.Sin(float64(i)))
 	}
 	return []*pb.Tensor{
-			{Name: "context", Dtype: "F32", Shape: []int64{1, 5, 64}, Data: floats(c.Context...)},
-			{Name: "y", Dtype: "F32", Shape: []int64{1, 64}, Data: floats(c.Y...)},
-			{Name: "guidance", Dtype: "F32", Shape: []int64{1}, Data: floats(3.5)},
-		}, []*pb.Tensor{
-			{Name: "x", Dtype: "F32", Shape: []int64{1, 16, 16, 16}, Data: floats(x...)},
-			{Name: "timestep", Dtype: "F32", Shape: []int64{1}, Data: floats(0.75)},
-		}
+		{Name: "context", Dtype: "F32", Shape: []int64{1, 5, 64}, Data: floats(c.Context...)},
+		{Name: "y", Dtype: "F32", Shape: []int64{1, 64}, Data: floats(c.Y...)},
+		{Name: "guidance", Dtype: "F32", Shape: []int64{1}, Data: floats(3.5)},
+	}, []*pb.Tensor{
+		{Name: "x", Dtype: "F32", Shape: []int64{1, 16, 16, 16}, Data: floats(x...)},
+		{Name: "timestep", Dtype: "F32", Shape: []int64{1}, Data: floats(0.75)},
+	}
 }
 
 // forward runs one whole forward, with a run of its own.

@@ -15,8 +15,8 @@ func nearest(word string, candidates []string) (best string, distance int) {
 	distance = -1
 	for _, c := range candidates {
 		d := edits.Distance(word, c)
-		if i := strings.LastIndexByte(c, '.'); i >= 0 {
-			d = min(d, 1+edits.Distance(word, c[i+1:]), 1+edits.Distance(word, c[:i]))
+		if section, key, ok := strings.CutLast(c, "."); ok {
+			d = min(d, 1+edits.Distance(word, key), 1+edits.Distance(word, section))
 		}
 		if distance < 0 || d < distance {
 			best, distance = c, d
