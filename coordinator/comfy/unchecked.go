@@ -74,7 +74,7 @@ func (s *Server) checkLate(ctx context.Context, e *entry) (*Prompt, error) {
 	if _, isAnyKnown := s.undescribed(); !isAnyKnown {
 		return nil, &NoWorkerError{}
 	}
-	c, refused, err := s.validate(ctx, newFileFinder(s.cfg.Backend), b.prompt.Graph, jsontext.Value(b.prompt.Targets))
+	c, refused, err := s.validate(ctx, newFileFinder(s.cfg.Backend), b.prompt.Graph, b.prompt.Targets)
 	if c != nil && len(c.NodeErrors.Members()) > 0 { // the client has not seen node_errors, so no output may be dropped
 		refused = &refusal{Kind: "prompt_outputs_failed_validation", Message: "Prompt outputs failed validation", Details: string(c.NodeErrors.JSON()), Nodes: c.NodeErrors}
 	}
