@@ -26,10 +26,10 @@ jobs:
       matrix:
         version: [newest release, main branch]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with:
           go-version-file: go.mod
       - run: apt-get update && apt-get install -y --no-install-recommends python3-venv

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 	"time"
+	"uuid"
 
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/batch"
@@ -143,7 +144,7 @@ func (r *batchRunner) feedBatch(ctx context.Context, id string) error {
 	indexes = indexes[:min(len(indexes), r.feedAllowance(d, b.store.Queued(id)))]
 	entries := make([]*entry, len(indexes))
 	for i, index := range indexes {
-		body, err := d.body(index, newUUID(), nil)
+		body, err := d.body(index, uuid.NewV4().String(), nil)
 		if err != nil {
 			return err
 		}

@@ -6,14 +6,13 @@ package comfy
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/json/jsontext"
 	"errors"
-	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
 	"time"
+	"uuid"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
 )
@@ -72,7 +71,7 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	if _, named := sub.extra.Get("comfy_usage_source"); !named && source != "" {
 		sub.extra.Set("comfy_usage_source", text(source))
 	}
-	p := &Prompt{ID: cmp.Or(sub.id, newUUID()), ExtraData: []byte(sub.extra.JSON()), Owner: fileOwner(ctx)}
+	p := &Prompt{ID: cmp.Or(sub.id, uuid.NewV4().String()), ExtraData: []byte(sub.extra.JSON()), Owner: fileOwner(ctx)}
 	files := newFileFinder(s.cfg.Backend)
 	c, refused, err := s.checkSubmission(ctx, files, sub, p)
 	if refused != nil || err != nil {
@@ -136,11 +135,4 @@ func (d *driver) numberOf(sub submission) jsontext.Value {
 		n = -n
 	}
 	return jsontext.Value(strconv.FormatInt(n, 10))
-}
-
-func newUUID() string {
-	var b [16]byte
-	_, _ = rand.Read(b[:]) // never fails
-	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80
-	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }

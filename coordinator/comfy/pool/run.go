@@ -6,12 +6,12 @@ package pool
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"time"
+	"uuid"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 )
@@ -165,14 +165,6 @@ func (r *run) withdraw(ctx context.Context) {
 	}
 }
 
-// newUUID returns a random UUID, the form that ComfyUI requires of a prompt id.
-func newUUID() string {
-	var b [16]byte
-	_, _ = rand.Read(b[:]) //nolint:errcheck // it does not fail
-	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80
-	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
-}
-
 func (l *lease) setPromptID(id string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -190,7 +182,7 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		if err != nil {
 			return err
 		}
-		r.setPromptID(newUUID())
+		r.setPromptID(uuid.NewV4().String())
 		if err := r.saveCheckpoint(ctx, false); err != nil {
 			return err
 		}

@@ -105,8 +105,9 @@ class PC:
         return self.gpus.usages()[self.comfy.process.popen.pid]
 
     def list_children(self):
-        """Returns the ids of the processes that ComfyUI has started."""
-        return {process.pid for process in psutil.Process(self.comfy.process.popen.pid).children()}
+        """Returns the ids of the processes that ComfyUI has started, except Python's tracker of tqdm's lock."""
+        children = psutil.Process(self.comfy.process.popen.pid).children()
+        return {child.pid for child in children if "resource_tracker" not in str(child.as_dict(["cmdline"]))}
 
     def read_child_usage(self):
         """Returns the pc.Usage of the direct child, or None."""
