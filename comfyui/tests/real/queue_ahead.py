@@ -14,6 +14,7 @@ import time
 import unittest
 
 import patches
+import process_tree
 import psutil
 import torch
 from graph import Graph
@@ -236,8 +237,7 @@ class Base(unittest.TestCase):
         return self.comfy.process.log.read_bytes()[self.log_start :].decode(errors="replace")
 
     def children(self):
-        found = psutil.Process(self.comfy.process.popen.pid).children()
-        return [child for child in found if child.status() != psutil.STATUS_ZOMBIE]
+        return process_tree.list_children(self.comfy.process.popen.pid)
 
     def image(self, run):
         self.comfy.finish(run)

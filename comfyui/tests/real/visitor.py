@@ -12,6 +12,7 @@ import unittest
 import urllib.parse
 
 import numpy
+import process_tree
 import psutil
 from frames import WebSocket
 from PIL import Image
@@ -89,7 +90,7 @@ class Visitor(unittest.TestCase):
         self.assertEqual([path.name for path in self.home.rglob("*distorch*")], ["distorch"])
         process = psutil.Process(self.comfy.process.popen.pid)
         listeners = [tuple(entry.laddr) for entry in process.net_connections() if not entry.raddr]
-        self.assertEqual((listeners, process.children()), ([("127.0.0.1", self.comfy.port)], []))
+        self.assertEqual((listeners, process_tree.list_children(process.pid)), ([("127.0.0.1", self.comfy.port)], []))
 
     def test_no_route_shows_the_code(self):
         socket = WebSocket("127.0.0.1", self.comfy.port, "/ws?clientId=visitor")

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 
-import psutil
+import process_tree
 from cluster import Cluster
 from gpu import every_process
 from graph import Graph
@@ -105,9 +105,8 @@ class PC:
         return self.gpus.usages()[self.comfy.process.popen.pid]
 
     def list_children(self):
-        """Returns the ids of the processes that ComfyUI has started, except Python's tracker of tqdm's lock."""
-        children = psutil.Process(self.comfy.process.popen.pid).children()
-        return {child.pid for child in children if "resource_tracker" not in str(child.as_dict(["cmdline"]))}
+        """Returns the ids of the processes that ComfyUI has started."""
+        return {child.pid for child in process_tree.list_children(self.comfy.process.popen.pid)}
 
     def read_child_usage(self):
         """Returns the pc.Usage of the direct child, or None."""
