@@ -169,8 +169,8 @@ func TestPauseAndResume(t *testing.T) {
 		time.Sleep(time.Second)
 		spec := `{"model": "demo", "workload": {"width": 64, "height": 64, "text_tokens": 5}}`
 		for route, body := range map[string]string{
-			"PUT /other": spec, "POST ": `{"name": "other", "spec": ` + spec + `}`, "GET /api/demo?wait=30s": "",
-			"POST /api/demo/forward": string(safetensorsOf(t, tensor.F32, map[string]string{"run": "batch", "step": "9"}, r.inputs...)),
+			"PUT /other": spec, "POST ": `{"name": "other", "spec": ` + spec + `}`, "GET /demo?wait=30s": "",
+			"POST /demo/forward": string(safetensorsOf(t, tensor.F32, map[string]string{"run": "batch", "step": "9"}, r.inputs...)),
 		} {
 			method, path, _ := strings.Cut(route, " ")
 			status, answer := r.client.do(method, "/v1/deployments"+path, []byte(body))
