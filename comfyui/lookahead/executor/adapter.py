@@ -18,6 +18,7 @@ import contextvars
 import dataclasses
 import functools
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
@@ -69,11 +70,15 @@ class _Flight(progress.ProgressHandler):
         self.call = call
         self.follower: Follower | None = None  # It is None while the pack begins the prompt, unknown to ComfyUI.
         self.is_cancelled = False
+        self._has_run_node = False
         self.context: contextvars.Context
         self._activate = activate
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
         self._activate(self)
+        if self.is_cancelled and not self._has_run_node:  # Any earlier, another prompt's API node could take the flag.
+            comfy.model_management.interrupt_current_processing()
+        self._has_run_node = True
 
 
 # The prompt of the calling task. It is None in a prompt that a node runs with an executor of its own.
@@ -136,8 +141,6 @@ class Adapter:
             if event == "execution_start":  # The prompt has its turn, and a progress registry.
                 progress.add_progress_handler(flight)
                 progress.add_progress_handler(thread)
-                if flight.is_cancelled:
-                    comfy.model_management.interrupt_current_processing()
             flight.follower.pass_message(event, data, send)
 
         @functools.wraps(interrupt)
@@ -182,6 +185,7 @@ class Adapter:
                 with self._follow(call) as follower:
                     with self._lock:
                         flight.follower = follower
+                        comfy.model_management.interrupt_current_processing(False)
                     try:
                         yield
                     finally:
@@ -241,7 +245,8 @@ def enqueue_if_idle(queue: Any, prompt: Prompt, prompt_id: str, outputs: Sequenc
     with queue.mutex:
         if queue.queue or queue.currently_running:
             return False
-        queue.put((-(1 << 62), prompt_id, prompt, {"client_id": prompt_id}, list(outputs), {}))
+        extra_data = {"client_id": prompt_id, "create_time": int(time.time() * 1000)}  # The page requires the time.
+        queue.put((-(1 << 62), prompt_id, prompt, extra_data, list(outputs), {}))
         return True
 
 

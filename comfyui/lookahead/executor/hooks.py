@@ -82,6 +82,7 @@ class Hooks:
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
         self._loaded = LoadedFiles()
+        self._may_have_old_outputs = False  # A prompt in flight writes its inputs back into an emptied cache.
         self._cache: Any = lambda: None  # a weak reference; ComfyUI replaces it when the user frees memory
 
     @property
@@ -169,11 +170,14 @@ class Hooks:
         return self._turn.explain_unused_file(name) if self._turn else ""
 
     def _follow_cache(self, executor: Any) -> None:
-        if executor.caches.outputs is not self._cache():
+        if self._may_have_old_outputs and not executor.runs:
+            self._empty_cache(executor)
+        elif executor.caches.outputs is not self._cache():
             self._forget_cache(executor)
 
     def _empty_cache(self, executor: Any, has_replaced_files: bool = False) -> None:
         adapter.empty_cache(executor)
+        self._may_have_old_outputs = bool(executor.runs)
         self._forget_cache(executor, has_replaced_files)
 
     def _forget_cache(self, executor: Any, has_replaced_files: bool = False) -> None:

@@ -4,8 +4,8 @@
 """Proves once for each version of ComfyUI that the hooks still work, because equal signatures prove no behaviour.
 
 It accompanies a readiness job. ComfyUI must do a task for that job while it is idle. Then two tiny prompts pass through
-ComfyUI's own queue: one adopts the job's result, and one is cancelled while it waits. The scheduler's core sees
-neither of them, and they leave nothing in the history or in ComfyUI's cache.
+ComfyUI's own queue: one adopts the job's result, and one is cancelled while it waits. The scheduler's core gives
+neither a turn, and they leave nothing in the history or in ComfyUI's cache.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class SmokeTest:
         if self._due:
             nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
             self._dispatcher.effects.accompany_readiness = self._accompany
-            self._dispatcher.effects.needs_readiness_job = Step.ADOPT in self._due
+            self._dispatcher.effects.needs_readiness_job = True
 
     def owns(self, call: adapter.Execution) -> bool:
         return call.id in self._trials

@@ -251,8 +251,6 @@ class Turn(progress.ProgressHandler):
 
     def begin(self) -> None:
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
-        if self._is_cancelled:  # ComfyUI has cleared the interrupt at its start.
-            comfy.model_management.interrupt_current_processing()
         self._has_keys = True
         progress.add_progress_handler(self)
         if note := self._substituter.served.describe_repetition(self._cache.get_local):
@@ -267,6 +265,7 @@ class Turn(progress.ProgressHandler):
             self._record_outputs()
 
     def resume(self) -> None:
+        self._dispatcher.effects.await_freed_gpus()  # Other prompts' jobs may have taken this one's GPUs.
         self._substituter.served.begin(self._item.prompt, self._item.outputs, self._plan)
         self._dispatcher.effects.forwards = forwards_state.forward_cache.handler = self._running.replay
 
@@ -396,7 +395,9 @@ class Turn(progress.ProgressHandler):
         return None if self._reference is None else functools.partial(self._reference.handle, node)
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
-        if self.is_evaluating or node_id not in self._plan.loaders:
+        if self._is_cancelled:  # The wait has taken the interrupt flag.
+            comfy.model_management.interrupt_current_processing()
+        if self._is_cancelled or self.is_evaluating or node_id not in self._plan.loaders:
             return
         self.is_evaluating = True
         try:
