@@ -90,7 +90,8 @@ def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: 
         return ESTIMATE_SECONDS
     routing = state.routing
     expects_gpu = choice != options.AUTOMATIC or bool(situation.awaited or situation.warning)
-    if expects_gpu and not state.household.others and state.now - routing.start < STARTUP_SECONDS:
+    is_unlisted = not state.household.others and not state.household.excluded
+    if expects_gpu and is_unlisted and state.now - routing.start < STARTUP_SECONDS:
         routing.listing_end = min(routing.listing_end, state.now + LISTING_SECONDS)
         if state.now < routing.listing_end:
             return math.inf
