@@ -34,6 +34,8 @@ class Waiting(unittest.TestCase):
         comfy.model_management.interrupt_current_processing(False)  # ComfyUI does this when it begins the prompt.
         with unittest.mock.patch("comfy_execution.progress.add_progress_handler"):
             turn.begin()
+        comfy.model_management.throw_exception_if_processing_interrupted()  # Another prompt's node may run here.
+        turn.start_handler("first", None, "prompt")
         with self.assertRaises(comfy.model_management.InterruptProcessingException):
             comfy.model_management.throw_exception_if_processing_interrupted()
 

@@ -75,8 +75,8 @@ def override_config(cls, **narrow):
 comfy.model_detection.model_config_from_unet_config = match_model
 comfy.sd.detect_te_model = detect_encoder
 video_types.video_encoder_options = lambda *args, **kwargs: {"crf": "0", "preset": "ultrafast"}
-override_arguments(image_vae.Encoder, ch=WIDTH, ch_mult=[1], num_res_blocks=0)
-override_arguments(image_vae.Decoder, ch=WIDTH, ch_mult=[1], num_res_blocks=0)
+for coder in (image_vae.Encoder, image_vae.Decoder):  # ComfyUI's fused path needs several resolutions.
+    override_arguments(coder, ch=WIDTH, ch_mult=[1], num_res_blocks=0, fused_norm=False)
 override_arguments(video_vae.WanVAE, dim=8, dec_dim=8, dim_mult=[1], num_res_blocks=0)
 override_config(comfy.clip_model.CLIPTextModel, **ENCODER, num_hidden_layers=3)
 # FLUX.2 klein reads the output of layer 27.

@@ -93,8 +93,9 @@ change_arguments(
     comfy.text_encoders.llama.Qwen3_4B,
     lambda args, kwargs: (({**args[0], **ENCODER, "vocab_size": VOCABULARY}, *args[1:]), kwargs),
 )
+CODER = {"ch": 32, "ch_mult": [1], "num_res_blocks": 0, "fused_norm": False}  # The fused path needs more levels.
 for coder in (image_vae.Encoder, image_vae.Decoder):
-    change_arguments(coder, lambda args, kwargs: (args, {**kwargs, "ch": 32, "ch_mult": [1], "num_res_blocks": 0}))
+    change_arguments(coder, lambda args, kwargs: (args, {**kwargs, **CODER}))
 
 if __name__ == "__main__":
     write_files(pathlib.Path(FOLDER))
