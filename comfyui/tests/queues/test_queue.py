@@ -192,10 +192,13 @@ class OwnLoader(Scene):
         loader = node("DistorchLoadDiffusionModel", model=MODEL, dtype="f32", virtual_vram_gb=0.0, allocation="")
         prompts = make_prompts(3)
         gate = self.comfyui.close_gate("parent", find_seed(prompts[0]), 2)
+        _, held = self.rig.hold(make_prompt())  # A prompt without a queue behind it would be split between both PCs.
         ids = [self.comfyui.submit({**prompt, "model": loader}) for prompt in prompts]
         long = make_prompt(model=loader, sampler=make_sampler(steps=100_000))  # A replica must repay its loading.
         self.comfyui.close_gate("child", find_seed(long))
         long_id = self.comfyui.submit(long)
+        self.rig.plan()
+        self.comfyui.open_gate(held)
         self.comfyui.wait_at_gate(gate)
         self.comfyui.wait_until("a replica has finished a job", is_one_done)
         self.comfyui.request("/queue", {"delete": [long_id]})
