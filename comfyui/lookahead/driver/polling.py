@@ -9,7 +9,8 @@ import heapq
 import logging
 import threading
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
 
 from ...gain import baselines
 from ...prompts import graph
@@ -22,7 +23,7 @@ from ..core.workers.worker import Stage
 from ..view.activities import Copy
 from . import settings, stored_origins, stored_times
 from .hardware import memory, survey
-from .job_data import weight_copies
+from .job_data import readiness_job, weight_copies
 from .job_data.early_copies import EarlyCopies
 from .planning.plans import Entry
 
@@ -102,13 +103,13 @@ class Poller:
             lambda state: (state.revision, state.plan_rules, _find_outdated(state))
         )
         with dispatcher.queue.mutex:
-            first_entries = heapq.nsmallest(WINDOW, dispatcher.queue.queue, key=lambda entry: entry[:2])
-            length = len(dispatcher.queue.queue)
-            taken = len(dispatcher.queue.currently_running)
+            waiting = _list_users_entries(dispatcher.queue.queue)
+            taken = len(_list_users_entries(dispatcher.queue.currently_running.values()))
+        first_entries = heapq.nsmallest(WINDOW, waiting, key=lambda entry: entry[:2])
         samples_ahead = dispatcher.query(lambda state: state.settings.samples_ahead)
         prompts = [dispatcher.plans.find(Entry(*entry[:5]), rules) for entry in first_entries if samples_ahead]
         guess, latest = (dispatcher.plans.find(entry, rules) if entry else None for entry in (self._guess, outdated))
-        dispatcher.post(events.QueueRead(revision, prompts, length, taken, guess, latest))
+        dispatcher.post(events.QueueRead(revision, prompts, len(waiting), taken, guess, latest))
 
     def _read_cluster(self) -> Household:
         dispatcher = self._dispatcher
@@ -147,6 +148,11 @@ class Poller:
             starting_guests=dispatcher.effects.guests.count_start_messages(),
             group_doubts=dispatcher.judge_videos(*dispatcher.query(lambda state: (state.latest, state.preview))),
         )
+
+
+def _list_users_entries(entries: Iterable[Any]) -> list[Any]:
+    """Omits the smoke test's prompts, for which the core would cancel the readiness jobs of other GPUs."""
+    return [entry for entry in entries if not str(entry[1]).startswith(readiness_job.TEST_PREFIX)]
 
 
 def _find_outdated(state: State) -> Entry | None:

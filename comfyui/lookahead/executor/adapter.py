@@ -250,6 +250,11 @@ def enqueue_if_idle(queue: Any, prompt: Prompt, prompt_id: str, outputs: Sequenc
         return True
 
 
+def is_queued_or_running(queue: Any, prompt_id: str) -> bool:
+    with queue.mutex:
+        return any(entry[1] == prompt_id for entry in (*queue.queue, *queue.currently_running.values()))
+
+
 def cancel(queue: Any, prompt_id: str) -> None:
     """Does what the page's Cancel does."""
     queue.delete_queue_item(lambda entry: entry[1] == prompt_id)

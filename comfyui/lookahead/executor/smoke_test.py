@@ -58,6 +58,7 @@ log = logging.getLogger("distorch")
 STEP_SECONDS = 30.0  # An idle ComfyUI may first collect its garbage.
 CANCEL_SECONDS = 5.0  # The user's next prompt waits this long if Cancel is lost.
 POLL_SECONDS = 0.02
+MAX_ATTEMPTS = 5  # Of a step whose prompt the user cancels.
 EXECUTOR_SOURCES = ("comfyui_version.py", "main.py", "server.py", "execution.py", "comfy_execution/*.py")
 
 
@@ -73,12 +74,16 @@ class _Failed(Exception):
     """Its text is a clause."""
 
 
+class _Cancelled(_Failed):
+    """The user's Cancel or Clear queue has hit the test's prompt, unless ComfyUI does that every time."""
+
+
 @dataclasses.dataclass(eq=False)
 class _Trial:
     """One of the test's prompts."""
 
     data: JobData | None  # It is None for the prompt that is cancelled.
-    id: str = dataclasses.field(default_factory=lambda: f"distorch-test-{uuid.uuid4()}")
+    id: str = dataclasses.field(default_factory=lambda: f"{readiness_job.TEST_PREFIX}{uuid.uuid4()}")
     has_begun: threading.Event = dataclasses.field(default_factory=threading.Event)
     has_seen_cancel: bool = False
     turn: _TestTurn | None = None
@@ -174,7 +179,7 @@ class SmokeTest:
             if step not in self._due:
                 return
             try:
-                attempt()
+                _repeat_if_cancelled(attempt)
             except Exception as error:  # Any name of ComfyUI may have changed its meaning.
                 self._failures[step] = str(error) if isinstance(error, _Failed) else repr(error)
                 log.warning("distorch: %s", self.describe_failure(), exc_info=not isinstance(error, _Failed))
@@ -209,7 +214,7 @@ class SmokeTest:
 
     def _cancel(self) -> None:
         trial = self._enqueue(_Trial(None))
-        _poll(lambda: trial.has_begun.is_set() or trial.messages is not None, STEP_SECONDS)
+        _poll(lambda: trial.has_begun.is_set() or self._has_ended(trial), STEP_SECONDS)
         adapter.cancel(self._dispatcher.queue, trial.id)
         self._await_end(trial, "execution_interrupted")
         if not trial.has_seen_cancel:
@@ -223,21 +228,25 @@ class SmokeTest:
             time.sleep(POLL_SECONDS)
         return trial
 
+    def _has_ended(self, trial: _Trial) -> bool:
+        has_left = not adapter.is_queued_or_running(self._dispatcher.queue, trial.id)
+        self.clear_history()
+        return has_left
+
     def _await_end(self, trial: _Trial, expected: str) -> None:
         """Raises _Failed unless the prompt has passed the hooks, and has ended with the expected event."""
-
-        def has_ended() -> bool:
-            self.clear_history()
-            return trial.messages is not None
-
-        if not _poll(has_ended, STEP_SECONDS):
+        if not _poll(lambda: self._has_ended(trial), STEP_SECONDS):
             adapter.cancel(self._dispatcher.queue, trial.id)
             raise _Failed(f"its prompt has not ended within {STEP_SECONDS:g} s")
+        if trial.messages is None:
+            self._trials.pop(trial.id, None)
+            raise _Cancelled("its prompt was removed from the queue")
         if not trial.has_begun.is_set():
             raise _Failed("distorch does not see the prompts that ComfyUI begins")
         event, details = (trial.messages or [("no message", {})])[-1]
         if event != expected:
-            raise _Failed(str(details.get("exception_message", f"its prompt has ended with {event}")).strip())
+            failure = _Cancelled if event == "execution_interrupted" else _Failed
+            raise failure(str(details.get("exception_message", f"its prompt has ended with {event}")).strip())
 
 
 class _QuietAdoption(OutputAdoption):
@@ -276,6 +285,13 @@ class _TestTurn(Turn):
             self.received = inputs["latent"][0]["samples"]
             self.running.fallback_reason = self._adoption.reason
         return await super().run_node(node, call, instance, inputs)
+
+
+def _repeat_if_cancelled(attempt: Callable[[], None]) -> None:
+    for _ in range(MAX_ATTEMPTS - 1):
+        with contextlib.suppress(_Cancelled):
+            return attempt()
+    return attempt()
 
 
 def _report_crash(failure: failures.Failure) -> None:

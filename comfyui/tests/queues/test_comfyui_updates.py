@@ -4,6 +4,7 @@
 """What the tab says after an update of ComfyUI that keeps all signatures, and on a ComfyUI that is too old."""
 
 import contextlib
+import pathlib
 import unittest
 
 from rig import Rig, replace_text
@@ -38,6 +39,15 @@ class SmokeTest(unittest.TestCase):
             await_readiness(rig, "ready")
             self.assertIn(PASSED, rig.comfyui.read_log())
 
+    def test_it_outlasts_the_users_clear_queue_and_cancel(self):
+        user = pathlib.Path(__file__).with_name("impatient_user.py")
+        with contextlib.closing(Rig([user], has_two_gpus=True, variables=PATIENT)) as rig:
+            rig.comfyui.wait_until("it has ended", lambda: "test with ComfyUI" in rig.comfyui.read_log())
+            self.assertIn(PASSED, rig.comfyui.read_log())
+            self.assertEqual(rig.comfyui.request("/history"), {})
+            queued = [event["extra_data"] for event in rig.comfyui.read_events() if event["kind"] == "queued"]
+            self.assertEqual(["create_time" in each for each in queued], 4 * [True], "the page requires that time")
+
     def test_a_guest_serves_it_after_the_users_first_queue(self):
         with contextlib.closing(Rig(variables=PATIENT)) as rig:
             rig.comfyui.run(make_prompt())  # Until then, the agent keeps that GPU for its model.
@@ -54,6 +64,13 @@ class PlantedBreaks(unittest.TestCase):
             self.assertEqual(rig.read_status()["readiness"]["state"], "failed")
             self.assertEqual(rig.comfyui.request("/history"), {})
             self.assertEqual(rig.comfyui.run(make_prompt()).local_steps, STEPS)
+
+    def test_a_method_has_other_parameters(self):
+        edit = ("execution.py", "add_message(self, run, ", "add_message(self, sender, run, ")
+        calls = ("execution.py", "self.add_message(run, ", "self.add_message(self, run, ")
+        with contextlib.closing(Rig(has_two_gpus=True, edits=[edit, calls])) as rig:
+            self.assertEqual(rig.comfyui.run(make_prompt()).local_steps, STEPS)
+            self.assertIn("add_message", " ".join(rig.comfyui.request("/distorch/sidebar")["turned_off"]))
 
     def test_an_idle_comfyui_runs_no_task(self):
         edit = (ADAPTER, "        queue.get = get_and_run_tasks", "        thread._is_waiting = False")

@@ -25,6 +25,7 @@ MODEL_TYPE = "DISTORCH_TEST_MODEL"
 HEAD_WIDTH = 128  # Every attention kernel supports it.
 KERNELS = "kernels"
 TARGET = "check"
+TEST_PREFIX = "distorch-test-"  # It begins the id of each prompt that the smoke test puts into ComfyUI's queue.
 DIRECT_PROMPT: Prompt = {
     "model": {"class_type": "DistorchTestModel", "inputs": {}},
     KERNELS: {"class_type": "DistorchTestKernels", "inputs": {"model": ["model", 0], "steps": 1}},
