@@ -110,30 +110,26 @@ def load_deployment(cluster: Cluster, name: str, spec: Spec, info: Spec) -> patc
 
 def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") -> patcher.RemotePatcher:
     """Builds a MODEL with both forms. If it cannot be recorded, the hand-written form still works."""
-    cluster, model, deployment = target.cluster, None, None
+    cluster, loaded, deployment = target.cluster, None, None
     dtype = DTYPES.get(options.get("dtype", "")) or DTYPES.get(info.get("dtype", "")) or torch.bfloat16
     is_causal = causal_loading.is_causal(info, options)
     file = loading.File(info["name"])
 
-    def load_recorded_form() -> tuple[Any, Deployment]:
+    def run_loader() -> tuple[Any, Deployment | None]:
         file.header = headers.get(cluster, "/header", id=info["id"])
         if is_causal:
             file.header["metadata"] = causal_loading.mark(file.header.get("metadata"))
-        return _run_loader(cluster, file, dtype), _deployment(cluster, file, options)
+        return _run_loader(cluster, file, dtype), None if obstacle else _deployment(cluster, file, options)
 
-    if not obstacle:
-        try:  # ComfyUI caches the MODEL, so an obstacle would outlast the outage that caused it
-            model, deployment = endpoint_state.waiter.retry(
-                load_recorded_form, cluster.client, needs_pc=lambda _: False
-            )
-        except Unreachable:
-            raise
-        except ClusterError as e:
-            obstacle = str(e)
-            log.debug("distorch: %s runs only without patches: %s", info.get("name"), obstacle)
+    try:  # ComfyUI caches the MODEL, so an obstacle would outlast the outage that caused it
+        loaded, deployment = endpoint_state.waiter.retry(run_loader, cluster.client, needs_pc=lambda _: False)
+    except Unreachable:
+        raise
+    except ClusterError as e:
+        obstacle = obstacle or str(e)
+        log.debug("distorch: %s runs only without patches: %s", info.get("name"), e)
     given = {t["name"]: torch.empty(t["shape"], dtype=dtype, device="meta") for t in info.get("tensors") or []}
-    if model is None:
-        model = _build_without_weights(info, given, dtype, is_causal)
+    model = _build_without_weights(info, given, dtype, is_causal) if obstacle else loaded
     if is_causal and not hasattr(model.diffusion_model, "init_kv_caches"):
         raise causal_loading.refusal(info["name"])
     latent = _adapt_latent_format(model.latent_format, info.get("latent") or {}, given)
@@ -146,11 +142,11 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
         {key: tuple(t.shape) for key, t in own.items()},
         (getattr(latent, "spacial_downscale_ratio", 8), getattr(latent, "temporal_downscale_ratio", 4)),
     )
-    if deployment is not None:
+    if loaded is not None:
         stored = [t["name"] for t in file.header.get("tensors") or []]
         mark = causal_loading.mark(None) if is_causal else None
-        remote.differences += lookalikes.find_other_class(model.model_config, given, mark)
-        remote.differences += lookalikes.find_unread_weights(model.diffusion_model, own, stored)
+        remote.differences += lookalikes.find_other_class(loaded.model_config, given, mark)
+        remote.differences += lookalikes.find_unread_weights(loaded.diffusion_model, own, stored)
     obstacle = obstacle or coded_state.describe_obstacle(options, "" if target.owned else target.name)
     return patcher.build(model, remote, deployment, obstacle)
 

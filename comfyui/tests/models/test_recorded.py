@@ -135,7 +135,7 @@ class WithBothForms(case.Connected):
 class Lookalikes(WithBothForms):
     """The cluster takes the file for FLUX, and ComfyUI's loader finds more in it."""
 
-    def sample_changed(self, change, stored=()):
+    def sample_changed(self, change, stored=(), name="tiny"):
         """Samples a model that its loader has changed, and returns the line that names the form."""
 
         def run_loader(*args):
@@ -147,7 +147,7 @@ class Lookalikes(WithBothForms):
             mock.patch.object(headers, "get", return_value={"id": "m1", "tensors": [{"name": n} for n in stored]}),
             mock.patch.multiple(diffusion, _run_loader=run_loader, _deployment=lambda *args: self.backend),
         ):
-            model = self.load("tiny", "f32")
+            model = self.load(name, "f32" if name == "tiny" else "default")
         with self.assertLogs("distorch", "INFO") as logs:
             self.sample(model, steps=1)
         return logs.output[0]
@@ -156,6 +156,12 @@ class Lookalikes(WithBothForms):
         gate = self.backend.weights("m2", {"gate": torch.ones(64, 64)})["gate"]
         form = self.sample_changed(lambda model: model.diffusion_model.register_buffer("gate", gate))
         self.assertIn("recorded graph, because of the unknown weight gate", form)
+
+    def test_a_further_weight_is_refused_in_a_deployment_with_loras(self):
+        self.server.deployments["there"]["loras"] = [{"name": "style", "strength": 1.0}]
+        gate = self.backend.weights("m2", {"gate": torch.ones(64, 64)})["gate"]
+        with self.refused("the unknown weight gate", "would lack the LoRAs of deployment there"):
+            self.sample_changed(lambda m: m.diffusion_model.register_buffer("gate", gate), name="there (deployment)")
 
     def test_a_weight_under_another_name_is_known(self):
         def rename(model):
