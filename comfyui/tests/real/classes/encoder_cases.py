@@ -74,7 +74,11 @@ def build_tokenisers() -> dict[str, torch.Tensor]:
     }
     found = {"spiece_model": spiece.getvalue(), "tokenizer_json": words.to_str().encode()}
     found["tekken_model"] = json.dumps(tekken).encode()
-    return {name: torch.tensor(list(data), dtype=torch.uint8) for name, data in found.items()}
+    return {name: to_bytes(data) for name, data in found.items()}
+
+
+def to_bytes(data: bytes) -> torch.Tensor:
+    return torch.tensor(list(data), dtype=torch.uint8)
 
 
 def describe(kind: str) -> dict[str, torch.Tensor]:
@@ -283,6 +287,34 @@ class YuE2(Unlisted):
         return encode(clip, TEXTS[1], cot="off", audio_codes=[1, 2, 3])
 
 
+class MiniMaxMusic3(Unlisted):
+    """It always generates the song's codes."""
+
+    refusal = Generation.refusal
+    SIZES = dict(hidden_size=WIDTH, num_hidden_layers=2, decoder_num_heads=2, decoder_intermediate_size=WIDTH)
+
+    @contextlib.contextmanager
+    def shrink(self):
+        config = comfy.text_encoders.minimax_music.MODEL_CONFIG
+        with mock.patch.dict(config, self.SIZES), super().shrink():
+            yield
+
+    def build(self):
+        weights = comfy.text_encoders.minimax_music.MiniMaxMusic3TEModel().state_dict()
+        del weights["model.embed_tokens.weight"], weights["model.lm_head.weight"]  # Files have the pruned forms.
+        return weights
+
+    def write(self, folder):
+        special = comfy.ldm.minimax_music.prompt.SPECIAL_TOKEN_IDS
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0, **special}, "?"))
+        words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+        with mock.patch.dict(build_tokenisers(), tokenizer_json=to_bytes(words.to_str().encode())):
+            super().write(folder)
+
+    def run(self, clip, during):
+        return encode(clip, TEXTS[1], max_audio_frames=3)
+
+
 class ImageEncoder(small.Part):
     packages, limits = PACKAGES, LIMITS
     CONFIGS = {
@@ -415,6 +447,7 @@ def cases():
         Experts("stable_diffusion", "MING_IMAGE"),
         SenseNova("stable_diffusion", "SenseNova"),
         YuE2("yue2", "YuE2"),
+        MiniMaxMusic3("minimax", "MiniMaxMusic3"),
         FlanT5("stable_audio", "T5_BASE", variant="flan-t5-small"),
         *((DINOv3 if kind == "dinov3" else ImageEncoder)(kind) for kind in ImageEncoder.CONFIGS),
         DINOv2(),

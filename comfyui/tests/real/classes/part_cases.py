@@ -36,6 +36,8 @@ EXAMPLE = pathlib.Path(__file__).parents[3] / "example_workflows" / "api" / "dis
 
 def find_model(cls: str, **settings) -> diffusion_cases.Model:
     model = next(m for m in diffusion_cases.MODELS if m.cls == cls)
+    if not settings:
+        return model
     return diffusion_cases.Model(cls, {**model.settings, **settings}, model.latent, model.text, model.conds)
 
 
@@ -106,6 +108,41 @@ class Checkpoint(Combined):
         with encoder_cases.folding_tokens():
             text = encoder_cases.encode(clip, "a red circle")
         return vae_cases.run_batch(vae, vae.decode, sample(model, text, (4, 8, 8), during))
+
+
+class MusicFlashEncoder(Combined):
+    """Only a checkpoint has this encoder. It always generates the song's codes."""
+
+    name, refusal = "checkpoint/AceMusicFlash", encoder_cases.Generation.refusal
+    members = (find_model("AceMusicFlash"),)
+    BLOCKS = dict(hidden_size=256, intermediate_size=16, num_attention_heads=1, num_key_value_heads=1)
+    BLOCKS.update(linear_num_key_heads=1, linear_num_value_heads=1, linear_key_head_dim=16, linear_value_head_dim=16)
+
+    @contextlib.contextmanager
+    def shrink(self):
+        def narrow(**fields):
+            return comfy.text_encoders.qwen35.Qwen35Config(**{**fields, **self.BLOCKS, "vocab_size": 999})
+
+        sizes = {"Qwen35Config": narrow, "MUSIC_START": 64, "VOCAB": 999, "STOPS": (62, 63), 2048: 256, 24576: 256}
+        with super().shrink(), small.rewriting("comfy.text_encoders.ace_music_flash", sizes):
+            yield
+
+    def write(self, folder):
+        super().write(folder)
+        model = comfy.utils.load_torch_file(f"{folder}/diffusion_models/AceMusicFlash.safetensors")
+        with self.shrink():
+            options = {"custom_operations": comfy.ops.manual_cast}
+            encoder = comfy.text_encoders.ace_music_flash.AceMusicFlashTextEncoder(model_options=options).state_dict()
+        for kind in ("lm", "dit"):
+            encoder[f"ace_{kind}_tokenizer_json"] = encoder_cases.build_tokenisers()["tokenizer_json"]
+        parts = {"model.diffusion_model.": model, "text_encoders.": encoder}
+        weights = {prefix + name: t for prefix, part in parts.items() for name, t in part.items()}
+        harness.save(folder / "checkpoints" / "a.safetensors", weights)
+
+    load = Checkpoint.load
+
+    def run(self, loaded, during):
+        return encoder_cases.encode(loaded[1], "a song", duration=0.2, plan="bpm: 90", use_abc=False)
 
 
 class FluxControlNet(harness.Case):
@@ -256,6 +293,7 @@ def cases():
         Upscaler("SwinIR", lambda: architectures.SwinIR.SwinIR(**swin, upsampler="pixelshuffle")),
         Upscaler("Compact:uploaded", lambda: architectures.Compact.Compact(num_feat=24, num_conv=6), "a.pth"),
         Checkpoint(),
+        MusicFlashEncoder(),
         ControlNet(),
         ModelPatch(False),
         ModelPatch(True),
