@@ -270,7 +270,7 @@ func (v *Validator) judge(outputs []*node) (*Checked, *Refusal, error) {
 	c.Graph, c.Shown = v.graph()
 	var refused *Refusal
 	v.upstream(good, func(n *node) bool {
-		c.Choices, refused = append(c.Choices, n.choices...), refuseChat(n)
+		c.Choices, refused = append(c.Choices, n.choices...), refuseStateful(n)
 		return refused == nil
 	})
 	if refused != nil {
@@ -282,18 +282,6 @@ func (v *Validator) judge(outputs []*node) (*Checked, *Refusal, error) {
 	slices.Sort(c.Classes)
 	c.Classes = slices.Compact(c.Classes)
 	return c, nil, nil
-}
-
-// refuseChat returns a refusal if a node waits for a message on /api/chat/input, which the endpoint does not serve.
-// Such a prompt would block its worker until that restarts, because ComfyUI cannot interrupt the wait.
-func refuseChat(n *node) *Refusal {
-	if n.class.name != "ChatInput" || n.class.custom {
-		return nil
-	}
-	return &Refusal{
-		Kind: "invalid_prompt", Message: "Cannot execute because the remote worker endpoint does not forward chat messages.",
-		Details: "node " + n.id + " (ChatInput) would wait forever; run this workflow in a worker's own ComfyUI",
-	}
 }
 
 // verdictOf is the verdict of a node whose validation raised; info is what the
