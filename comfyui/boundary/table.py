@@ -417,7 +417,7 @@ _CHILD = [
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child must leave the user's packs, files and logs alone", _ARGUMENTS,
         "disable_all_custom_nodes", "whitelist_custom_nodes", "temp_directory", "front_end_root", "verbose"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child needs none of these parts, and releases differ in them",
-        _ARGUMENTS, "disable_api_nodes optional", "disable_partner_nodes optional", "enable_manager optional",
+        _ARGUMENTS, "disable_partner_nodes optional", "enable_manager optional",
         "enable_agent optional", "enable_assets optional", "enable_asset_hashing optional", "disable_assets optional",
         "database_url optional", "auto_launch optional", "quick_test_for_ci optional",
         "extra_model_paths_config optional", "enable_dynamic_vram optional", "disable_dynamic_vram optional"),

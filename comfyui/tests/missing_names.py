@@ -60,7 +60,7 @@ def import_comfyui(folder, scratch):
     (scratch / "custom_nodes").mkdir()
     (scratch / "custom_nodes" / "distorch").symlink_to(PACK)
     sys.path.insert(0, folder)
-    sys.argv = ["main.py", "--cpu", "--disable-api-nodes", "--database-url=sqlite:///:memory:"]
+    sys.argv = ["main.py", "--cpu", "--offline", "--database-url=sqlite:///:memory:"]
     sys.argv += [f"--user-directory={scratch / 'user'}", f"--temp-directory={scratch}", f"--front-end-root={scratch}"]
     main = importlib.import_module("main")
     main.cuda_malloc_warning = lambda: None  # It fails unless main.py runs as a program.

@@ -142,7 +142,7 @@ export class PC {
   }
 
   startComfyUI(checkout, port = 8188) {
-    const flags = ["--disable-api-nodes", "--listen", "0.0.0.0", "--database-url", "sqlite:///:memory:"];
+    const flags = ["--offline", "--listen", "0.0.0.0", "--database-url", "sqlite:///:memory:"];
     flags.push(...this.deviceFlags);
     return this.start(
       [this.python, join(checkout, "main.py"), ...flags, "--port", String(port), "--base-directory", this.comfyUI],

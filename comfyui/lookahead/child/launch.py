@@ -19,11 +19,10 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
-# These flags apply only while ComfyUI starts, because packs may read them. Releases differ in their names.
+# These flags apply only while ComfyUI starts, because packs may read them.
 START_FLAGS = {
     "disable_all_custom_nodes": True,
     "whitelist_custom_nodes": [],
-    "disable_api_nodes": True,
     "disable_partner_nodes": True,
 }
 CHILD_FLAGS = {

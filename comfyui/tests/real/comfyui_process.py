@@ -40,7 +40,7 @@ class ComfyUIProcess(Process):
             (base / "custom_nodes" / name).symlink_to(target)
         command = [
             python, "main.py", "--listen", "127.0.0.1", "--port", self.port, "--base-directory", base,
-            "--database-url", f"sqlite:///{base}/user/comfyui.db", "--disable-api-nodes",
+            "--database-url", f"sqlite:///{base}/user/comfyui.db", "--offline",
             "--front-end-root", frontend or base / "front", *([] if has_gpu else ["--cpu"]), *flags,
         ]
         super().__init__("ComfyUI", command, base / "log.txt", env, checkout)

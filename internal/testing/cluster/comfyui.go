@@ -58,7 +58,7 @@ func PrepareComfyUIBase(base string, links map[string]string) (err error) {
 // answer: AwaitStart does. The caller must call Stop or Kill.
 func LaunchComfyUI(cfg ComfyUIConfig) (*ComfyUI, error) {
 	cmd := cfg.Python
-	cmd.Args = append(cmd.Args, filepath.Join(cfg.Checkout, "main.py"), "--cpu", "--disable-api-nodes", "--port", cfg.Port)
+	cmd.Args = append(cmd.Args, filepath.Join(cfg.Checkout, "main.py"), "--cpu", "--offline", "--port", cfg.Port)
 	if cfg.Base != "" {
 		cmd.Args = append(cmd.Args, "--base-directory", cfg.Base)
 	}

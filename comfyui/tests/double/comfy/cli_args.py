@@ -12,7 +12,6 @@ SWITCHES = (
     "cache-none",
     "cpu",
     "disable-all-custom-nodes",
-    "disable-api-nodes",
     "enable-assets",
     "enable-manager",
     "force-fp32",
@@ -20,6 +19,7 @@ SWITCHES = (
     "fp8_e4m3fn-unet",
     "fp8_e5m2-text-enc",
     "fp8_e5m2-unet",
+    "offline",
 )
 TEXTS = (
     "database-url",

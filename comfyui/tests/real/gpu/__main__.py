@@ -46,7 +46,7 @@ def import_comfyui(checkout: pathlib.Path, folder: pathlib.Path) -> None:
     (folder / "custom_nodes").mkdir(parents=True)
     sys.path[:0] = [str(checkout)]  # first, because the other tests have modules named nodes and server
     sys.path += [str(CLASSES), str(HERE.parent), str(HERE.parents[3])]
-    sys.argv[1:] = ["--disable-api-nodes", "--base-directory", str(folder), *FLOAT32]
+    sys.argv[1:] = ["--offline", "--base-directory", str(folder), *FLOAT32]
     importlib.import_module("comfy.options").enable_args_parsing()
     importlib.import_module("torch._dynamo")  # Triton asks the real driver if it is imported later.
     importlib.import_module("fake_gpu").install()

@@ -32,7 +32,7 @@ def start_comfyui(checkout, folder):
     os.environ.update(SIMULATED_GPU=str(folder / "gpu"), OMP_NUM_THREADS="1")
     every_process.install()
     sys.path[:0] = [str(checkout), str(REPOSITORY)]
-    sys.argv[1:] = ["--disable-api-nodes", "--use-pytorch-cross-attention", "--base-directory", str(folder)]
+    sys.argv[1:] = ["--offline", "--use-pytorch-cross-attention", "--base-directory", str(folder)]
     importlib.import_module("comfy.options").enable_args_parsing()
 
 

@@ -45,7 +45,7 @@ class MixedHousehold(Household):
         settings.write_text('{"distorch.allowedPacks": "small_models"}')  # It defines the narrow models.
         offer = base / "user/distorch-guest.json"
         flags = ["--cpu", "--port", free_port(), "--base-directory", on_drive(base), "--front-end-root", on_drive(base)]
-        flags += ["--database-url", "sqlite:///:memory:", "--disable-api-nodes", "--use-pytorch-cross-attention"]
+        flags += ["--database-url", "sqlite:///:memory:", "--offline", "--use-pytorch-cross-attention"]
         comfy = start_under_wine("comfyui", [python, "-s", on_drive(portable / "ComfyUI/main.py"), *flags], base)
         comfy.wait_for(WAIT_SECONDS, offer.exists)
 
