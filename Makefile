@@ -259,7 +259,7 @@ KEEP ?= $(CACHE)/household
 test-household: $(if $(PROGRAM),,$(BIN)/distorch) provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the official templates on two ComfyUIs with simulated GPUs; SCENES=faults breaks them (Linux, as root)
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-household COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
 	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) $(if $(SLOWDOWN),--slowdown $(SLOWDOWN)) \
-		$(if $(SECOND_VENV),--venv '$(SECOND_VENV)') --archive "$$($(MAKE) -s pack-archive PROGRAM='$(or $(PROGRAM),$(BIN)/distorch)' OUT='$(CACHE)/setup')" $(SCENES)
+		$(if $(SECOND_VENV),--venv '$(SECOND_VENV)') $(if $(PACKS),--packs '$(PACKS)') --archive "$$($(MAKE) -s pack-archive PROGRAM='$(or $(PROGRAM),$(BIN)/distorch)' OUT='$(CACHE)/setup')" $(SCENES)
 
 DAYS ?= 1-500
 test-days: ## DAYS=1-500: a random day of a user and one of an operator for each seed, against a real coordinator

@@ -66,7 +66,7 @@ part_setup() {
 
 part_household() {
 	prepare_comfyui
-	make chromium test-household SCENES='main faults'
+	make chromium test-household SCENES='readme main faults'
 }
 
 part_worker() {

@@ -51,23 +51,32 @@ export class Household {
 
   /**
    * Writes the files that all PCs need: ComfyUI, its Python, the templates and the models.
-   * secondVenv optionally names another Python environment for attic.
+   * secondVenv optionally names another Python environment for attic, and packs a folder of node packs for every PC.
    */
-  prepare(comfyUI, archive, secondVenv) {
+  prepare(comfyUI, archive, secondVenv, packs) {
     this.#emptyFolder();
     this.source = comfyUI;
     this.archive = archive;
+    this.packs = packs;
     this.#copyComfyUI();
     this.atticsVenv = secondVenv ? "second-venv" : "venv";
     runScript("prepare.py", this.checkout, this.folder, ...(secondVenv ? [secondVenv] : []));
     runScript("model_files.py", this.checkout, join(this.folder, "models"));
   }
 
-  /** Returns a new PC that has the archive, and GPUs of pc.py. destroy ends it. */
-  async createPC(name, models = ["rtx3060"]) {
+  /** Returns a new PC that has GPUs of pc.py and the other node packs, but not distorch. destroy ends it. */
+  async createBarePC(name, models = ["rtx3060"]) {
     const pc = await GPUPC.create(name, this.folder);
     this.#allPCs.push(pc);
-    pc.install(this.archive, join(this.folder, name === "attic" ? this.atticsVenv : "venv", "bin/python"), models);
+    pc.install(join(this.folder, name === "attic" ? this.atticsVenv : "venv", "bin/python"), models);
+    if (this.packs) cpSync(this.packs, join(pc.comfyUI, "custom_nodes"), { recursive: true });
+    return pc;
+  }
+
+  /** Is like createBarePC, but the PC also has distorch's archive. */
+  async createPC(name, models = undefined) {
+    const pc = await this.createBarePC(name, models);
+    pc.unpack(this.archive);
     return pc;
   }
 
@@ -148,6 +157,12 @@ export class Household {
     return poll('"Your PCs are ready"', () => this.den.readScreen().title === "Your PCs are ready");
   }
 
+  /** Gives all GPUs the speed for a template. */
+  setSpeed(template) {
+    const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
+    return Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
+  }
+
   /**
    * Gives both GPUs the speed for a template, and has the helper copy and load its models. It undoes earlier failures.
    * childsGPU is the one that the helper's child opens.
@@ -155,8 +170,7 @@ export class Household {
   async warmUp(template, childsGPU = this.den.comfyUIsGPU) {
     const { den } = this;
     const findChild = () => den.findGPUProcess("child", childsGPU);
-    const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
-    await Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
+    await this.setSpeed(template);
     den.call("/distorch/retry", {});
     // Only a queue starts a child for a workflow that the helper has run before.
     await this.runQueue(this.makePrompts(template, findChild() ? 1 : 3, 4));

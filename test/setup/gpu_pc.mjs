@@ -4,7 +4,7 @@
 // A PC whose ComfyUI, child and worker all compute on simulated CUDA GPUs. It is driven through the tab's routes.
 
 import { execFileSync } from "node:child_process";
-import { copyFileSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
+import { cpSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { root, until } from "../page/harness/cluster.mjs";
@@ -23,8 +23,8 @@ export class GPUPC extends PC {
   deviceFlags = [];
   comfyUIsGPU = 0;
 
-  /** Installs GPUs of pc.py, the archive and the packs for narrow models. gpuPython is from prepare.py. */
-  install(archive, gpuPython, models) {
+  /** Installs GPUs of pc.py, and the packs for narrow models. gpuPython is from prepare.py. */
+  install(gpuPython, models) {
     this.python = gpuPython;
     this.gpu = join(this.folder, "gpu");
     execFileSync(python, [standIn, "create", this.gpu, "linux", ...models]);
@@ -45,9 +45,8 @@ export class GPUPC extends PC {
       DISTORCH_KEEP_AWAKE: "false",
       DISTORCH_TEST_RATES: "fixed",
     };
-    this.unpack(archive);
     for (const pack of ["narrow_models.py", "divided_videos.py"]) {
-      copyFileSync(join(scripts, pack), join(this.comfyUI, "custom_nodes", pack));
+      cpSync(join(scripts, pack), join(this.comfyUI, "custom_nodes", pack));
     }
   }
 

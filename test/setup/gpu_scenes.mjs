@@ -8,6 +8,7 @@ import assert from "node:assert/strict";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
 import { guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
+import { readmeOnePC, readmeTwoPCs } from "./gpu_readme.mjs";
 import { outOfMemory, remoteFile, routes, video } from "./gpu_routes.mjs";
 import { onePC } from "./gpu_single_pc.mjs";
 
@@ -245,7 +246,12 @@ export const faultScenes = [
   "missing-name",
 ];
 
+// These scenes have their own PCs. They run only if they are named, or with the name "readme".
+export const readmeScenes = ["readme-one-pc", "readme-two-pcs"];
+
 export const scenes = {
+  "readme-one-pc": readmeOnePC,
+  "readme-two-pcs": readmeTwoPCs,
   rest,
   sdxl: (household) => runTemplate(household, "sdxl"),
   klein: (household) => runTemplate(household, "klein"),

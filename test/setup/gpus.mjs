@@ -7,17 +7,26 @@ import { once } from "node:events";
 import { resolve } from "node:path";
 import { parseArgs } from "node:util";
 import { Household } from "./gpu_household.mjs";
-import { faultScenes, scenes, scenesWithOwnPC } from "./gpu_scenes.mjs";
+import { faultScenes, readmeScenes, scenes, scenesWithOwnPC } from "./gpu_scenes.mjs";
 
 const text = { type: "string" };
 const { values: options, positionals } = parseArgs({
-  options: { comfyui: text, archive: text, keep: text, venv: text, slowdown: text, hold: { type: "boolean" } },
+  options: {
+    comfyui: text,
+    archive: text,
+    keep: text,
+    venv: text,
+    packs: text,
+    slowdown: text,
+    hold: { type: "boolean" },
+  },
   allowPositionals: true,
 });
 
 const groups = {
-  main: Object.keys(scenes).filter((name) => !faultScenes.includes(name)),
+  main: Object.keys(scenes).filter((name) => ![...faultScenes, ...readmeScenes].includes(name)),
   faults: faultScenes,
+  readme: readmeScenes,
 };
 const names = (positionals.length ? positionals : ["main"]).flatMap((name) =>
   Object.hasOwn(groups, name) ? groups[name] : name,
@@ -68,8 +77,9 @@ async function main() {
   }
   const household = new Household(resolve(options.keep), Number(options.slowdown ?? 1));
   const isSetUp = await report("set-up", async () => {
-    household.prepare(resolve(options.comfyui), resolve(options.archive), options.venv && resolve(options.venv));
-    if (names.some((name) => !scenesWithOwnPC[name])) await household.pair();
+    const paths = [options.comfyui, options.archive, options.venv, options.packs];
+    household.prepare(...paths.map((path) => path && resolve(path)));
+    if (names.some((name) => !scenesWithOwnPC[name] && !readmeScenes.includes(name))) await household.pair();
   });
   const hasPassed = isSetUp && (await runScenes(household, names));
   console.log(`${hasPassed ? "passed" : "FAILED"} in ${Math.round(process.uptime())} s; see ${household.folder}`);

@@ -5,13 +5,13 @@
 // The tests run the commands that the tab shows. All paths have spaces and Chinese characters.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { cpSync, mkdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { root } from "../page/harness/cluster.mjs";
+import { buildProgram, cloneTree, publishTree, run } from "./clone.mjs";
 import { GPUPC, poll } from "./gpu_pc.mjs";
 import { PC, python } from "./household.mjs";
 import { ManagerPipe } from "./manager_pipe.mjs";
@@ -19,11 +19,6 @@ import { makeWorkflow, modelFile } from "./steps.mjs";
 
 const checkout = process.env.COMFYUI_DIR;
 let seed = 0;
-
-/** Runs a program outside the PCs, and returns its output. */
-function run([program, ...args], options = {}) {
-  return execFileSync(program, args, { encoding: "utf8", cwd: root, ...options }).trim();
-}
 
 /** Returns den, whose ComfyUI has a model but not distorch, and attic, which has nothing. Both compute on the CPU. */
 async function createPCs(t, name) {
@@ -95,14 +90,6 @@ function createEnvironment(pc) {
   writeFileSync(join(findPackages(pc.python), "shared.pth"), line);
 }
 
-/** Commits the working tree, with its uncommitted changes, to a separate repository. */
-function publishTree(repository) {
-  run(["git", "init", "--quiet", "--bare", repository]);
-  const git = ["git", "--git-dir", repository, "--work-tree", root];
-  run([...git, "add", "--all"]);
-  run([...git, "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--allow-empty", "-qm", "next"]);
-}
-
 test("the archive", async (t) => {
   const [den, attic] = await createPCs(t, "archive");
   den.unpack(pack(den));
@@ -145,12 +132,12 @@ test("a clone from a git URL, and its update", async (t) => {
   const terminal = { env: { ...process.env, PATH: den.env.PATH }, cwd: join(den.comfyUI, "custom_nodes") };
   publishTree(origin);
   addTool("git");
-  run(["git", "clone", "--quiet", pathToFileURL(origin).href, "distorch"], terminal);
+  cloneTree(origin, terminal);
   await den.startComfyUI(checkout);
   await readAdvice(den, /Install Go from go\.dev\/dl/);
   await makeImages(den, 1);
   addTool("go");
-  run(["/bin/sh", "-c", readFileSync(join(clone, "README.md"), "utf8").match(/^go -C .*/m)[0]], terminal);
+  buildProgram(terminal);
   await pair(den, attic);
 
   publishTree(origin);

@@ -9,6 +9,7 @@ With SECOND_VENV, which must have ComfyUI's requirements, it also makes FOLDER/s
 It needs only the standard library. ComfyUI's requirements and the templates go into the environment of the other tests.
 """
 
+import os
 import pathlib
 import subprocess
 import sys
@@ -29,6 +30,7 @@ def make_gpu_venv(venv, sources):
     program = REAL / "gpu/every_process.py"
     lines = [
         *map(find_packages, sources),
+        *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)),  # The PCs do not inherit that variable.
         "import importlib.machinery as m; "
         f"m.SourceFileLoader('every_process', {str(program)!r}).load_module().install()",
     ]
