@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable, Iterable
 
 from ..prompts import graph
-from . import keys
+from . import keys, wording
 from .baselines import Baselines
 from .timing import PromptTime
 
@@ -91,7 +91,7 @@ class Queues:
         ]
         for shares in samplings:
             for name, share in shares.items():
-                queue.shares[name] += share / len(samplings)
+                queue.shares[COMFYUI if name == wording.THIS_GPU else name] += share / len(samplings)
 
     def _summarise(self) -> Summary:
         queue = self._queue

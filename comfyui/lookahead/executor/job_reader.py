@@ -92,6 +92,12 @@ class JobReader:
         if not is_ready():
             raise Miss(self._explain_absence())
 
+    def _show_last_step(self, node: str) -> None:
+        """Completes the bar of a sampler without a callback. Its step count selects its time in ComfyUI alone."""
+        done, total = self._results.read_progress(node)
+        if total > 1:  # A job reports one step for a node that has no bar.
+            comfy.utils.ProgressBar(total).update_absolute(done)
+
     def _show_preview(self, node: str, callback: previews.Callback, shown: int, total: int) -> int:
         """Returns the number of steps that the node shows now."""
         data = self._results.take_step(node)

@@ -148,6 +148,8 @@ class OutputAdoption(JobReader):
         self._compare_result(result)
         if callback and result["last_step"]:
             previews.show_last(callback, result["last_step"])
+        elif node in self._job.plan.loaders:
+            self._show_last_step(node)
         return conditions["key"], result
 
     def _is_left_out(self, node: str) -> bool:

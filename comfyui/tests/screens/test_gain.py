@@ -17,7 +17,7 @@ from unittest import mock
 import torch
 from prompts import node, sampler, unchanged
 
-from comfyui.gain import baselines, keys, queues, timing
+from comfyui.gain import baselines, keys, queues, timing, wording
 
 ATTIC = {"attic": 1.0}
 
@@ -69,6 +69,11 @@ class Gain(unittest.TestCase):
         self.run_prompt((30, 1, 1, 60), others={"model": 20})
         self.run_prompt((3, 3, 3, 3))
         self.assertEqual(self.run_prompt(on=ATTIC), 4)
+
+    def test_comfyuis_part_of_a_shared_image_counts_for_its_own_gpu(self) -> None:
+        self.run_prompt(is_last=False)
+        self.run_prompt(on={wording.THIS_GPU: 0.5, "attic": 0.5})
+        self.assertEqual(self.last().shares, {queues.COMFYUI: 1.5, "attic": 0.5})
 
     def test_skipped_steps_count_as_they_ran(self) -> None:
         self.run_prompt((2, 2, 0, 2, 0))
