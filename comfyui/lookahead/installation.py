@@ -6,15 +6,18 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import logging
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from .. import boundary
-from ..host import versions
+from ..host import private_file, versions
 from ..host.running_prompt import CHILD_VARIABLE
 from ..sentences import capitalise
+from ..setup import marker
+from .driver.guard import logging_errors
 from .view import health
 
 if TYPE_CHECKING:
@@ -39,6 +42,7 @@ class Installation:
         if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
             return
         if not boundary.is_on(boundary.Feature.LOOKAHEAD):
+            self._refuse_guests()
             return
         try:
             from .driver import routes
@@ -54,8 +58,15 @@ class Installation:
         except (ImportError, AttributeError) as error:  # ComfyUI would otherwise drop all nodes of the pack.
             log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, error)
             self.note = UNKNOWN_COMFYUI
+            self._refuse_guests()
             return
         self.hooks = hooks
+
+    @logging_errors()
+    def _refuse_guests(self) -> None:
+        """Replaces this ComfyUI's description for guests, so that the other PC's tab shows why none can start."""
+        first_sentence = self._find_obstacle().split(". ")[0].rstrip(".")
+        private_file.write(str(marker.find_guest_file()), json.dumps({"refusal": first_sentence}))
 
     def defers_free(self, flags: dict[str, bool]) -> bool:
         """Returns whether queued prompts need the cluster's models. If so, they are unloaded at the queue's end."""

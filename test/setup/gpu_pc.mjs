@@ -88,7 +88,7 @@ export class GPUPC extends PC {
     const data = body === undefined ? [] : ["--json", JSON.stringify(body)];
     const flags = ["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--max-time", "120"];
     try {
-      return JSON.parse(this.run("curl", ...flags, ...data, comfyURL + path) || "null");
+      return JSON.parse(this.run("curl", ...flags, ...data, `${comfyURL}/api${path}`) || "null");
     } catch (error) {
       throw new Error(`${path} failed on ${this.name}: ${error.stdout || error.message}`);
     }

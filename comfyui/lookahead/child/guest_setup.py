@@ -21,6 +21,8 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     """Returns a messages.GuestSetup, and sets this process's variables. host is the agent's first message."""
     with open(offer_path, encoding="utf-8") as file:
         offer = json.load(file)
+    if refusal := offer.get("refusal"):
+        raise RuntimeError(f"that PC reports: {refusal}")
     setup: dict[str, Any] = offer["setup"]
     os.environ.update(offer["variables"])
     uuid = host["gpu_uuid"].lower().removeprefix("gpu-")

@@ -99,9 +99,20 @@ class PlantedBreaks(unittest.TestCase):
 
 
 class OldComfyUI(unittest.TestCase):
-    def test_prompts_run_as_usual_and_the_tab_asks_for_an_update(self):
+    def test_prompts_run_as_usual_and_the_tabs_of_both_pcs_ask_for_an_update(self):
         with contextlib.closing(Rig(edits=[("comfyui_version.py", "0.50.0", "0.47.5")])) as rig:
             self.assertEqual(rig.comfyui.run(make_prompt()).local_steps, STEPS)
             tab = str(rig.comfyui.request("/distorch/sidebar"))
             self.assertIn("needs ComfyUI 0.48 or newer, and this is ComfyUI 0.47.5; update ComfyUI", tab)
             self.assertEqual(rig.comfyui.list_child_folders(), [])
+
+            offer = rig.settings_file.parents[1] / "distorch-guest.json"  # Both PCs of a rig use this file.
+            refusal = offer.read_bytes()
+            replace_text(rig.root / "comfyui_version.py", "0.47.5", "0.50.0")
+            rig.restart_comfyui()
+            rig.lose_other_pc()
+            offer.write_bytes(refusal)
+            rig.restart_other_pc()
+            rig.run_queue([make_prompt(), make_prompt()])
+            rig.wait_for_status("the guest has failed", lambda status: status["gpus"][0]["can_retry"])
+            self.assertRegex(rig.read_status()["gpus"][0]["engine_text"], r"is ComfyUI 0\.47\.5; update ComfyUI\.$")
