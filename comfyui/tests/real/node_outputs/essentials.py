@@ -63,6 +63,9 @@ class Essentials(Case):
     def test_prompts_in_flight_are_served(self):
         self.assert_queue_is_served(render_after_waiting)
         self.assertEqual(self.pc.compute_fresh(render).counts["most waiting"], 2)
+        prompts = [self.pc.make(render_after_waiting, self.tag, seed) for seed in (7, 8)]
+        runs = self.pc.run(*prompts, distorch_run_on=SECOND_GPU)  # No forecast decides for the second one.
+        self.assertEqual([self.pc.read_result(*pair).engine for pair in zip(prompts, runs)], 2 * ["comfyui"])
 
     def test_a_sampler_before_a_loop_is_served(self):
         served = self.serve(refine_in_loop)
