@@ -10,8 +10,8 @@ requirements=$2
 
 command -v micromamba >/dev/null || { echo "cannot install Windows' Python: put micromamba on the PATH" >&2; exit 2; }
 work=$dir/downloads
-create() { micromamba create --yes --quiet --override-channels --channel conda-forge "$@"; }
-create --prefix "$work/python" --platform win-64 --no-pyc python=3.14.7 ucrt=10.0.26100.0 vc14_runtime=14.51.36247
+create() { micromamba create --yes --override-channels --channel conda-forge "$@" >/dev/null; } # --quiet would hide errors
+create --prefix "$work/python" --platform win-64 --no-pyc python=3.14.6 ucrt=10.0.26100.0 vc14_runtime=14.51.36247
 create --prefix "$work/uv" uv=0.12.21 # pip would resolve the dependencies for Linux
 
 cp -R "$work/python/python.exe" "$work/python/Lib" "$work"/python/*.dll "$work"/python/DLLs/*.pyd "$dir"
