@@ -4,6 +4,7 @@
 package coordinator
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -70,5 +71,84 @@ func testClientTokens(t *testing.T) {
 	}
 	if _, err := co.RevokeToken(op, &pb.RevokeTokenRequest{Client: "comfy"}); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestSuspendedTokens(t *testing.T) { simulate(t, testSuspendedTokens) }
+
+func testSuspendedTokens(t *testing.T) {
+	c := newCluster(t)
+	co, op := c.new("one:1"), c.as(identity.RoleOperator)
+	record := func() *pb.ClientRecord {
+		t.Helper()
+		e, err := store.Get(t.Context(), c.store, store.ClientKey("pack"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return e.Value
+	}
+	line, err := co.ComfyConnection(t.Context(), "pack", "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, step := range []struct {
+		name        string
+		call        func() error
+		keepsSecret bool
+	}{
+		{"resuming", func() error { _, err := co.ResumeToken(op, &pb.ResumeTokenRequest{Client: "pack"}); return err }, true},
+		{"a worker's request", func() error { _, err := co.ComfyConnection(t.Context(), "pack", line); return err }, false},
+		{"creating", func() error { _, err := co.CreateToken(op, &pb.CreateTokenRequest{Client: "pack"}); return err }, false},
+	} {
+		if err := c.store.SuspendUnconfirmed(t.Context(), store.Revocations{}); err != nil {
+			t.Fatal(err)
+		}
+		before := record()
+		if err := step.call(); err != nil {
+			t.Fatalf("%s: %v", step.name, err)
+		}
+		after := record()
+		if keeps := string(after.SecretHash) == string(before.SecretHash); !before.Suspended || after.Suspended || keeps != step.keepsSecret {
+			t.Errorf("%s: suspended %t and then %t, with the same secret: %t", step.name, before.Suspended, after.Suspended, keeps)
+		}
+	}
+}
+
+func TestJoinTokensAreListedAndRevoked(t *testing.T) { simulate(t, testJoinTokensAreListedAndRevoked) }
+
+func testJoinTokensAreListedAndRevoked(t *testing.T) {
+	c := newCluster(t)
+	co, op := c.new("one:1"), c.as(identity.RoleOperator)
+	create := func() identity.Token {
+		t.Helper()
+		made, err := co.CreateToken(op, &pb.CreateTokenRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		token, err := identity.ParseToken(made.Token)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return token
+	}
+	redeem := func(token identity.Token) error {
+		return c.store.RedeemToken(t.Context(), identity.Redemption{TokenID: token.ID, SecretHash: token.SecretHash(), Name: "den", KeyHash: "key", NodeID: "id"})
+	}
+	open, revoked, used := create(), create(), create()
+	if _, err := co.RevokeToken(op, &pb.RevokeTokenRequest{JoinTokenId: revoked.ID}); err != nil {
+		t.Fatal(err)
+	}
+	if err := redeem(revoked); !errors.Is(err, identity.ErrTokenExpired) {
+		t.Errorf("joining with a revoked token: %v", err)
+	}
+	if err := redeem(used); err != nil {
+		t.Fatal(err)
+	}
+	list, err := co.ListTokens(op, &pb.ListTokensRequest{})
+	if all := list.GetJoinTokens(); err != nil || len(all) != 1 || all[0].Id != open.ID || all[0].SecretHash != nil {
+		t.Errorf("the list has %v (%v), want only %s without its hash", all, err, open.ID)
+	}
+	if _, err := co.RevokeToken(op, &pb.RevokeTokenRequest{JoinTokenId: "a/b"}); status.Code(err) != codes.NotFound {
+		t.Errorf("revoking an unknown token: %v", err)
 	}
 }

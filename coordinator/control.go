@@ -115,12 +115,17 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 	return c.statuses.status(ctx, req)
 }
 
-// ListTokens lists the clients of the HTTPS endpoint by name, without secrets.
+// ListTokens lists the clients of the HTTPS endpoint and the usable join tokens, without secrets.
 func (c *Coordinator) ListTokens(ctx context.Context, req *pb.ListTokensRequest) (*pb.ListTokensResponse, error) {
 	return c.tokens.listTokens(ctx, req)
 }
 
-// RevokeToken revokes a client's token at once.
+// RevokeToken revokes a client's token or a join token at once.
 func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenRequest) (*pb.RevokeTokenResponse, error) {
 	return c.tokens.revokeToken(ctx, req)
+}
+
+// ResumeToken ends the suspension of a client's token after a restore.
+func (c *Coordinator) ResumeToken(ctx context.Context, req *pb.ResumeTokenRequest) (*pb.ResumeTokenResponse, error) {
+	return c.tokens.resumeToken(ctx, req)
 }

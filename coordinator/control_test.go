@@ -92,6 +92,7 @@ func testOperatorsOnly(t *testing.T) {
 		"CreateToken": func(ctx context.Context) error { _, err := co.CreateToken(ctx, &pb.CreateTokenRequest{}); return err },
 		"ListTokens":  func(ctx context.Context) error { _, err := co.ListTokens(ctx, &pb.ListTokensRequest{}); return err },
 		"RevokeToken": func(ctx context.Context) error { _, err := co.RevokeToken(ctx, &pb.RevokeTokenRequest{}); return err },
+		"ResumeToken": func(ctx context.Context) error { _, err := co.ResumeToken(ctx, &pb.ResumeTokenRequest{}); return err },
 		"ListNodes":   func(ctx context.Context) error { _, err := co.ListNodes(ctx, &pb.ListNodesRequest{}); return err },
 		"Cordon":      func(ctx context.Context) error { _, err := co.Cordon(ctx, &pb.CordonRequest{}); return err },
 		"RemoveNode":  func(ctx context.Context) error { _, err := co.RemoveNode(ctx, &pb.RemoveNodeRequest{}); return err },
@@ -122,7 +123,7 @@ func testOperatorsOnly(t *testing.T) {
 			}
 		}
 		err := call(OnBehalf(t.Context(), "client"))
-		if may := name != "CreateToken" && name != "ListTokens" && name != "RevokeToken" && name != "RemoveNode" && name != "Cordon"; may == (status.Code(err) == codes.PermissionDenied) {
+		if may := !strings.Contains(name, "Token") && name != "RemoveNode" && name != "Cordon"; may == (status.Code(err) == codes.PermissionDenied) {
 			t.Errorf("%s for a client of the endpoint: %v", name, err)
 		}
 		if err := call(c.as(identity.RoleOperator)); status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated {

@@ -55,7 +55,7 @@ type tokenService struct {
 	log         *slog.Logger
 }
 
-// createClient creates a client's token. It replaces an expired token of the same name.
+// createClient creates a client's token. It replaces an expired or suspended token of the same name.
 func (t *tokenService) createClient(ctx context.Context, req *pb.CreateTokenRequest) (*pb.CreateTokenResponse, error) {
 	name, ttl := req.GetClient(), DefaultClientTTL
 	if err := identity.ValidName(name); err != nil {
@@ -83,7 +83,7 @@ func (t *tokenService) createClient(ctx context.Context, req *pb.CreateTokenRequ
 	for _, e := range all.Entries {
 		switch {
 		case e.Value.GetName() != name:
-		case now.Unix() < e.Value.GetExpiresUnix():
+		case now.Unix() < e.Value.GetExpiresUnix() && !e.Value.GetSuspended():
 			return nil, fmt.Errorf("client %s has a token already; `distorch token create --client %s` makes one for another client, and `distorch token revoke %s` ends this one: %w",
 				name, unusedClientName(name, all.Entries), name, store.ErrExists)
 		default:
@@ -159,6 +159,12 @@ func (t *tokenService) listTokens(ctx context.Context, _ *pb.ListTokensRequest) 
 		out.Clients = append(out.Clients, e.Value)
 	}
 	slices.SortFunc(out.Clients, func(a, b *pb.ClientRecord) int { return cmp.Compare(a.Name, b.Name) })
+	if out.JoinTokens, err = t.store.ListJoinTokens(ctx); err != nil {
+		return nil, toStatus(err)
+	}
+	for _, token := range out.JoinTokens {
+		token.SecretHash = nil
+	}
 	return out, nil
 }
 
@@ -167,32 +173,83 @@ func (t *tokenService) revokeToken(ctx context.Context, req *pb.RevokeTokenReque
 	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
-	name := req.GetClient()
-	if err := identity.ValidName(name); err != nil {
-		return nil, toStatus(invalid("client: %w", err))
+	if id := req.GetJoinTokenId(); id != "" {
+		return &pb.RevokeTokenResponse{}, toStatus(t.revokeJoinToken(ctx, id))
 	}
-	all, err := store.List(ctx, t.store, store.Clients())
+	name := req.GetClient()
+	e, err := t.findClient(ctx, name)
 	if err != nil {
 		return nil, toStatus(err)
 	}
+	if err := store.Delete(ctx, t.store, store.ClientKey(name), e.Revision); err != nil {
+		return nil, toStatus(err)
+	}
+	if err := t.forgetClientMachine(ctx, name); err != nil {
+		t.log.Warn("cannot remove the record of a revoked client's machine", "client", name, "error", err)
+	}
+	t.log.Info("client token revoked", "client", name)
+	t.events.Emit(history.TokenChanged{Role: "client", Client: name, Revoked: true})
+	return &pb.RevokeTokenResponse{}, nil
+}
+
+// revokeJoinToken revokes a join token that still admits a machine.
+func (t *tokenService) revokeJoinToken(ctx context.Context, id string) error {
+	usable, err := t.store.ListJoinTokens(ctx)
+	if err != nil {
+		return err
+	}
+	i := slices.IndexFunc(usable, func(token *pb.TokenRecord) bool { return token.GetId() == id })
+	if i < 0 {
+		return &UnknownError{Kind: "join token", Name: id, Advice: "it may be used up or expired; `distorch token list` shows those that work"}
+	}
+	if err := t.store.RevokeJoinToken(ctx, id); err != nil {
+		return err
+	}
+	role := "agent"
+	if usable[i].GetCoordinator() {
+		role = "coordinator"
+	}
+	t.log.Info("join token revoked", "token_id", id)
+	t.events.Emit(history.TokenChanged{Role: role, Revoked: true})
+	return nil
+}
+
+// resumeToken implements [Coordinator.ResumeToken].
+func (t *tokenService) resumeToken(ctx context.Context, req *pb.ResumeTokenRequest) (*pb.ResumeTokenResponse, error) {
+	if err := requireOperator(ctx); err != nil {
+		return nil, toStatus(err)
+	}
+	name := req.GetClient()
+	e, err := t.findClient(ctx, name)
+	if err != nil || !e.Value.GetSuspended() {
+		return &pb.ResumeTokenResponse{}, toStatus(err)
+	}
+	e.Value.Suspended = false
+	if _, err := store.Update(ctx, t.store, store.ClientKey(name), e.Value, e.Revision); err != nil {
+		return nil, toStatus(err)
+	}
+	t.log.Info("client token resumed", "client", name)
+	t.events.Emit(history.TokenChanged{Role: "client", Client: name, Resumed: true})
+	return &pb.ResumeTokenResponse{}, nil
+}
+
+// findClient returns a client's record, or an error that suggests the nearest name.
+func (t *tokenService) findClient(ctx context.Context, name string) (found store.Entry[*pb.ClientRecord], _ error) {
+	if err := identity.ValidName(name); err != nil {
+		return found, invalid("client: %w", err)
+	}
+	all, err := store.List(ctx, t.store, store.Clients())
+	if err != nil {
+		return found, err
+	}
 	var names []string
 	for _, e := range all.Entries {
-		if e.Value.GetName() != name {
-			names = append(names, e.Value.GetName())
-			continue
+		if e.Value.GetName() == name {
+			return e, nil
 		}
-		err := store.Delete(ctx, t.store, store.ClientKey(name), e.Revision)
-		if err != nil && !errors.Is(err, store.ErrNotFound) {
-			return nil, toStatus(err)
-		}
-		if err := t.forgetClientMachine(ctx, name); err != nil {
-			t.log.Warn("cannot remove the record of a revoked client's machine", "client", name, "error", err)
-		}
-		t.log.Info("client token revoked", "client", name)
-		t.events.Emit(history.TokenChanged{Role: "client", Client: name, Revoked: true})
-		return &pb.RevokeTokenResponse{}, nil
+		names = append(names, e.Value.GetName())
 	}
-	return nil, toStatus(&UnknownError{Kind: kindToken, Name: name, Nearest: nearest(name, names)})
+	return found, &UnknownError{Kind: kindToken, Name: name, Nearest: nearest(name, names)}
 }
 
 // grantAllScopes adds to a stored token the scopes that did not exist when it was created.
@@ -230,7 +287,8 @@ func (t *tokenService) comfyConnection(ctx context.Context, client, kept string)
 		}
 		old, err := identity.ParseConnection(kept)
 		hash := identity.SecretHash(old.Secret)
-		if err == nil && bytes.Equal(hash[:], e.Value.GetSecretHash()) && time.Until(time.Unix(e.Value.GetExpiresUnix(), 0)) > renewClient {
+		isValid := err == nil && !e.Value.GetSuspended() && bytes.Equal(hash[:], e.Value.GetSecretHash())
+		if isValid && time.Until(time.Unix(e.Value.GetExpiresUnix(), 0)) > renewClient {
 			line, err := t.credentials.NewConnection(t.addresses())
 			if err != nil {
 				return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)

@@ -63,8 +63,8 @@ func RestoreOver(replaced Revocations, dir, file, cluster string, logger *slog.L
 }
 
 // Renew prepares a restored state for use. It ends every lease, forgets the other coordinators, and gives
-// every plan an epoch that no agent has seen. Running nodes register again, all join tokens become
-// invalid, and no coordinator leads.
+// every plan an epoch that no agent has seen. Running nodes register again, all join tokens and
+// links to the page become invalid, and no coordinator leads.
 func (s *Store) Renew(ctx context.Context) error {
 	leases, err := s.client.Leases(ctx)
 	if err != nil {
@@ -76,6 +76,9 @@ func (s *Store) Renew(ctx context.Context) error {
 		}
 	}
 	if _, err := s.commit(ctx, "forget the other coordinators", ErrConflict, nil, clientv3.OpDelete(Coordinators().name, clientv3.WithPrefix())); err != nil {
+		return err
+	}
+	if _, err := s.commit(ctx, "delete the links to the page", ErrConflict, nil, clientv3.OpDelete(Codes().name, clientv3.WithPrefix())); err != nil {
 		return err
 	}
 	restored, err := Put(ctx, s, restoredKey(), &emptypb.Empty{})

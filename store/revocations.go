@@ -25,7 +25,7 @@ import (
 type Revocations struct {
 	revision int64                                       // the state's last; 0: it was not read
 	removed  map[string]Entry[*distorchv1.RemovedRecord] // by id
-	secrets  map[string][]byte                           // hashes of the valid tokens, by client
+	clients  map[string]*distorchv1.ClientRecord         // by name
 }
 
 // ReadRevocations reads the database of a stopped embedded server. It needs no quorum and changes
@@ -36,7 +36,7 @@ func ReadRevocations(dir string) (Revocations, error) {
 	if err != nil {
 		return Revocations{}, fmt.Errorf("read %s: %w", path, err)
 	}
-	r := Revocations{revision: revision, removed: map[string]Entry[*distorchv1.RemovedRecord]{}, secrets: map[string][]byte{}}
+	r := Revocations{revision: revision, removed: map[string]Entry[*distorchv1.RemovedRecord]{}, clients: map[string]*distorchv1.ClientRecord{}}
 	for key, kv := range records {
 		if Removed().match(key) {
 			e, err := decode[*distorchv1.RemovedRecord](kv)
@@ -50,7 +50,7 @@ func ReadRevocations(dir string) (Revocations, error) {
 		if err != nil {
 			return Revocations{}, err
 		}
-		r.secrets[e.Part(1)] = e.Value.GetSecretHash()
+		r.clients[e.Part(1)] = e.Value
 	}
 	return r, nil
 }
@@ -119,7 +119,7 @@ func (s *Store) KeepRevocations(ctx context.Context, r Revocations, self string)
 	}
 	for _, e := range all.Entries {
 		name := e.Part(1)
-		if e.Revision > r.revision || bytes.Equal(r.secrets[name], e.Value.GetSecretHash()) {
+		if e.Revision > r.revision || bytes.Equal(r.clients[name].GetSecretHash(), e.Value.GetSecretHash()) {
 			continue
 		}
 		if err := Delete(ctx, s, ClientKey(name), e.Revision); err != nil {
@@ -128,4 +128,39 @@ func (s *Store) KeepRevocations(ctx context.Context, r Revocations, self string)
 		clients = append(clients, name)
 	}
 	return nodes, clients, nil
+}
+
+// Covers reports whether r's state is at least as new as the file that Snapshot wrote. Only then can
+// it know the revocations that followed the snapshot.
+func (r Revocations) Covers(snapshot string) (bool, error) {
+	_, revision, err := readRecords(snapshot)
+	if err != nil {
+		return false, fmt.Errorf("read %s: %w", snapshot, err)
+	}
+	return r.revision > 0 && r.revision >= revision, nil
+}
+
+// SuspendUnconfirmed suspends each client's token of a restored state that does not work in the later
+// state, and resumes the others. It deletes such a session instead, because a browser can sign in again.
+// The zero value of later confirms no token.
+func (s *Store) SuspendUnconfirmed(ctx context.Context, later Revocations) error {
+	all, err := List(ctx, s, Clients())
+	if err != nil {
+		return err
+	}
+	for _, e := range all.Entries {
+		key, known := ClientKey(e.Part(1)), later.clients[e.Part(1)]
+		isUnconfirmed := known == nil || known.GetSuspended() || !bytes.Equal(known.GetSecretHash(), e.Value.GetSecretHash())
+		switch {
+		case isUnconfirmed && e.Value.GetSession():
+			err = Delete(ctx, s, key, e.Revision)
+		case isUnconfirmed != e.Value.GetSuspended():
+			e.Value.Suspended = isUnconfirmed
+			_, err = Update(ctx, s, key, e.Value, e.Revision)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }

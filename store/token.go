@@ -203,6 +203,34 @@ func (s *Store) TokenStatus(ctx context.Context, id string) (TokenStatus, error)
 	}, nil
 }
 
+// ListJoinTokens returns the join tokens that still admit a machine, sorted by id.
+func (s *Store) ListJoinTokens(ctx context.Context) ([]*distorchv1.TokenRecord, error) {
+	tokens, err := List(ctx, s, newPrefix[*distorchv1.TokenRecord]("", kindTokens))
+	if err != nil {
+		return nil, err
+	}
+	live, err := List(ctx, s, newPrefix[*wrapperspb.StringValue]("", kindTokensLive))
+	if err != nil {
+		return nil, err
+	}
+	issuers := map[string]string{}
+	for _, e := range live.Entries {
+		issuers[e.Part(1)] = e.Value.GetValue()
+	}
+	var usable []*distorchv1.TokenRecord
+	for _, e := range tokens.Entries {
+		if issuer, isLive := issuers[e.Part(1)]; isLive && !e.Value.GetUsed() && !s.outlived(issuer, e.Value) {
+			usable = append(usable, e.Value)
+		}
+	}
+	return usable, nil
+}
+
+// RevokeJoinToken makes a join token expire now. Machines that have joined with it stay.
+func (s *Store) RevokeJoinToken(ctx context.Context, id string) error {
+	return Delete(ctx, s, tokenLiveKey(id), 0)
+}
+
 // spend notes a use. A build that knows of one use only takes a token of several
 // for used up when it is, or has given it out itself.
 func spend(t *distorchv1.TokenRecord, use string, again bool) {

@@ -138,11 +138,21 @@ func (f *fakeServer) ListTokens(context.Context, *pb.ListTokensRequest) (*pb.Lis
 	return &pb.ListTokensResponse{Clients: []*pb.ClientRecord{
 		{Name: "comfy", Scopes: []string{"run", "deploy", "lend"}, CreatedUnix: 1_800_000_000, ExpiresUnix: 4_000_000_000},
 		{Name: "old", Scopes: []string{"run"}, CreatedUnix: 1_600_000_000, ExpiresUnix: 1_600_000_001},
+		{Name: "studio", Scopes: []string{"run"}, CreatedUnix: 1_800_000_000, ExpiresUnix: 4_000_000_000, Suspended: true},
+	}, JoinTokens: []*pb.TokenRecord{
+		{Id: "0a1b", IssuedUnix: 1_800_000_000, Ttl: durationpb.New(time.Hour), Uses: 3, Users: []string{"den key"}},
 	}}, nil
 }
 
+func (f *fakeServer) ResumeToken(_ context.Context, r *pb.ResumeTokenRequest) (*pb.ResumeTokenResponse, error) {
+	if r.Client != "comfy" && r.Client != "studio" {
+		return nil, status.Errorf(codes.NotFound, "no client's token %q here", r.Client)
+	}
+	return &pb.ResumeTokenResponse{}, nil
+}
+
 func (f *fakeServer) RevokeToken(_ context.Context, r *pb.RevokeTokenRequest) (*pb.RevokeTokenResponse, error) {
-	if r.Client != "comfy" {
+	if r.Client != "comfy" && r.JoinTokenId != "0a1b" {
 		return nil, status.Errorf(codes.NotFound, "no client's token %q here", r.Client)
 	}
 	return &pb.RevokeTokenResponse{}, nil

@@ -53,6 +53,10 @@ func (i inviter) CreateToken(ctx context.Context, req *pb.CreateTokenRequest) (*
 	return &pb.CreateTokenResponse{Token: must(token.Text())}, i.store.CreateToken(ctx, token.ID, token.SecretHash(), req.GetTtl().AsDuration(), 1)
 }
 
+func (i inviter) RevokeToken(ctx context.Context, req *pb.RevokeTokenRequest) (*pb.RevokeTokenResponse, error) {
+	return &pb.RevokeTokenResponse{}, i.store.RevokeJoinToken(ctx, req.GetJoinTokenId())
+}
+
 // accessRig is an endpoint with a real store, a page and a port for phones.
 type accessRig struct {
 	*rig
@@ -144,7 +148,7 @@ func (r *rig) accessAnswers() {
 	a := newAccessRig(r.T, r.api)
 	for _, check := range []func(){
 		a.checkLinkWorksOnce, a.checkBadLinks, a.checkClientSessions, a.checkEveryRouteNeedsItsScope, a.checkHostAndOrigin,
-		a.checkPageFiles, a.checkPlainHTTP, a.checkInvites, a.checkSweepAndBounds, a.checkFailureLimit,
+		a.checkPageFiles, a.checkPlainHTTP, a.checkInvites, a.checkSuspension, a.checkSweepAndBounds, a.checkFailureLimit,
 	} {
 		check()
 	}
@@ -157,6 +161,7 @@ func (r *rig) accessAnswers() {
 		})
 		storeless.api = r.api
 		storeless.expectRefusal(503, "no access to the cluster's state", "page", "GET", "/v1/invites/0123", nil)
+		storeless.expectRefusal(503, "no access to the cluster's state", "page", "DELETE", "/v1/invites/0123", nil)
 		if got := storeless.answer(storeless.beginOnLoopback("/v1/session"), "POST", "/v1/session"); got.status != http.StatusRequestTimeout {
 			t.Errorf("a code that does not arrive: %d %s", got.status, got.body)
 		}
@@ -323,6 +328,18 @@ func (r accessRig) checkPlainHTTP() {
 	}
 }
 
+func (r accessRig) checkSuspension() {
+	hash := identity.SecretHash("restored")
+	must(store.Put(r.Context(), r.store, store.ClientKey("restored"), &pb.ClientRecord{
+		Name: "restored", SecretHash: hash[:], Scopes: []string{"run"}, ExpiresUnix: time.Now().Add(time.Hour).Unix(), Suspended: true,
+	}))
+	until(r, "the client to be known", func() bool { _, ok := r.server.cfg.Clients.Client(hash); return ok })
+	r.expectRefusal(401, "run `distorch token resume restored`", "restored", "GET", "/v1/deployments", nil)
+	if err := store.Delete(r.Context(), r.store, store.ClientKey("restored"), 0); err != nil {
+		r.Fatal(err)
+	}
+}
+
 func (r accessRig) checkInvites() {
 	s := r.signIn(r.newCode("watch", "invite"))
 	r.expectRefusal(400, "always for one agent", s.Token, "POST", "/v1/invites", []byte(`{"coordinator":true}`))
@@ -343,6 +360,11 @@ func (r accessRig) checkInvites() {
 	}
 	if got := status(); got.State != "joined" || got.Machine != "den" {
 		r.Errorf("a used invitation: %+v", got)
+	}
+	invite.ID = expectJSON[struct{ ID string }](r.rig, 200, s.Token, "POST", "/v1/invites", nil).ID
+	expectJSON[struct{}](r.rig, 200, s.Token, "DELETE", "/v1/invites/"+invite.ID, nil)
+	if got := status(); got.State != "expired" {
+		r.Errorf("a revoked invitation: %+v", got)
 	}
 	if got := statusOfInvite(store.TokenStatus{Expired: true}); got.State != "expired" {
 		r.Errorf("an expired invitation: %+v", got)

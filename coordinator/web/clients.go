@@ -25,8 +25,9 @@ type Client struct {
 	Scopes  []coordinator.Scope
 	Expires time.Time
 
-	isSession bool   // a browser's sign-in
-	parent    []byte // the hash of the client that made a session's link; empty: an operator did
+	isSuspended bool   // by a restore
+	isSession   bool   // a browser's sign-in
+	parent      []byte // the hash of the client that made a session's link; empty: an operator did
 }
 
 type secretHash = [sha256.Size]byte
@@ -88,6 +89,7 @@ func (d *Directory) take(c store.Change[*pb.ClientRecord]) {
 			continue
 		}
 		client := Client{Name: e.Value.GetName(), Expires: time.Unix(e.Value.GetExpiresUnix(), 0), isSession: e.Value.GetSession(), parent: e.Value.GetParentHash()}
+		client.isSuspended = e.Value.GetSuspended()
 		for _, scope := range e.Value.GetScopes() {
 			client.Scopes = append(client.Scopes, coordinator.Scope(scope))
 		}
@@ -135,6 +137,8 @@ func (s *Server) authenticate(r *http.Request, scope coordinator.Scope) (Client,
 		return Client{}, fail(CodeUnauthenticated, "this page's session has expired; run `distorch open` for a new link")
 	case time.Now().After(c.Expires):
 		return Client{}, fail(CodeUnauthenticated, "the token of client %s expired on %s; get another with `distorch token create --client %s`", c.Name, c.Expires.UTC().Format(time.DateOnly), c.Name)
+	case c.isSuspended:
+		return Client{}, fail(CodeUnauthenticated, "the token of client %s is suspended, because the cluster was restored from a backup; on the coordinator, run `distorch token resume %[1]s`", c.Name)
 	}
 	if err := s.checkSource(r, c, scope); err != nil {
 		return Client{}, err

@@ -10,6 +10,8 @@ import (
 	"net/http"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/coordinator"
@@ -24,9 +26,10 @@ import (
 // and pasted into a shell's history.
 const inviteTTL = time.Hour
 
-// tokenCreator is the part of a coordinator that creates join tokens.
-type tokenCreator interface {
+// tokenIssuer is the part of a coordinator that creates and revokes join tokens.
+type tokenIssuer interface {
 	CreateToken(context.Context, *pb.CreateTokenRequest) (*pb.CreateTokenResponse, error)
+	RevokeToken(context.Context, *pb.RevokeTokenRequest) (*pb.RevokeTokenResponse, error)
 }
 
 // inviteStatus is the schema InviteStatus.
@@ -39,7 +42,7 @@ type inviteStatus struct {
 // createInvite creates a join token for one agent. It reads no body, so a caller cannot ask for a
 // coordinator's or a client's token.
 func (s *Server) createInvite(w http.ResponseWriter, r *http.Request, c Client) error {
-	creator, ok := s.cfg.Control.(tokenCreator)
+	issuer, ok := s.cfg.Control.(tokenIssuer)
 	if !ok {
 		return errNoStore
 	}
@@ -50,7 +53,7 @@ func (s *Server) createInvite(w http.ResponseWriter, r *http.Request, c Client) 
 	if err != nil {
 		return err
 	}
-	created, err := creator.CreateToken(coordinator.AsOperator(r.Context()), &pb.CreateTokenRequest{Ttl: durationpb.New(inviteTTL)})
+	created, err := issuer.CreateToken(coordinator.AsOperator(r.Context()), &pb.CreateTokenRequest{Ttl: durationpb.New(inviteTTL)})
 	if err != nil {
 		return err
 	}
@@ -67,6 +70,23 @@ func (s *Server) createInvite(w http.ResponseWriter, r *http.Request, c Client) 
 		"id": token.ID, "expires": time.Now().Add(inviteTTL).UTC().Truncate(time.Second), "troubles": troubles,
 		"systems": joinline.Systems(created.GetToken(), version.GetVersion()), "checks": inviteChecks(token.Addresses[0]),
 	})
+	return nil
+}
+
+// revokeInvite ends an invitation. One that admits no machine anyway is no error.
+func (s *Server) revokeInvite(w http.ResponseWriter, r *http.Request, c Client) error {
+	issuer, ok := s.cfg.Control.(tokenIssuer)
+	if !ok {
+		return errNoStore
+	}
+	id := r.PathValue("id")
+	_, err := issuer.RevokeToken(coordinator.AsOperator(r.Context()), &pb.RevokeTokenRequest{JoinTokenId: id})
+	if err == nil {
+		s.log.Info("invitation revoked", "token_id", id, "session", c.Name)
+	} else if status.Code(err) != codes.NotFound {
+		return err
+	}
+	writeJSON(w, http.StatusOK, struct{}{})
 	return nil
 }
 
@@ -100,11 +120,11 @@ func (s *Server) invite(w http.ResponseWriter, r *http.Request, _ Client) error 
 }
 
 func statusOfInvite(token store.TokenStatus) inviteStatus {
-	status := inviteStatus{State: "waiting", Machine: token.UsedBy, Expires: token.Expires.UTC()}
+	reply := inviteStatus{State: "waiting", Machine: token.UsedBy, Expires: token.Expires.UTC()}
 	if token.UsedBy != "" {
-		status.State = "joined"
+		reply.State = "joined"
 	} else if token.Expired {
-		status.State = "expired"
+		reply.State = "expired"
 	}
-	return status
+	return reply
 }

@@ -1365,6 +1365,15 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
         "503": {$ref: "#/components/responses/Unavailable"}
+    delete:
+      summary: Revokes an invitation, whose state becomes expired. A machine that has joined with it stays. Scope invite.
+      responses:
+        "200":
+          description: The invitation admits no machine.
+          content: {application/json: {schema: {type: object, additionalProperties: false}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/tokens:
     get:
       summary: For operators only. Run `distorch token list` on the coordinator's machine.
@@ -2457,9 +2466,10 @@ components:
         phone_urls: {type: array, items: {type: string}, description: where page.listen is reached}
     Session:
       type: object
-      required: [token, scopes, expires]
+      required: [name, token, scopes, expires]
       additionalProperties: false
       properties:
+        name: {type: string, description: the name that `distorch token revoke` takes}
         token: {type: string}
         scopes: {type: array, items: {$ref: "#/components/schemas/Scope"}}
         expires: {type: string, format: date-time}

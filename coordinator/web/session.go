@@ -41,6 +41,7 @@ func (s *Server) accessRoutes() []route {
 		{method: "DELETE", pattern: "/v1/session", scope: watch, serve: s.signOut},
 		{method: "POST", pattern: "/v1/invites", scope: invite, serve: s.createInvite},
 		{method: "GET", pattern: "/v1/invites/{id}", scope: invite, serve: s.invite},
+		{method: "DELETE", pattern: "/v1/invites/{id}", scope: invite, serve: s.revokeInvite},
 	}
 }
 
@@ -137,7 +138,7 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, _ Client) error 
 	}
 	s.log.Info("browser signed in", "session", session.Name, "scopes", session.Scopes, "from", r.RemoteAddr)
 	s.awaitDirectory(r.Context(), identity.SecretHash(session.Token), true)
-	writeJSON(w, http.StatusOK, map[string]any{"token": session.Token, "scopes": session.Scopes, "expires": session.Expires.UTC()})
+	writeJSON(w, http.StatusOK, map[string]any{"name": session.Name, "token": session.Token, "scopes": session.Scopes, "expires": session.Expires.UTC()})
 	return nil
 }
 

@@ -51,6 +51,29 @@ test("a machine is invited by keyboard and followed until it is ready", async ()
   if (isFullRun) assert.deepEqual(await audit(page, "add-ready"), []);
 });
 
+test("a new command ends the previous one, and a sign-out that fails names the valid session", async () => {
+  const page = await signIn(browser, cluster);
+  const listNames = async () => JSON.parse(await cluster.command("token", "list", "-o", "json")).map((t) => t.name);
+  async function create(label) {
+    const isCreation = (response) => response.url().endsWith("/v1/invites");
+    const button = page.getByRole("button", { name: label });
+    const [response] = await Promise.all([page.waitForResponse(isCreation), button.click()]);
+    return `join:${(await response.json()).id}`;
+  }
+  await show(page, "#/add?system=linux");
+  const first = await create("Create the command");
+  assert.ok((await listNames()).includes(first));
+  const second = await create("New command");
+  const listed = (await listNames()).filter((name) => name === first || name === second);
+  assert.deepEqual(listed, [second]);
+
+  await page.route("**/v1/session", (route) => route.abort());
+  await page.getByRole("button", { name: "Sign out" }).click();
+  await page.getByRole("heading", { name: "Your session could not be revoked" }).waitFor();
+  const [, name] = /distorch token revoke (page-[0-9a-f]{10})/.exec(await page.locator("main").textContent());
+  assert.ok((await listNames()).includes(name));
+});
+
 slowTest("an expired command offers a new one", async () => {
   const page = await signIn(browser, cluster);
   await page.route("**/v1/invites/*", (route) => route.fulfill({ json: { state: "expired", expires: new Date() } }));

@@ -36,7 +36,7 @@ const (
 var (
 	ErrTokenMalformed    = errors.New("join token is malformed; copy the whole line that `distorch token create` printed")
 	ErrTokenUnknown      = errors.New("join token is unknown to this coordinator; make a new one with `distorch token create`")
-	ErrTokenExpired      = errors.New("join token has expired; make a new one with `distorch token create`")
+	ErrTokenExpired      = errors.New("join token has expired or was revoked; make a new one with `distorch token create`")
 	ErrTokenUsed         = errors.New("join token was already used; make a new one with `distorch token create`")
 	ErrTokenOtherCluster = errors.New("join token is for another cluster")
 	// The coordinator stores a token's role. The token's text does not contain it.

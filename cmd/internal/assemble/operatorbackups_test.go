@@ -69,15 +69,26 @@ func (d *operatorDay) restoreBackup(b dayBackup, isDirectoryLost bool) {
 		d.note("remove %s by hand", n.name)
 		_, _ = d.control.RemoveNode(d.Context(), &pb.RemoveNodeRequest{Name: n.name}) // check() finds a failure
 	}
+	d.reviewClients(access, replaced)
+}
+
+// reviewClients requires that only clients of the replaced state keep their access. It resumes the suspended
+// clients that should have access, and leaves the others suspended.
+func (d *operatorDay) reviewClients(access backup.Access, replaced dayState) {
 	for _, c := range d.clients {
-		isListed := slices.Contains(access.Clients, c.name)
-		switch want := d.state.clients[c] && (isDirectoryLost || replaced.clients[c]); {
-		case isListed != want:
-			d.Fatalf("the restore lists %s with access: %v, want %v", c.name, isListed, want)
-		case !want:
+		isListed, isSuspended := slices.Contains(access.Clients, c.name), slices.Contains(access.SuspendedClients, c.name)
+		hadAccess := d.state.clients[c] && replaced.clients[c]
+		switch {
+		case isListed != (hadAccess && access.Compared):
+			d.Fatalf("the restore lists %s with access: %v", c.name, isListed)
+		case !isListed && !isSuspended && (hadAccess || d.state.clients[c] && replaced.clients == nil):
+			d.Fatalf("the restore has lost the token of %s", c.name)
+		case isSuspended && !c.isRevoked:
+			d.note("resume %s", c.name)
+			mustCall(d, d.control.ResumeToken, &pb.ResumeTokenRequest{Client: c.name})
+			d.state.clients[c] = true
+		case !isListed:
 			delete(d.state.clients, c)
-		case c.isRevoked:
-			d.revoke(c)
 		}
 	}
 }

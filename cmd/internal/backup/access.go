@@ -17,8 +17,10 @@ type Access struct {
 	Nodes, Clients []string
 	// RemovedNodes and RevokedClients had access in the backup and have lost it since.
 	RemovedNodes, RevokedClients []string
-	// Compared is false if the data directory had no readable state of this cluster. Tokens that
-	// were revoked after the backup then work again.
+	// SuspendedClients may have been revoked after the backup. They have no access until an operator resumes them.
+	SuspendedClients []string
+	// Compared is false if the data directory had no readable state of this cluster, or one that is
+	// older than the backup. All clients are then suspended.
 	Compared bool
 }
 
@@ -33,27 +35,37 @@ func (s *Staged) restrictAccess(ctx context.Context, st *store.Store, known stor
 	if a.RemovedNodes, a.RevokedClients, err = st.KeepRevocations(ctx, known, self.Self().ID); err != nil {
 		return err
 	}
+	if !a.Compared {
+		known = store.Revocations{}
+	}
+	if err := st.SuspendUnconfirmed(ctx, known); err != nil {
+		return err
+	}
 	if a.Nodes, err = st.NodeNames(ctx); err != nil {
 		return err
 	}
 	clients, err := store.List(ctx, st, store.Clients())
 	for _, e := range clients.Entries {
-		a.Clients = append(a.Clients, e.Part(1))
+		if e.Value.GetSuspended() {
+			a.SuspendedClients = append(a.SuspendedClients, e.Part(1))
+		} else {
+			a.Clients = append(a.Clients, e.Part(1))
+		}
 	}
 	return err
 }
 
-// revocationsIn returns what a data directory knows, and whether its etcd could be read. Damage is
-// no error, because it is a usual reason for a restore.
-func revocationsIn(dir identity.Dir, log *slog.Logger) (known store.Revocations, hasState bool) {
-	known, stateErr := store.ReadRevocations(filepath.Join(dir.Path(), etcdDir))
-	if stateErr != nil {
-		log.Debug("cannot read the state that the restore replaces", "error", stateErr)
+// revocationsIn returns the revocations that a data directory knows. Damage is no error, because it is
+// a usual reason for a restore.
+func revocationsIn(dir identity.Dir, log *slog.Logger) store.Revocations {
+	known, err := store.ReadRevocations(filepath.Join(dir.Path(), etcdDir))
+	if err != nil {
+		log.Debug("cannot read the state that the restore replaces", "error", err)
 	}
 	ids, err := dir.Refused()
 	if err != nil {
 		log.Warn("cannot read the list of removed members", "error", err)
 	}
 	known.AddRemoved(ids)
-	return known, stateErr == nil
+	return known
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -41,17 +42,8 @@ func TestRestoreKeepsRevocations(t *testing.T) {
 	backUpAfter := func(change func(*store.Store) error) []byte {
 		t.Helper()
 		var file bytes.Buffer
-		err := withEtcd(ctx, dir, ca.Cluster(), quiet, func(endpoints []string) error {
-			st, err := open(ctx, dir, endpoints, quiet)
-			if err != nil {
-				return err
-			}
-			return errors.Join(change(st), st.Close())
-		})
-		if err == nil {
-			_, err = Write(ctx, dir, "v1", time.Now(), &file, quiet)
-		}
-		if err != nil {
+		changeState(t, dir, change)
+		if _, err := Write(ctx, dir, "v1", time.Now(), &file, quiet); err != nil {
 			t.Fatal(err)
 		}
 		return file.Bytes()
@@ -91,13 +83,72 @@ func TestRestoreKeepsRevocations(t *testing.T) {
 		t.Fatal(err)
 	}
 	check("a backup that is newer than the directory", newer, Access{
-		Nodes: []string{"den", "returned", "sold"}, Clients: []string{"later", "leaked", "studio"}, Compared: true,
+		Nodes: []string{"den", "returned", "sold"}, SuspendedClients: []string{"later", "leaked", "studio"},
 	})
 
 	if err := errors.Join(os.WriteFile(db, []byte("damaged"), 0o600), dir.SaveRefused([]string{nodes["sold"].ID})); err != nil {
 		t.Fatal(err)
 	}
 	check("a damaged state", older, Access{
-		Nodes: []string{"den", "returned"}, Clients: []string{"former", "leaked", "studio"}, RemovedNodes: []string{"sold"},
+		Nodes: []string{"den", "returned"}, SuspendedClients: []string{"former", "leaked", "studio"}, RemovedNodes: []string{"sold"},
 	})
+}
+
+// changeState runs a stopped directory's etcd for one change.
+func changeState(t *testing.T, dir identity.Dir, change func(*store.Store) error) {
+	t.Helper()
+	cluster, err := dir.Cluster()
+	if err == nil {
+		err = withEtcd(t.Context(), dir, cluster.ID, quiet, func(endpoints []string) error {
+			st, err := open(t.Context(), dir, endpoints, quiet)
+			if err != nil {
+				return err
+			}
+			return errors.Join(change(st), st.Close())
+		})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestTokensStaySuspendedUntilTheyAreResumed(t *testing.T) {
+	ctx, lost := t.Context(), coordinator(t)
+	put := func(st *store.Store, name string, isSession bool) error {
+		_, err := store.Put(ctx, st, store.ClientKey(name), &pb.ClientRecord{Name: name, SecretHash: []byte(name), Session: isSession})
+		return err
+	}
+	changeState(t, lost, func(st *store.Store) error {
+		_, err := store.Put(ctx, st, store.CodeKey("link"), &pb.ClientRecord{Name: "page-2", Session: true})
+		return errors.Join(err, put(st, "guest", false), put(st, "studio", false), put(st, "page-1", true))
+	})
+	var file bytes.Buffer
+	if _, err := Write(ctx, lost, "v1", time.Now(), &file, quiet); err != nil {
+		t.Fatal(err)
+	}
+	dir, err := identity.OpenDir(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	restore := func(where string, want Access) {
+		t.Helper()
+		s, err := Stage(ctx, bytes.NewReader(file.Bytes()), dir, quiet)
+		if err == nil {
+			_, err = s.Adopt(dir, time.Now())
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if diff := cmp.Diff(want, s.Access, cmpopts.EquateEmpty()); diff != "" {
+			t.Errorf("%s (-want +got):\n%s", where, diff)
+		}
+	}
+	restore("into an empty directory", Access{SuspendedClients: []string{"guest", "studio"}})
+	changeState(t, dir, func(st *store.Store) error {
+		if _, err := store.Get(ctx, st, store.CodeKey("link")); !errors.Is(err, store.ErrNotFound) {
+			t.Errorf("a one-time link after the restore: %v, want none", err)
+		}
+		return put(st, "studio", false) // resumed
+	})
+	restore("again in place", Access{Clients: []string{"studio"}, SuspendedClients: []string{"guest"}, RevokedClients: []string{"page-1"}, Compared: true})
 }

@@ -36,7 +36,8 @@ type Staged struct {
 
 // Stage reads a backup into a folder in the data directory to, which stays as it
 // is. Of a coordinator's state the leases are ended and the plans renewed. Removals
-// and revoked tokens that the data directory knows are applied to it.
+// and revoked tokens that the data directory knows are applied to it. Tokens that it
+// cannot confirm are suspended.
 func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) (_ *Staged, err error) {
 	path, err := os.MkdirTemp(to.Path(), ".restore-*")
 	if err != nil {
@@ -76,10 +77,14 @@ func (s *Staged) restoreState(ctx context.Context, to identity.Dir, log *slog.Lo
 	}
 	var known store.Revocations
 	if cluster, err := to.Cluster(); err == nil && cluster.ID == s.Cluster {
-		known, s.Access.Compared = revocationsIn(to, log)
+		known = revocationsIn(to, log)
 	}
 	snapshot := filepath.Join(s.Dir.Path(), snapshotName)
 	if err := store.RestoreOver(known, filepath.Join(s.Dir.Path(), etcdDir), snapshot, s.Cluster, log); err != nil {
+		return err
+	}
+	var err error
+	if s.Access.Compared, err = known.Covers(snapshot); err != nil {
 		return err
 	}
 	if err := os.Remove(snapshot); err != nil {
@@ -101,7 +106,7 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, known store.Revo
 			return err
 		}
 		specs, err := store.List(ctx, st, store.Specs())
-		s.Deployments, s.Clients = len(specs.Entries), len(s.Access.Clients)
+		s.Deployments, s.Clients = len(specs.Entries), len(s.Access.Clients)+len(s.Access.SuspendedClients)
 		return err
 	}
 	return errors.Join(look(), st.Close())

@@ -108,6 +108,8 @@ func completeArguments(env *cmdutil.Env, cmd *cobra.Command) {
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, streamsOf))
 	case cmd.Name() == "revoke":
 		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, tokensOf))
+	case cmd.Name() == "resume" && cmd.Parent().Name() == "token":
+		cmd.ValidArgsFunction = fromCoordinator(env, tokensOf)
 	case cmd.Name() == "convert":
 		cmd.ValidArgsFunction = cobra.FixedCompletions([]string{"pt", "pth", "ckpt", "bin"}, cobra.ShellCompDirectiveFilterFileExt)
 	case cmd.Name() == "inspect":

@@ -97,7 +97,7 @@ func (s *localSystem) ensureConnection(ctx context.Context, line string) (string
 	}
 	isListed := false
 	for _, c := range tokens.Clients {
-		isListed = isListed || c.Name == clientName && c.ExpiresUnix > time.Now().Unix()
+		isListed = isListed || c.Name == clientName && !c.Suspended && c.ExpiresUnix > time.Now().Unix()
 	}
 	connection, err := identity.ParseConnection(line)
 	if err != nil || !isListed {

@@ -2133,6 +2133,8 @@ export type Seat = {
 
 export type Session = {
   expires: string;
+  /** the name that `distorch token revoke` takes */
+  name: string;
   scopes: Array<Scope>;
   token: string;
 };

@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -6210,7 +6210,10 @@ type ClientRecord struct {
 	Session     bool                   `protobuf:"varint,600,opt,name=session,proto3" json:"session,omitempty"` // a browser's sign-in, which is deleted when it has expired
 	// SHA-256 of the secret of the client that made the session's link. The session is valid only
 	// while that secret is. Empty if an operator made the link.
-	ParentHash    []byte `protobuf:"bytes,601,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	ParentHash []byte `protobuf:"bytes,601,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	// A restore could not tell whether the token was revoked after the backup. It is refused until an
+	// operator resumes it.
+	Suspended     bool `protobuf:"varint,602,opt,name=suspended,proto3" json:"suspended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6292,6 +6295,13 @@ func (x *ClientRecord) GetParentHash() []byte {
 		return x.ParentHash
 	}
 	return nil
+}
+
+func (x *ClientRecord) GetSuspended() bool {
+	if x != nil {
+		return x.Suspended
+	}
+	return false
 }
 
 // CreateTokenRequest asks for a join token or, with a client's name, for that
@@ -6463,7 +6473,8 @@ func (*ListTokensRequest) Descriptor() ([]byte, []int) {
 
 type ListTokensResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Clients       []*ClientRecord        `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
+	Clients       []*ClientRecord        `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`                         // secrets' hashes left out
+	JoinTokens    []*TokenRecord         `protobuf:"bytes,2,rep,name=join_tokens,json=joinTokens,proto3" json:"join_tokens,omitempty"` // those that still admit a machine, without secrets' hashes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6505,9 +6516,18 @@ func (x *ListTokensResponse) GetClients() []*ClientRecord {
 	return nil
 }
 
+func (x *ListTokensResponse) GetJoinTokens() []*TokenRecord {
+	if x != nil {
+		return x.JoinTokens
+	}
+	return nil
+}
+
+// RevokeTokenRequest names a client or a join token.
 type RevokeTokenRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
+	JoinTokenId   string                 `protobuf:"bytes,2,opt,name=join_token_id,json=joinTokenId,proto3" json:"join_token_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6549,6 +6569,13 @@ func (x *RevokeTokenRequest) GetClient() string {
 	return ""
 }
 
+func (x *RevokeTokenRequest) GetJoinTokenId() string {
+	if x != nil {
+		return x.JoinTokenId
+	}
+	return ""
+}
+
 type RevokeTokenResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -6585,6 +6612,86 @@ func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
 	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
+type ResumeTokenRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeTokenRequest) Reset() {
+	*x = ResumeTokenRequest{}
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeTokenRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeTokenRequest) ProtoMessage() {}
+
+func (x *ResumeTokenRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeTokenRequest.ProtoReflect.Descriptor instead.
+func (*ResumeTokenRequest) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *ResumeTokenRequest) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+type ResumeTokenResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeTokenResponse) Reset() {
+	*x = ResumeTokenResponse{}
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeTokenResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeTokenResponse) ProtoMessage() {}
+
+func (x *ResumeTokenResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeTokenResponse.ProtoReflect.Descriptor instead.
+func (*ResumeTokenResponse) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+}
+
 type ListNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Signs         bool                   `protobuf:"varint,130,opt,name=signs,proto3" json:"signs,omitempty"` // with the signs of life of each node
@@ -6594,7 +6701,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6606,7 +6713,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6619,7 +6726,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -6645,7 +6752,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6657,7 +6764,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6670,7 +6777,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -6742,7 +6849,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6754,7 +6861,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6767,7 +6874,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -6812,7 +6919,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6824,7 +6931,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6837,7 +6944,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -6886,7 +6993,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6898,7 +7005,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6911,7 +7018,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -6947,7 +7054,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6959,7 +7066,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6972,7 +7079,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -7002,7 +7109,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7014,7 +7121,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7027,7 +7134,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -7059,7 +7166,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7071,7 +7178,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7084,7 +7191,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -7144,7 +7251,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7156,7 +7263,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7169,7 +7276,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -7228,7 +7335,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7240,7 +7347,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7253,7 +7360,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -7313,7 +7420,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7325,7 +7432,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7338,7 +7445,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -7393,7 +7500,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7405,7 +7512,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7418,7 +7525,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -7493,7 +7600,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7505,7 +7612,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7518,7 +7625,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -7586,7 +7693,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7598,7 +7705,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7611,7 +7718,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -7629,7 +7736,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7641,7 +7748,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7654,7 +7761,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -7670,7 +7777,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7682,7 +7789,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7695,7 +7802,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -7737,7 +7844,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7749,7 +7856,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7762,7 +7869,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -7797,7 +7904,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7809,7 +7916,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7822,7 +7929,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -7853,7 +7960,7 @@ type ListModelsRequest struct {
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7865,7 +7972,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7878,7 +7985,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -7924,7 +8031,7 @@ type ModelStatus struct {
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7936,7 +8043,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7949,7 +8056,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -8019,7 +8126,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8031,7 +8138,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8044,7 +8151,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -8121,7 +8228,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8133,7 +8240,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8146,7 +8253,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -8173,7 +8280,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8185,7 +8292,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8198,7 +8305,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -8265,7 +8372,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8277,7 +8384,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8290,7 +8397,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -8343,7 +8450,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8355,7 +8462,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8368,7 +8475,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -8427,7 +8534,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8439,7 +8546,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8452,7 +8559,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -8501,7 +8608,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8513,7 +8620,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8526,7 +8633,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -8562,7 +8669,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8574,7 +8681,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8587,7 +8694,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -8630,7 +8737,7 @@ type StreamPlanOptions struct {
 
 func (x *StreamPlanOptions) Reset() {
 	*x = StreamPlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8642,7 +8749,7 @@ func (x *StreamPlanOptions) String() string {
 func (*StreamPlanOptions) ProtoMessage() {}
 
 func (x *StreamPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8655,7 +8762,7 @@ func (x *StreamPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamPlanOptions.ProtoReflect.Descriptor instead.
 func (*StreamPlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *StreamPlanOptions) GetDecoder() string {
@@ -8697,7 +8804,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8709,7 +8816,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8722,7 +8829,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -8805,7 +8912,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8817,7 +8924,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8830,7 +8937,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -8906,7 +9013,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8918,7 +9025,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8931,7 +9038,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -8958,7 +9065,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8970,7 +9077,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8983,7 +9090,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -9027,7 +9134,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9039,7 +9146,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9052,7 +9159,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -9179,7 +9286,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9191,7 +9298,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9204,7 +9311,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -9243,7 +9350,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9255,7 +9362,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9268,7 +9375,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -9331,7 +9438,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9343,7 +9450,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9356,7 +9463,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -9466,7 +9573,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9478,7 +9585,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9491,7 +9598,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *StageStats) GetNode() string {
@@ -9722,7 +9829,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9734,7 +9841,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9747,7 +9854,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -9823,7 +9930,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9835,7 +9942,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9848,7 +9955,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -9875,7 +9982,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9887,7 +9994,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9900,7 +10007,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -9926,7 +10033,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9938,7 +10045,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9951,7 +10058,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -9969,7 +10076,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9981,7 +10088,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9994,7 +10101,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 type VersionRequest struct {
@@ -10005,7 +10112,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10017,7 +10124,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10030,7 +10137,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
 }
 
 type VersionResponse struct {
@@ -10045,7 +10152,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10057,7 +10164,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10070,7 +10177,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -10116,7 +10223,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10128,7 +10235,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10141,7 +10248,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -10203,7 +10310,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10215,7 +10322,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10228,7 +10335,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -10334,7 +10441,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10346,7 +10453,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10359,7 +10466,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -10399,7 +10506,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10411,7 +10518,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10424,7 +10531,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -10442,7 +10549,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10454,7 +10561,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[109]
+	mi := &file_distorch_v1_control_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10467,7 +10574,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
 }
 
 type ListComfyWorkersResponse struct {
@@ -10481,7 +10588,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[110]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10493,7 +10600,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[110]
+	mi := &file_distorch_v1_control_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10506,7 +10613,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{110}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -10539,7 +10646,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[111]
+	mi := &file_distorch_v1_control_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10551,7 +10658,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[111]
+	mi := &file_distorch_v1_control_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10564,7 +10671,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{111}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -10582,7 +10689,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[112]
+	mi := &file_distorch_v1_control_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10594,7 +10701,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[112]
+	mi := &file_distorch_v1_control_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10607,7 +10714,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{112}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{114}
 }
 
 // EventsRequest asks for what has happened.
@@ -10625,7 +10732,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[113]
+	mi := &file_distorch_v1_control_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10637,7 +10744,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[113]
+	mi := &file_distorch_v1_control_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10650,7 +10757,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{113}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -10714,7 +10821,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[114]
+	mi := &file_distorch_v1_control_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10726,7 +10833,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[114]
+	mi := &file_distorch_v1_control_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10739,7 +10846,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{114}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -10823,7 +10930,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[115]
+	mi := &file_distorch_v1_control_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10835,7 +10942,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[115]
+	mi := &file_distorch_v1_control_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10848,7 +10955,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{115}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -11540,7 +11647,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aused_by\x18\x06 \x01(\tR\x06usedBy\x12\x12\n" +
 	"\x04uses\x18\a \x01(\rR\x04uses\x12\x14\n" +
 	"\x05users\x18\b \x03(\tR\x05users\x12 \n" +
-	"\vcoordinator\x18\t \x01(\bR\vcoordinator\"\xde\x01\n" +
+	"\vcoordinator\x18\t \x01(\bR\vcoordinator\"\xfd\x01\n" +
 	"\fClientRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsecret_hash\x18\x02 \x01(\fR\n" +
@@ -11550,7 +11657,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\fexpires_unix\x18\x05 \x01(\x03R\vexpiresUnix\x12\x19\n" +
 	"\asession\x18\xd8\x04 \x01(\bR\asession\x12 \n" +
 	"\vparent_hash\x18\xd9\x04 \x01(\fR\n" +
-	"parentHash\"\xa7\x01\n" +
+	"parentHash\x12\x1d\n" +
+	"\tsuspended\x18\xda\x04 \x01(\bR\tsuspended\"\xa7\x01\n" +
 	"\x12CreateTokenRequest\x12+\n" +
 	"\x03ttl\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x16\n" +
 	"\x06client\x18\x02 \x01(\tR\x06client\x12\x16\n" +
@@ -11560,12 +11668,18 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x13CreateTokenResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x18\n" +
 	"\acaution\x18\x02 \x01(\tR\acaution\"\x13\n" +
-	"\x11ListTokensRequest\"I\n" +
+	"\x11ListTokensRequest\"\x84\x01\n" +
 	"\x12ListTokensResponse\x123\n" +
-	"\aclients\x18\x01 \x03(\v2\x19.distorch.v1.ClientRecordR\aclients\",\n" +
+	"\aclients\x18\x01 \x03(\v2\x19.distorch.v1.ClientRecordR\aclients\x129\n" +
+	"\vjoin_tokens\x18\x02 \x03(\v2\x18.distorch.v1.TokenRecordR\n" +
+	"joinTokens\"P\n" +
 	"\x12RevokeTokenRequest\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\tR\x06client\x12\"\n" +
+	"\rjoin_token_id\x18\x02 \x01(\tR\vjoinTokenId\"\x15\n" +
+	"\x13RevokeTokenResponse\",\n" +
+	"\x12ResumeTokenRequest\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\tR\x06client\"\x15\n" +
-	"\x13RevokeTokenResponse\")\n" +
+	"\x13ResumeTokenResponse\")\n" +
 	"\x10ListNodesRequest\x12\x15\n" +
 	"\x05signs\x18\x82\x01 \x01(\bR\x05signs\"\xc2\x02\n" +
 	"\n" +
@@ -11943,13 +12057,14 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x0eEventsResponse\x120\n" +
 	"\x06events\x18\x01 \x03(\v2\x18.distorch.v1.EventRecordR\x06events\x12\x16\n" +
 	"\x06silent\x18\x02 \x03(\tR\x06silent\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\tR\vincarnation2\xae\f\n" +
+	"\vincarnation\x18\x03 \x01(\tR\vincarnation2\x80\r\n" +
 	"\aControl\x12D\n" +
 	"\aVersion\x12\x1b.distorch.v1.VersionRequest\x1a\x1c.distorch.v1.VersionResponse\x12P\n" +
 	"\vCreateToken\x12\x1f.distorch.v1.CreateTokenRequest\x1a .distorch.v1.CreateTokenResponse\x12M\n" +
 	"\n" +
 	"ListTokens\x12\x1e.distorch.v1.ListTokensRequest\x1a\x1f.distorch.v1.ListTokensResponse\x12P\n" +
-	"\vRevokeToken\x12\x1f.distorch.v1.RevokeTokenRequest\x1a .distorch.v1.RevokeTokenResponse\x12J\n" +
+	"\vRevokeToken\x12\x1f.distorch.v1.RevokeTokenRequest\x1a .distorch.v1.RevokeTokenResponse\x12P\n" +
+	"\vResumeToken\x12\x1f.distorch.v1.ResumeTokenRequest\x1a .distorch.v1.ResumeTokenResponse\x12J\n" +
 	"\tListNodes\x12\x1d.distorch.v1.ListNodesRequest\x1a\x1e.distorch.v1.ListNodesResponse\x12E\n" +
 	"\vMeasureLink\x12\x1f.distorch.v1.MeasureLinkRequest\x1a\x15.distorch.v1.PeerLink\x12G\n" +
 	"\bDiagnose\x12\x1c.distorch.v1.DiagnoseRequest\x1a\x1d.distorch.v1.DiagnoseResponse\x12;\n" +
@@ -11983,7 +12098,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 124)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 126)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -12048,104 +12163,106 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*ListTokensResponse)(nil),        // 60: distorch.v1.ListTokensResponse
 	(*RevokeTokenRequest)(nil),        // 61: distorch.v1.RevokeTokenRequest
 	(*RevokeTokenResponse)(nil),       // 62: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 63: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 64: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 65: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 66: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 67: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 68: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 69: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 70: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 71: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 72: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 73: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 74: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 75: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 76: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 77: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 78: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 79: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 80: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 81: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 82: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 83: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 84: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 85: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 86: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 87: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 88: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 89: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 90: distorch.v1.PlanRequest
-	(*StreamPlanOptions)(nil),         // 91: distorch.v1.StreamPlanOptions
-	(*PlanOptions)(nil),               // 92: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 93: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 94: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 95: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 96: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 97: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 98: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 99: distorch.v1.TierStats
-	(*StageStats)(nil),                // 100: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 101: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 102: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 103: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 104: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 105: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 106: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 107: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 108: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 109: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 110: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 111: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 112: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 113: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 114: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 115: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 116: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 117: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 118: distorch.v1.EventsResponse
-	nil,                               // 119: distorch.v1.Workload.DimsEntry
-	nil,                               // 120: distorch.v1.Rates.DequantiseBytesPerSecondEntry
-	nil,                               // 121: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 122: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 123: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 124: distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	nil,                               // 125: distorch.v1.Plan.KernelsEntry
-	nil,                               // 126: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 127: google.protobuf.Duration
-	(*Model)(nil),                     // 128: distorch.v1.Model
-	(*NodeFault)(nil),                 // 129: distorch.v1.NodeFault
+	(*ResumeTokenRequest)(nil),        // 63: distorch.v1.ResumeTokenRequest
+	(*ResumeTokenResponse)(nil),       // 64: distorch.v1.ResumeTokenResponse
+	(*ListNodesRequest)(nil),          // 65: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 66: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 67: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 68: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 69: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 70: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 71: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 72: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 73: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 74: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 75: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 76: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 77: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 78: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 79: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 80: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 81: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 82: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 83: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 84: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 85: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 86: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 87: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 88: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 89: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 90: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 91: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 92: distorch.v1.PlanRequest
+	(*StreamPlanOptions)(nil),         // 93: distorch.v1.StreamPlanOptions
+	(*PlanOptions)(nil),               // 94: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 95: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 96: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 97: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 98: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 99: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 100: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 101: distorch.v1.TierStats
+	(*StageStats)(nil),                // 102: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 103: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 104: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 105: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 106: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 107: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 108: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 109: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 110: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 111: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 112: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 113: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 114: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 115: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 116: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 117: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 118: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 119: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 120: distorch.v1.EventsResponse
+	nil,                               // 121: distorch.v1.Workload.DimsEntry
+	nil,                               // 122: distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	nil,                               // 123: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 124: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 125: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 126: distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	nil,                               // 127: distorch.v1.Plan.KernelsEntry
+	nil,                               // 128: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 129: google.protobuf.Duration
+	(*Model)(nil),                     // 130: distorch.v1.Model
+	(*NodeFault)(nil),                 // 131: distorch.v1.NodeFault
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	119, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	121, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
-	120, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	122, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
 	4,   // 3: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 4: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	10,  // 5: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	9,   // 6: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	8,   // 7: distorch.v1.Device.kernels:type_name -> distorch.v1.KernelTrial
 	7,   // 8: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	121, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	123, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	14,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	15,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
 	13,  // 12: distorch.v1.NodeRecord.pause:type_name -> distorch.v1.NodePause
-	70,  // 13: distorch.v1.NodeRecord.problems:type_name -> distorch.v1.Finding
+	72,  // 13: distorch.v1.NodeRecord.problems:type_name -> distorch.v1.Finding
 	12,  // 14: distorch.v1.NodeRecord.direct_jobs:type_name -> distorch.v1.DirectJobs
-	127, // 15: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	127, // 16: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	129, // 15: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	129, // 16: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	16,  // 17: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	127, // 18: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	127, // 19: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	128, // 20: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	129, // 18: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	129, // 19: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	130, // 20: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	22,  // 21: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	122, // 22: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	124, // 22: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	29,  // 23: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	28,  // 24: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	25,  // 25: distorch.v1.HolderRecord.names:type_name -> distorch.v1.FileName
 	27,  // 26: distorch.v1.FileNameHistory.uses:type_name -> distorch.v1.FileNameUse
 	29,  // 27: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	123, // 28: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	125, // 28: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
 	33,  // 29: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
 	3,   // 30: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
 	30,  // 31: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
@@ -12169,8 +12286,8 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	47,  // 49: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
 	41,  // 50: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
 	42,  // 51: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	124, // 52: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
-	125, // 53: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	126, // 52: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	127, // 53: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
 	32,  // 54: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
 	48,  // 55: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
 	47,  // 56: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
@@ -12178,110 +12295,113 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	50,  // 58: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
 	1,   // 59: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
 	54,  // 60: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	127, // 61: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	127, // 62: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	127, // 63: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	129, // 61: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	129, // 62: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	129, // 63: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
 	56,  // 64: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 65: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	17,  // 66: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	65,  // 67: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	70,  // 68: distorch.v1.NodeStatus.problems:type_name -> distorch.v1.Finding
-	64,  // 69: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	66,  // 70: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 71: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	127, // 72: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	70,  // 73: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	71,  // 74: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	127, // 75: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	127, // 76: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	127, // 77: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	74,  // 78: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	80,  // 79: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	23,  // 80: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	83,  // 81: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	54,  // 82: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	82,  // 83: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	88,  // 84: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	34,  // 85: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	92,  // 86: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	91,  // 87: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
-	47,  // 88: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	93,  // 89: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	34,  // 90: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	34,  // 91: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	34,  // 92: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	34,  // 93: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	47,  // 94: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	53,  // 95: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	100, // 96: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	96,  // 97: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	97,  // 98: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	126, // 99: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	98,  // 100: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	97,  // 101: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	52,  // 102: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	129, // 103: distorch.v1.DeploymentStatus.fault:type_name -> distorch.v1.NodeFault
-	0,   // 104: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	127, // 105: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	127, // 106: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	127, // 107: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 108: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	99,  // 109: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	127, // 110: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	127, // 111: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	101, // 112: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	96,  // 113: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	108, // 114: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	109, // 115: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	109, // 116: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	117, // 117: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	106, // 118: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	57,  // 119: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	59,  // 120: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	61,  // 121: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	63,  // 122: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	68,  // 123: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	69,  // 124: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	73,  // 125: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	76,  // 126: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	78,  // 127: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	81,  // 128: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	84,  // 129: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	86,  // 130: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	90,  // 131: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	94,  // 132: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	102, // 133: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	104, // 134: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	110, // 135: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	112, // 136: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	114, // 137: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	116, // 138: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	107, // 139: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	58,  // 140: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	60,  // 141: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	62,  // 142: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	67,  // 143: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	16,  // 144: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	72,  // 145: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	75,  // 146: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	77,  // 147: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	79,  // 148: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	89,  // 149: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	85,  // 150: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	87,  // 151: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	93,  // 152: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	95,  // 153: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	103, // 154: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	105, // 155: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	111, // 156: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	113, // 157: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	115, // 158: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	118, // 159: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	139, // [139:160] is the sub-list for method output_type
-	118, // [118:139] is the sub-list for method input_type
-	118, // [118:118] is the sub-list for extension type_name
-	118, // [118:118] is the sub-list for extension extendee
-	0,   // [0:118] is the sub-list for field type_name
+	55,  // 65: distorch.v1.ListTokensResponse.join_tokens:type_name -> distorch.v1.TokenRecord
+	11,  // 66: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	17,  // 67: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	67,  // 68: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	72,  // 69: distorch.v1.NodeStatus.problems:type_name -> distorch.v1.Finding
+	66,  // 70: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	68,  // 71: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 72: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	129, // 73: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	72,  // 74: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	73,  // 75: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	129, // 76: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	129, // 77: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	129, // 78: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	76,  // 79: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	82,  // 80: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	23,  // 81: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	85,  // 82: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	54,  // 83: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	84,  // 84: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	90,  // 85: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	34,  // 86: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	94,  // 87: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	93,  // 88: distorch.v1.PlanRequest.stream:type_name -> distorch.v1.StreamPlanOptions
+	47,  // 89: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	95,  // 90: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	34,  // 91: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	34,  // 92: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	34,  // 93: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	34,  // 94: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	47,  // 95: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	53,  // 96: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	102, // 97: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	98,  // 98: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	99,  // 99: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	128, // 100: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	100, // 101: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	99,  // 102: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	52,  // 103: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	131, // 104: distorch.v1.DeploymentStatus.fault:type_name -> distorch.v1.NodeFault
+	0,   // 105: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	129, // 106: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	129, // 107: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	129, // 108: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 109: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	101, // 110: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	129, // 111: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	129, // 112: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	103, // 113: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	98,  // 114: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	110, // 115: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	111, // 116: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	111, // 117: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	119, // 118: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	108, // 119: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	57,  // 120: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	59,  // 121: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	61,  // 122: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	63,  // 123: distorch.v1.Control.ResumeToken:input_type -> distorch.v1.ResumeTokenRequest
+	65,  // 124: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	70,  // 125: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	71,  // 126: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	75,  // 127: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	78,  // 128: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	80,  // 129: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	83,  // 130: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	86,  // 131: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	88,  // 132: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	92,  // 133: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	96,  // 134: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	104, // 135: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	106, // 136: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	112, // 137: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	114, // 138: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	116, // 139: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	118, // 140: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	109, // 141: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	58,  // 142: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	60,  // 143: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	62,  // 144: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	64,  // 145: distorch.v1.Control.ResumeToken:output_type -> distorch.v1.ResumeTokenResponse
+	69,  // 146: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	16,  // 147: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	74,  // 148: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	77,  // 149: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	79,  // 150: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	81,  // 151: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	91,  // 152: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	87,  // 153: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	89,  // 154: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	95,  // 155: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	97,  // 156: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	105, // 157: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	107, // 158: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	113, // 159: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	115, // 160: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	117, // 161: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	120, // 162: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	141, // [141:163] is the sub-list for method output_type
+	119, // [119:141] is the sub-list for method input_type
+	119, // [119:119] is the sub-list for extension type_name
+	119, // [119:119] is the sub-list for extension extendee
+	0,   // [0:119] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -12298,7 +12418,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   124,
+			NumMessages:   126,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

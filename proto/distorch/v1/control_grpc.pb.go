@@ -29,6 +29,7 @@ const (
 	Control_CreateToken_FullMethodName       = "/distorch.v1.Control/CreateToken"
 	Control_ListTokens_FullMethodName        = "/distorch.v1.Control/ListTokens"
 	Control_RevokeToken_FullMethodName       = "/distorch.v1.Control/RevokeToken"
+	Control_ResumeToken_FullMethodName       = "/distorch.v1.Control/ResumeToken"
 	Control_ListNodes_FullMethodName         = "/distorch.v1.Control/ListNodes"
 	Control_MeasureLink_FullMethodName       = "/distorch.v1.Control/MeasureLink"
 	Control_Diagnose_FullMethodName          = "/distorch.v1.Control/Diagnose"
@@ -56,9 +57,10 @@ const (
 type ControlClient interface {
 	Version(ctx context.Context, in *VersionRequest, opts ...grpc.CallOption) (*VersionResponse, error)
 	CreateToken(ctx context.Context, in *CreateTokenRequest, opts ...grpc.CallOption) (*CreateTokenResponse, error)
-	// ListTokens and RevokeToken are of the endpoint's clients.
 	ListTokens(ctx context.Context, in *ListTokensRequest, opts ...grpc.CallOption) (*ListTokensResponse, error)
 	RevokeToken(ctx context.Context, in *RevokeTokenRequest, opts ...grpc.CallOption) (*RevokeTokenResponse, error)
+	// ResumeToken ends the suspension of a client's token after a restore.
+	ResumeToken(ctx context.Context, in *ResumeTokenRequest, opts ...grpc.CallOption) (*ResumeTokenResponse, error)
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	// MeasureLink takes about two seconds. It is refused while runs are open there.
 	MeasureLink(ctx context.Context, in *MeasureLinkRequest, opts ...grpc.CallOption) (*PeerLink, error)
@@ -127,6 +129,16 @@ func (c *controlClient) RevokeToken(ctx context.Context, in *RevokeTokenRequest,
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RevokeTokenResponse)
 	err := c.cc.Invoke(ctx, Control_RevokeToken_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *controlClient) ResumeToken(ctx context.Context, in *ResumeTokenRequest, opts ...grpc.CallOption) (*ResumeTokenResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ResumeTokenResponse)
+	err := c.cc.Invoke(ctx, Control_ResumeToken_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -338,9 +350,10 @@ type Control_EventsClient = grpc.ServerStreamingClient[EventsResponse]
 type ControlServer interface {
 	Version(context.Context, *VersionRequest) (*VersionResponse, error)
 	CreateToken(context.Context, *CreateTokenRequest) (*CreateTokenResponse, error)
-	// ListTokens and RevokeToken are of the endpoint's clients.
 	ListTokens(context.Context, *ListTokensRequest) (*ListTokensResponse, error)
 	RevokeToken(context.Context, *RevokeTokenRequest) (*RevokeTokenResponse, error)
+	// ResumeToken ends the suspension of a client's token after a restore.
+	ResumeToken(context.Context, *ResumeTokenRequest) (*ResumeTokenResponse, error)
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	// MeasureLink takes about two seconds. It is refused while runs are open there.
 	MeasureLink(context.Context, *MeasureLinkRequest) (*PeerLink, error)
@@ -386,6 +399,9 @@ func (UnimplementedControlServer) ListTokens(context.Context, *ListTokensRequest
 }
 func (UnimplementedControlServer) RevokeToken(context.Context, *RevokeTokenRequest) (*RevokeTokenResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RevokeToken not implemented")
+}
+func (UnimplementedControlServer) ResumeToken(context.Context, *ResumeTokenRequest) (*ResumeTokenResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ResumeToken not implemented")
 }
 func (UnimplementedControlServer) ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListNodes not implemented")
@@ -527,6 +543,24 @@ func _Control_RevokeToken_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ControlServer).RevokeToken(ctx, req.(*RevokeTokenRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Control_ResumeToken_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ResumeTokenRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ControlServer).ResumeToken(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Control_ResumeToken_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ControlServer).ResumeToken(ctx, req.(*ResumeTokenRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -838,6 +872,10 @@ var Control_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RevokeToken",
 			Handler:    _Control_RevokeToken_Handler,
+		},
+		{
+			MethodName: "ResumeToken",
+			Handler:    _Control_ResumeToken_Handler,
 		},
 		{
 			MethodName: "ListNodes",

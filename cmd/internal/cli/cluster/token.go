@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -16,7 +15,6 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
-	"github.com/distorch/distorch/cmd/internal/output"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -51,7 +49,7 @@ distorch token create --out token.txt
 # Create a connection line for ComfyUI's node pack.
 distorch token create --client comfyui`,
 	})
-	root.AddCommand(newTokenCreate(env), newTokenList(env), newTokenRevoke(env))
+	root.AddCommand(newTokenCreate(env), newTokenList(env), newTokenRevoke(env), newTokenResume(env))
 	return root
 }
 
@@ -166,79 +164,4 @@ func setUses(request *pb.CreateTokenRequest, uses int, given bool) error {
 		request.Uses = uint32(uses)
 	}
 	return nil
-}
-
-// clientView is a client's token, without its secret.
-type clientView struct {
-	Name    string    `json:"name"`
-	Scopes  []string  `json:"scopes"`
-	Created time.Time `json:"created"`
-	Expires time.Time `json:"expires"`
-	Expired bool      `json:"expired"`
-}
-
-func newTokenList(env *cmdutil.Env) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "list",
-		Short: "List the client tokens",
-		Long: `Lists the clients of the HTTPS API with their scopes, creation date and expiry date.
-The dashboard's sessions are listed too, with "page-" in their names. Secrets and join
-tokens are not listed.`,
-		Example: `# List the clients.
-distorch token list
-
-# Print them for a script.
-distorch token list -o json`,
-		Args: cmdutil.Args(0),
-	}
-	cmdutil.AddClientFlags(cmd)
-	format := cmdutil.AddOutputFlag(cmd)
-	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, _ []string) error {
-		answer, err := cmdutil.Call(cmd.Context(), o, "list tokens", o.Control.ListTokens, &pb.ListTokensRequest{})
-		if err != nil {
-			return err
-		}
-		views := []clientView{}
-		for _, c := range answer.Clients {
-			expires := time.Unix(c.ExpiresUnix, 0).UTC()
-			views = append(views, clientView{c.Name, append([]string{}, c.Scopes...), time.Unix(c.CreatedUnix, 0).UTC(), expires, time.Now().After(expires)})
-		}
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, views)
-		}
-		rows := [][]string{}
-		for _, v := range views {
-			expires := v.Expires.Format(time.DateOnly)
-			if v.Expired {
-				expires += " (expired)"
-			}
-			rows = append(rows, []string{v.Name, strings.Join(v.Scopes, ","), v.Created.Format(time.DateOnly), expires})
-		}
-		return output.WriteTable(env.Stdout, []string{"CLIENT", "SCOPES", "CREATED", "EXPIRES"}, rows)
-	})
-	return cmd
-}
-
-func newTokenRevoke(env *cmdutil.Env) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "revoke NAME",
-		Short: "Revoke a client's token",
-		Long: `Revokes the token of a client of the HTTPS API, or ends a session of the dashboard,
-with immediate effect. A client's sessions end with its token.`,
-		Example: `# Revoke a token.
-distorch token revoke comfy
-
-# Then create a new one under the same name.
-distorch token create --client comfy`,
-		Args: cmdutil.Args(1, "NAME"),
-	}
-	cmdutil.AddClientFlags(cmd)
-	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
-		if _, err := cmdutil.Call(cmd.Context(), o, "revoke token", o.Control.RevokeToken, &pb.RevokeTokenRequest{Client: args[0]}); err != nil {
-			return err
-		}
-		_, err := fmt.Fprintf(env.Stdout, "revoked the token of client %s\n", args[0])
-		return err
-	})
-	return cmd
 }

@@ -47,15 +47,16 @@ type backupView struct {
 
 // accessView lists who can use a restored cluster, and who has lost access since the backup.
 type accessView struct {
-	Nodes          []string `json:"nodes"`
-	Clients        []string `json:"clients"`
-	RemovedNodes   []string `json:"removed_nodes,omitempty"`
-	RevokedClients []string `json:"revoked_clients,omitempty"`
+	Nodes            []string `json:"nodes"`
+	Clients          []string `json:"clients"`
+	RemovedNodes     []string `json:"removed_nodes,omitempty"`
+	RevokedClients   []string `json:"revoked_clients,omitempty"`
+	SuspendedClients []string `json:"suspended_clients,omitempty"`
 }
 
 // describeAccess fills v.Access and v.Notes, and returns the lines for people.
 func (v *backupView) describeAccess(a backup.Access) string {
-	v.Access = &accessView{append([]string{}, a.Nodes...), append([]string{}, a.Clients...), a.RemovedNodes, a.RevokedClients}
+	v.Access = &accessView{append([]string{}, a.Nodes...), append([]string{}, a.Clients...), a.RemovedNodes, a.RevokedClients, a.SuspendedClients}
 	list := func(names []string) string { return cmp.Or(output.Clean(strings.Join(names, ", ")), "none") }
 	text := fmt.Sprintf("machines with access: %s\nclients with access: %s\n", list(a.Nodes), list(a.Clients))
 	if len(a.RemovedNodes) > 0 {
@@ -64,9 +65,14 @@ func (v *backupView) describeAccess(a backup.Access) string {
 	if len(a.RevokedClients) > 0 {
 		text += "clients that stay revoked: " + list(a.RevokedClients) + "\n"
 	}
+	if len(a.SuspendedClients) > 0 {
+		text += "clients that are suspended: " + list(a.SuspendedClients) + "\n"
+		v.Notes = append(v.Notes, "the suspended clients may have been revoked after the backup; "+
+			"start distorch, and run `distorch token resume NAME...` for those that should have access")
+	}
 	if !a.Compared {
-		v.Notes = append(v.Notes, "this directory had no readable state of the cluster, so access that was withdrawn after the backup may be back; "+
-			"check the lists, and use `distorch token revoke NAME` and `distorch nodes remove NAME`")
+		v.Notes = append(v.Notes, "this directory had no state of the cluster from after the backup, so machines that were removed since may be back; "+
+			"check the list, and use `distorch nodes remove NAME`")
 	}
 	return text
 }
@@ -236,8 +242,9 @@ would split the cluster.
 Nodes reconnect by themselves if the coordinator has its old address. Earlier join
 tokens become invalid, and machines that joined after the backup must join again.
 Removed machines and revoked clients stay locked out if the data directory still has a
-record of that. Nodes also report the removals that they know. The command lists the
-machines and clients that have access afterwards.`,
+record of that. Nodes also report the removals that they know. Without a state from
+after the backup, all client tokens are suspended until "distorch token resume". The
+command lists the machines and clients that have access afterwards.`,
 		Example: `# Restore a backup.
 distorch restore cluster.distorch
 

@@ -3,7 +3,7 @@
 
 import { address } from "../router";
 import { type SignedOutReason, signedOutReason } from "../state/session";
-import { pendingSignIn, signIn } from "../state/signin";
+import { lastSessionName, pendingSignIn, signIn } from "../state/signin";
 import { Brand, Card, Command, Failure, Loading, PageHead } from "../ui";
 
 const SCREENS: Record<SignedOutReason | "damaged_link", [title: string, answer: string]> = {
@@ -12,6 +12,11 @@ const SCREENS: Record<SignedOutReason | "damaged_link", [title: string, answer: 
   link_refused: ["This link was used or has expired", "A link works once, within two minutes."],
   expired: ["Your session has expired", "The cluster keeps running. A new link signs you in again."],
   revoked: ["Your session was revoked", "The coordinator no longer accepts this tab's token."],
+  signing_out: ["Signing out", "This tab has forgotten its token, and waits for the coordinator to revoke it."],
+  still_valid: [
+    "Your session could not be revoked",
+    "This tab has forgotten its token, but the coordinator did not confirm. A copy works until the session expires.",
+  ],
   signed_out: ["You are signed out", "The cluster keeps running. A new link signs you in again."],
 };
 
@@ -42,6 +47,12 @@ function Instructions() {
   return (
     <>
       <PageHead title={title} answer={answer} />
+      {reason === "still_valid" && (
+        <>
+          <p>To revoke it, run this on the coordinator's machine:</p>
+          <Command command={`distorch token revoke ${lastSessionName.value ?? "NAME"}`} />
+        </>
+      )}
       <p>For a new link, run this on the coordinator's machine:</p>
       <Command command={isLoopback ? "distorch open" : `distorch open --url ${base}`} />
       {isLoopback && (

@@ -5,13 +5,16 @@ import { signal } from "@preact/signals";
 import type { Scope } from "../api.gen";
 
 export interface Session {
+  /** Missing in a session that an earlier release has stored. */
+  name?: string;
   token: string;
   scopes: Scope[];
   expires: string;
 }
 
 /** Why the page has no session. */
-export type SignedOutReason = "no_link" | "link_refused" | "expired" | "revoked" | "signed_out";
+export type SignedOutReason =
+  "no_link" | "link_refused" | "expired" | "revoked" | "signing_out" | "signed_out" | "still_valid";
 
 // Cookies would also be sent to other ports of this host, such as ComfyUI's. sessionStorage is per origin and tab.
 const STORAGE_KEY = "distorch.session";

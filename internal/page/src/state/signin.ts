@@ -4,12 +4,15 @@
 import { signal } from "@preact/signals";
 import { readAddress, replaceAddress } from "../router";
 import { ApiError, request } from "./api";
-import { endSession, type Session, session, setSession } from "./session";
+import { endSession, type Session, session, setSession, signedOutReason } from "./session";
 
 /** The sign-in in progress. It has an error if the coordinator could not be asked. */
 export const pendingSignIn = signal<{ code: string; error?: unknown } | undefined>(undefined);
 
-const SIGN_IN_TIMEOUT_MS = 15_000;
+/** The name of the session that this tab has signed out of. */
+export const lastSessionName = signal<string | undefined>(undefined);
+
+const TIMEOUT_MS = 15_000;
 
 /** Follows the address bar. A one-time code is removed from it at once, and exchanged for a session. */
 export function followAddress(): void {
@@ -26,7 +29,7 @@ export function followAddress(): void {
 export async function signIn(code: string): Promise<void> {
   pendingSignIn.value = { code };
   try {
-    setSession(await request<Session>("POST", "/v1/session", { code }, AbortSignal.timeout(SIGN_IN_TIMEOUT_MS)));
+    setSession(await request<Session>("POST", "/v1/session", { code }, AbortSignal.timeout(TIMEOUT_MS)));
   } catch (error) {
     if (!(error instanceof ApiError && error.status === 401)) {
       pendingSignIn.value = { code, error };
@@ -37,8 +40,14 @@ export async function signIn(code: string): Promise<void> {
   pendingSignIn.value = undefined;
 }
 
-/** Revokes the token. The page forgets it even if the coordinator is unreachable. */
-export function signOut(): void {
-  request("DELETE", "/v1/session").catch(() => undefined);
-  endSession("signed_out");
+/** Revokes the token. The page forgets it at once, and reports it as still valid unless the coordinator confirms. */
+export async function signOut(): Promise<void> {
+  const isRevoked = request("DELETE", "/v1/session", undefined, AbortSignal.timeout(TIMEOUT_MS)).then(
+    () => true,
+    (error) => error instanceof ApiError && error.status === 401,
+  );
+  lastSessionName.value = session.peek()?.name;
+  endSession("signing_out");
+  const outcome = (await isRevoked) ? "signed_out" : "still_valid";
+  if (signedOutReason.peek() === "signing_out") signedOutReason.value = outcome;
 }

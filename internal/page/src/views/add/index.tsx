@@ -184,7 +184,10 @@ function Commands({ invite, system }: { invite: Invite; system: string | null })
         </small>
       </div>
       <div class="row-wrap add-secret">
-        <p>The command contains a secret. It admits one machine, until {clock(invite.expires, now.value)}.</p>
+        <p>
+          The command contains a secret. It admits one machine, until {clock(invite.expires, now.value)} or until you
+          create a new command.
+        </p>
         <CreateButton label="New command" look="small" />
       </div>
     </div>

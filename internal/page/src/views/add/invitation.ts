@@ -19,8 +19,10 @@ export interface Invitation {
 /** The open invitation. It lives outside the view, so that it survives a visit to another view. */
 export const invitation = signal<Invitation | undefined>(undefined);
 
-/** Creates an invitation in place of the open one. */
+/** Revokes the open invitation, and creates another. If the first step fails, the open one stays on the screen. */
 export async function createInvitation(): Promise<void> {
+  const previous = invitation.peek();
+  if (previous?.status.state === "waiting") await request("DELETE", `/v1/invites/${previous.invite.id}`);
   const invite = await request<Invite>("POST", "/v1/invites");
   invitation.value = { invite, status: { state: "waiting", expires: invite.expires }, since: now.peek() };
 }
@@ -37,7 +39,9 @@ export function usePolling(): unknown {
       try {
         const status = await request<InviteStatus>("GET", `/v1/invites/${current.invite.id}`, undefined, stop.signal);
         setError(undefined);
-        if (status.state !== "waiting") invitation.value = { ...current, status, since: now.peek() };
+        // A late answer about a replaced invitation must not hide its successor.
+        const isCurrent = invitation.peek() === current;
+        if (isCurrent && status.state !== "waiting") invitation.value = { ...current, status, since: now.peek() };
       } catch (failure) {
         if (!stop.signal.aborted) setError(failure);
       }
