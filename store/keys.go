@@ -33,6 +33,7 @@ import (
 //	measured/<name>            a coordinator, for that agent; agents cannot read them
 //	cluster/id                 a coordinator, by Own, where the etcd is not its own; agents cannot read it
 //	cluster/restored           a restore, by Renew; agents cannot read it
+//	cluster/storage-version    a coordinator, by a migration; agents cannot read it
 //	cordons/<id>               a coordinator; agents cannot read them
 //	coordinators/<id>          that coordinator; agents cannot read them
 //	blames/<node>/<peer or ->  a coordinator, for a while; agents cannot read them

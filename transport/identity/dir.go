@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/oserror"
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
@@ -79,7 +80,8 @@ func (c Cluster) validate() error {
 // files are complete.
 type Dir struct{ path string }
 
-// OpenDir returns the data directory at path, and creates it if necessary.
+// OpenDir returns the data directory at path, and creates it if necessary. It refuses a directory with a
+// higher storage version.
 func OpenDir(path string) (Dir, error) {
 	if err := os.MkdirAll(path, directoryMode); err != nil {
 		return Dir{}, fmt.Errorf("data directory: %w", err)
@@ -87,6 +89,10 @@ func OpenDir(path string) (Dir, error) {
 	abs, err := filepath.Abs(path)
 	if err != nil {
 		return Dir{}, fmt.Errorf("data directory %s: %w", path, err)
+	}
+	// The callers have better advice for the directory of another user.
+	if _, err := storageversion.ReadDir(abs); err != nil && !errors.Is(err, fs.ErrPermission) {
+		return Dir{}, err
 	}
 	return Dir{path: abs}, nil
 }

@@ -35,6 +35,7 @@ import (
 	"github.com/distorch/distorch/coordinator/web"
 	"github.com/distorch/distorch/internal/base/awake"
 	"github.com/distorch/distorch/internal/base/spool"
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -155,6 +156,11 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	c.started(waitingForState)
 	etcd, st, stop, err := c.state(ctx, ca, members)
 	defer func() { err = errors.Join(err, stop()) }()
+	if err == nil {
+		_, err = ha.AwaitStore(ctx, c.Log, func(ctx context.Context) (*store.Store, error) {
+			return st, st.Storage().Migrate(ctx, storageversion.Current, c.Version)
+		})
+	}
 	if err != nil && ctx.Err() != nil {
 		return nil // stopped while it waited
 	}
@@ -341,6 +347,7 @@ func (c Coordinator) started(check func(context.Context) error) {
 func (c Coordinator) serve(ctx context.Context, p parts) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return p.co.Run(gctx) })
+	g.Go(func() error { return p.store.GuardStorageVersion(gctx) })
 	g.Go(func() error { return p.revoked.Run(gctx) })
 	g.Go(func() error { return p.publisher.Run(gctx) })
 	g.Go(func() error { return kubernetes.CollectNodes(gctx, p.api, p.store, c.Log) })

@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/cmd/internal/hostport"
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -61,6 +62,8 @@ type About struct {
 	Coordinators []string  `json:"coordinators"` // where they were reached
 	Version      string    `json:"version"`      // of distorch
 	Made         time.Time `json:"made"`
+	// Storage is the record of the data directory. Backups without one have version 1.
+	Storage storageversion.Record `json:"storage"`
 	// Blobs tells whether the file has the queue, history, batches, uploads and user data of the ComfyUI API.
 	Blobs bool `json:"blobs,omitempty"`
 	// BlobsInBucket tells that they are in an S3 bucket instead.
@@ -85,6 +88,9 @@ func WriteContents(ctx context.Context, dir identity.Dir, contents Contents, ver
 		return About{}, err
 	}
 	about := About{Format: format, Cluster: cluster.ID, Coordinators: cluster.Coordinators, Version: version, Made: now.UTC().Truncate(time.Second)}
+	if about.Storage, err = storageversion.ReadDir(dir.Path()); err != nil {
+		return about, err
+	}
 	if creds, err := dir.Load(identity.SlotNode); err == nil {
 		about.Node, about.NodeID = creds.Self().Name, creds.Self().ID
 	}

@@ -19,6 +19,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -64,6 +65,9 @@ func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) 
 	if err != nil {
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
+	if err := wholefile.Bytes(filepath.Join(path, storageversion.File), wholefile.Private, s.Storage.Encode()); err != nil {
+		return nil, err
+	}
 	if !s.State {
 		return s, nil
 	}
@@ -99,6 +103,9 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, known store.Revo
 		return err
 	}
 	look := func() error {
+		if _, err := st.Storage().Read(ctx, storageversion.Current); err != nil {
+			return err
+		}
 		if err := st.Renew(ctx); err != nil {
 			return err
 		}
@@ -172,6 +179,10 @@ func (s *Staged) readAbout(r io.Reader) error {
 	if err := json.NewDecoder(r).Decode(&s.About); err != nil {
 		return fmt.Errorf("%s: %w", aboutName, err)
 	}
+	s.Storage.Version = max(1, s.Storage.Version)
+	if err := s.Storage.Check("it", storageversion.Current); err != nil {
+		return err
+	}
 	if s.Format != format && s.Format != formatWithBlobs {
 		return fmt.Errorf("it has format %d, this build reads up to %d; use the version that made it (%.40s), or a newer one", s.Format, formatWithBlobs, s.Version)
 	}
@@ -220,7 +231,8 @@ func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) 
 	if err := s.adoptBlobs(to); err != nil {
 		return kept, err
 	}
-	for _, name := range names {
+	// The data keeps the backup's storage version, so that the release that made it can start. A newer one migrates it.
+	for _, name := range append([]string{storageversion.File}, names...) {
 		from := filepath.Join(s.Dir.Path(), name)
 		if !exists(from) {
 			continue

@@ -22,6 +22,7 @@ import (
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/workfile"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -44,7 +45,7 @@ var createdFiles = []fileGroup{
 		"removed.json", "removals.pb", "join-token", "etcd", "etcd.removed-*", "leading", "copies", "history", "results", ".snapshot-*", ".restore-*",
 		"calibration", "content", "guest-scratch", "guest-kernels", "recent.log", "agent.json", "health.json", SavedFlagsFile, "paused", "pause-status.json",
 		workfile.Name, pausefile.IgnoreGamesName, backup.OthersFile, advertise.CoordinatorFile, advertise.AgentFile,
-		advertise.PortsFile, "before-restore-*", "etcd.damaged-*", damagedFlagsFile,
+		advertise.PortsFile, "before-restore-*", "etcd.damaged-*", damagedFlagsFile, storageversion.File,
 	}, daemonLocks)},
 }
 

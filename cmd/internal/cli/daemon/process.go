@@ -25,6 +25,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/service"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/oserror"
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -116,14 +117,17 @@ type process struct {
 	done    chan struct{}
 }
 
-// openProcess locks the data directory for the given components and starts the health endpoint. The
-// caller must call close.
+// openProcess migrates the data directory, locks it for the given components, and starts the health
+// endpoint. The caller must call close.
 func openProcess(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log *slog.Logger, parts ...string) (*process, error) {
 	if err := cfg.CheckState(); err != nil {
 		return nil, cmdutil.UsageError(err)
 	}
 	dir, err := identity.OpenDir(cfg.DataDir)
 	if err != nil {
+		return nil, err
+	}
+	if err := migrateDir(ctx, dir, storageversion.Current, env.Version); err != nil {
 		return nil, err
 	}
 	r := &process{dir: dir, log: log, metrics: metrics.New(env.Version), stop: func() {}, done: make(chan struct{})}
