@@ -18,6 +18,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/daemon"
+	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/service"
 	"github.com/distorch/distorch/placement/cluster"
 )
@@ -75,7 +76,10 @@ func runWithSignals(version string) int {
 		signal.Notify(signals, syscall.SIGHUP) // the terminal was closed
 	}
 	defer signal.Stop(signals)
-	env := &cmdutil.Env{Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr, Version: version}
+	env := &cmdutil.Env{Stdin: os.Stdin, Stdout: os.Stdout, Stderr: output.Filter(os.Stderr), Version: version}
+	if output.IsTerminal(os.Stdout) { // A pipe or a file may get a backup or a video.
+		env.Stdout = output.Filter(os.Stdout)
+	}
 	go func() {
 		cancel(cmdutil.InterruptedError{Signal: awaitInterrupt(signals, env, daemon.IsSupervised())})
 		if _, ok := <-signals; ok {

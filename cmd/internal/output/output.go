@@ -16,7 +16,6 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
-	"unicode"
 
 	"github.com/distorch/distorch/internal/base/edits"
 )
@@ -116,20 +115,6 @@ func WriteTable(w io.Writer, header []string, rows [][]string) error {
 		}
 	}
 	return tw.Flush()
-}
-
-// Clean makes text of another machine safe for a terminal: one line, no
-// control characters, and none that turn the direction of writing.
-func Clean(s string) string {
-	return strings.Map(func(r rune) rune {
-		switch {
-		case r == '\n' || r == '\t':
-			return ' '
-		case r < ' ' || r == 0x7f || r >= 0x80 && r < 0xa0, unicode.Is(unicode.Bidi_Control, r):
-			return '?'
-		}
-		return r
-	}, s)
 }
 
 // Seconds shows a time with three digits: "1.24 s", "38.1 ms".

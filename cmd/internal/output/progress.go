@@ -6,13 +6,10 @@ package output
 import (
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"sync"
 	"time"
 	"unicode/utf8"
-
-	"golang.org/x/term"
 )
 
 const (
@@ -38,8 +35,7 @@ type Progress struct {
 
 // NewProgress writes to w, which is a terminal or is not.
 func NewProgress(w io.Writer) *Progress {
-	f, ok := w.(*os.File)
-	return &Progress{w: w, terminal: ok && term.IsTerminal(int(f.Fd())), now: time.Now, tenth: -1}
+	return &Progress{w: Unfiltered(w), terminal: IsTerminal(w), now: time.Now, tenth: -1}
 }
 
 // Terminal reports whether progress is drawn as a bar.
@@ -50,7 +46,7 @@ func (p *Progress) Line(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.clear()
-	p.print(fmt.Sprintf(format, args...) + "\n")
+	p.print(CleanLines(fmt.Sprintf(format, args...)) + "\n")
 }
 
 // Step says that done of total parts of the work named label are done; note is
@@ -58,6 +54,7 @@ func (p *Progress) Line(format string, args ...any) {
 func (p *Progress) Step(label string, done, total int64, note string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	label, note = Clean(label), Clean(note)
 	if label != p.label {
 		p.clear()
 		p.label, p.tenth = label, -1
@@ -99,7 +96,7 @@ func (p *Progress) Instead(text string) bool {
 	if !p.terminal || columns > 0 && wide >= columns {
 		return false
 	}
-	p.draw(text, wide)
+	p.draw(Clean(text), wide)
 	return true
 }
 

@@ -23,8 +23,8 @@ type Screen struct {
 
 // NewScreen writes to w, which is a terminal or is not.
 func NewScreen(w io.Writer) *Screen {
-	s := &Screen{w: w}
-	if f, ok := w.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+	s := &Screen{w: Unfiltered(w)}
+	if f, ok := s.w.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		s.size = func() (int, int) {
 			columns, rows, err := term.GetSize(int(f.Fd()))
 			if err != nil {
@@ -41,7 +41,7 @@ func (s *Screen) Terminal() bool { return s.size != nil }
 
 // Show shows a text of whole lines.
 func (s *Screen) Show(text string) error {
-	before := ""
+	text, before := CleanLines(text), ""
 	if s.size != nil && s.last != "" {
 		columns, rows := s.size()
 		if n := linesOn(s.last, columns); rows == 0 || n < rows {

@@ -28,7 +28,7 @@ type Sized struct {
 
 // Columns returns the terminal's width, or 0 if w is not a terminal.
 func Columns(w io.Writer) int {
-	switch w := w.(type) {
+	switch w := Unfiltered(w).(type) {
 	case Sized:
 		return w.Columns
 	case *os.File:

@@ -15,9 +15,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/setup"
 )
 
@@ -42,15 +42,10 @@ func runSupervised(cmd *cobra.Command, env *cmdutil.Env, joinFile string, serve 
 		return runAsChild(cmd, env, serve)
 	}
 	program, err := os.Executable()
-	if err != nil || !isTerminal(env.Stdin) && !isTerminal(env.Stderr) || slices.ContainsFunc([]string{joinFile, env.ConfigFile}, isReadableOnce) {
+	if err != nil || !output.IsTerminal(env.Stdin) && !output.IsTerminal(env.Stderr) || slices.ContainsFunc([]string{joinFile, env.ConfigFile}, isReadableOnce) {
 		return serve()
 	}
 	return supervise(cmd.Context(), env, program, os.Args[1:])
-}
-
-func isTerminal(stream any) bool {
-	f, ok := stream.(*os.File)
-	return ok && term.IsTerminal(int(f.Fd()))
 }
 
 // isReadableOnce reports whether a path means standard input or a pipe, which a restarted child could not read.
@@ -87,7 +82,7 @@ func supervise(ctx context.Context, env *cmdutil.Env, program string, args []str
 // runChild returns the exit code of one run, and whether the child was asked to stop.
 func runChild(ctx context.Context, env *cmdutil.Env, drain <-chan struct{}, program string, args []string) (code int, isStopped bool, err error) {
 	child := exec.CommandContext(ctx, program, args...)
-	child.Env, child.Stdout, child.Stderr = append(os.Environ(), supervisedVariable+"=1"), env.Stdout, env.Stderr
+	child.Env, child.Stdout, child.Stderr = append(os.Environ(), supervisedVariable+"=1"), output.Unfiltered(env.Stdout), output.Unfiltered(env.Stderr)
 	input, err := child.StdinPipe()
 	if err != nil {
 		return 0, false, err

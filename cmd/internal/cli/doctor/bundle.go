@@ -11,13 +11,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"time"
-
-	"golang.org/x/term"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -174,8 +171,8 @@ func (c *reportCommand) writeBundle(file *cmdutil.OutFile, selfTest *reportView)
 
 // confirm asks on a terminal whether to write the bundle. A script is not asked.
 func (c *reportCommand) confirm(path string) (bool, error) {
-	in, ok := c.env.Stdin.(*os.File)
-	if !ok || !term.IsTerminal(int(in.Fd())) || !output.NewProgress(c.env.Stderr).Terminal() {
+	in := c.env.Stdin
+	if !output.IsTerminal(in) || !output.IsTerminal(c.env.Stderr) {
 		return true, nil
 	}
 	fmt.Fprintf(c.env.Stderr, "Write these files to %s? [Y/n] ", path)

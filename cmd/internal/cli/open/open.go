@@ -116,7 +116,7 @@ func (c *openCommand) run(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintf(c.Stderr, "%sScan the code within two minutes. The phone may only watch, and its traffic is not encrypted.\n", qr)
+	_, err = fmt.Fprintf(output.Unfiltered(c.Stderr), "%sScan the code within two minutes. The phone may only watch, and its traffic is not encrypted.\n", qr)
 	return err
 }
 

@@ -12,7 +12,6 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/cli/stream"
 	"github.com/distorch/distorch/cmd/internal/output"
 )
 
@@ -35,12 +34,12 @@ type console struct {
 // newConsole returns a console on env's streams. With details, other code prints too, so there is
 // no status line.
 func newConsole(env *cmdutil.Env, details bool) *console {
-	c := &console{out: cmdutil.Printer{W: env.Stdout}}
-	if !stream.IsTerminal(env.Stdout) || os.Getenv("TERM") == "dumb" {
+	c := &console{out: cmdutil.Printer{W: output.Unfiltered(env.Stdout)}}
+	if !output.IsTerminal(env.Stdout) || os.Getenv("TERM") == "dumb" {
 		return c
 	}
-	if stream.IsTerminal(env.Stderr) && !details {
-		c.status = env.Stderr
+	if output.IsTerminal(env.Stderr) && !details {
+		c.status = output.Unfiltered(env.Stderr)
 	}
 	// Windows Terminal sets WT_SESSION. The older console prints escape sequences literally.
 	c.hasColour = os.Getenv("NO_COLOR") == "" && (runtime.GOOS != "windows" || os.Getenv("WT_SESSION") != "")
@@ -49,7 +48,7 @@ func newConsole(env *cmdutil.Env, details bool) *console {
 
 func (c *console) showStatus(format string, args ...any) {
 	if c.status != nil {
-		text := indent + fmt.Sprintf(format, args...) + " ..."
+		text := indent + output.Clean(fmt.Sprintf(format, args...)) + " ..."
 		c.statusWidth = max(c.statusWidth, len(text))
 		fmt.Fprintf(c.status, "\r%-*s", c.statusWidth, text)
 	}
@@ -77,7 +76,7 @@ func (c *console) printLine(format string, args ...any) {
 
 // printHeading prints wrapped text, in bold if the terminal has colour.
 func (c *console) printHeading(text string) {
-	for _, line := range output.Wrap(text, textWidth) {
+	for _, line := range output.Wrap(output.CleanLines(text), textWidth) {
 		if c.hasColour {
 			line = "\x1b[1m" + line + "\x1b[0m"
 		}

@@ -66,7 +66,7 @@ func (s *localCluster) playTour(ctx context.Context, request *pb.StartStreamRequ
 	tour := []string{streamdemo.Prompt, "yellow down", "green left", "blue up"}
 	length := uint64(len(tour) * framesPerPrompt)
 	request.Record = true
-	if stream.IsTerminal(s.env.Stdin) && stream.IsTerminal(s.env.Stderr) {
+	if output.IsTerminal(s.env.Stdin) && output.IsTerminal(s.env.Stderr) {
 		s.progress.Line("Type a prompt and press Enter. Ctrl-C stops.")
 	} else {
 		request.Spec.Frames = length

@@ -38,16 +38,10 @@ type display struct {
 	shown   time.Time
 }
 
-// IsTerminal reports whether a reader or writer is a terminal.
-func IsTerminal(stream any) bool {
-	f, ok := stream.(*os.File)
-	return ok && term.IsTerminal(int(f.Fd()))
-}
-
 func newDisplay(w io.Writer, canType bool) *display {
-	d := &display{w: w}
-	if IsTerminal(w) && os.Getenv("TERM") != "dumb" {
-		d.terminal, _ = w.(*os.File)
+	d := &display{w: output.Unfiltered(w)}
+	if output.IsTerminal(w) && os.Getenv("TERM") != "dumb" {
+		d.terminal, _ = d.w.(*os.File)
 		if canType {
 			d.label = inputLabel
 		}

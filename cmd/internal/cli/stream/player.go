@@ -56,7 +56,7 @@ func (p *Player) Start(ctx context.Context, request *pb.StartStreamRequest) erro
 
 // play watches a stream, and sends each line of input as a prompt. Input may be nil.
 func (p *Player) play(ctx context.Context, request *pb.WatchStreamRequest, input io.Reader) error {
-	p.display, p.digest = newDisplay(p.Env.Stderr, IsTerminal(input)), sha256.New()
+	p.display, p.digest = newDisplay(p.Env.Stderr, output.IsTerminal(input)), sha256.New()
 	watching, cancel := context.WithCancel(ctx)
 	var prompts sync.WaitGroup
 	prompts.Go(func() { p.sendPrompts(watching, request.Name, input) })

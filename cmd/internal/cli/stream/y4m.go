@@ -14,6 +14,7 @@ import (
 	"syscall"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/base/oserror"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -50,7 +51,7 @@ func (p *Player) withVideo(path string, play func() error) (err error) {
 			}
 		}()
 	}
-	if IsTerminal(v.w) {
+	if output.IsTerminal(v.w) {
 		return cmdutil.UsageError(fmt.Errorf("--out %s would write binary video to the terminal; add `| ffplay -`, or name a file", path))
 	}
 	broken := make(chan os.Signal, 1) // a closed pipe must not end the process before the stream
