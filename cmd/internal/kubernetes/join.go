@@ -26,7 +26,6 @@ import (
 )
 
 const (
-	maxJoinRetry     = 3 * time.Second
 	minRenewInterval = 10 * time.Minute
 	maxAccountBytes  = 64 << 10
 )
@@ -35,7 +34,7 @@ const (
 // pod without a valid certificate waits until a coordinator answers. An empty name stands for the
 // name of the pod's machine.
 func JoinByAccount(ctx context.Context, cfg *config.Config, dir identity.Dir, slot identity.Slot, role identity.Role, name string, log *slog.Logger) error {
-	return retryJoin(ctx, log, "join by this pod's service account", func() error {
+	return ha.RetryJoin(ctx, log, "join by this pod's service account", identity.Later, func() error {
 		_, err := joinByAccount(ctx, cfg, dir, slot, role, name)
 		if creds, known := dir.Load(slot); err != nil && known == nil && time.Now().Before(creds.NotAfter()) && identity.Unsure(err) {
 			log.Info("cannot renew this pod's certificate yet; using the current one", "error", err)
@@ -43,24 +42,6 @@ func JoinByAccount(ctx context.Context, cfg *config.Config, dir identity.Dir, sl
 		}
 		return machine.ExplainFullDisk(dir, err)
 	})
-}
-
-// retryJoin calls try with exponential backoff until it succeeds, fails permanently, or ctx ends.
-func retryJoin(ctx context.Context, log *slog.Logger, what string, try func() error) error {
-	began, warned := time.Now(), time.Time{}
-	for delay := ha.RetryInterval; ; delay = min(delay*3/2, maxJoinRetry) {
-		err := try()
-		if err == nil || !identity.Later(err) {
-			return err
-		}
-		if now := time.Now(); ctx.Err() == nil && now.Sub(warned) >= ha.WarnInterval {
-			log.Warn("waiting for another coordinator", "to", what, "for", now.Sub(began).Round(time.Second), "error", err)
-			warned = now
-		}
-		if !backoff.Sleep(ctx, delay) {
-			return fmt.Errorf("%s: %w", what, errors.Join(context.Cause(ctx), err))
-		}
-	}
 }
 
 func joinByAccount(ctx context.Context, cfg *config.Config, dir identity.Dir, slot identity.Slot, role identity.Role, name string) (*identity.Credentials, error) {
@@ -177,7 +158,7 @@ func JoinPeers(ctx context.Context, cfg *config.Config, dir identity.Dir, log *s
 }
 
 func joinPeers(ctx context.Context, cfg *config.Config, dir identity.Dir, others []string, first bool, s haMarker, log *slog.Logger) error {
-	return retryJoin(ctx, log, "join the other coordinators, which have the cluster's state", func() error {
+	return ha.RetryJoin(ctx, log, "join the other coordinators, which have the cluster's state", identity.Later, func() error {
 		err := joinPeer(ctx, cfg, dir, others)
 		if err == nil || !first || !identity.Later(err) {
 			return machine.ExplainFullDisk(dir, err)

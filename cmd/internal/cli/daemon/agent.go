@@ -17,8 +17,6 @@ import (
 	"github.com/spf13/pflag"
 
 	carried "github.com/distorch/distorch"
-	"github.com/distorch/distorch/agent/diagnose"
-	"github.com/distorch/distorch/agent/examine"
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
@@ -124,8 +122,9 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 		}
 	}
 	if token != "" {
-		if err := assemble.JoinCluster(cmd.Context(), dir, token, cfg.Agent.Name); err != nil {
-			return explainJoinError(token, err)
+		join := func() error { return assemble.JoinCluster(cmd.Context(), dir, token, cfg.Agent.Name) }
+		if err := joinWithRetries(cmd.Context(), startup.log, token, join); err != nil {
+			return ignoreInterrupt(cmd.Context(), err)
 		}
 	}
 	if cfg.Kubernetes.Join {
@@ -144,7 +143,8 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 	agent.Drain = c.EnableDrain()
 	err = agent.Run(cmd.Context())
 	if errors.Is(err, store.ErrDenied) && token != "" { // the node was removed: rejoin with the token
-		if again := assemble.JoinAgain(cmd.Context(), dir, token); again != nil {
+		join := func() error { return assemble.JoinAgain(cmd.Context(), dir, token) }
+		if again := joinWithRetries(cmd.Context(), startup.log, token, join); again != nil {
 			log.Warn("cannot join again with the given token", "error", again)
 		} else {
 			err = agent.Run(cmd.Context())
@@ -197,17 +197,6 @@ func emptyTokenError(flags *pflag.FlagSet, file, command string) error {
 		return nil
 	}
 	return cmdutil.UsageError(fmt.Errorf("join token: %s is empty; use the token that `%s` prints", given, create))
-}
-
-// explainJoinError adds a suggested fix to err if the coordinator could not be reached.
-func explainJoinError(token string, err error) error {
-	failure := examine.Failure(err)
-	t, bad := identity.ParseToken(token)
-	if bad != nil || len(t.Addresses) == 0 || failure == diagnose.PeerIdentity || failure == diagnose.PeerOther {
-		return err
-	}
-	f := diagnose.Coordinator("", diagnose.Peer{Name: "the coordinator's machine", Address: t.Addresses[0], Failure: failure})
-	return fmt.Errorf("%w; %s", err, f.Mend)
 }
 
 // maxTokenFile is the maximum number of bytes read from a token file.

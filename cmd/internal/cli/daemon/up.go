@@ -199,8 +199,9 @@ func (c *upCommand) serve(cmd *cobra.Command, cfg *config.Config) error {
 		}
 	}
 	if token != "" {
-		if err := ha.Join(cmd.Context(), dir, token, false); err != nil {
-			return explainJoinError(token, err)
+		join := func() error { return ha.Join(cmd.Context(), dir, token, false) }
+		if err := joinWithRetries(cmd.Context(), c.startup.log, token, join); err != nil {
+			return ignoreInterrupt(cmd.Context(), err)
 		}
 	}
 	if cfg.Kubernetes.Join {
@@ -210,7 +211,8 @@ func (c *upCommand) serve(cmd *cobra.Command, cfg *config.Config) error {
 	}
 	err = c.runComponents(cmd.Context(), cfg, proc, hosts)
 	if errors.Is(err, store.ErrRemoved) && token != "" { // the coordinator was removed: rejoin with the token
-		if again := ha.Join(cmd.Context(), dir, token, true); again != nil {
+		join := func() error { return ha.Join(cmd.Context(), dir, token, true) }
+		if again := joinWithRetries(cmd.Context(), c.startup.log, token, join); again != nil {
 			err = fmt.Errorf("%w; rejoining with the token failed: %w", err, again)
 		} else {
 			err = c.runComponents(cmd.Context(), cfg, proc, hosts)
