@@ -4,6 +4,7 @@
 package planner
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -20,13 +21,18 @@ const (
 	maxRefs   = 9 // each model has its own, lower limit
 )
 
+var errExtent = fmt.Errorf("use 1 to %d", maxExtent)
+
 // familyWords caches [families.Words], which builds the graph of every published model.
 var familyWords = sync.OnceValue(families.Words)
 
 // ParseWorkload reads WxH[,frames=N][,tokens=N][,batch=N][,ref=WxH]…[,mask=1][,in_flight=N]
 // into the words of a model's dimensions; inFlight is 0 where it is not given.
 func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err error) {
-	bad := func(part string) error {
+	bad := func(part string, cause error) error {
+		if errors.Is(cause, errExtent) {
+			return fmt.Errorf("workload %q: %w", text, cause)
+		}
 		if _, err := parseExtent(part); err == nil {
 			return fmt.Errorf("workload %q: want WxH; did you mean %sx%s?", text, part, part)
 		}
@@ -38,7 +44,7 @@ func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err er
 	parts := strings.Split(text, ",")
 	words = map[string]int64{}
 	if words["width"], words["height"], err = parseSize(parts[0]); err != nil {
-		return nil, 0, bad(parts[0])
+		return nil, 0, bad(parts[0], err)
 	}
 	seen := map[string]bool{}
 	refs := 0
@@ -46,8 +52,11 @@ func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err er
 		key, value, _ := strings.Cut(strings.TrimSpace(p), "=")
 		if key == "ref" {
 			w, h, err := parseSize(value)
-			if err != nil || refs == maxRefs {
-				return nil, 0, bad(p)
+			if err != nil {
+				return nil, 0, bad(p, err)
+			}
+			if refs == maxRefs {
+				return nil, 0, fmt.Errorf("workload %q has too many reference images; give ref at most %d times", text, maxRefs)
 			}
 			words[fmt.Sprintf("ref%d_width", refs)], words[fmt.Sprintf("ref%d_height", refs)] = w, h
 			refs++
@@ -58,7 +67,7 @@ func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err er
 			err = nil
 		}
 		if err != nil || seen[key] {
-			return nil, 0, bad(p)
+			return nil, 0, bad(p, err)
 		}
 		seen[key] = true
 		switch key {
@@ -72,7 +81,7 @@ func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err er
 			inFlight = uint32(n)
 		default: // of a family, such as sound_steps
 			if !slices.Contains(familyWords(), key) {
-				return nil, 0, bad(p)
+				return nil, 0, bad(p, nil)
 			}
 			words[key] = n
 		}
@@ -95,8 +104,8 @@ func parseSize(s string) (width, height int64, err error) {
 
 func parseExtent(s string) (int64, error) {
 	n, err := strconv.ParseInt(s, 10, 64)
-	if err == nil && (n < 1 || n > maxExtent) {
-		err = fmt.Errorf("%d is not between 1 and %d", n, maxExtent)
+	if errors.Is(err, strconv.ErrRange) || err == nil && (n < 1 || n > maxExtent) {
+		err = fmt.Errorf("%s is out of range; %w", s, errExtent)
 	}
 	return n, err
 }

@@ -22,6 +22,8 @@ const (
 	maxTextBytes = 64 << 20
 )
 
+var errTextTooLarge = fmt.Errorf("the workflow in the PNG is larger than the limit of %d MiB; open it in ComfyUI, choose File > Export (API) and use that file", maxTextBytes>>20)
+
 // eachChunk calls visit with the type and the data of each chunk of a PNG. r is past the signature.
 func eachChunk(r io.Reader, visit func(kind string, data io.Reader) error) error {
 	for {
@@ -62,6 +64,9 @@ func readPNGTexts(content []byte) (map[string][]byte, error) {
 		}
 		return err
 	})
+	if errors.Is(err, errTextTooLarge) {
+		return nil, err
+	}
 	if err != nil {
 		return nil, fmt.Errorf("the PNG is damaged or incomplete (%w); copy it again", err)
 	}
@@ -88,7 +93,7 @@ func decodePNGText(kind string, data []byte) ([]byte, error) {
 	}
 	text, err := io.ReadAll(io.LimitReader(z, maxTextBytes+1))
 	if len(text) > maxTextBytes {
-		return nil, errors.New("its metadata is too large")
+		return nil, errTextTooLarge
 	}
 	return text, err
 }

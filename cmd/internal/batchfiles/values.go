@@ -26,6 +26,17 @@ import (
 	"github.com/distorch/distorch/internal/farm/batch"
 )
 
+const (
+	maxRows    = batch.MaxPrompts + 100 // with a title and headings
+	maxColumns = 16_384                 // as in Excel
+	maxCells   = 4_000_000
+)
+
+var (
+	errTooManyValues = fmt.Errorf("the file has more than %d values, which is the limit of prompts in a batch; split it, and send several batches", batch.MaxPrompts)
+	errTooManyCells  = fmt.Errorf("the table exceeds the limit of %d columns or %d cells; delete the columns that the batch does not use", maxColumns, maxCells)
+)
+
 // Value is a value as the user wrote it. Line counts from 1, and is 0 for a value on the command line.
 type Value struct {
 	Text string
@@ -75,6 +86,9 @@ func ParseFile(name string, content []byte, input string) (values []Value, warni
 	default:
 		values = parseLines(text)
 	}
+	if len(values) > batch.MaxPrompts {
+		return nil, "", errTooManyValues
+	}
 	if err == nil && len(values) == 0 {
 		err = errors.New("the file has no values; write one on each line")
 	}
@@ -97,10 +111,18 @@ func findTableWarnings(text string, column []Value, input string) (warnings []st
 	if i := slices.IndexFunc(column, isEmpty); i >= 0 {
 		warnings = append(warnings, fmt.Sprintf("rows with an empty cell below %q are skipped, such as line %d", input, column[i].Line))
 	}
-	if last := column[len(column)-1]; !isEmpty(last) && totalRow.MatchString(strings.Split(text, "\n")[last.Line-1]) {
+	if last := column[len(column)-1]; !isEmpty(last) && totalRow.MatchString(skipLines(text, last.Line-1)) {
 		warnings = append(warnings, fmt.Sprintf("line %d looks like a total and is used as a value", last.Line))
 	}
 	return warnings
+}
+
+// skipLines returns text without its first n lines.
+func skipLines(text string, n int) string {
+	for range n {
+		_, text, _ = strings.Cut(text, "\n")
+	}
+	return text
 }
 
 // isWindows1252 reports whether content looks like Western text in a legacy code page. Other scripts have
@@ -124,13 +146,15 @@ func isWindows1252(content []byte) bool {
 var quotedCell = regexp.MustCompile(`^"((?:[^"]|"")*)"[ \t]*(?:\n|$)`)
 
 // parseLines returns the non-blank lines of text. It unquotes a line only if the whole line is one quoted
-// cell, because prompts often contain quotation marks.
+// cell, because prompts often contain quotation marks. It stops at the first value beyond the limit of a batch.
 func parseLines(text string) []Value {
 	var values []Value
-	for line := 1; text != ""; {
+	for line := 1; text != "" && len(values) <= batch.MaxPrompts; {
 		cell, rest, _ := strings.Cut(text, "\n")
-		if m := quotedCell.FindStringSubmatch(text); m != nil {
-			cell, rest = strings.ReplaceAll(m[1], `""`, `"`), text[len(m[0]):]
+		if text[0] == '"' {
+			if m := quotedCell.FindStringSubmatch(text); m != nil {
+				cell, rest = strings.ReplaceAll(m[1], `""`, `"`), text[len(m[0]):]
+			}
 		}
 		if cell := trimCell(cell); cell != "" {
 			values = append(values, Value{cell, line})
@@ -154,6 +178,9 @@ func parseTable(text, input string) ([]Value, error) {
 	var problem error
 	for _, separator := range separators {
 		rows, err := readRows(text, separator)
+		if errors.Is(err, errTooManyValues) || errors.Is(err, errTooManyCells) {
+			problem = err
+		}
 		if err != nil {
 			continue
 		}
@@ -182,9 +209,12 @@ func textLength(values []Value) (n int) {
 
 // readRows returns the rows that have a non-empty cell.
 func readRows(text string, separator rune) (rows [][]Value, _ error) {
+	if hasTooManyCells(text, separator) {
+		return nil, errTooManyCells
+	}
 	r := csv.NewReader(strings.NewReader(text))
-	r.Comma, r.FieldsPerRecord = separator, -1
-	for {
+	r.Comma, r.FieldsPerRecord, r.ReuseRecord = separator, -1, true
+	for len(rows) <= maxRows {
 		cells, err := r.Read()
 		if errors.Is(err, io.EOF) {
 			return rows, nil
@@ -201,6 +231,26 @@ func readRows(text string, separator rune) (rows [][]Value, _ error) {
 			rows = append(rows, row)
 		}
 	}
+	return nil, errTooManyValues
+}
+
+// hasTooManyCells counts the separators outside quotes, because the CSV reader builds a row before it can be counted.
+func hasTooManyCells(text string, separator rune) bool {
+	inRow, inTable, isQuoted := 0, 0, false
+	for _, r := range text {
+		switch {
+		case r == '"':
+			isQuoted = !isQuoted
+		case isQuoted:
+		case r == '\n':
+			inRow = 0
+		case r == separator:
+			if inRow, inTable = inRow+1, inTable+1; inRow >= maxColumns || inTable >= maxCells {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // selectColumn returns the cells below the heading input. Without that heading, or with that

@@ -289,6 +289,9 @@ func readFile(v *viper.Viper, file string) (string, error) {
 	if !slices.Contains(viper.SupportedExts, kind) {
 		return "", fmt.Errorf("read configuration %s: its name must end in .yaml, .toml or .json, to match its format", file)
 	}
+	if err := checkSize(kind, text); err != nil {
+		return "", fmt.Errorf("read configuration %s: %w", file, err)
+	}
 	v.SetConfigType(kind)
 	err = v.ReadConfig(strings.NewReader(text))
 	if err != nil && kind == "json" { // YAML reads commas before a bracket and comments, too, and says where an error is

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -59,8 +60,27 @@ func ParseWorkflow(text []byte) (Workflow, error) {
 	return w, nil
 }
 
+// maxDepth is the number of nested arrays and objects that encoding/json reads.
+const maxDepth = 10_000
+
+// exceedsDepth reports whether the first error in text is an array or object below maxDepth others.
+func exceedsDepth(text []byte) bool {
+	d := jsontext.NewDecoder(bytes.NewReader(text), jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
+	for {
+		if kind := d.PeekKind(); d.StackDepth() == maxDepth && (kind == '[' || kind == '{') {
+			return true
+		}
+		if _, err := d.ReadToken(); err != nil {
+			return false
+		}
+	}
+}
+
 // explainSyntaxError returns an error with the line of a syntax error, and its cause if that is a common one.
 func explainSyntaxError(text []byte, syntax *json.SyntaxError) error {
+	if exceedsDepth(text) {
+		return fmt.Errorf("the workflow has more than the limit of %d nested levels; check that it is the right file", maxDepth)
+	}
 	at := min(max(int(syntax.Offset)-1, 0), len(text)-1)
 	before, rest := bytes.TrimSpace(text[:at]), string(text[at:])
 	problem := syntax.Error() + "; correct it, or export the workflow again"

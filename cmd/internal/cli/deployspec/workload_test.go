@@ -4,6 +4,7 @@
 package deployspec
 
 import (
+	"strings"
 	"testing"
 )
 
@@ -54,4 +55,17 @@ func FuzzParseWorkload(f *testing.F) {
 			t.Errorf("%q reads as %v, is written as %q and reads as %v, %v", text, words, FormatWorkload(words), again, err)
 		}
 	})
+}
+
+func TestWorkloadBeyondALimitNamesIt(t *testing.T) {
+	for text, want := range map[string]string{
+		"1024x1024,tokens=100000000":             "100000000 is out of range; use 1 to 1048576",
+		"1024x99999999999999999999":              "use 1 to 1048576",
+		"64x64,ref=0x8":                          "use 1 to 1048576",
+		"64x64" + strings.Repeat(",ref=8x8", 10): "at most 9 times",
+	} {
+		if _, _, err := ParseWorkload(text); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v; want %q", text, err, want)
+		}
+	}
 }
