@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/edits"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -113,7 +113,7 @@ func toStatus(err error) error {
 	case errors.Is(err, context.DeadlineExceeded):
 		code = codes.DeadlineExceeded
 	}
-	return status.Error(code, clusterstate.Truncate(err.Error(), maxErrorBytes))
+	return status.Error(code, plaintext.Truncate(err.Error(), maxErrorBytes, "…"))
 }
 
 // maxErrorBytes bounds an error message, which travels in a gRPC trailer.

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/lru"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
@@ -83,7 +84,7 @@ func askHolders[Q, A any](ctx context.Context, st *store.State, id string, req Q
 			failures = append(failures, n.GetName()+" runs an older version of distorch, so upgrade it")
 		default:
 			code = codes.Unavailable
-			failures = append(failures, fmt.Sprintf("%s: %s", n.GetName(), clusterstate.Truncate(transport.Reason(err), clusterstate.MaxMessage)))
+			failures = append(failures, fmt.Sprintf("%s: %s", n.GetName(), plaintext.Truncate(transport.Reason(err), clusterstate.MaxMessage, "…")))
 		}
 	}
 	if len(failures) == 0 {

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
-	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -121,7 +121,7 @@ func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, first *p
 	case err != nil:
 		return nil, describeUnreachable(n, err)
 	case answer.GetRefusal() != "":
-		message := clusterstate.Truncate(naming.Printable(answer.GetMessage()), maxErrorBytes)
+		message := plaintext.Truncate(naming.Printable(answer.GetMessage()), maxErrorBytes, "…")
 		if answer.GetRefusal() == "low_ram" { // An older client knows this code, and retries with a backoff.
 			return nil, &GuestError{Code: "unavailable", Message: message, Details: map[string]any{"reason": "low_ram"}}
 		}

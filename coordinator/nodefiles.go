@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
@@ -67,7 +68,7 @@ func (f *nodeFiles) fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServe
 			return status.FromContextError(ctx.Err()).Err()
 		}
 		if err != nil {
-			err = stream.Send(&pb.FetchProgress{Model: names[id], Node: n.GetName(), NodeId: n.GetId(), Error: clusterstate.Truncate(transport.Reason(err), clusterstate.MaxMessage)})
+			err = stream.Send(&pb.FetchProgress{Model: names[id], Node: n.GetName(), NodeId: n.GetId(), Error: plaintext.Truncate(transport.Reason(err), clusterstate.MaxMessage, "…")})
 		}
 		if err != nil {
 			return err
@@ -142,7 +143,7 @@ func (f *nodeFiles) hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[
 				err = errors.New("the node runs an older version of distorch, which cannot hash whole files; upgrade it")
 			}
 			if err != nil && ctx.Err() == nil {
-				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: clusterstate.Truncate(err.Error(), clusterstate.MaxMessage)}) // the stream's end says so too
+				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: plaintext.Truncate(err.Error(), clusterstate.MaxMessage, "…")}) // the stream's end says so too
 			}
 		})
 	}

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/coordinator/internal/clusterstate"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -44,7 +44,7 @@ func (c *Coordinator) ListOfferedFiles(ctx context.Context, node string, names [
 		return res.GetFiles(), nil
 	}
 	refusal := &GuestError{Code: "not_allowed"}
-	refusal.Message = clusterstate.Truncate(naming.Printable(res.GetMessage()), maxErrorBytes)
+	refusal.Message = plaintext.Truncate(naming.Printable(res.GetMessage()), maxErrorBytes, "…")
 	if res.GetRefusal() == "no_comfyui" {
 		refusal.Code = res.GetRefusal()
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/panics"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -79,7 +80,7 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 		ungiven, _ := store.CopiedID(o.GetFile())
 		s.Observed = append(s.Observed, reconcile.Observed{
 			Deployment: of.Of, DeploymentID: o.GetDeploymentId(), Node: of.Node, Incarnation: o.GetIncarnation(),
-			Epoch: o.GetEpoch(), Failed: o.GetState() == pb.Observed_FAILED && !o.GetRefused(), Refused: o.GetRefused(), Message: clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage),
+			Epoch: o.GetEpoch(), Failed: o.GetState() == pb.Observed_FAILED && !o.GetRefused(), Refused: o.GetRefused(), Message: plaintext.Truncate(o.GetMessage(), clusterstate.MaxMessage, "…"),
 			Device: o.GetDevice(), Donor: o.GetDonor(), File: o.GetFile(), Ungiven: ungiven, Unlike: o.GetUnlike(),
 		})
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/fetch"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/gguf"
@@ -57,10 +58,7 @@ func (s Skipped) Reason() string {
 	}
 	r := strings.TrimPrefix(s.Err.Error(), "open ")
 	r = strings.TrimPrefix(strings.TrimPrefix(r, "checkpoint: "), s.Path+": ")
-	if len(r) > maxReason {
-		r = strings.ToValidUTF8(r[:maxReason], "") + " …"
-	}
-	return r
+	return plaintext.Truncate(r, maxReason, " …")
 }
 
 const (

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/checkpoint"
 )
 
@@ -32,9 +33,7 @@ func safeNames(told []string) ([]string, error) {
 		}
 		return r
 	}, stem), ". ")
-	if len(plain) > maxNameBytes {
-		plain = strings.ToValidUTF8(plain[:maxNameBytes], "")
-	}
+	plain = plaintext.Truncate(plain, maxNameBytes, "")
 	if plain == "" || reservedNames.MatchString(plain) {
 		plain = "_" + plain
 	}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/lora"
@@ -98,11 +99,7 @@ func unusedLayerNotes(p *lora.Patch) (out []string) {
 		if i == maxNotes {
 			return append(out, fmt.Sprintf("and %d more layers", len(p.Unused)-i))
 		}
-		text := n.String()
-		if len(text) > maxNoteBytes {
-			text = strings.ToValidUTF8(text[:maxNoteBytes], "") + "…"
-		}
-		out = append(out, text)
+		out = append(out, plaintext.Truncate(n.String(), maxNoteBytes, "…"))
 	}
 	return out
 }

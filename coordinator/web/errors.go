@@ -15,6 +15,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/models/causal"
 )
 
@@ -168,10 +169,7 @@ func (s *Server) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	if e.Code == CodeInternal {
 		s.log.Error("request failed", "method", r.Method, "path", r.URL.Path, "error", err)
 	}
-	message := e.Message
-	if len(message) > maxMessage {
-		message = message[:maxMessage] + "…"
-	}
+	message := plaintext.Truncate(e.Message, maxMessage, "…")
 	writeJSON(w, e.Code.Status(), map[string]any{"error": Error{e.Code, message, e.Details}})
 }
 

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // ErrUnsupported is a sound file of a form that this build does not read.
@@ -95,8 +97,6 @@ func mistakenText(begin []byte) error {
 		return &MistakenError{"a web page", refused, false}
 	}
 	const shown = 60
-	if len(text) > shown {
-		text = strings.ToValidUTF8(text[:shown], "") + "…"
-	}
+	text = plaintext.Truncate(text, shown, "…")
 	return &MistakenError{fmt.Sprintf("text that begins with %q", text), refused, false}
 }

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Span is the byte range [Start, End) of a string.
@@ -151,10 +153,4 @@ func shown(s string) string {
 	return clip(s)
 }
 
-func clip(s string) string {
-	const maxShown = 200
-	if len(s) <= maxShown {
-		return s
-	}
-	return strings.ToValidUTF8(s[:maxShown], "") + "…"
-}
+func clip(s string) string { return plaintext.Truncate(s, 200, "…") }

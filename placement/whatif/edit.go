@@ -100,7 +100,7 @@ type editor struct {
 // Apply makes one change. The scenario given is left as it was. Errors are *[Error], or those of the options' functions.
 func Apply(s Scenario, text string, opt Options) (Scenario, error) {
 	if len(text) > maxText {
-		return s, &Error{Text: text[:40] + "...", Want: fmt.Sprintf("at most %d characters", maxText)}
+		return s, &Error{Text: plaintext.Truncate(text, 40, "..."), Want: fmt.Sprintf("at most %d characters", maxText)}
 	}
 	e := &editor{text: text, opt: opt, s: s}
 	p := &e.s.Problem

@@ -14,12 +14,13 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/cmd/internal/hostport"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 const (
 	nonceBytes    = sha256.Size
 	exporterLabel = "EXPERIMENTAL-distorch-pair/1"
-	maxShownName  = 40 // characters
+	maxShownName  = 40 // bytes
 	// confirmTimeout leaves time to walk between the PCs.
 	confirmTimeout = 5 * time.Minute
 )
@@ -37,7 +38,7 @@ type Attempt struct {
 type Confirm func(ctx context.Context, attempt Attempt) bool
 
 // shortenName limits an unauthenticated name, so that it cannot push the digits off the screen.
-func shortenName(name string) string { return name[:min(len(name), maxShownName)] }
+func shortenName(name string) string { return plaintext.Truncate(name, maxShownName, "") }
 
 func newNonce() []byte {
 	nonce := make([]byte, nonceBytes)

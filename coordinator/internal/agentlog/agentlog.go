@@ -16,8 +16,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Marker is the key of the attribute that the daemons add to an agent's records.
@@ -88,7 +88,7 @@ func parseLine(node nodename.On, line string) (Entry, bool) {
 			e.Text += "; " + key + ": " + values[key]
 		}
 	}
-	e.Text = clusterstate.Truncate(e.Text, maxTextBytes)
+	e.Text = plaintext.Truncate(e.Text, maxTextBytes, "…")
 	return e, true
 }
 

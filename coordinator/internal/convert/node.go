@@ -10,6 +10,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/kernels"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -31,14 +32,14 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		n.PageableRAM = n.HostMemory - min(n.HostMemory, r.GetPinnedMemoryBytes())
 	}
 	if p := r.GetPause(); p != nil {
-		n.Pause = &reconcile.Pause{Detail: clusterstate.Truncate(p.GetDetail(), clusterstate.MaxMessage), IsManual: p.GetCause() == pausefile.CauseOwner, IsFinishing: p.GetFinishing()}
+		n.Pause = &reconcile.Pause{Detail: plaintext.Truncate(p.GetDetail(), clusterstate.MaxMessage, "…"), IsManual: p.GetCause() == pausefile.CauseOwner, IsFinishing: p.GetFinishing()}
 	}
 	for _, p := range l.GetPeers() {
 		n.Peers = append(n.Peers, reconcile.PeerLink{Node: p.GetNode(), BytesPerSecond: p.GetBytesPerSecond(), Latency: p.GetRoundTrip().AsDuration().Seconds() / 2})
 	}
 	n.Rack, n.Island, n.Islands = rackOf(r.GetLabels()), r.GetLabels()[IslandLabel], r.GetIslands()
 	for _, d := range r.GetLost() {
-		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: clusterstate.Truncate(d.GetReason(), clusterstate.MaxMessage)})
+		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: plaintext.Truncate(d.GetReason(), clusterstate.MaxMessage, "…")})
 		if d.GetOtherUse() != "" {
 			n.PausedGPUs = append(n.PausedGPUs, d.GetName())
 		}
@@ -55,7 +56,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		device.OtherUse = d.GetOtherUse()
 		device.IsIntegrated = IsIntegratedGPU(r, d)
 		for _, u := range d.GetUnlikeRows() {
-			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: clusterstate.Truncate(u.GetReason(), clusterstate.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
+			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: plaintext.Truncate(u.GetReason(), clusterstate.MaxMessage, "…"), Exchange: u.GetExchange(), Untried: u.GetUntried()})
 		}
 		for _, p := range d.GetPeers() {
 			if r := p.GetBytesPerSecond(); device.Peer == 0 || r < device.Peer {
@@ -99,7 +100,7 @@ func trialsFromProto(all []*pb.KernelTrial) map[string]kernels.Trials {
 	for _, t := range all {
 		out[t.GetDtype()] = append(out[t.GetDtype()], kernels.Trial{
 			Kernel: kernels.Kernel{Role: kernels.Role(t.GetRole()), Name: t.GetName()}, DType: t.GetDtype(), Library: t.GetLibrary(),
-			Reason: clusterstate.Truncate(t.GetReason(), clusterstate.MaxMessage), Slower: t.GetSlower(), Pending: t.GetPending(),
+			Reason: plaintext.Truncate(t.GetReason(), clusterstate.MaxMessage, "…"), Slower: t.GetSlower(), Pending: t.GetPending(),
 			Speedup: t.GetSpeedup(), Rate: t.GetRate(), RowAlignment: int(t.GetRowAlignment()),
 		})
 	}

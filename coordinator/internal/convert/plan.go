@@ -10,6 +10,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
@@ -26,7 +27,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		Model: p.Model, ModelName: p.ModelName, Dtype: p.DType, Workload: workloadToProto(p.Workload),
 		Numerics: p.Numerics, InputDigest: p.InputDigest, Infeasible: p.Infeasible, PlannerFailed: p.PlannerFailed, Paused: p.Paused, LacksRam: p.LacksRAM,
 		Loras: lorasToProto(p.LoRAs),
-		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: clusterstate.Truncate(p.Cause, clusterstate.MaxMessage),
+		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: plaintext.Truncate(p.Cause, clusterstate.MaxMessage, "…"),
 		Objective: p.Objective, Kv: p.KV, StateBits: uint32(p.StateBits), Causal: p.Causal, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
 		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, PrefersReplicas: p.PrefersReplicas, Recorded: recordedToProto(p),
 	}

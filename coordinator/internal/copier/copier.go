@@ -26,6 +26,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/copyplan"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
@@ -213,7 +214,7 @@ func (c *Copier) applyReport(st *store.State, r report) {
 	if status.Code(r.err) == codes.Aborted { // an operator has deleted it
 		c.held[j.Transfer] = st.Revision
 	} else if r.err != nil {
-		j.record = &pb.BackgroundCopy{Error: clusterstate.Truncate(transport.Reason(r.err), clusterstate.MaxMessage)}
+		j.record = &pb.BackgroundCopy{Error: plaintext.Truncate(transport.Reason(r.err), clusterstate.MaxMessage, "…")}
 		if previous.GetError() == "" {
 			c.cfg.Log.Warn("cannot copy a model in the background; retrying later",
 				"model", st.Models[j.File].Value.GetName(), "node", clusterstate.NodeName(st, j.Node), "error", j.record.Error)

@@ -12,6 +12,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/faults"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -115,7 +116,7 @@ func machineTroubles(st *store.State, d *pb.DeploymentStatus) (all []live.Troubl
 			continue
 		}
 		t := live.Trouble{
-			Level: live.Error, What: sentence("loading failed on " + s.GetNodeName() + ": " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)),
+			Level: live.Error, What: sentence("loading failed on " + s.GetNodeName() + ": " + plaintext.Truncate(o.GetMessage(), clusterstate.MaxMessage, "…")),
 			Fix: "Check that machine. The coordinator retries, and plans without it meanwhile.", Command: "distorch doctor",
 		}
 		if o.GetRefused() {

@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/internal/base/devicename"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -39,7 +40,7 @@ var deploymentPrefix = regexp.MustCompile(`^(deployment \S+: |stage \d+ of \S+: 
 // New returns a fault whose cause is a node's message without the deployment's name.
 func New(stage, node, message string) *pb.NodeFault {
 	cause := deploymentPrefix.ReplaceAllString(message, "")
-	return &pb.NodeFault{Stage: stage, Node: node, Cause: clusterstate.Truncate(cause, maxCauseBytes)}
+	return &pb.NodeFault{Stage: stage, Node: node, Cause: plaintext.Truncate(cause, maxCauseBytes, "…")}
 }
 
 const maxCauseBytes = 2 << 10

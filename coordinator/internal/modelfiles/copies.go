@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -82,7 +83,7 @@ func (c *Index) Copies(file string) []*pb.ModelCopy {
 	for _, n := range c.Holders[file] {
 		h := c.st.Holders[store.NodeOf{Of: file, Node: n}].Value
 		first := &pb.ModelCopy{
-			Node: clusterstate.NodeName(c.st, n), NodeId: n, Path: h.GetPath(), Content: h.GetContent(), HashedBytes: h.GetHashedBytes(), Problem: clusterstate.Truncate(h.GetProblem(), clusterstate.MaxMessage),
+			Node: clusterstate.NodeName(c.st, n), NodeId: n, Path: h.GetPath(), Content: h.GetContent(), HashedBytes: h.GetHashedBytes(), Problem: plaintext.Truncate(h.GetProblem(), clusterstate.MaxMessage, "…"),
 		}
 		all := []*pb.ModelCopy{first}
 		blocks[first] = h.GetBlocks()
@@ -206,7 +207,7 @@ func (c *Index) CheckPlan(p *pb.Plan) (text string, unsure bool) {
 func hashProgress(h *pb.HolderRecord, m *pb.ModelRecord) string {
 	switch {
 	case h.GetProblem() != "":
-		return " (" + clusterstate.Truncate(h.GetProblem(), clusterstate.MaxMessage) + ")"
+		return " (" + plaintext.Truncate(h.GetProblem(), clusterstate.MaxMessage, "…") + ")"
 	case h.GetHashedBytes() > 0 && m.GetFileBytes() > 0:
 		return fmt.Sprintf(" (%d %% read)", 100*min(h.GetHashedBytes(), m.GetFileBytes())/m.GetFileBytes())
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -64,7 +65,7 @@ func (m *Monitor) writeQuarantine(ctx context.Context, st *store.State, q health
 	n := st.Nodes[q.Node].Value
 	r := &pb.BlameRecord{
 		Node: q.Node, Incarnation: q.Incarnation, Peer: q.Subject, PeerIncarnation: q.PeerIncarnation, Donor: q.Kind == health.Donor,
-		Why: clusterstate.Truncate(strings.TrimPrefix(q.Reason, "cannot be reached at "+n.GetAddress()+": "), clusterstate.MaxMessage),
+		Why: plaintext.Truncate(strings.TrimPrefix(q.Reason, "cannot be reached at "+n.GetAddress()+": "), clusterstate.MaxMessage, "…"),
 		By:  m.Address, SinceUnix: time.Now().Unix(), Duration: durationpb.New(q.Duration), NodeRevision: extra.GetNodeRevision(), File: extra.GetFile(),
 	}
 	if q.Probation > 0 {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -123,7 +124,7 @@ func BackgroundCopies(st *store.State, deployment string) string {
 		switch name := clusterstate.NodeName(st, of.Node); {
 		case of.Of != spec.GetModel() && of.Of != partner.GetModel():
 		case e.Value.GetError() != "":
-			texts = append(texts, name+" could not copy the model: "+clusterstate.Truncate(e.Value.GetError(), clusterstate.MaxMessage))
+			texts = append(texts, name+" could not copy the model: "+plaintext.Truncate(e.Value.GetError(), clusterstate.MaxMessage, "…"))
 		case len(e.Value.GetCopy().GetFrom()) == 0:
 			texts = append(texts, name+" can help when it has the model, and is about to copy it")
 		default:
@@ -216,7 +217,7 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 func Refusal(st *store.State, p *pb.Plan) string {
 	for _, s := range store.Seats(p) {
 		if o := clusterstate.Observation(st, p, s); o.GetState() == pb.Observed_FAILED && o.GetRefused() && !s.GetOnDemand() {
-			return "node " + s.GetNodeName() + " refused its graph: " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)
+			return "node " + s.GetNodeName() + " refused its graph: " + plaintext.Truncate(o.GetMessage(), clusterstate.MaxMessage, "…")
 		}
 	}
 	return ""
@@ -278,7 +279,7 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 		}
 		return fmt.Sprintf("loading, %s of %s", clusterstate.FormatBytes(o.GetLoadedBytes()), clusterstate.FormatBytes(o.GetTotalBytes()))
 	case pb.Observed_FAILED:
-		return "failed: " + clusterstate.Truncate(o.GetMessage(), clusterstate.MaxMessage)
+		return "failed: " + plaintext.Truncate(o.GetMessage(), clusterstate.MaxMessage, "…")
 	}
 	return "it has unloaded the model"
 }

@@ -12,10 +12,11 @@ import (
 // Quote makes a name from an untrusted file safe to print: quoted, and truncated to 120 bytes.
 func Quote(name string) string { return strconv.Quote(Truncate(name, 120, "…")) }
 
-// Truncate returns s, or its first limit bytes followed by mark if s is longer.
+// Truncate returns s, or its first limit bytes followed by mark if s is longer. A shortened text loses its
+// incomplete and invalid characters, which Protocol Buffers would refuse.
 func Truncate(s string, limit int, mark string) string {
 	if len(s) > limit {
-		return s[:limit] + mark
+		return strings.ToValidUTF8(s[:limit], "") + mark
 	}
 	return s
 }

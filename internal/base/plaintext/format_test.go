@@ -26,3 +26,11 @@ func TestFormats(t *testing.T) {
 		}
 	}
 }
+
+func TestTruncateKeepsCharactersWhole(t *testing.T) {
+	for limit, want := range []string{"…", "a…", "a…", "aü…", "aü…", "aü…", "aü猫", "aü猫"} {
+		if got := Truncate("aü猫", limit, "…"); got != want {
+			t.Errorf("%d bytes: %q, want %q", limit, got, want)
+		}
+	}
+}
