@@ -90,8 +90,9 @@ func OpenDir(path string) (Dir, error) {
 	if err != nil {
 		return Dir{}, fmt.Errorf("data directory %s: %w", path, err)
 	}
-	// The callers have better advice for the directory of another user.
-	if _, err := storageversion.ReadDir(abs); err != nil && !errors.Is(err, fs.ErrPermission) {
+	// A daemon's start reports a damaged record. A restore must be able to replace it.
+	_, err = storageversion.ReadDir(abs)
+	if _, isTooNew := errors.AsType[*storageversion.TooNewError](err); isTooNew {
 		return Dir{}, err
 	}
 	return Dir{path: abs}, nil

@@ -19,8 +19,8 @@ type Access struct {
 	RemovedNodes, RevokedClients []string
 	// SuspendedClients may have been revoked after the backup. They have no access until an operator resumes them.
 	SuspendedClients []string
-	// Compared is false if the data directory had no readable state of this cluster, or one that is
-	// older than the backup. All clients are then suspended.
+	// Compared is false if the data directory had no readable state of this cluster, one that is
+	// older than the backup, or one of several coordinators. All clients are then suspended.
 	Compared bool
 }
 

@@ -73,6 +73,15 @@ func TestRestoreKeepsRevocations(t *testing.T) {
 		RemovedNodes: []string{"sold"}, RevokedClients: []string{"former", "leaked"}, Compared: true,
 	})
 
+	writeFiles(t, dir, map[string]string{OthersFile: "{}"})
+	check("one of several coordinators", older, Access{
+		Nodes: []string{"den", "returned"}, SuspendedClients: []string{"studio"},
+		RemovedNodes: []string{"sold"}, RevokedClients: []string{"former", "leaked"},
+	})
+	if err := os.Remove(filepath.Join(dir.Path(), OthersFile)); err != nil {
+		t.Fatal(err)
+	}
+
 	db := filepath.Join(dir.Path(), etcdDir, "member", "snap", "db")
 	stale, err := os.ReadFile(db)
 	if err != nil {

@@ -91,6 +91,9 @@ func (s *Staged) restoreState(ctx context.Context, to identity.Dir, log *slog.Lo
 	if s.Access.Compared, err = known.Covers(snapshot); err != nil {
 		return err
 	}
+	if exists(filepath.Join(to.Path(), OthersFile)) { // The other coordinators may have revoked a token without this one.
+		s.Access.Compared = false
+	}
 	if err := os.Remove(snapshot); err != nil {
 		return err
 	}

@@ -71,7 +71,7 @@ func (v *backupView) describeAccess(a backup.Access) string {
 			"start distorch, and run `distorch token resume NAME...` for those that should have access")
 	}
 	if !a.Compared {
-		v.Notes = append(v.Notes, "this directory had no state of the cluster from after the backup, so machines that were removed since may be back; "+
+		v.Notes = append(v.Notes, "this directory may have lacked the cluster's latest state, so machines that were removed since may be back; "+
 			"check the list, and use `distorch nodes remove NAME`")
 	}
 	return text

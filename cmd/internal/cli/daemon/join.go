@@ -9,7 +9,9 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
+	"slices"
 	"syscall"
 
 	"github.com/distorch/distorch/agent/diagnose"
@@ -26,13 +28,25 @@ func joinWithRetries(ctx context.Context, log *slog.Logger, token string, join f
 }
 
 // isCoordinatorSlow reports whether a join timed out at either end, or the coordinator asked for a retry.
-// A refused token and a closed port are final.
+// A refused token is final. So is an address that accepts no connection, because even a frozen process does.
 func isCoordinatorSlow(err error) bool {
+	if ofAddresses, ok := errors.AsType[joinedErrors](err); ok {
+		return slices.ContainsFunc(ofAddresses.Unwrap(), isCoordinatorSlow)
+	}
+	if failed, ok := errors.AsType[*net.OpError](err); ok && failed.Op == "dial" {
+		return false
+	}
 	if refusal, ok := errors.AsType[*identity.JoinError](err); ok {
 		return refusal.Later
 	}
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) ||
 		errors.Is(err, io.EOF) || oserror.Is(err, syscall.ECONNRESET, syscall.EPIPE)
+}
+
+// joinedErrors is the result of errors.Join.
+type joinedErrors interface {
+	error
+	Unwrap() []error
 }
 
 // explainJoinError adds a suggested fix to err if the coordinator could not be reached. It returns nil for nil.

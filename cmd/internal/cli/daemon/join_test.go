@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"syscall"
 	"testing"
@@ -29,6 +30,7 @@ func TestJoinOutlastsASlowCoordinator(t *testing.T) {
 		"the coordinator's timeout": {err: io.EOF},
 		"a slow etcd":               {err: &identity.JoinError{Later: true}},
 		"one slow address of two":   {err: errors.Join(syscall.ECONNREFUSED, context.DeadlineExceeded)},
+		"a firewall":                {err: &net.OpError{Op: "dial", Err: context.DeadlineExceeded}, isFinal: true},
 		"a closed port":             {err: syscall.ECONNREFUSED, isFinal: true},
 		"an expired token":          {err: identity.ErrTokenExpired, isFinal: true},
 		"a refusal":                 {err: &identity.JoinError{Message: "wrong role"}, isFinal: true},
