@@ -19,6 +19,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -36,7 +37,8 @@ type Staged struct {
 
 // Stage reads a backup into a folder in the data directory to, which stays as it
 // is. Of a coordinator's state the leases are ended and the plans renewed. Removals
-// and revoked tokens that the data directory knows are applied to it.
+// and revoked tokens that the data directory knows are applied to it. Tokens that it
+// cannot confirm are suspended.
 func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) (_ *Staged, err error) {
 	path, err := os.MkdirTemp(to.Path(), ".restore-*")
 	if err != nil {
@@ -63,6 +65,9 @@ func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) 
 	if err != nil {
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
+	if err := wholefile.Bytes(filepath.Join(path, storageversion.File), wholefile.Private, s.Storage.Encode()); err != nil {
+		return nil, err
+	}
 	if !s.State {
 		return s, nil
 	}
@@ -76,11 +81,18 @@ func (s *Staged) restoreState(ctx context.Context, to identity.Dir, log *slog.Lo
 	}
 	var known store.Revocations
 	if cluster, err := to.Cluster(); err == nil && cluster.ID == s.Cluster {
-		known, s.Access.Compared = revocationsIn(to, log)
+		known = revocationsIn(to, log)
 	}
 	snapshot := filepath.Join(s.Dir.Path(), snapshotName)
 	if err := store.RestoreOver(known, filepath.Join(s.Dir.Path(), etcdDir), snapshot, s.Cluster, log); err != nil {
 		return err
+	}
+	var err error
+	if s.Access.Compared, err = known.Covers(snapshot); err != nil {
+		return err
+	}
+	if exists(filepath.Join(to.Path(), OthersFile)) { // The other coordinators may have revoked a token without this one.
+		s.Access.Compared = false
 	}
 	if err := os.Remove(snapshot); err != nil {
 		return err
@@ -94,6 +106,9 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, known store.Revo
 		return err
 	}
 	look := func() error {
+		if _, err := st.Storage().Read(ctx, storageversion.Current); err != nil {
+			return err
+		}
 		if err := st.Renew(ctx); err != nil {
 			return err
 		}
@@ -101,7 +116,7 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, known store.Revo
 			return err
 		}
 		specs, err := store.List(ctx, st, store.Specs())
-		s.Deployments, s.Clients = len(specs.Entries), len(s.Access.Clients)
+		s.Deployments, s.Clients = len(specs.Entries), len(s.Access.Clients)+len(s.Access.SuspendedClients)
 		return err
 	}
 	return errors.Join(look(), st.Close())
@@ -167,6 +182,10 @@ func (s *Staged) readAbout(r io.Reader) error {
 	if err := json.NewDecoder(r).Decode(&s.About); err != nil {
 		return fmt.Errorf("%s: %w", aboutName, err)
 	}
+	s.Storage.Version = max(1, s.Storage.Version)
+	if err := s.Storage.Check("it", storageversion.Current); err != nil {
+		return err
+	}
 	if s.Format != format && s.Format != formatWithBlobs {
 		return fmt.Errorf("it has format %d, this build reads up to %d; use the version that made it (%.40s), or a newer one", s.Format, formatWithBlobs, s.Version)
 	}
@@ -215,7 +234,8 @@ func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) 
 	if err := s.adoptBlobs(to); err != nil {
 		return kept, err
 	}
-	for _, name := range names {
+	// The data keeps the backup's storage version, so that the release that made it can start. A newer one migrates it.
+	for _, name := range append([]string{storageversion.File}, names...) {
 		from := filepath.Join(s.Dir.Path(), name)
 		if !exists(from) {
 			continue
