@@ -5,5 +5,6 @@
 
 capture keeps a forward on ComfyUI's execution thread, automatic schedules it, and repeat computes it in a child.
 verdict and model_changes decide what a difference means. store owns the outcomes, and status shows them.
+built_in records the check that each child and guest makes by itself.
 This package builds on lookahead, which knows it only through the interfaces of installation.py.
 """

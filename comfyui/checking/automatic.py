@@ -18,9 +18,10 @@ from ..lookahead.core.gpus import GPU, Household, Identity
 from ..lookahead.core.queued import Queued
 from ..lookahead.core.workers.job import Job
 from ..lookahead.driver.job_data.requests import Payloads
-from ..lookahead.protocol.messages import CheckResult, JobRequest
+from ..lookahead.protocol.messages import CheckResult, JobRequest, KernelFault
 from ..prompts import plan
 from . import model_changes, repeat, status, verdict
+from .built_in import BuiltInChecks
 from .group import GroupChecker
 from .references import ModelFile, Reference, identify_file
 from .store import Outcome, open_store
@@ -50,6 +51,7 @@ class Check:
     reference: Reference
     file: ModelFile  # See Checker._identify.
     other_cause: str = ""
+    is_equal: bool = False  # A child in ComfyUI's PC computes it with the same code, on the same model of GPU.
     has_result: bool = False
 
     @property
@@ -76,6 +78,7 @@ class Checker:
 
     def __init__(self) -> None:
         self.group = GroupChecker()
+        self._built_in = BuiltInChecks()
         self._kept = _Kept()
         self._household = Household()
         self._direct: frozenset[Identity] = frozenset()  # The GPUs that belong to a direct child.
@@ -137,6 +140,7 @@ class Checker:
             return None
         reference = check.reference
         check.other_cause = _find_other_cause(reference)
+        check.is_equal = job.is_direct and not job.is_guest and job.has_equal_gpu
         digest = hashlib.sha256(reference.data).hexdigest()
         inputs = {"model": list(reference.link), "forward": [FORWARD_ID, 0]}
         added = {
@@ -153,9 +157,13 @@ class Checker:
         check.has_result = True
         error = result["relative_error"]
         other_cause = check.other_cause or result["other_cause"]
-        if not other_cause and check.reference.has_rounded_guidance and verdict.is_within_guidance_rounding(error):
+        reference = check.reference
+        limit = verdict.MAX_ERROR
+        if check.is_equal:
+            limit = verdict.find_equal_limit(reference.blocks, reference.arithmetic)
+        elif not other_cause and reference.has_rounded_guidance and verdict.is_within_guidance_rounding(error):
             other_cause = "the rounding of the guidance value"
-        judgement = verdict.judge(error, bool(other_cause))
+        judgement = verdict.judge(error, bool(other_cause), limit)
         if judgement is Verdict.INCONCLUSIVE:
             note = (
                 f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images."
@@ -173,6 +181,13 @@ class Checker:
             log.warning(
                 "distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome)
             )
+
+    def conclude_built_in(self, gpu: str, fault: KernelFault | None) -> tuple[str, ...]:
+        """A faulty GPU that is no longer listed has no identity to store. Its next job repeats the check."""
+        household = self._household
+        if (listed := household.find(gpu)) is not None:
+            self._built_in.conclude(listed, fault)
+        return () if fault is None else (*self.list_excluded(household.gpus), *(() if listed else (gpu,)))
 
     def note_failure(self, subject: object, note: str) -> None:
         check = _find_check(subject)
@@ -205,7 +220,8 @@ class Checker:
         unchecked_files = (file for file in identified if not _has_outcome(gpu.identity, file))
         unchecked = {file.name: self._explain(kept, gpu.identity, file) for file in unchecked_files}
         can_retry = any(attempt.gpu == gpu.identity and attempt.file.name in unchecked for attempt in self._attempts)
-        return status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), list(kept.files), unchecked, can_retry)
+        entry = status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), list(kept.files), unchecked, can_retry)
+        return {**entry, "lines": [*entry["lines"], *self._built_in.describe_images(gpu)]}
 
     def _explain(self, kept: _Kept, gpu: Identity, file: ModelFile) -> str:
         if (reference := kept.references.get(file.name)) is not None:

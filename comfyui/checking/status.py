@@ -22,12 +22,15 @@ FIX = (
     "One of the two GPUs computes wrongly. "
     "If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."
 )
+BUILT_IN_FIX = "Update the GPU driver and PyTorch on {name}, and undo any overclocking or undervolting."
 ROUNDING = "Small differences are normal, because GPUs round differently."
 PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
 MAX_MODELS = 3  # whose passes are shown
 
 
 def describe_outcome(outcome: Outcome) -> str:
+    if outcome.source == "built-in":
+        return f"In the built-in check, {outcome.model} {verdict.describe_error(outcome.error, 'the exact result')}."
     return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
 
 
@@ -41,7 +44,8 @@ def describe_gpu(
     if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
-        lines = [*map(describe_outcome, failures), FIX.format(name=name)]
+        fix = BUILT_IN_FIX if any(outcome.source == "built-in" for outcome in failures) else FIX
+        lines = [*map(describe_outcome, failures), fix.format(name=name)]
     else:
         current = (
             o

@@ -31,10 +31,10 @@ class Outcome:
     """The result of one check. It holds no prompt, image or secret."""
 
     pc: Identity
-    model: str  # the file's name
+    model: str  # the file's name, or the layer of the built-in check
     revision: str  # changes when the file is replaced; each source has its own form
-    source: Literal["automatic", "workflow", "group"]
-    has_passed: bool  # False excludes the GPU, so it is only for a gross or non-finite error
+    source: Literal["automatic", "built-in", "workflow", "group"]
+    has_passed: bool  # False excludes the GPU, so it is only for an error that rounding does not explain
     error: float | None  # relative L2; None if the PC's result is not finite
     time: float  # seconds since 1970
     is_overridden: bool = False  # the user uses the PC although it has failed

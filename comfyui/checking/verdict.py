@@ -11,6 +11,8 @@ from collections.abc import Sequence
 
 import torch
 
+from . import rounding
+
 MAX_ERROR = 0.5  # relative L2. An output of zeros has 1, and an unrelated one about 1.4.
 MAX_GUIDANCE_ERROR = 0.9  # that another rounding of the guidance value can explain
 
@@ -56,9 +58,19 @@ def is_measurable(x: torch.Tensor, denoised: torch.Tensor) -> bool:
     return bool(denoised.isfinite().all() and denoised.any() and (x != denoised).any())
 
 
-def judge(error: float | None, has_other_cause: bool) -> Verdict:
+def find_equal_limit(blocks: int, arithmetic: rounding.Arithmetic) -> float:
+    """Returns the limit for ComfyUI's own code on an equal GPU.
+
+    Its error is usually 0, but free memory decides how ComfyUI batches conditions and applies LoRAs. The limit assumes
+    bf16 for every type, because a UNet nests many more blocks than it counts.
+    """
+    side = arithmetic._replace(is_bf16=True)
+    return min(rounding.find_limit(blocks, side, side), MAX_ERROR)
+
+
+def judge(error: float | None, has_other_cause: bool, limit: float = MAX_ERROR) -> Verdict:
     """Agreement always counts. A difference counts only if nothing but the PC can have caused it."""
-    if error is not None and error <= MAX_ERROR:
+    if error is not None and error <= limit:
         return Verdict.PASSED
     return Verdict.INCONCLUSIVE if has_other_cause else Verdict.FAILED
 
@@ -67,6 +79,6 @@ def is_within_guidance_rounding(error: float | None) -> bool:
     return error is not None and error <= MAX_GUIDANCE_ERROR
 
 
-def describe_error(error: float | None) -> str:
+def describe_error(error: float | None, reference: str = "ComfyUI's") -> str:
     """Completes a sentence that begins with "Its result"."""
-    return "has NaN or infinite values" if error is None else f"differs from ComfyUI's by {100 * error:.1f} %"
+    return "has NaN or infinite values" if error is None else f"differs from {reference} by {100 * error:.1f} %"

@@ -43,6 +43,7 @@ from .direct_calls import DirectCalls
 from .forward_watch import MustStay
 from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
+from .kernel_check import KernelCheck
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
 from .output_recorder import OutputRecorder
@@ -78,6 +79,7 @@ class Worker:
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
         self._accumulation = Fp16Accumulation()
+        self._kernel_check = KernelCheck(self.report, self._is_direct)
         self._sender = sender
         self._take_denial = take_denial
         self._job: messages.JobRequest  # the running one, or the last one
@@ -216,7 +218,8 @@ class Worker:
             self.report(messages.GuestReady(type="ready", sources=own))
             self._sender.is_ready = True
         while True:
-            job, inputs = jobs.get(timeout=GUEST_IDLE_SECONDS if self._gate else None)  # The error ends the process.
+            timeout = GUEST_IDLE_SECONDS if self._gate else None  # Its error ends the process.
+            job, inputs = self._kernel_check.take_next(jobs, self._call) or jobs.get(timeout=timeout)
             if job["type"] != "job":
                 self._call(self._unload)
                 if self._gate is not None:
@@ -245,6 +248,7 @@ class Worker:
         has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
         if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
             self._unload()
+        self._kernel_check.begin_job(job["id"])
         self._pinned_limit.share(job["direct_children"])
         self._copy_limit.set_growth(job["copy_growth_bytes"])
         self._job = job

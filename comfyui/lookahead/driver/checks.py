@@ -14,7 +14,7 @@ from ..core.gpus import GPU, Household
 from ..core.placement.routes import GroupDoubt
 from ..core.queued import Queued
 from ..core.workers.job import Job
-from ..protocol.messages import CheckResult, JobRequest
+from ..protocol.messages import CheckResult, JobRequest, KernelFault
 from .job_data.requests import Payloads
 
 
@@ -53,6 +53,9 @@ class Checks(Protocol):
         """Turns the request of a check's workflow into that of the check. Returns None if it is no longer due."""
 
     def conclude(self, subject: object, result: CheckResult) -> None: ...
+
+    def conclude_built_in(self, gpu: str, fault: KernelFault | None) -> tuple[str, ...]:
+        """Records an outcome of the built-in check. After a fault, it returns the names of all excluded GPUs."""
 
     def note_failure(self, subject: object, note: str) -> None:
         """Keeps a check from being listed again. It does nothing if that check has had a result."""

@@ -220,6 +220,7 @@ class Effects:
             if action.job.is_guest:
                 self.guests.start(action, data, data.request)
             elif child is not None:
+                child.gpu = action.job.gpu
                 child.send_job(data.request, data.payloads)
                 self.children.reports.wake()
         data.request = None

@@ -341,6 +341,19 @@ class CheckResult(TypedDict):
     other_cause: str
 
 
+class KernelFault(TypedDict):
+    layer: str  # With its type, such as "the decoder's norm in float16".
+    error: float | None  # It is the relative L2 error, or None if the result is not finite.
+
+
+class KernelsChecked(TypedDict):
+    """The outcome of child/kernel_check.py. It precedes all results of its job, and may be repeated after its End."""
+
+    type: Literal["checked"]
+    id: int
+    fault: KernelFault | None
+
+
 class JobFailure(TypedDict):
     stage: str
     summary: str
@@ -367,4 +380,4 @@ class End(TypedDict):
 AboutJob = (
     Active | Progress | Step | Memory | NodeState | ResultPart | ReplayNeeded | Discarded | CheckResult | Computed | End
 )
-FromChild = Importing | Ready | StartFailed | Unloaded | Abort | Draw | RowsAnswer | Request | AboutJob
+FromChild = Importing | Ready | StartFailed | Unloaded | Abort | Draw | RowsAnswer | Request | KernelsChecked | AboutJob

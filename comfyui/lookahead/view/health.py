@@ -108,6 +108,9 @@ def describe_readiness(state: State) -> dict[str, Any]:
         return {"state": FAILED, "text": write_sentence(faults[0].summary, state), "pcs": gpus}
     if not gpus and not state.household.nodes:
         return {"state": WAITING, "text": "Waiting for the list of GPUs.", "pcs": gpus, "is_starting": True}
+    excluded = [gpu.name for gpu in state.household.gpus if gpu.name in state.household.excluded and not gpu.absence]
+    if not gpus and excluded:
+        return {"state": FAILED, "text": f"{excluded[0]} has failed a check.", "pcs": gpus}
     if not gpus:
         return {"state": WAITING, "text": "Waiting for another GPU that is switched on and not paused.", "pcs": gpus}
     if unready:

@@ -526,6 +526,14 @@ class Reports(unittest.TestCase):
     def test_a_heartbeat_needs_no_job_and_is_no_progress(self):
         self.assertEqual(self.receive(self.END, {"type": "heartbeat"}), ([self.END], guest_link.LOST))
 
+    def test_a_check_may_follow_its_job_and_has_bounded_fields(self):
+        checked = {"type": "checked", "id": 1, "fault": None}
+        given, kept = ({**checked, "fault": {"layer": "x" * size, "error": None}} for size in (2000, 100))
+        self.assertEqual(self.receive(self.END, checked, given), ([self.END, checked, kept], guest_link.LOST))
+        for fault in ("text", {}, {"layer": "", "error": "text"}):
+            passed, failure = self.receive({**checked, "fault": fault})
+            self.assertEqual((passed, failure.summary), ([], "that PC has sent a malformed message"))
+
     def test_only_one_jobs_results_may_arrive_during_the_next_job(self):
         part = {"type": "part", "id": 1, "name": "image", "size": 0, "number": 0, "is_last": True, "is_reusable": False}
         second = {**self.COMPUTED, "id": 2}
@@ -583,7 +591,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (4, "f12142085092"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (5, "f12142085092"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

@@ -11,6 +11,7 @@ import heapq
 import inspect
 import logging
 import threading
+import time
 import traceback
 
 import comfy.model_management
@@ -236,6 +237,7 @@ class PromptExecutor:
         self.on_free_turn()
 
     def add_message(self, run, event, data, broadcast):
+        data = {**data, "timestamp": int(time.time() * 1000)}
         run.status_messages.append((event, data))
         self.server.send_sync(event, data, run.client_id)
 

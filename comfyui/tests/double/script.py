@@ -55,7 +55,7 @@ def record(kind, **fields):
 def pass_gate(seed, step):
     """Does what the test has asked for after a number of a sampling's steps."""
     name = f"{name_process()}-{seed}-{step}"
-    if action := _read_gate(name):
+    if action := read_gate(name):
         record("gate", name=name)
     while action:
         if action == CRASH:
@@ -68,10 +68,10 @@ def pass_gate(seed, step):
         if action == WAIT:
             comfy.model_management.throw_exception_if_processing_interrupted()
         time.sleep(POLL_SECONDS)
-        action = _read_gate(name)
+        action = read_gate(name)
 
 
-def _read_gate(name):
+def read_gate(name):
     """Reads it on another thread, because a child would count the file as an input of the running node."""
     if GATES_VARIABLE not in os.environ:
         return ""

@@ -8,22 +8,23 @@ import os
 import tempfile
 from unittest import mock
 
-from scripted import WITH_AGENTS, Script, make_gpu, node_error
+from scripted import SWITCH_ON, WITH_AGENTS, Script, make_gpu, node_error
 
 from comfyui.checking import automatic, model_changes, status, verdict
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.effects import Effects
-from comfyui.lookahead.driver.job_data.preparation import JobData
+from comfyui.lookahead.driver.job_data.preparation import JobData, Preparer
 from comfyui.lookahead.driver.planning import files
 
 
-class Checks(Script):
-    SETTINGS = WITH_AGENTS
+class WithChecker(Script):
+    GPU = make_gpu()
 
     def setUp(self):
         super().setUp()
+        self.household = Household((self.GPU,))
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
         self.enterContext(mock.patch.object(files, "read_revisions", return_value={}))
@@ -63,11 +64,14 @@ class Checks(Script):
         self.tick()
         return is_wanted
 
-    def answer(self, error, other_cause=""):
+    def send_answer(self, error, other_cause=""):
         message = {"type": "repeated", "id": self.job.id, "relative_error": error, "other_cause": other_cause}
         with self.assertLogs("distorch", "INFO"):
             self.effects.children._receive(self.child, None, message, b"")
         self.tick()
+
+    def answer(self, error, other_cause=""):
+        self.send_answer(error, other_cause)
         self.assertEqual(self.list_cancelled(), [], "the child must be able to end its run on the cluster")
         self.end_job()
 
@@ -77,6 +81,10 @@ class Checks(Script):
     def read(self):
         """Returns the GPU's state in the tab, and the number of checks that have started."""
         return self.describe()["state"], len(self.list_sent(Purpose.CHECK))
+
+
+class Checks(WithChecker):
+    SETTINGS = WITH_AGENTS
 
     def test_file_is_checked_once_for_each_revision_and_driver(self):
         self.assertEqual(self.read(), ("unchecked", 0))
@@ -143,3 +151,42 @@ class Checks(Script):
         self.post(events.ExclusionsRead(("attic",)))
         self.end()
         self.assertIsNone(self.begin(self.queue.pop().prompt))
+
+
+class EqualGPU(WithChecker):
+    SETTINGS = SWITCH_ON
+    GPU = make_gpu("den/cuda:1", is_local=True, equals_own=True, uuid="second", direct_obstacle="")
+
+    def setUp(self):
+        self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
+        super().setUp()
+
+    def test_rounding_passes(self):
+        self.offer()
+        self.answer(0.01)
+        self.assertEqual(self.read(), ("checked", 1))
+
+    def test_an_error_of_5_percent_fails_also_with_rounded_guidance(self):
+        self.offer(has_rounded_guidance=True)
+        self.send_answer(0.05)
+        self.assertEqual(self.read(), ("excluded", 1))
+
+    def send_result_after_check(self, fault):
+        """Returns whether the driver has stored a result that follows the built-in check at once."""
+        self.start(self.prompts(1))
+        job = self.job
+        data = self.effects.jobs[job.id] = JobData(job, results=mock.Mock())
+        child = mock.Mock(gpu=job.gpu)
+        for message in ({"type": "checked", "fault": fault}, {"type": "node"}):
+            self.effects.children._receive(self.child, child, {**message, "id": job.id}, b"")
+        return data.results.note_node.called
+
+    def test_a_result_counts_after_a_passed_built_in_check(self):
+        self.assertTrue(self.send_result_after_check(None))
+        self.assertEqual(self.list_cancelled(), [])
+
+    def test_no_result_overtakes_the_cancellation_after_a_fault(self):
+        with self.assertLogs("distorch", "WARNING"):
+            self.assertFalse(self.send_result_after_check({"layer": "a layer", "error": None}))
+        self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.QUEUED))
+        self.assertIn("a layer has NaN", self.describe()["lines"][0])

@@ -50,6 +50,7 @@ class JobData:
     child: int = 0  # The core's id of the child to which it was sent.
     skipped_loaders: frozenset[str] = frozenset()  # See SoleCopies.choose.
     is_replayed: bool = False  # Its request expects a replay.
+    is_void: bool = False  # Its GPU has failed the built-in check, so its results are ignored.
     is_lent: bool = False  # See Effects.accompany_readiness.
 
     @property

@@ -120,6 +120,8 @@ class Children:
             self.noise.answer(message, body, child.send)
         elif message["type"] == "rows":
             self.note_rows(message, body, child.send)
+        elif message["type"] == "checked":
+            self.note_kernel_check(child.gpu, message)
         elif message["type"] == "abort":
             child.relay.cancel(message["call"])
         elif message["type"] == "request":
@@ -138,9 +140,23 @@ class Children:
         else:
             self.note_job_message(message, body)
 
+    def note_kernel_check(self, gpu: str, message: messages.KernelsChecked) -> None:
+        """Voids a faulty GPU's job at once, because its results could overtake the core's cancellation.
+
+        No image depends on a readiness job, and the smoke test would take its missing result for a fault of ComfyUI.
+        """
+        if gpu in (excluded := self._checks.conclude_built_in(gpu, message["fault"])):
+            if (data := self._jobs.get(message["id"])) and data.job.gpu == gpu:
+                data.is_void = data.job.purpose is not Purpose.READINESS
+            self._post(events.ExclusionsRead(excluded))
+
+    def _find_usable(self, job_id: int) -> JobData | None:
+        data = self._jobs.get(job_id)
+        return None if data is None or data.is_void else data
+
     def note_rows(self, message: messages.RowsAnswer, body: bytes, send: row_exchange.Send) -> None:
         """Each answer counts as a step. The child does not know how many will follow."""
-        if (data := self._jobs.get(message["id"])) and data.job.purpose is Purpose.ROWS:
+        if (data := self._find_usable(message["id"])) and data.job.purpose is Purpose.ROWS:
             data.rows.receive(message, body, send)
             self._post(events.JobStepped(message["id"], data.job.cut.targets[0], data.rows.count, data.rows.count + 1))
 
@@ -149,7 +165,7 @@ class Children:
         if message["type"] == "active" or message["type"] == "node" or message["type"] == "part":
             self._note_activity(message, body)
         elif message["type"] == "step":
-            if (data := self._jobs.get(message["id"])) and data.results is not None:
+            if (data := self._find_usable(message["id"])) and data.results is not None:
                 data.results.note_step(message, body)
         elif message["type"] == "replay":
             self._post(events.ReplayNeeded(message["id"], message["reason"]))
@@ -179,7 +195,7 @@ class Children:
 
     def _note_activity(self, message: messages.Active | messages.NodeState | messages.ResultPart, body: bytes) -> None:
         """Records a job's progress or a part of a result, and wakes a prompt that waits for a node."""
-        data = self._jobs.get(message["id"])
+        data = self._find_usable(message["id"])
         event: events.Event = events.JobActive(message["id"])
         if data is None or data.results is None:
             pass

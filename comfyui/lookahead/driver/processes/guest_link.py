@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import math
 import queue
 import sys
 import threading
@@ -32,6 +33,7 @@ INTERRUPTIONS = {
     "replaced": LOST,
     "stalled": LOST,
 }
+MAX_LAYER_CHARACTERS = 100
 DELIVERY_REPORTS = ("part", "node", "end")  # Only these may follow a job's "computed".
 
 
@@ -126,6 +128,8 @@ class Link:
             self._on_message(self, message, payload)
         elif kind == "unloaded":
             self._on_message(self, _parse_unloaded(message), b"")
+        elif kind == "checked":
+            self._on_message(self, _parse_check(message), b"")
         elif kind not in ("abort", "heartbeat"):
             self._check_report(message)
             self._on_message(self, message, payload)
@@ -181,6 +185,15 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
 
 def _parse_unloaded(fields: Mapping[str, Any]) -> messages.Unloaded:
     return {"type": "unloaded", "gpu_bytes": int(fields["gpu_bytes"]), "ram_bytes": int(fields["ram_bytes"])}
+
+
+def _parse_check(fields: Mapping[str, Any]) -> messages.KernelsChecked:
+    fault: messages.KernelFault | None = None
+    if (given := fields["fault"]) is not None:
+        is_finite = given["error"] is not None and math.isfinite(given["error"])
+        layer = str(given["layer"])[:MAX_LAYER_CHARACTERS]
+        fault = {"layer": layer, "error": float(given["error"]) if is_finite else None}
+    return {"type": "checked", "id": int(fields["id"]), "fault": fault}
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:

@@ -352,6 +352,9 @@ class Guests:
         if message["type"] == "unloaded":
             self._post(events.GuestUnloaded(gpu, message["gpu_bytes"], message["ram_bytes"]))
             return
+        if message["type"] == "checked":
+            self._children.note_kernel_check(gpu, message)
+            return
         if message["type"] == "draw":
             self._children.noise.answer(message, body, link.send)
             return

@@ -74,6 +74,7 @@ class Child:
         )
         self._close_job = job_object.add_process(self._process)
         self.start_time = time.monotonic()
+        self.gpu = ""  # That of its latest job.
         self.has_job = False  # The receiver of its messages clears it.
         self.awaits_comfyui = False
         self._compiler_seconds = 0.0

@@ -11,6 +11,7 @@ import math
 import os
 import sys
 import threading
+import time
 import types
 
 import nodes
@@ -128,6 +129,30 @@ def add_gpus():
         return {**answer, "nodes": [{**node, "devices": devices}]}
 
     gpus.read_nodes = read_one_pc
+
+
+def add_fault():
+    """Lets the gate "fault" hold the built-in check, or scale its results by a factor.
+
+    A factor with the suffix " before a job" spares the check that follows the previous job.
+    """
+    check = load("lookahead.child.kernel_check")
+    measure_errors, begin_job = check.measure_errors, check.KernelCheck.begin_job
+    beginning = threading.Event()
+
+    def begin_and_note(self, job_id):
+        beginning.set()
+        begin_job(self, job_id)
+        beginning.clear()
+
+    def measure_scaled(expected, found):
+        while (text := script.read_gate("fault")) == script.WAIT:
+            time.sleep(script.POLL_SECONDS)
+        factor, _, moment = text.partition(" ")
+        return measure_errors(expected, float(factor) * found if factor and (beginning.is_set() or not moment) else found)
+
+    replace(check.KernelCheck, "begin_job", begin_and_note)
+    replace(check, "measure_errors", measure_scaled)
 
 
 def count_plans(dispatcher):
@@ -253,6 +278,8 @@ def install(routes):
             return self._step_count > 0 and send_rows(self, rows)
 
         def share_always(state, *_):
+            if not state.household.usable:
+                return None
             (gpu,) = state.household.usable
             partner = situations.Partner(gpu.name, gpu.key, 50, is_equal)
             return situations.Sharing(partner, situations.route_times.Timing(1.0), is_ready=True)
@@ -315,7 +342,9 @@ if "RIG_IS_OTHER_PC" in os.environ:
         sys.modules["distorch_confinement.reads"].SYSTEM_PATHS += (os.environ[script.GATES_VARIABLE],)
 if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
-if script.name_process() == "parent":
+if script.name_process() == "child":
+    add_fault()
+else:
     record_forwards()
     record_hashes()
     if "RIG_HAS_UNEQUAL_GPU" in os.environ:

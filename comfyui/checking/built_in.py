@@ -1,0 +1,85 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Records the outcomes of the built-in check, and finds the images that a faulty GPU may have spoiled.
+
+A child or a guest makes that check in lookahead/child/kernel_check.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import posixpath
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ..host import running_prompt
+from ..lookahead.core.gpus import GPU
+from ..lookahead.protocol.messages import KernelFault
+from . import status
+from .store import Outcome, open_store
+
+log = logging.getLogger("distorch")
+
+MAX_NAMED_IMAGES = 20
+
+
+class BuiltInChecks:
+    """Any thread may use it. Passes are not stored, because each job begins with a new check."""
+
+    def __init__(self) -> None:
+        self._pass_times: dict[str, float] = {}  # By GPU, in seconds since 1970.
+
+    def conclude(self, gpu: GPU, fault: KernelFault | None) -> None:
+        """Keeps only a GPU's first fault, so that "Use it anyway" lasts, and another PC cannot fill the store."""
+        if any(outcome.source == "built-in" for outcome in open_store().list_outcomes(gpu.identity)):
+            return
+        if fault is None:
+            self._pass_times[gpu.name] = time.time()
+            return
+        outcome = Outcome(gpu.identity, fault["layer"], "", "built-in", False, fault["error"], time.time())
+        open_store().record(outcome)
+        log.warning("distorch: %s is excluded (see the distorch tab): %s", gpu.name, status.describe_outcome(outcome))
+        for line in self.describe_images(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.
+            log.info("distorch: %s: %s", gpu.name, line)
+
+    def describe_images(self, gpu: GPU) -> list[str]:
+        """Returns a sentence that names the images of a GPU with a failure, if there are any.
+
+        A pass of this check does not cover the fault that another check has found.
+        """
+        sources = {outcome.source for outcome in open_store().list_for_gpu(gpu) if not outcome.has_passed}
+        if not sources:
+            return []
+        since = self._pass_times.get(gpu.name, 0.0) if sources == {"built-in"} else 0.0
+        if not (names := list_images(_read_history(), gpu.name, since)):
+            return []
+        rest = f" and {len(names) - MAX_NAMED_IMAGES} more" if len(names) > MAX_NAMED_IMAGES else ""
+        return [f"Look at its results since its last pass: {', '.join(names[:MAX_NAMED_IMAGES])}{rest}."]
+
+
+def _read_history() -> list[Mapping[str, Any]]:
+    queue = getattr(running_prompt.find_server(), "prompt_queue", None)
+    if queue is None:
+        return []
+    with queue.mutex:
+        return list(queue.history.values())
+
+
+def list_images(history: Iterable[Mapping[str, Any]], gpu: str, since: float) -> list[str]:
+    """Returns the output files of the prompts that a GPU has sampled, and that have ended after a time."""
+    names = []
+    for entry in history:
+        samplers = entry.get("distorch", {}).get("samplers", {})
+        if any(gpu in sampler["gpus"] for sampler in samplers.values()) and _find_end(entry) >= since:
+            lists = (listed for output in entry["outputs"].values() for listed in output.values())
+            items = (item for listed in lists if isinstance(listed, (list, tuple)) for item in listed)
+            files = (item for item in items if isinstance(item, dict) and "filename" in item)
+            names += [posixpath.join(str(file.get("subfolder") or ""), str(file["filename"])) for file in files]
+    return list(dict.fromkeys(names))
+
+
+def _find_end(entry: Mapping[str, Any]) -> float:
+    """Returns the time of a prompt's last message, in seconds since 1970."""
+    return float(max((details.get("timestamp", 0) for _, details in entry["status"]["messages"]), default=0) / 1000)
