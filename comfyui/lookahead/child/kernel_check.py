@@ -26,7 +26,7 @@ from ..outputs import replaced_code
 from ..protocol import messages
 
 IDLE_SECONDS = 1.0  # A job that follows sooner begins with the check anyway.
-# These two limits are in units of a type's machine epsilon. Rounding averages out in the scale, but truncation does not.
+# These two are multiples of a type's machine epsilon. Rounding averages out in the scale, but truncation does not.
 MAX_ERROR = 8
 MAX_SCALE_ERROR = 2
 QUANTISED_EPSILON = 2.0**-5  # The user may choose an attention kernel that computes with 8 bits.

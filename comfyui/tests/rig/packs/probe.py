@@ -149,7 +149,8 @@ def add_fault():
         while (text := script.read_gate("fault")) == script.WAIT:
             time.sleep(script.POLL_SECONDS)
         factor, _, moment = text.partition(" ")
-        return measure_errors(expected, float(factor) * found if factor and (beginning.is_set() or not moment) else found)
+        is_faulty = factor and (beginning.is_set() or not moment)
+        return measure_errors(expected, float(factor) * found if is_faulty else found)
 
     replace(check.KernelCheck, "begin_job", begin_and_note)
     replace(check, "measure_errors", measure_scaled)
