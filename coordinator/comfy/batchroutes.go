@@ -117,7 +117,7 @@ func contentDigest(r batch.Request) (digest string, withKeys json.RawMessage, er
 			return "", nil, fmt.Errorf("extra_data: %w", err)
 		}
 	}
-	public := extra.Without(secrets()...)
+	public := extra.Without(Secrets()...)
 	if len(public.Members()) < len(extra.Members()) {
 		withKeys = extra.JSON()
 	}

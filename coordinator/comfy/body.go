@@ -76,7 +76,7 @@ func workflowID(extra jsontext.Value) jsontext.Value {
 // usesPaidService reports whether a prompt has a key of a paid service and a node that receives it.
 // The front end sends the key with every prompt of a user who is signed in.
 func (s *Server) usesPaidService(p *Prompt, extra *object) bool {
-	hasKey := slices.ContainsFunc(secrets(), func(name string) bool {
+	hasKey := slices.ContainsFunc(Secrets(), func(name string) bool {
 		key, _ := asText(firstOf(extra, name))
 		return key != ""
 	})

@@ -12,8 +12,9 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 )
 
-// secrets are the keys of extra_data that go to a worker and are shown to no one.
-func secrets() []string {
+// Secrets returns the keys of extra_data that are never shown or stored. A node receives one by declaring
+// a hidden input whose type is the key in upper case.
+func Secrets() []string {
 	return []string{"auth_token_comfy_org", "api_key_comfy_org"}
 }
 

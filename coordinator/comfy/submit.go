@@ -88,7 +88,7 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	} else if err != nil {
 		return nil, nil, nil, err
 	}
-	extra := sub.extra.Without(secrets()...)
+	extra := sub.extra.Without(Secrets()...)
 	extra.Set("create_time", encode(now.UnixMilli()))
 	e := newEntry(&body{prompt: p, shown: c.Shown, extra: extra.JSON()}, number, now)
 	e.client, e.hasClient, e.needsKey = sub.client, sub.hasClient, s.usesPaidService(p, sub.extra)

@@ -21,6 +21,7 @@ type class struct {
 	raw     json.RawMessage
 	inputs  map[string]input // required and optional ones
 	outputs []string         // their types
+	secrets []string         // the keys of comfy.Secrets that its hidden inputs receive
 	// tree has the inputs with their parts. It is nil unless an input is dynamic.
 	tree dynamic.Inputs[input]
 	// parts maps the paths of the inputs in tree to whether they are required.
@@ -71,6 +72,7 @@ func parseClasses(raw []byte) (map[string]class, error) {
 			c.inputs[name] = in
 		})
 		c.parseTree(info)
+		c.secrets = declaredSecrets(info)
 		types, _ := info.Get("output")
 		list, _ := asList(types)
 		for _, t := range list {

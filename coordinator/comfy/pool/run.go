@@ -204,10 +204,11 @@ func (r *run) submit(ctx context.Context, g graph) error {
 }
 
 func (r *run) post(ctx context.Context, g graph) error {
-	extra := r.prompt.ExtraData
-	if len(extra) == 0 {
-		extra = json.RawMessage("{}")
-	}
+	p := r.pool
+	p.mu.Lock()
+	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
+	classes := r.worker.classes
+	p.mu.Unlock()
 	body := struct {
 		Prompt    json.RawMessage `json:"prompt"`
 		ClientID  string          `json:"client_id"`
@@ -216,11 +217,7 @@ func (r *run) post(ctx context.Context, g graph) error {
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
 		// Metadata is empty, so that the worker derives none. The endpoint adds the client's to all frames.
 		Metadata struct{} `json:"workflow_metadata"`
-	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra, Targets: r.prompt.Outputs}
-	p := r.pool
-	p.mu.Lock()
-	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
-	p.mu.Unlock()
+	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extraDataFor(g, classes, r.prompt.ExtraData), Targets: r.prompt.Outputs}
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	return r.api.prompt(ctx, body)

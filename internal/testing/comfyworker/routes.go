@@ -181,7 +181,7 @@ func (w *Worker) post(rw http.ResponseWriter, r *http.Request) {
 	if it.id == "" {
 		it.id = "prompt-" + strconv.Itoa(w.number)
 	}
-	w.prompts = append(w.prompts, body.Prompt)
+	w.prompts, w.extraData = append(w.prompts, body.Prompt), append(w.extraData, it.extra)
 	w.pending = append(w.pending, it)
 	w.sendStatus()
 	select {

@@ -99,6 +99,7 @@ type Worker struct {
 	files      map[string][]byte          // by type/subfolder/name
 	counters   map[string]int
 	prompts    []json.RawMessage
+	extraData  []map[string]json.RawMessage
 	uploads    int
 	freed      int
 	deprecated []string
@@ -258,6 +259,13 @@ func (w *Worker) Prompts() []json.RawMessage {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return slices.Clone(w.prompts)
+}
+
+// ExtraData returns the extra_data of each queued prompt.
+func (w *Worker) ExtraData() []map[string]json.RawMessage {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.extraData)
 }
 
 // Uploads counts files that clients gave it; Freed the calls of /free.
