@@ -273,19 +273,20 @@ func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replaceme
 	return out, nil
 }
 
-// prompt queues a prompt.
-func (a api) prompt(ctx context.Context, body any) error {
+// prompt queues a prompt. If the worker skips some of its outputs, it returns the errors of the invalid nodes.
+func (a api) prompt(ctx context.Context, body any) (nodeErrors, error) {
 	raw, err := a.read(ctx, http.MethodPost, "/api/prompt", nil, body, maxResponseBytes)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	var answer struct {
-		PromptID string `json:"prompt_id"`
+		PromptID string     `json:"prompt_id"`
+		Nodes    nodeErrors `json:"node_errors"`
 	}
 	if err := json.Unmarshal(raw, &answer); err != nil || answer.PromptID == "" {
-		return fmt.Errorf("/api/prompt: the answer has no prompt_id: %.200s", raw)
+		return nil, fmt.Errorf("/api/prompt: the answer has no prompt_id or invalid node_errors: %.200s", raw)
 	}
-	return nil
+	return answer.Nodes, nil
 }
 
 // history returns the history entry of one prompt. ok is false until the prompt has ended.

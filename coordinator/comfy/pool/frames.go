@@ -51,7 +51,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 		return nil
 	}
 	r.started = true
-	if r.isAdopted && !r.isConcluding && slices.Contains([]string{"execution_success", "execution_error", "execution_interrupted"}, m.Type) {
+	if slices.Contains([]string{"execution_success", "execution_error", "execution_interrupted"}, m.Type) && !r.isConcluding && r.mayHaveMissed() {
 		r.quiet = quietPolls // the worker's history has the missed outputs, so the run ends from there
 		return nil
 	}
@@ -64,14 +64,8 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "execution_success":
-		if len(r.stale) > 0 {
-			return errStaleOutput
-		}
-		if r.outputError != nil {
-			return &comfy.PromptError{
-				Type:    "UnreadableOutput",
-				Message: "The worker sent a node's output that is not JSON (" + r.outputError.Error() + "). Update or remove the node pack of that output node.",
-			}
+		if err := r.judgeSuccess(); err != nil {
+			return err
 		}
 	case "execution_error":
 		var err error

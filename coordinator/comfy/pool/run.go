@@ -37,7 +37,10 @@ type run struct {
 	isAccepted   bool          // the worker is known to have had the prompt
 	isAdopted    bool          // an earlier pool submitted it, so frames were missed
 	isConcluding bool          // frames come from the worker's history
+	isAnswered   bool          // the worker's answer to the submission has arrived
 	outputError  error         // why an executed frame could not be parsed, or nil
+
+	skipped *comfy.PromptError // why the worker has not accepted one of the outputs, or nil
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
@@ -186,7 +189,12 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		if err := r.saveCheckpoint(ctx, false); err != nil {
 			return err
 		}
-		err = r.post(ctx, ready)
+		invalid, err := r.post(ctx, ready)
+		r.isAnswered, r.skipped = err == nil, invalid.first()
+		if try == 0 && invalid.rejectsRelocation(ready) {
+			r.withdraw(ctx)
+			continue
+		}
 		if err == nil {
 			return r.saveCheckpoint(ctx, true)
 		}
@@ -203,7 +211,7 @@ func (r *run) submit(ctx context.Context, g graph) error {
 	return nil
 }
 
-func (r *run) post(ctx context.Context, g graph) error {
+func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 	p := r.pool
 	p.mu.Lock()
 	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
@@ -221,40 +229,6 @@ func (r *run) post(ctx context.Context, g graph) error {
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	return r.api.prompt(ctx, body)
-}
-
-// refusedType is the PromptError.Type of a worker's refusal that has no type of its own.
-const refusedType = "worker_refused"
-
-// newRefusal converts a worker's error response into the failure of a prompt.
-func newRefusal(err error) *comfy.PromptError {
-	out := &comfy.PromptError{Type: refusedType, Message: "the worker refused the prompt: " + err.Error()}
-	s, ok := errors.AsType[*statusError](err)
-	if !ok {
-		return out
-	}
-	var body struct {
-		Error struct{ Type, Message, Details string } `json:"error"`
-		Nodes map[string]struct {
-			Class  string `json:"class_type"`
-			Errors []struct{ Type, Message, Details string }
-		} `json:"node_errors"`
-	}
-	if json.Unmarshal(s.body, &body) != nil || body.Error.Message == "" {
-		return out
-	}
-	out.Type, out.Message = body.Error.Type, body.Error.Message
-	if body.Error.Details != "" {
-		out.Message += ": " + body.Error.Details
-	}
-	for id, n := range body.Nodes {
-		if len(n.Errors) == 0 || out.Node != "" && id > out.Node {
-			continue
-		}
-		out.Node, out.NodeType = id, n.Class
-		out.Type, out.Message = n.Errors[0].Type, n.Errors[0].Message+": "+n.Errors[0].Details
-	}
-	return out
 }
 
 // follow relays frames until the prompt has ended or the worker is lost.
@@ -314,6 +288,13 @@ func (r *run) connection() (live, refused bool, session int) {
 	r.pool.mu.Lock()
 	defer r.pool.mu.Unlock()
 	return r.worker.live, !r.worker.live && r.worker.refused, r.worker.session
+}
+
+// mayHaveMissed reports whether the run may lack a frame or the answer to its submission. It then ends from the
+// worker's history.
+func (r *run) mayHaveMissed() bool {
+	_, _, session := r.connection()
+	return !r.isAnswered || session != r.postedIn
 }
 
 // interrupt stops the prompt, or takes it out of the queue before it began.
@@ -384,6 +365,9 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 // finishFromHistory ends a run from the worker's history, because its last frames were missed.
 func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	r.isConcluding = true
+	if !r.isAnswered {
+		r.skipped = r.findSkippedOutput(entry)
+	}
 	raw, _ := entry.Get("status")
 	status, _ := asObject(raw)
 	raw, _ = status.Get("messages")
@@ -427,10 +411,7 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	}
 	switch state := status.Text("status_str"); state {
 	case "success":
-		if len(r.stale) > 0 {
-			return errStaleOutput
-		}
-		return errDone
+		return cmp.Or(r.judgeSuccess(), errDone)
 	default:
 		return &comfy.PromptError{Type: "worker_failed", Message: "the worker's history says " + state + " and no more"}
 	}

@@ -56,7 +56,10 @@ func (w *Worker) validate(raw json.RawMessage, targets []string) (*item, any) {
 		}
 	}
 	slices.Sort(it.outputs)
+	w.skipInvalidOutputs(it)
 	switch {
+	case len(it.outputs) == 0 && len(it.invalid) > 0:
+		return nil, problem("prompt_outputs_failed_validation", "Prompt outputs failed validation", "", it.invalid)
 	case len(it.outputs) == 0:
 		return nil, problem("prompt_no_outputs", "Prompt has no outputs", "", map[string]any{})
 	case len(errs) > 0:
@@ -68,6 +71,25 @@ func (w *Worker) validate(raw json.RawMessage, targets []string) (*item, any) {
 		w.visit(it, id, done)
 	}
 	return it, nil
+}
+
+// skipInvalidOutputs removes the outputs that depend on a node that Config.Validate rejects.
+func (w *Worker) skipInvalidOutputs(it *item) {
+	if it.invalid = map[string]any{}; w.cfg.Validate == nil {
+		return
+	}
+	it.outputs = slices.DeleteFunc(it.outputs, func(output string) bool {
+		needed := &item{nodes: it.nodes}
+		w.visit(needed, output, map[string]bool{})
+		return slices.ContainsFunc(needed.order, func(id string) bool {
+			err := w.cfg.Validate(it.nodes[id])
+			if err != nil {
+				reason := map[string]any{"type": "custom_validation_failed", "message": "Custom validation failed for node", "details": err.Error()}
+				it.invalid[id] = map[string]any{"errors": []any{reason}, "dependent_outputs": []string{output}, "class_type": it.nodes[id].Class}
+			}
+			return err != nil
+		})
+	})
 }
 
 // problems are values that are not in the list that they are taken from.

@@ -188,7 +188,7 @@ func (w *Worker) post(rw http.ResponseWriter, r *http.Request) {
 	case w.changed <- struct{}{}:
 	default:
 	}
-	reply(rw, http.StatusOK, map[string]any{"prompt_id": it.id, "number": it.number, "node_errors": map[string]any{}})
+	reply(rw, http.StatusOK, map[string]any{"prompt_id": it.id, "number": it.number, "node_errors": it.invalid})
 }
 
 func (it *item) listed() []any {

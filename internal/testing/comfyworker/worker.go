@@ -45,6 +45,8 @@ type Config struct {
 	// its error is the node's exception. step is 0, or counts the steps of a sampler
 	// from 1. An interrupt ends ctx.
 	Node func(ctx context.Context, n Node, step int) error
+	// Validate, if not nil, is a node pack's own validation. The outputs that depend on a node with an error are skipped.
+	Validate func(n Node) error
 	// Render, if not nil, returns the content of a saved image. loaded has the bytes that each LoadImage
 	// node has read, by node id. A changed file then also invalidates the cache, as in ComfyUI.
 	Render func(nodes map[string]Node, loaded map[string][]byte) []byte
@@ -117,6 +119,7 @@ type item struct {
 	order    []string
 	extra    map[string]json.RawMessage
 	outputs  []string
+	invalid  map[string]any // node_errors of the skipped outputs
 	client   string
 	ui       map[string]json.RawMessage
 	messages []any
