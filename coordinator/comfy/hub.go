@@ -18,12 +18,18 @@ type frame struct {
 	isProgress bool // a later frame makes it obsolete
 	data       []byte
 	promptID   string // of a progress text, or ""
+
+	isExecuting bool // an "executing" message
+	endsPrompt  bool // such a message with a null node
+	// isUnlabelled marks a binary frame that names no prompt. Clients assign it by the last "executing" message.
+	isUnlabelled bool
+	origin       []byte // the "executing" message of the node that sent such a frame, or nil
 }
 
 // withPromptID returns a progress text whose prompt id precedes its node id.
 func (f frame) withPromptID() frame {
 	head := binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(nil, eventText), uint32(len(f.promptID)))
-	f.data = slices.Concat(head, []byte(f.promptID), f.data[4:])
+	f.data, f.isUnlabelled = slices.Concat(head, []byte(f.promptID), f.data[4:]), false
 	return f
 }
 
@@ -31,7 +37,7 @@ func (f frame) withPromptID() frame {
 func textFrame(kind string, data jsontext.Value) frame {
 	b := append([]byte(`{"type":`), text(kind)...)
 	b = append(append(b, `,"data":`...), data...)
-	return frame{data: append(b, '}'), isProgress: kind == "progress" || kind == "progress_state"}
+	return frame{data: append(b, '}'), isProgress: kind == "progress" || kind == "progress_state", isExecuting: kind == "executing"}
 }
 
 // statusFrame is the queue's length, with the client's id on connecting.

@@ -141,7 +141,9 @@ func (d *driver) archive(e *entry) {
 	d.tellFinished(e, worker, record.job.status, failureText(record.job.failure))
 	d.notify("prompt %s on %s: %s", e.id, worker, record.job.status)
 	if e.hasClient {
-		d.hub.send(e.client, textFrame("executing", e.run.addMetadata(fields("node", nil, "prompt_id", e.id).JSON())))
+		end := textFrame("executing", e.run.addMetadata(fields("node", nil, "prompt_id", e.id).JSON()))
+		end.endsPrompt = true
+		d.hub.send(e.client, end)
 	}
 }
 

@@ -38,7 +38,8 @@ type run struct {
 
 	cachedMetadata *object // nil until metadata has read it
 
-	preview []byte // waits for the progress frame of its step
+	preview   []byte // waits for the progress frame of its step
+	executing []byte // the last "executing" message for the client, or nil
 }
 
 // nodeState is what progress_state says of a node besides its progress.
@@ -104,6 +105,10 @@ func (r *run) Text(m Message) {
 		}
 		display, _ := o.Get("display_node")
 		r.setNode(node, display)
+	case "progress":
+		if node := firstOf(o, "node"); r.executing == nil && r.e.hasClient { // an adopted run has missed its node's start
+			r.executing = textFrame("executing", r.addMetadata(fields("node", node, "display_node", node, "prompt_id", r.e.id).JSON())).data
+		}
 	case "progress_state":
 		r.states(o)
 	case "executed":
@@ -236,17 +241,26 @@ func (r *run) relay(kind string, data jsontext.Value) {
 			return
 		}
 	}
-	if held := r.preview; held != nil {
-		r.preview = nil
-		// A plain preview comes after its step's progress.
-		if kind == "progress" {
-			r.deliver(f)
-			r.deliver(frame{binary: true, data: held})
-			return
-		}
-		r.deliver(frame{binary: true, data: held})
+	if kind != "progress" { // A plain preview comes after its step's progress.
+		r.flushPreview()
 	}
-	r.deliver(f)
+	if r.deliver(f); f.isExecuting {
+		r.executing = f.data
+	}
+	r.flushPreview()
+}
+
+// flushPreview sends the preview that waits, if there is one.
+func (r *run) flushPreview() {
+	if r.preview != nil {
+		r.deliver(r.unlabelledFrame(r.preview))
+		r.preview = nil
+	}
+}
+
+// unlabelledFrame returns the frame of a binary event that does not name its prompt.
+func (r *run) unlabelledFrame(data []byte) frame {
+	return frame{binary: true, data: data, isUnlabelled: true, origin: r.executing}
 }
 
 func (r *run) deliver(f frame) {
@@ -269,6 +283,7 @@ func (r *run) Binary(data []byte) {
 	describes := r.e.hasClient && r.d.hub.describes(r.e.client)
 	switch event := binary.BigEndian.Uint32(data); {
 	case event == eventPreviewDescribe && !describes:
+		r.flushPreview()
 		r.preview = plainPreview(data)
 	case event == eventPreview && describes:
 		r.deliver(r.describedPreview(data))
@@ -276,9 +291,11 @@ func (r *run) Binary(data []byte) {
 		description := describedBy(data)
 		r.deliver(r.previewFrame(description, data[8+len(description):]))
 	case event == eventText:
-		r.deliver(frame{binary: true, data: data, promptID: r.e.id})
+		f := r.unlabelledFrame(data)
+		f.promptID = r.e.id
+		r.deliver(f)
 	default:
-		r.deliver(frame{binary: true, data: data})
+		r.deliver(r.unlabelledFrame(data))
 	}
 }
 
@@ -371,9 +388,6 @@ func (r *run) say(kind string, o *object) { r.keepMessage(kind, o, o.JSON()) }
 
 // relayEnd sends the frame that ended the run, and a preview that still waits.
 func (r *run) relayEnd() {
-	if r.preview != nil {
-		r.deliver(frame{binary: true, data: r.preview})
-		r.preview = nil
-	}
+	r.flushPreview()
 	r.relay(r.ended, r.endFrame)
 }

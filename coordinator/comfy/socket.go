@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
@@ -37,6 +38,10 @@ type socket struct {
 	flags  clientFlags        // guarded by the hub, as left
 	left   bool
 
+	// The hub's lock guards these too.
+	executing []byte // the last "executing" message, or nil
+	isInNode  bool   // that message names a node
+
 	mu      sync.Mutex
 	waiting []frame
 	bytes   int
@@ -54,11 +59,26 @@ type clientFlags struct {
 	textMetadata    bool // progress texts have the prompt id
 }
 
-// queue adds a frame, or gives the socket up. The hub's lock is held.
+// queue adds a frame in the client's form. Several prompts run at once, so an unlabelled frame may need its
+// "executing" message again. The hub's lock is held.
 func (s *socket) queue(f frame) {
 	if f.promptID != "" && s.flags.textMetadata {
 		f = f.withPromptID()
 	}
+	switch {
+	case f.isExecuting:
+		s.executing, s.isInNode = f.data, !f.endsPrompt
+	case !f.isUnlabelled:
+	case f.origin == nil && s.isInNode: // the client would take it for a frame of its own prompt
+		return
+	case f.origin != nil && s.executing != nil && !bytes.Equal(f.origin, s.executing):
+		s.queue(frame{data: f.origin, isExecuting: true})
+	}
+	s.push(f)
+}
+
+// push appends a frame to the backlog, or drops the socket if that is full.
+func (s *socket) push(f frame) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.dropped {

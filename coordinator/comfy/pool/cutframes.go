@@ -19,6 +19,7 @@ type frameMerger struct {
 	sink comfy.Sink
 
 	hasStarted bool
+	current    *partRun        // sent the last "executing" message
 	cached     []string        // nil until the first execution_cached
 	started    map[string]bool // nodes that have begun to run
 	finished   []string        // started nodes that have finished
@@ -33,11 +34,16 @@ func newFrameMerger(sink comfy.Sink) *frameMerger {
 // ReportStall implements comfy.StallReporter.
 func (r *partRun) ReportStall(err error) { reportStall(r.frames.sink, err) }
 
-// Binary implements comfy.Sink.
+// Binary implements comfy.Sink. Clients assign a frame by the last "executing" message, so it repeats the part's own.
 func (r *partRun) Binary(frame []byte) {
-	r.frames.mu.Lock()
-	defer r.frames.mu.Unlock()
-	r.frames.sink.Binary(frame)
+	f := r.frames
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.current != r && r.executing != nil {
+		f.current = r
+		f.sink.Text(*r.executing)
+	}
+	f.sink.Binary(frame)
 }
 
 // Text implements comfy.Sink. It holds back the part's last frame and drops those of added nodes.
@@ -70,7 +76,7 @@ func (r *partRun) Text(m comfy.Message) {
 		f.mergeStates(r, data)
 		m.Data = data.With("nodes", f.states.JSON()).JSON()
 	case "executing":
-		f.started[node] = true
+		f.started[node], f.current, r.executing = true, r, &m
 	case "executed":
 		if f.delivered[node] {
 			return

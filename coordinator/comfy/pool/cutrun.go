@@ -226,6 +226,8 @@ type partRun struct {
 	sent     map[cut.Value]*spooledValue
 	end      *comfy.Message // the worker's last frame, or nil
 	err      error
+
+	executing *comfy.Message // its last "executing" message, or nil
 }
 
 // execute uploads the part's inputs, runs it and downloads its values. It interrupts the worker when stopped ends.
