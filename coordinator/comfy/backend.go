@@ -126,6 +126,8 @@ type View struct {
 	File  FileRef
 	Query url.Values // as the client sent it: preview, channel and whatever else
 	Range string     // the Range header, or ""
+	// IsHead means that the body is not needed. Reading it to its end otherwise counts as a download.
+	IsHead bool
 }
 
 // Upload is a file that a client sent.

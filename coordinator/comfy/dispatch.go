@@ -95,7 +95,7 @@ func (d *dispatcher) startDue(ctx context.Context) (isUnfinished bool, recheckAf
 	d.mu.Lock()
 	statuses := d.followWorkers()
 	var decision schedule.Decision
-	if !d.paused && d.outage == nil {
+	if !d.paused && d.outage == nil && d.checkSpace() == nil {
 		decision = d.queue.order.Decide(time.Now(), d.scheduleWorkers(statuses))
 	}
 	d.mu.Unlock()

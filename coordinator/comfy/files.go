@@ -41,7 +41,7 @@ func (s *Server) view(w http.ResponseWriter, r *http.Request) {
 		empty(w, http.StatusNotFound)
 		return
 	}
-	resp, err := s.cfg.Backend.View(r.Context(), View{File: ref, Query: q, Range: r.Header.Get("Range")})
+	resp, err := s.cfg.Backend.View(r.Context(), View{File: ref, Query: q, Range: r.Header.Get("Range"), IsHead: r.Method == http.MethodHead})
 	if err != nil {
 		if s.refuseForStorage(w, err) {
 			return

@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -104,7 +105,7 @@ func (m *monitor) computeForecast() *forecast {
 			running[e.active] = e
 		}
 	}
-	if s := m.queueStall(); s != nil {
+	if s := cmp.Or(m.queueStall(), newStall(m.checkSpace())); s != nil {
 		f.stall, workers = s, nil
 	}
 	snapshot, isPaused := m.queue.order.Snapshot(time.Now(), workers), m.paused

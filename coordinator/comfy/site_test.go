@@ -137,6 +137,7 @@ type site struct {
 	worker  *comfyworker.Worker
 	reached chan struct{} // gets a value when the node "slow" starts
 	proceed chan struct{}
+	storage int64 // in bytes; 0 is the default
 }
 
 func newSite(t *testing.T) *site {
@@ -210,7 +211,7 @@ func (s *site) start() *dispatcher {
 	s.t.Helper()
 	registered := []pool.Registration{{Name: "w", URL: s.worker.URL()}}
 	p, err := pool.New(pool.Config{
-		Blobs: s.blobs, Poll: 20 * time.Millisecond,
+		Blobs: s.blobs, Storage: s.storage, Poll: 20 * time.Millisecond,
 		Workers: func(ctx context.Context, fn func([]pool.Registration)) error {
 			fn(registered)
 			<-ctx.Done()

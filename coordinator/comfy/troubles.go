@@ -27,6 +27,21 @@ type StallReporter interface {
 	ReportStall(err error)
 }
 
+// SpaceChecker is an optional interface of Backend.
+type SpaceChecker interface {
+	// CheckSpace returns an error that matches blobstore.ErrFull while no prompt may start, because there is no
+	// space for its results. It does not wait. Backend.Changed reports the end of that state.
+	CheckSpace() error
+}
+
+// checkSpace is SpaceChecker.CheckSpace for any Backend.
+func (d *driver) checkSpace() error {
+	if checker, ok := d.cfg.Backend.(SpaceChecker); ok {
+		return checker.CheckSpace()
+	}
+	return nil
+}
+
 // ReportStall implements StallReporter.
 func (r *run) ReportStall(err error) { r.e.setStall(err) }
 
@@ -141,6 +156,9 @@ func (m *monitor) stallTroubles(f *forecast) []queueview.Trouble {
 		if f.stall != nil && m.problemOf(demand, f) == "" {
 			counts[f.stall.code] += n
 		}
+	}
+	if s := newStall(m.checkSpace()); s != nil && m.queue.pending > 0 {
+		first[s.code], counts[s.code] = s, max(counts[s.code], m.queue.pending)
 	}
 	for _, code := range slices.Sorted(maps.Keys(first)) {
 		troubles = append(troubles, first[code].trouble(counts[code]))

@@ -99,6 +99,9 @@ type Comfy struct {
 	Origins []string `mapstructure:"origins"`
 	// Disk space for stored images and videos. The least recently used files are evicted.
 	Storage Bytes `mapstructure:"storage"`
+	// Results that a full `comfy.storage` may evict. With `downloaded`, the queue waits until
+	// clients have downloaded enough. With `any`, it never waits, and results can be lost.
+	Evict string `mapstructure:"evict"`
 	// Size limit of one upload. Raise `--max-upload-size` of the ComfyUI workers to match.
 	MaxUploadSize Bytes `mapstructure:"max_upload_size"`
 	// Precision of the models that run on the cluster in place of a stock loader: comfyui,
@@ -377,7 +380,7 @@ func Default() Config {
 			LeaseTTL: 20 * time.Second, IdleModelTimeout: 10 * time.Minute,
 			Etcd: Etcd{ClientListen: "127.0.0.1:7802", PeerListen: "127.0.0.1:7804", Quota: 512 << 20},
 		},
-		Comfy:   Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, MaxUploadSize: 100 << 20, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
+		Comfy:   Comfy{Precision: "exact", Order: "number", Evict: "downloaded", Storage: 20_000_000_000, MaxUploadSize: 100 << 20, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
 		Agent:   Agent{Listen: "127.0.0.1:7800", Engine: "auto", AutoPause: true, UnloadComfyUI: true, Torch: Torch{Attention: "auto", Workers: "auto"}},
 		Models:  Models{Cache: 64_000_000_000, BackgroundCopies: true},
 		Uploads: Uploads{Storage: 100_000_000_000, ClientQuota: 64_000_000_000},

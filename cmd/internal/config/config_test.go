@@ -194,9 +194,9 @@ coordinator: {listen: nowhere, lease_ttl: 1s, etcd: {endpoints: ["http://a:1"], 
 agent: {name: "a b", listen: "example:1", advertise: ":1", threads: -1, cpu_isa: sse2, engine: cuda, labels: [x], memory: 1GB, reserve: 1GB}
 transport: {silence_limit: 1ms}
 client: {coordinator: "127.0.0.1:0"}
-comfy: {listen: "0.0.0.0:8188", origins: [x], storage: 1MB}
+comfy: {listen: "0.0.0.0:8188", origins: [x], storage: 1MB, evict: all}
 `, want: []string{
-			"comfy.listen", "the ComfyUI API has no authentication", "comfy.origins", "comfy.storage",
+			"comfy.listen", "the ComfyUI API has no authentication", "comfy.origins", "comfy.storage", "comfy.evict",
 			"log.level", "debug, info, warn, error", "log.format", "coordinator.listen", "coordinator.lease_ttl", "coordinator.etcd.endpoints", "https://",
 			"coordinator.etcd.cert_file", "agent.name", "agent.listen", "agent.advertise", "agent.threads", "agent.cpu_isa", "avx512bf16, avx512, avx2, generic", "agent.engine",
 			"agent.labels", "agent.reserve", "transport.silence_limit", "client.coordinator",

@@ -197,6 +197,9 @@ func (c *Comfy) check(check func(key string, err error)) {
 	if c.Storage < 100_000_000 {
 		check("comfy.storage", fmt.Errorf("%s: want 100MB or more", c.Storage))
 	}
+	if c.Evict != "downloaded" && c.Evict != "any" {
+		check("comfy.evict", fmt.Errorf("%q: want downloaded or any", c.Evict))
+	}
 	if c.Listen == "" {
 		return
 	}

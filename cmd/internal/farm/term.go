@@ -86,7 +86,7 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.scaledConnection, ConnectRegistered: true, Events: f.cfg.Events, Log: f.cfg.Log,
 	}
 	workers.WorkerConnection, workers.Unseal = f.workerConnection, f.unseal
-	workers.Dir = filepath.Join(f.cfg.Dir, "values")
+	workers.Dir, workers.EvictsAny = filepath.Join(f.cfg.Dir, "values"), settings.Evict == "any"
 	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
 	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
 	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: fence.Records(isOwnEtcd), Events: f.cfg.Events, Log: f.cfg.Log}

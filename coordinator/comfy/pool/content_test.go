@@ -271,7 +271,7 @@ func (s smallDisk) Put(ctx context.Context, key string, r io.Reader, size int64)
 	return s.Store.Put(ctx, key, r, size)
 }
 
-func TestFullDiskEvictsOldResultsFirst(t *testing.T) {
+func TestFullDiskEvictsDownloadedResultsFirst(t *testing.T) {
 	p := started(t, Config{Blobs: smallDisk{blobFolder(t, t.TempDir())}}, scripted(t, comfyworker.Config{}))
 	uploaded(t, p, catFile, false, strings.Repeat("cat", 1000))
 	var results []file
@@ -280,10 +280,12 @@ func TestFullDiskEvictsOldResultsFirst(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		results = append(results, h.image())
+		if results = append(results, h.image()); seed > 0 {
+			imageOf(t, p, h)
+		}
 	}
-	if !p.HasFile(catFile) || p.HasFile(results[0]) || !p.HasFile(results[3]) {
-		t.Errorf("stored: upload %t, oldest result %t, newest result %t", p.HasFile(catFile), p.HasFile(results[0]), p.HasFile(results[3]))
+	if !p.HasFile(catFile) || !p.HasFile(results[0]) || p.HasFile(results[1]) || !p.HasFile(results[3]) {
+		t.Errorf("stored: upload %t, results %t, %t and %t", p.HasFile(catFile), p.HasFile(results[0]), p.HasFile(results[1]), p.HasFile(results[3]))
 	}
 }
 

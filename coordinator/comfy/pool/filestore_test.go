@@ -97,12 +97,33 @@ func TestResultSurvivesAnOutageAndADeposedDispatcher(t *testing.T) {
 	}
 }
 
-func TestFullStoreFailsThePromptByName(t *testing.T) {
-	full := sharedFolder{Store: blobFolder(t, t.TempDir()), beforeCreate: func() error { return blobstore.ErrFull }}
-	p := started(t, Config{Blobs: full}, scripted(t, comfyworker.Config{}))
-	_, _, err := ran(t, p, prompted(t, "p", basic))
-	if failed, ok := errors.AsType[*comfy.PromptError](err); !ok || !strings.Contains(failed.Message, "blob store is full") {
-		t.Errorf("got %v", err)
+// spaceSink frees the store when a run reports that it is full.
+type spaceSink struct {
+	heard
+	isFreed atomic.Bool
+}
+
+func (s *spaceSink) ReportStall(err error) {
+	if errors.Is(err, blobstore.ErrFull) {
+		s.isFreed.Store(true)
+	}
+}
+
+func TestResultWaitsForAFullStore(t *testing.T) {
+	sink := &spaceSink{}
+	p := started(t, Config{Blobs: sharedFolder{Store: blobFolder(t, t.TempDir()), beforeCreate: func() error {
+		if sink.isFreed.Load() {
+			return nil
+		}
+		return blobstore.ErrFull
+	}}}, scripted(t, comfyworker.Config{}))
+	l, err := p.Reserve(prompted(t, "p", basic))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Release()
+	if err := l.Run(t.Context(), sink); err != nil || !sink.isFreed.Load() || !p.HasFile(sink.image()) {
+		t.Errorf("got %v after %v", err, sink.kinds())
 	}
 }
 

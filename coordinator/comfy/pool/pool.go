@@ -80,6 +80,8 @@ type Config struct {
 	Unseal func(worker Registration) (string, error)
 	// ConnectRegistered gives Connection also to registered workers whose node pack has no line.
 	ConnectRegistered bool
+	// EvictsAny allows the eviction of results that no client has downloaded.
+	EvictsAny bool
 	// Storage limits the stored files in bytes. The least recently used files are evicted.
 	Storage int64
 	Loader  string        // class that loads a model of the cluster
@@ -170,14 +172,17 @@ func New(cfg Config) (*Pool, error) {
 	if cfg.Transport == nil {
 		cfg.Transport = newTransport()
 	}
-	s, err := filestore.New(context.Background(), filestore.Config{Blobs: cfg.Blobs, Dir: cfg.Dir, Limit: cfg.Storage, Pinned: cfg.Pinned, Log: cfg.Log})
-	if err != nil {
-		return nil, err
-	}
 	p := &Pool{
-		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport), store: s,
+		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport),
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
 		absent: newAbsentState(),
+	}
+	var err error
+	p.store, err = filestore.New(context.Background(), filestore.Config{
+		Blobs: cfg.Blobs, Dir: cfg.Dir, Limit: cfg.Storage, Pinned: cfg.Pinned, EvictsAny: cfg.EvictsAny, OnSpace: p.announceSpace, Log: cfg.Log,
+	})
+	if err != nil {
+		return nil, err
 	}
 	p.absent.isLoaded = cfg.Blobs == nil
 	if cfg.Memory != "" {
@@ -204,6 +209,7 @@ func (p *Pool) Run(ctx context.Context) error {
 		p.store.LoadIndex(gctx)
 		return nil
 	})
+	g.Go(func() error { p.store.TrackDownloads(gctx); return nil })
 	err := g.Wait()
 	if t, ok := p.cfg.Transport.(interface{ CloseIdleConnections() }); ok {
 		t.CloseIdleConnections()

@@ -133,11 +133,12 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 		}
 	}
 	var ours file
-	err = r.retryWorker(ctx, func() error {
-		return r.retryStore(ctx, func() (err error) {
-			ours, err = r.storeResult(ctx, theirs, wanted)
-			return err
-		})
+	store := func() (err error) {
+		ours, err = r.storeResult(ctx, theirs, wanted)
+		return err
+	}
+	err = r.retryWhileFull(ctx, func() error {
+		return r.retryWorker(ctx, func() error { return r.retryStore(ctx, store) })
 	})
 	if err != nil {
 		return file{}, r.resultError(ctx, theirs, n, err)
@@ -167,7 +168,8 @@ func (r *run) findStored(ctx context.Context, theirs file, n outputNode) (file, 
 	r.holds = append(r.holds, r.pool.store.Hold(stored.ours))
 	content, record, err := r.pool.store.OpenWithRecord(ctx, stored.ours)
 	seen, _ := r.copier().lastSeen(theirs)
-	return stored.ours, filestore.ReadToEnd(content, err) == nil && record.Owner == r.prompt.Owner && record.Digest == seen.digest
+	isUsable := filestore.ReadToEnd(content, err) == nil && record.Owner == r.prompt.Owner && record.Digest == seen.digest
+	return stored.ours, isUsable && r.pool.store.Retain(ctx, stored.ours) == nil
 }
 
 // resultError converts the last error of a copy into the outcome of the run.
@@ -179,7 +181,7 @@ func (r *run) resultError(ctx context.Context, theirs file, n outputNode, err er
 	refused, _ := errors.AsType[*statusError](err)
 	switch {
 	case ctx.Err() != nil:
-	case errors.Is(err, blobstore.ErrFull) || errors.Is(err, filestore.ErrTooLarge): // a retry on another worker would fail too
+	case errors.Is(err, filestore.ErrTooLarge): // a retry on another worker would fail too
 		return fail("storage_full", "cannot store %s: %v", filestore.PathOf(theirs), err)
 	case isStore:
 		return fail("ResultLost", "cannot store %s: %v", filestore.PathOf(theirs), err)

@@ -76,10 +76,15 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 		}
 		out.Header.Set("Content-Range", contentRange)
 	}
-	out.Body = struct {
-		io.Reader
-		io.Closer
-	}{io.LimitReader(r, out.ContentLength), r}
+	start, err := r.Seek(0, io.SeekCurrent)
+	if err != nil || v.IsHead {
+		err = errors.Join(err, r.Close())
+	} else {
+		out.Body = &download{content: r, store: p.store, file: v.File, start: start, end: start + out.ContentLength}
+	}
+	if err != nil {
+		return nil, err
+	}
 	out.Header.Set("Content-Length", strconv.FormatInt(out.ContentLength, 10)) // so that a client notices an early end
 	return out, nil
 }

@@ -49,8 +49,8 @@ func (s *Store) excess(f file, size int64) int64 {
 }
 
 // chooseVictims returns the least recently used candidates that together have the given size in bytes, and
-// whether there are enough. Pinned files count as used now, so that later calls do not visit them again.
-func (s *Store) chooseVictims(size int64, isCandidate func(file) bool) (victims []*storedFile, isEnough bool) {
+// whether there are enough. Pinned and retained files count as used now, so that later calls do not visit them again.
+func (s *Store) chooseVictims(ctx context.Context, size int64, isCandidate func(file) bool) (victims []*storedFile, isEnough bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	seen := map[file]bool{}
@@ -64,9 +64,14 @@ func (s *Store) chooseVictims(size int64, isCandidate func(file) bool) (victims 
 		if len(batch) == 0 {
 			break
 		}
+		s.loadRetentions(ctx, batch)
 		for _, stored := range batch {
 			if size <= 0 {
 				break
+			}
+			if s.isRetained(stored) {
+				pinned = append(pinned, stored)
+				continue
 			}
 			s.mu.Unlock()
 			isPinned := s.isPinned(stored.file)
@@ -84,14 +89,15 @@ func (s *Store) chooseVictims(size int64, isCandidate func(file) bool) (victims 
 	return victims, size <= 0
 }
 
-// evict deletes files until the store is within its limit, except pinned files and the one just stored.
-// It runs only after a write, because pins are unknown while a restarted queue is being recovered.
+// evict deletes files until the store is within its limit, except pinned and retained files and the one just stored.
+// It first runs after a write, because pins are unknown while a restarted queue is being recovered.
 func (s *Store) evict(ctx context.Context, stored file) {
 	s.evicting.Lock()
 	defer s.evicting.Unlock()
 	s.deleteAll(ctx, s.expiredReplacements())
-	victims, _ := s.chooseVictims(s.excess(file{}, 0), func(f file) bool { return f != stored })
+	victims, isEnough := s.chooseVictims(ctx, s.excess(file{}, 0), func(f file) bool { return f != stored })
 	s.deleteAll(ctx, victims)
+	s.setOverLimit(!isEnough)
 }
 
 // expiredReplacements returns the replaced files that are older than replacedGrace. It searches at most once
@@ -133,9 +139,9 @@ func (s *Store) delete(ctx context.Context, victim *storedFile) (isDeleted bool,
 	f := victim.file
 	defer s.lockFile(f)()
 	s.mu.Lock()
-	isCurrent := s.files[f] == victim
+	isEvictable := s.files[f] == victim && !s.isRetained(victim)
 	s.mu.Unlock()
-	if !isCurrent || s.isPinned(f) {
+	if !isEvictable || s.isPinned(f) {
 		return false, nil
 	}
 	return s.evictLocked(ctx, f, false)

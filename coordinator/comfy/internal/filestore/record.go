@@ -30,6 +30,8 @@ type Record struct {
 	Digest string `json:"sha256"` // in hexadecimal; empty: unknown
 	Size   int64  `json:"size"`   // in bytes
 	Owner  string `json:"owner,omitzero"`
+	// AwaitsDownload marks a result that no client has downloaded. Results of earlier releases never have it.
+	AwaitsDownload bool `json:"awaits_download,omitzero"`
 	// Blocks has the CRC-32 of each block, so that a range can be verified without the rest of the file.
 	Blocks []uint32 `json:"blocks,omitzero"`
 	// Previous is set while an overwrite is in progress. The blob then has either content.

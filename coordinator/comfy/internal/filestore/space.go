@@ -26,7 +26,7 @@ type evictionState struct {
 }
 
 // RetryWhenFull calls write, and evicts files and calls it again while the store is full below its limit.
-// write returns the size of its blob in bytes. The result is write's last error.
+// write returns the size of its blob in bytes. The result wraps write's last error.
 func (s *Store) RetryWhenFull(ctx context.Context, write func() (int64, error)) error {
 	var seenWrites uint64
 	for futile := 0; ; futile++ {
@@ -45,7 +45,7 @@ func (s *Store) RetryWhenFull(ctx context.Context, write func() (int64, error)) 
 		isPaused := time.Now().Before(s.eviction.pausedUntil)
 		s.mu.Unlock()
 		if isPaused || !s.freeSpace(ctx, blobstore.MissingBytes(err, size)) {
-			return err
+			return s.explainFull(err)
 		}
 	}
 }
@@ -63,9 +63,9 @@ func (s *Store) freeSpace(ctx context.Context, size int64) bool {
 	s.evicting.Lock()
 	defer s.evicting.Unlock()
 	size = max(size, 1)
-	victims, isEnough := s.chooseVictims(size, func(f file) bool { return f.Type != Input })
+	victims, isEnough := s.chooseVictims(ctx, size, func(f file) bool { return f.Type != Input })
 	if !isEnough {
-		victims, isEnough = s.chooseVictims(size, func(file) bool { return true })
+		victims, isEnough = s.chooseVictims(ctx, size, func(file) bool { return true })
 	}
 	if !isEnough {
 		s.log.Warn("the blob store is full, and evicting all unused comfyui files would not free enough", "missing_bytes", size)

@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package filestore stores the uploads and results of the ComfyUI API in a blob store. It assigns their names,
-// verifies their content and evicts the least recently used files.
+// verifies their content and evicts the least recently used files, except results that await their download.
 //
 // Package pool imports it. It knows nothing of workers, and must not import pool.
 package filestore
@@ -38,7 +38,11 @@ type Config struct {
 	Limit int64 // for all files, in bytes
 	// Pinned reports whether a file must not be evicted. It may call Has, and may be nil.
 	Pinned func(comfy.FileRef) bool
-	Log    *slog.Logger // may be nil
+	// EvictsAny allows the eviction of outputs that have not been downloaded.
+	EvictsAny bool
+	// OnSpace is called when CheckSpace succeeds again. It may be nil.
+	OnSpace func()
+	Log     *slog.Logger // may be nil
 }
 
 // Store stores uploads and results in a blob store under ComfyUI's own names, verifies them when they
@@ -54,6 +58,9 @@ type Store struct {
 	log    *slog.Logger
 	keys   keyTable
 
+	evictsAny bool
+	onSpace   func() // may be nil
+
 	evicting  sync.Mutex // held for one round of eviction; taken before lockFile and mu
 	lastSweep time.Time  // of replaced files; guarded by evicting
 
@@ -68,6 +75,7 @@ type Store struct {
 	series     map[string]series      // by kind, folder and prefix
 	tombstones tombstones
 	eviction   evictionState
+	downloads  downloadState
 	isIndexed  map[string]bool // by kind
 	indexErr   error           // of the last listing, while the index is incomplete
 	indexed    chan struct{}   // closed and replaced when isIndexed or indexErr changes
@@ -84,6 +92,8 @@ type storedFile struct {
 	isBound bool
 	// isDamaged is true once a read has failed midway, so that later requests fail before they start.
 	isDamaged bool
+	retention retention
+	sent      int64 // bytes from its start that clients have been sent
 }
 
 // New opens the files in cfg.Blobs, or else in cfg.Dir. It indexes a folder at once.
@@ -93,6 +103,7 @@ func New(ctx context.Context, cfg Config) (s *Store, err error) {
 		blobs: cfg.Blobs, prefix: blobstore.FilesPrefix, limit: cfg.Limit, pinned: cfg.Pinned, log: cfg.Log,
 		files: map[file]*storedFile{}, folders: map[string]int{}, taken: map[file]bool{}, held: map[file]int{},
 		changing: map[file]chan struct{}{}, series: map[string]series{}, isIndexed: map[string]bool{}, indexed: make(chan struct{}),
+		evictsAny: cfg.EvictsAny, onSpace: cfg.OnSpace, downloads: downloadState{unsaved: map[file]bool{}, wake: make(chan struct{}, 1)},
 	}
 	if s.log == nil {
 		s.log = slog.New(slog.DiscardHandler)

@@ -55,7 +55,7 @@ func storedResult(t *testing.T, s *Store, name, content string) file {
 func TestPinnedFilesAreNotEvicted(t *testing.T) {
 	blobs := blobFolder(t, t.TempDir())
 	var s *Store
-	s = openedFiles(t, Config{Blobs: blobs, Limit: 10, Pinned: func(f file) bool { return s.Has(f) && f.Name == "pinned" }})
+	s = openedFiles(t, Config{Blobs: blobs, Limit: 10, EvictsAny: true, Pinned: func(f file) bool { return s.Has(f) && f.Name == "pinned" }})
 	pinned, err := s.Upload(t.Context(), &comfy.Upload{FileRef: file{Type: Input, Name: "pinned"}, Content: strings.NewReader("123456")})
 	if err != nil {
 		t.Fatal(err)
@@ -81,7 +81,7 @@ func TestPinnedFilesAreNotEvicted(t *testing.T) {
 }
 
 func TestEvictedNamesAreNotAssignedAgain(t *testing.T) {
-	cfg := Config{Blobs: blobFolder(t, t.TempDir()), Limit: 1}
+	cfg := Config{Blobs: blobFolder(t, t.TempDir()), Limit: 1, EvictsAny: true}
 	seen := map[file]bool{}
 	for range 3 {
 		s := openedFiles(t, cfg)
@@ -129,7 +129,7 @@ func TestUploadsOfOneName(t *testing.T) {
 
 func TestFileStoreIsBounded(t *testing.T) {
 	dir := t.TempDir()
-	s, err := New(t.Context(), Config{Dir: dir, Limit: 10})
+	s, err := New(t.Context(), Config{Dir: dir, Limit: 10, EvictsAny: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -211,7 +211,7 @@ func TestClaimedNamesDiffer(t *testing.T) {
 
 func TestEvictionStopsWhenItFreesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := openedFiles(t, Config{Blobs: blobstore.NewMemory(), Limit: 1 << 20})
+		s := openedFiles(t, Config{Blobs: blobstore.NewMemory(), Limit: 1 << 20, EvictsAny: true})
 		for range 10 {
 			storedResult(t, s, "a_00001_.png", "12345")
 		}

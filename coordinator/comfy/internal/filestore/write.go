@@ -24,7 +24,7 @@ var (
 	// errNameInUse means that an upload needs another name.
 	errNameInUse = errors.New("the name belongs to other content")
 	// errPinnedFiles is a blobstore.ErrFull against which eviction cannot help.
-	errPinnedFiles = fmt.Errorf("%w: the files of queued prompts fill comfy.storage", blobstore.ErrFull)
+	errPinnedFiles = fmt.Errorf("%w: files that are still needed fill comfy.storage", blobstore.ErrFull)
 )
 
 // Claim reserves a name that no other file has or had: the file's own if that is free, else
@@ -68,10 +68,11 @@ func (s *Store) Release(f file) {
 }
 
 // Put stores a file durably under a name that Claim has reserved, and then evicts others. size is negative
-// if it is unknown. Put returns blobstore.ErrExists if an earlier dispatcher has written that name meanwhile.
+// if it is unknown. An output is retained until its download. Put returns blobstore.ErrExists if an earlier dispatcher
+// has written that name meanwhile.
 func (s *Store) Put(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
 	unlock := s.lockFile(f)
-	err := s.create(ctx, f, owner, content, size)
+	err := s.create(ctx, f, Record{Owner: owner, Size: size, AwaitsDownload: f.Type == Output}, content)
 	unlock()
 	if err == nil {
 		s.evict(ctx, f)
@@ -79,11 +80,13 @@ func (s *Store) Put(ctx context.Context, f file, owner string, content io.Reader
 	return err
 }
 
-// create writes the blob and the record of a new name. f is locked.
+// create writes the blob and the record of a new name. draft has the fields that do not follow from the content, and
+// the size, which is negative if it is unknown. f is locked.
 //
 // A blob without a record counts as shared, so the record of an owned file is durable before the blob is
 // committed. Otherwise both are written at once.
-func (s *Store) create(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
+func (s *Store) create(ctx context.Context, f file, draft Record, content io.Reader) error {
+	owner, size := draft.Owner, draft.Size
 	if size > s.limit {
 		return s.tooLarge(f)
 	}
@@ -93,6 +96,7 @@ func (s *Store) create(ctx context.Context, f file, owner string, content io.Rea
 	source := &sourceReader{r: content, size: size, limit: s.limit, recorder: newRecorder()}
 	source.atEnd = func() error {
 		record = source.recorder.record(owner)
+		record.AwaitsDownload = draft.AwaitsDownload
 		blob := record.encode()
 		recording.Go(func() error {
 			return blobstore.Create(ctx, s.blobs, s.recordKey(f), bytes.NewReader(blob), int64(len(blob)))
@@ -113,7 +117,11 @@ func (s *Store) create(ctx context.Context, f file, owner string, content io.Rea
 	}
 	switch {
 	case err == nil:
-		s.add(&storedFile{file: f, size: record.Size, record: record})
+		stored := &storedFile{file: f, size: record.Size, record: record, retention: retentionNone}
+		if record.AwaitsDownload {
+			stored.retention = retentionUntilDownload
+		}
+		s.add(stored)
 		s.resumeEviction()
 	case errors.Is(err, blobstore.ErrExists):
 		s.add(&storedFile{file: f}) // the size is set when the record is first read
@@ -228,10 +236,10 @@ func (s *Store) uploadAs(ctx context.Context, f file, record *Record, content io
 		return errNameInUse
 	}
 	if !wasUsed {
-		if err := s.checkFit(f, record.Size); err != nil {
+		if err := s.checkFit(ctx, f, record.Size); err != nil {
 			return err
 		}
-		return s.create(ctx, f, record.Owner, content, record.Size)
+		return s.create(ctx, f, *record, content)
 	}
 	old, err := s.ensureRecord(ctx, f)
 	if IsLost(err) {
@@ -248,16 +256,16 @@ func (s *Store) uploadAs(ctx context.Context, f file, record *Record, content io
 	case !overwrite || old.Owner != record.Owner:
 		return errNameInUse
 	}
-	if err := s.checkFit(f, record.Size); err != nil {
+	if err := s.checkFit(ctx, f, record.Size); err != nil {
 		return err
 	}
 	return s.replace(ctx, f, old, record, content)
 }
 
 // checkFit returns errPinnedFiles if eviction cannot free enough space for f to have the given size in bytes.
-func (s *Store) checkFit(f file, size int64) error {
-	if _, fits := s.chooseVictims(s.excess(f, size), func(other file) bool { return other != f }); !fits {
-		return fmt.Errorf("%w, which is %d bytes: raise it, or wait for the queue", errPinnedFiles, s.limit)
+func (s *Store) checkFit(ctx context.Context, f file, size int64) error {
+	if _, fits := s.chooseVictims(ctx, s.excess(f, size), func(other file) bool { return other != f }); !fits {
+		return s.explainFull(fmt.Errorf("%w, which is %d bytes: raise it, or wait for the queue", errPinnedFiles, s.limit))
 	}
 	return nil
 }
@@ -317,7 +325,7 @@ func (s *Store) Snapshot(ctx context.Context, f comfy.StoredFile, download func(
 		unlock()
 		return nil
 	}
-	err := s.checkFit(kept, f.Size)
+	err := s.checkFit(ctx, kept, f.Size)
 	if err == nil {
 		err = download(func(content io.Reader) error { return s.putVerified(ctx, s.key(kept), f, content) })
 	}
