@@ -43,6 +43,10 @@ func (s *Server) view(w http.ResponseWriter, r *http.Request) {
 	}
 	resp, err := s.cfg.Backend.View(r.Context(), View{File: ref, Query: q, Range: r.Header.Get("Range"), IsHead: r.Method == http.MethodHead})
 	if err != nil {
+		if errors.Is(err, ErrAmbiguousFile) {
+			plain(w, http.StatusConflict, err.Error())
+			return
+		}
 		if s.refuseForStorage(w, err) {
 			return
 		}

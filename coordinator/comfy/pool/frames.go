@@ -60,7 +60,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 	case "status":
 		return nil
 	case "execution_start":
-		if r.isRetry {
+		if r.noteStart(data); r.isRetry {
 			return nil
 		}
 	case "execution_success":

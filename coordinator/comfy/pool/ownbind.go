@@ -86,13 +86,9 @@ func (r *run) bindLateFiles(ctx context.Context, g graph, bound []comfy.Binding)
 		if len(others) == 0 {
 			continue
 		}
-		copies, err := r.probeCopies(ctx, in.file, []*worker{r.worker}, false)
-		workers := append([]*worker{r.worker}, others...)
+		copies, err := p.probeCopies(ctx, r.halted, in.file, []*worker{r.worker}, false)
 		if err == nil && len(copies) > 0 {
-			copies, err = r.probeCopies(ctx, in.file, workers, false)
-		}
-		if _, conflict := agreedCopy(in, copies); err == nil && conflict == nil && len(copies) > 1 && slices.ContainsFunc(copies, lacksDigest) {
-			copies, err = r.probeCopies(ctx, in.file, workers, true)
+			copies, err = p.compareCopies(ctx, r.halted, in.file, append([]*worker{r.worker}, others...))
 		}
 		if err != nil {
 			return nil, err
@@ -106,6 +102,15 @@ func (r *run) bindLateFiles(ctx context.Context, g graph, bound []comfy.Binding)
 		}
 	}
 	return bindings, nil
+}
+
+// compareCopies is probeCopies with digests of large files only where their sizes cannot show a difference.
+func (p *Pool) compareCopies(ctx context.Context, halted <-chan struct{}, f file, workers []*worker) ([]ownCopy, error) {
+	copies, err := p.probeCopies(ctx, halted, f, workers, false)
+	if _, _, isDifferent := findDifferingCopies(copies); err != nil || isDifferent || len(copies) < 2 || !slices.ContainsFunc(copies, lacksDigest) {
+		return copies, err
+	}
+	return p.probeCopies(ctx, halted, f, workers, true)
 }
 
 func lacksDigest(c ownCopy) bool { return c.digest == "" }
@@ -147,11 +152,11 @@ func (p *Pool) ownCopies(f file, workers []*worker) (copies []ownCopy) {
 }
 
 // probeCopies probes the workers for f, waits for all of them, and returns the copies. With isAnySize, files
-// above maxDigestBytes get a digest too.
-func (r *run) probeCopies(ctx context.Context, f file, workers []*worker, isAnySize bool) ([]ownCopy, error) {
+// above maxDigestBytes get a digest too. halted is closed by an interrupt, and may be nil.
+func (p *Pool) probeCopies(ctx context.Context, halted <-chan struct{}, f file, workers []*worker, isAnySize bool) ([]ownCopy, error) {
 	for range 2 { // a probe that is already under way may not compute the digest
 		var pending []chan struct{}
-		r.pool.mu.Lock()
+		p.mu.Lock()
 		for _, w := range workers {
 			if !w.live {
 				continue
@@ -162,11 +167,11 @@ func (r *run) probeCopies(ctx context.Context, f file, workers []*worker, isAnyS
 				pending = append(pending, e.done)
 			}
 		}
-		r.pool.mu.Unlock()
+		p.mu.Unlock()
 		for _, done := range pending {
 			select {
 			case <-done:
-			case <-r.halted:
+			case <-halted:
 				return nil, comfy.ErrInterrupted
 			case <-ctx.Done():
 				return nil, context.Cause(ctx)
@@ -176,22 +181,30 @@ func (r *run) probeCopies(ctx context.Context, f file, workers []*worker, isAnyS
 			break
 		}
 	}
-	return r.pool.ownCopies(f, workers), nil
+	return p.ownCopies(f, workers), nil
 }
 
 // agreedCopy returns a copy with a digest, or the zero value if there is none. The error matches
 // comfy.ErrAmbiguousFile if two copies differ.
-func agreedCopy(in ownInput, copies []ownCopy) (agreed ownCopy, err error) {
+func agreedCopy(in ownInput, copies []ownCopy) (ownCopy, error) {
+	if a, b, ok := findDifferingCopies(copies); ok {
+		return ownCopy{}, fmt.Errorf("%w: %s (input %s of node %s) differs between %s and %s; upload the file that you mean, or make the two copies equal",
+			comfy.ErrAmbiguousFile, filestore.PathOf(in.file), in.name(), in.node, a, b)
+	}
+	if i := slices.IndexFunc(copies, func(c ownCopy) bool { return !lacksDigest(c) }); i >= 0 {
+		return copies[i], nil
+	}
+	return ownCopy{}, nil
+}
+
+// findDifferingCopies returns the names of two workers whose copies differ, and whether there are such workers.
+func findDifferingCopies(copies []ownCopy) (a, b string, ok bool) {
 	for i, c := range copies {
 		if j := slices.IndexFunc(copies[:i], func(o ownCopy) bool { return o.differsFrom(c.ownFile) }); j >= 0 {
-			return ownCopy{}, fmt.Errorf("%w: %s (input %s of node %s) differs between %s and %s; upload the file that you mean, or make the two copies equal",
-				comfy.ErrAmbiguousFile, filestore.PathOf(in.file), in.name(), in.node, copies[j].worker.registration.Name, c.worker.registration.Name)
-		}
-		if agreed.digest == "" && c.digest != "" {
-			agreed = c
+			return copies[j].worker.registration.Name, c.worker.registration.Name, true
 		}
 	}
-	return agreed, nil
+	return "", "", false
 }
 
 // snapshot stores a worker's file of at most maxDigestBytes, so that the store's OpenBound finds it.

@@ -6,6 +6,7 @@ package pool
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -15,6 +16,12 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+)
+
+const (
+	// filesRoute, followed by a kind of files, lists the top level of that folder, the newest file first.
+	filesRoute = "/internal/files/"
+	jsonType   = "application/json; charset=utf-8"
 )
 
 // HasFile implements comfy.Backend.
@@ -46,6 +53,9 @@ func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, erro
 
 // Get implements comfy.Backend. It merges the lists of several workers, without duplicates.
 func (p *Pool) Get(ctx context.Context, path string, q url.Values) (*http.Response, error) {
+	if kind, ok := strings.CutPrefix(path, filesRoute); ok {
+		return p.listFiles(ctx, kind)
+	}
 	workers := p.liveWorkers()
 	if len(workers) == 0 {
 		if kept := p.cache.loadPage(path, q); kept != nil {
@@ -64,6 +74,15 @@ func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q ur
 	if !isListRoute(path) {
 		return p.firstSuccess(ctx, workers, path, q)
 	}
+	all := mergeLists(ctx, workers, path, q)
+	if all == nil {
+		return p.firstSuccess(ctx, workers, path, q)
+	}
+	return newResponse(http.StatusOK, jsonType, toJSON(all)), nil
+}
+
+// mergeLists returns the union of the lists that workers return for a route, or nil if none returns a list.
+func mergeLists(ctx context.Context, workers []*worker, path string, q url.Values) []json.RawMessage {
 	answers := make([][]json.RawMessage, len(workers))
 	g, gctx := errgroup.WithContext(ctx)
 	g.SetLimit(8)
@@ -78,9 +97,7 @@ func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q ur
 			return nil
 		})
 	}
-	if err := g.Wait(); err != nil {
-		return nil, err
-	}
+	_ = g.Wait() //nolint:errcheck // a worker that fails adds nothing
 	var all []json.RawMessage
 	seen := map[string]bool{}
 	for _, list := range answers {
@@ -94,14 +111,34 @@ func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q ur
 			}
 		}
 	}
-	if all == nil { // no worker returned a list
-		return p.firstSuccess(ctx, workers, path, q)
+	return all
+}
+
+// listFiles answers filesRoute from the store, because workers number their results differently. Workers' own input
+// files follow the uploads.
+func (p *Pool) listFiles(ctx context.Context, kind string) (*http.Response, error) {
+	names, err := p.store.ListShared(ctx, kind)
+	if errors.Is(err, comfy.ErrBadFile) {
+		return newResponse(http.StatusBadRequest, "", nil), nil
 	}
-	raw, err := json.Marshal(all)
 	if err != nil {
 		return nil, err
 	}
-	return newResponse(http.StatusOK, "application/json; charset=utf-8", raw), nil
+	if kind == kindInput {
+		for _, item := range mergeLists(ctx, p.liveWorkers(), filesRoute+kind, nil) {
+			name, _ := asText(item)
+			if f := parseAnnotated(name); p.mayBeOwnFile(f) {
+				names = append(names, f.Name)
+			}
+		}
+	}
+	listed := []string{}
+	for _, name := range names {
+		if !strings.HasPrefix(name, ".") { // as in ComfyUI
+			listed = append(listed, name+" ["+kind+"]")
+		}
+	}
+	return newResponse(http.StatusOK, jsonType, toJSON(listed)), nil
 }
 
 func isListRoute(path string) bool {

@@ -47,6 +47,7 @@ type outputNode struct {
 	id        string // in the submitted graph
 	isCached  bool
 	signature string
+	beside    file // the stored result that the present file accompanies, or zero
 }
 
 // collect stores the files of a node's output before the client learns of it, and returns the output with
@@ -68,45 +69,6 @@ func (r *run) collect(ctx context.Context, data *object) (json.RawMessage, error
 		r.withdraw(ctx) // its remaining nodes would run for nothing
 	}
 	return output, err
-}
-
-// storeOutput stores each file that a node's output lists as an object with a filename. It returns the output
-// with the farm's names.
-func (r *run) storeOutput(ctx context.Context, output json.RawMessage, n outputNode) (json.RawMessage, error) {
-	ui, ok := asObject(output)
-	if !ok {
-		return output, nil
-	}
-	for _, m := range ui.Members() {
-		items, ok := asList(m.Value)
-		if !ok || m.Name == valuesOutput { // the values of a split prompt are not results
-			continue
-		}
-		for j, item := range items {
-			o, ok := asObject(item)
-			if !ok || o.Text("filename") == "" {
-				continue
-			}
-			theirs := file{Name: o.Text("filename"), Subfolder: o.Text("subfolder"), Type: cmp.Or(o.Text("type"), kindOutput)}
-			ours, err := r.fetch(ctx, theirs, n)
-			if err != nil {
-				return nil, fmt.Errorf("copy %s: %w", filestore.PathOf(theirs), err)
-			}
-			if ours.Name != theirs.Name {
-				o = o.With("filename", quote(ours.Name))
-			}
-			if ours.Subfolder != theirs.Subfolder {
-				o = o.With("subfolder", quote(ours.Subfolder))
-			}
-			items[j] = o.JSON()
-		}
-		raw, err := json.Marshal(items)
-		if err != nil {
-			return nil, err
-		}
-		ui.Set(m.Name, raw)
-	}
-	return ui.JSON(), nil
 }
 
 // fetch stores one file of the worker, and returns its name on the farm. An input, and a path outside
@@ -134,7 +96,7 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 	}
 	var ours file
 	store := func() (err error) {
-		ours, err = r.storeResult(ctx, theirs, wanted)
+		ours, err = r.storeResult(ctx, theirs, wanted, n.beside)
 		return err
 	}
 	err = r.retryWhileFull(ctx, func() error {
@@ -218,11 +180,12 @@ func (r *run) retryWorker(ctx context.Context, op func() error) error {
 }
 
 // storeResult stores one file of the worker under a new name like wanted. A full store evicts old files first.
-func (r *run) storeResult(ctx context.Context, theirs, wanted file) (ours file, err error) {
+// beside is as for ClaimBeside.
+func (r *run) storeResult(ctx context.Context, theirs, wanted, beside file) (ours file, err error) {
 	store := r.pool.store
 	for err = blobstore.ErrExists; errors.Is(err, blobstore.ErrExists); {
 		err = store.RetryWhenFull(ctx, func() (size int64, err error) {
-			if ours, err = store.Claim(ctx, wanted); err != nil {
+			if ours, err = store.ClaimBeside(ctx, wanted, beside); err != nil {
 				return 0, storeError{err}
 			}
 			r.holds = append(r.holds, store.Hold(ours))

@@ -44,6 +44,8 @@ type run struct {
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
+	fetched   map[string]file // the stored results, by their paths on the worker
+	began     time.Time       // of the prompt, by the worker's clock; zero if unknown
 	started   bool
 	reached   position
 	isRetry   bool // the client has already received the start of an earlier attempt
@@ -73,7 +75,7 @@ var errDone = errors.New("executed")
 
 func newRun(l *lease, sink comfy.Sink) *run {
 	journal, _ := sink.(comfy.Journal)
-	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}}
+	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}, fetched: map[string]file{}}
 }
 
 // Run implements comfy.Lease.
@@ -376,8 +378,14 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 		return r.giveBack(errors.New("it was interrupted there, but no client has cancelled it"))
 	}
 	for _, m := range messages {
-		if pair, _ := asList(m); len(pair) == 2 && string(pair[0]) == `"execution_cached"` {
-			data, _ := asObject(pair[1])
+		pair, _ := asList(m)
+		if len(pair) != 2 {
+			continue
+		}
+		switch data, _ := asObject(pair[1]); string(pair[0]) {
+		case `"execution_start"`:
+			r.noteStart(data)
+		case `"execution_cached"`:
 			r.markCached(data)
 		}
 	}

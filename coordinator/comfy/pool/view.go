@@ -43,10 +43,31 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 		return nil, err
 	}
 	if !isIssued && !isRelocated(f) {
-		for _, w := range p.liveWorkers() {
-			if resp := w.tryView(ctx, f, v); resp != nil {
-				return resp, nil
-			}
+		return p.viewOwnFile(ctx, v)
+	}
+	return newResponse(http.StatusNotFound, "", nil), nil
+}
+
+// viewOwnFile serves a file that is not the farm's from the workers. The error matches comfy.ErrAmbiguousFile if
+// they have different content under that name.
+func (p *Pool) viewOwnFile(ctx context.Context, v comfy.View) (*http.Response, error) {
+	workers := p.liveWorkers()
+	if len(workers) > 1 {
+		copies, err := p.compareCopies(ctx, nil, v.File, workers)
+		if err != nil {
+			return nil, err
+		}
+		if a, b, ok := findDifferingCopies(copies); ok {
+			return nil, fmt.Errorf("%w: %s differs between %s and %s; get it from the worker that you mean", comfy.ErrAmbiguousFile, filestore.PathOf(v.File), a, b)
+		}
+		workers = nil
+		for _, c := range copies {
+			workers = append(workers, c.worker)
+		}
+	}
+	for _, w := range workers {
+		if resp := w.tryView(ctx, v.File, v); resp != nil {
+			return resp, nil
 		}
 	}
 	return newResponse(http.StatusNotFound, "", nil), nil

@@ -384,7 +384,10 @@ func (w *Worker) execute(ctx context.Context, p *progress, n Node) (ui json.RawM
 		w.deliver(p.it.client, frame{true, preview(1, 2, picture(n.ID, true))})
 		return nil, 1.0, nil
 	}
-	return nil, 1.0, call(0)
+	if err := call(0); err != nil || w.cfg.Output == nil {
+		return nil, 1.0, err
+	}
+	return w.cfg.Output(w, n), 1.0, nil
 }
 
 // step tells of one step of a sampler, with a preview.

@@ -45,6 +45,8 @@ type Config struct {
 	// its error is the node's exception. step is 0, or counts the steps of a sampler
 	// from 1. An interrupt ends ctx.
 	Node func(ctx context.Context, n Node, step int) error
+	// Output, if not nil, returns the output of a node whose class has no script, or nil. It may call w's methods.
+	Output func(w *Worker, n Node) json.RawMessage
 	// Validate, if not nil, is a node pack's own validation. The outputs that depend on a node with an error are skipped.
 	Validate func(n Node) error
 	// Render, if not nil, returns the content of a saved image. loaded has the bytes that each LoadImage

@@ -125,6 +125,44 @@ func (s *Store) FilesBelow(folder string) (files []file) {
 	return files
 }
 
+// ListShared returns the names of the files of a kind that have no subfolder and no owner, the newest first.
+// It reads the records that are not in memory yet.
+func (s *Store) ListShared(ctx context.Context, kind string) ([]string, error) {
+	if err := s.AwaitIndex(ctx, file{Type: kind, Name: "any"}); err != nil {
+		return nil, err
+	}
+	var found []storedFile
+	s.mu.Lock()
+	for f, stored := range s.files {
+		if f.Type == kind && f.Subfolder == "" {
+			found = append(found, *stored)
+		}
+	}
+	s.mu.Unlock()
+	slices.SortFunc(found, func(a, b storedFile) int {
+		return cmp.Or(cmp.Compare(b.serial, a.serial), b.modified.Compare(a.modified), cmp.Compare(b.Name, a.Name))
+	})
+	names := make([]string, len(found))
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(parallelReads)
+	for i := range found {
+		g.Go(func() error {
+			f := found[i].file
+			defer s.lockFile(f)()
+			record, err := s.readRecord(ctx, f)
+			if err == nil && record.Owner == "" {
+				names[i] = f.Name
+			}
+			if blobstore.IsOutage(ctx, err) {
+				return err
+			}
+			return nil
+		})
+	}
+	err := g.Wait()
+	return slices.DeleteFunc(names, func(name string) bool { return name == "" }), err
+}
+
 // countInFolders adds delta to the folders of an input file. s.mu is held.
 func (s *Store) countInFolders(f file, delta int) {
 	for folder := f.Subfolder; f.Type == Input && folder != "" && folder != "."; folder = path.Dir(folder) {

@@ -17,6 +17,7 @@ import (
 	"log/slog"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
@@ -60,6 +61,7 @@ type Store struct {
 
 	evictsAny bool
 	onSpace   func() // may be nil
+	serials   atomic.Uint64
 
 	evicting  sync.Mutex // held for one round of eviction; taken before lockFile and mu
 	lastSweep time.Time  // of replaced files; guarded by evicting
@@ -87,6 +89,7 @@ type storedFile struct {
 	size     int64
 	at       *list.Element
 	modified time.Time // from the listing; zero for a file that this process wrote
+	serial   uint64    // orders the files that this process wrote, from 1
 	record   *Record   // nil until it is read
 	// isBound is true once a prompt has bound the content, which must then survive an overwrite.
 	isBound bool

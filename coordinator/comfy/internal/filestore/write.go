@@ -29,7 +29,11 @@ var (
 
 // Claim reserves a name that no other file has or had: the file's own if that is free, else
 // ComfyUI's next number, or a number in parentheses.
-func (s *Store) Claim(ctx context.Context, f file) (file, error) {
+func (s *Store) Claim(ctx context.Context, f file) (file, error) { return s.ClaimBeside(ctx, f, file{}) }
+
+// ClaimBeside is Claim for a file that accompanies a stored result, as a_00007.png does a_00007.mp4.
+// It prefers the result's number if both belong to one series.
+func (s *Store) ClaimBeside(ctx context.Context, f, result file) (file, error) {
 	if err := s.AwaitIndex(ctx, f); err != nil {
 		return file{}, err
 	}
@@ -39,6 +43,9 @@ func (s *Store) Claim(ctx context.Context, f file) (file, error) {
 	before, n, after, ok := splitNumber(f.Name)
 	if ok {
 		n = max(n, s.series[seriesKey(f, before)].claimed+1)
+		if stem, number, _, isNumbered := splitNumber(result.Name); isNumbered && seriesKey(result, stem) == seriesKey(f, before) {
+			n = number
+		}
 		f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
 	}
 	for i := 1; s.taken[f] || s.files[f] != nil || s.tombstones.has(f); i++ {
@@ -117,7 +124,7 @@ func (s *Store) create(ctx context.Context, f file, draft Record, content io.Rea
 	}
 	switch {
 	case err == nil:
-		stored := &storedFile{file: f, size: record.Size, record: record, retention: retentionNone}
+		stored := &storedFile{file: f, size: record.Size, record: record, serial: s.serials.Add(1), retention: retentionNone}
 		if record.AwaitsDownload {
 			stored.retention = retentionUntilDownload
 		}
@@ -292,7 +299,7 @@ func (s *Store) replace(ctx context.Context, f file, old, record *Record, conten
 	if err := s.blobs.Put(ctx, s.key(f), content, record.Size); err != nil {
 		return err
 	}
-	s.add(&storedFile{file: f, size: record.Size, record: record, isBound: known.isBound && !isChange})
+	s.add(&storedFile{file: f, size: record.Size, record: record, serial: s.serials.Add(1), isBound: known.isBound && !isChange})
 	if !isChange {
 		return nil
 	}
