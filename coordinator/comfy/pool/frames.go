@@ -134,7 +134,7 @@ func (r *run) judgeNodeError(data *object) (*object, error) {
 
 // restoreNames returns a message's data with the client's names of files.
 func restoreNames(data []byte) []byte {
-	if bytes.Contains(data, []byte(relocatedFolder)) || bytes.Contains(data, []byte(dotSeparator)) {
+	if bytes.Contains(data, []byte(relocatedFolder)) || bytes.Contains(data, []byte(dotSeparator)) || bytes.Contains(data, []byte(workerTagStart)) {
 		return relocation.ReplaceAll(data, nil)
 	}
 	return data

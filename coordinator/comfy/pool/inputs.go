@@ -24,8 +24,8 @@ import (
 // A loader that accepts only the files of its menu gets "distorch-inputs-HASH-NAME" instead.
 const relocatedFolder = "distorch-inputs"
 
-// relocation matches the part that relocating adds to a path, and dotSeparator.
-var relocation = regexp.MustCompile(relocatedFolder + `(?:/|-|\\\\)[0-9a-f]{16}(?:/|-|\\\\)|` + dotSeparator)
+// relocation matches the part that relocating adds to a path, dotSeparator and a worker's tag.
+var relocation = regexp.MustCompile(relocatedFolder + `(?:/|-|\\\\)[0-9a-f]{16}(?:/|-|\\\\)|` + dotSeparator + `|` + workerTagPattern)
 
 // maxStoreFailures is how often a run tries one operation while the blob store is reachable.
 const maxStoreFailures = 3

@@ -195,6 +195,9 @@ type lease struct {
 	released    bool
 
 	session int // of the worker's connection when the prompt was submitted
+
+	// avoidsCollisions is true while the run has tagged all its file names, or waits to start. The pool's lock guards it.
+	avoidsCollisions bool
 }
 
 // Worker implements comfy.Lease.

@@ -184,6 +184,9 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		if failure, _ := errors.AsType[*comfy.PromptError](err); isUndelivered(err) || failure != nil && failure.Type == refusedType {
 			return r.judgeRefusal(ctx, err)
 		}
+		if err == nil {
+			ready, err = r.separateResults(ctx, ready)
+		}
 		if err != nil {
 			return err
 		}

@@ -74,6 +74,8 @@ type worker struct {
 
 	outputs map[file]storedOutput // its results on this connection, by its own name; may be nil
 	copies  map[file]workerCopy   // files that were sent to it or copied from it; may be nil
+
+	folderProbes map[string]folderProbe // by the other worker's name; may be nil
 }
 
 // run connects and polls until ctx ends. It reconnects with exponential backoff.
