@@ -201,9 +201,14 @@ type NoWorkerError struct {
 	Classes []string // node classes, or class.input=value, that no one worker has
 	// Reason explains why the prompt cannot be split among several workers. It may be empty.
 	Reason string
+	// Ambiguity names a model file of the prompt that differs among the workers. The other fields are then empty.
+	Ambiguity string
 }
 
 func (e *NoWorkerError) Error() string {
+	if e.Ambiguity != "" {
+		return e.Ambiguity
+	}
 	if e.Reason != "" {
 		if len(e.Classes) == 0 {
 			return e.Reason

@@ -114,6 +114,9 @@ func (s *Server) checkSubmission(ctx context.Context, files *fileFinder, sub sub
 	if !ok {
 		return c, nil, err
 	}
+	if none.Ambiguity != "" {
+		return nil, &refusal{Kind: "invalid_prompt", Message: "Cannot execute because the workers differ in a model file.", Details: none.Error()}, nil
+	}
 	message := "Cannot execute because no worker has all of what the prompt needs."
 	if none.Reason != "" && len(none.Classes) == 0 {
 		message = "Cannot execute because the prompt cannot be split among the workers as it asks."

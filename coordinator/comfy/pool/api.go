@@ -248,16 +248,6 @@ func (a api) features(ctx context.Context) (json.RawMessage, error) {
 	return raw, nil
 }
 
-// modelSizes returns the sizes of the files in the folders of loaderInputs, as far as folderSizes finds them.
-func (a api) modelSizes(ctx context.Context) map[modelFile]int64 {
-	inputs, out := loaderInputs(), map[modelFile]int64{}
-	for name, size := range a.folderSizes(ctx, slices.Sorted(maps.Keys(inputs))) {
-		folder, name, _ := strings.Cut(name, "/")
-		out[modelFile{inputs[folder], name}] = size
-	}
-	return out
-}
-
 // replacements returns the successors of removed node classes. It returns none if the worker lacks the route.
 func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replacement, err error) {
 	raw, err := a.read(ctx, http.MethodGet, "/api/node_replacements", nil, nil, maxResponseBytes)

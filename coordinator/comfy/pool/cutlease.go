@@ -41,7 +41,7 @@ func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) (comfy.Lease, error) {
 	if w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) {
 		return nil, comfy.ErrPassedOn
 	}
-	if len(pr.Assigned) == 0 && len(p.missing(w, d)) == 0 {
+	if len(pr.Assigned) == 0 && len(p.unevenness().models) == 0 && len(p.missing(w, d)) == 0 {
 		return p.newLease(w, pr), nil
 	}
 	able, plan, _ := p.findStart(pr, p.liveWorkersLocked()) //nolint:errcheck // an error leaves both empty, and Check reports it

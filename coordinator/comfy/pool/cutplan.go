@@ -214,6 +214,9 @@ func (p *Pool) planCut(pr *comfy.Prompt, workers []*worker, unsplit error) (*cut
 func (p *Pool) findStart(pr *comfy.Prompt, workers []*worker) ([]*worker, *cutPlan, error) {
 	able, err := p.findWhole(pr, workers)
 	plan, err := p.planCut(pr, workers, err)
+	if err == nil {
+		err = p.checkModels(pr, able, plan)
+	}
 	if err != nil {
 		return nil, nil, err
 	}

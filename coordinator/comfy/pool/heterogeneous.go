@@ -22,6 +22,8 @@ type unevenness struct {
 	peers      []*worker       // see Pool.peers
 	classes    map[string]bool // whose inputs differ
 	embeddings bool            // the lists of embeddings differ
+
+	models map[string][]string // see findDifferingModels
 }
 
 // peers returns the workers that have described their classes, by name. It includes disconnected and remembered ones.
@@ -46,6 +48,7 @@ func (p *Pool) unevenness() *unevenness {
 		return &p.uneven
 	}
 	u := unevenness{offer: p.stale, peers: p.peers(), classes: map[string]bool{}}
+	u.models = findDifferingModels(p.liveWorkersLocked())
 	first := map[string]class{}
 	for _, w := range u.peers {
 		u.embeddings = u.embeddings || !maps.Equal(w.inventory.spellings, u.peers[0].inventory.spellings)

@@ -9,9 +9,11 @@ import (
 	"errors"
 	"maps"
 	"net/http"
+	"net/url"
 	"path"
 	"slices"
 	"strings"
+	"time"
 )
 
 // loaderInputs maps the folders of diffusion models to the loader input that names their files.
@@ -19,11 +21,9 @@ func loaderInputs() map[string]string {
 	return map[string]string{"diffusion_models": "unet_name", "checkpoints": "ckpt_name"}
 }
 
-// comparedFolders are the model folders whose file sizes are compared between workers, besides the
-// folders of loaderInputs.
-func comparedFolders() []string {
-	return []string{"loras", "vae", "text_encoders", "controlnet", "clip_vision", "upscale_models", "embeddings"}
-}
+// listingPause is the pause after a listing of a worker's model files, in multiples of its duration. ComfyUI answers
+// no other request while it searches its disk.
+const listingPause = 20
 
 // inventory is the knowledge of a worker's model files that /object_info does not give. It is replaced, never modified.
 type inventory struct {
@@ -57,8 +57,8 @@ func (v inventory) hasEmbedding(name string) bool {
 	return v.spellings[name] || slices.Contains([]string{".safetensors", ".pt", ".bin"}, extension) && v.spellings[strings.TrimSuffix(name, extension)]
 }
 
-// fetchInventory reads the worker's embeddings. It reads the sizes of model files only if the embeddings
-// or the node classes have changed, because the worker may search a slow disk for them.
+// fetchInventory reads the worker's embeddings, and the sizes of its model files. A file can be replaced without any
+// other sign, so the sizes are also read periodically if there is another worker to compare with.
 func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 	embeddings, err := w.api.embeddings(ctx)
 	_, isRefused := errors.AsType[*statusError](err)
@@ -67,23 +67,37 @@ func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 	}
 	p := w.pool
 	p.mu.Lock()
-	if isRefused { // the worker can still run prompts
-		embeddings = w.inventory.embeddings
-	}
-	isSame := slices.Equal(embeddings, w.inventory.embeddings)
+	old, began := w.inventory, time.Now()
+	isDue := len(p.workers) > 1 && !began.Before(w.nextListing)
 	p.mu.Unlock()
-	if isSame && !hasNewClasses {
+	if isRefused { // the worker can still run prompts
+		embeddings = old.embeddings
+	}
+	isSame := slices.Equal(embeddings, old.embeddings)
+	if isSame && !hasNewClasses && !isDue {
 		return nil
 	}
-	sizes := w.api.folderSizes(ctx, comparedFolders())
+	sizes := w.api.modelSizes(ctx, old.sizes)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	w.inventory = newInventory(embeddings, w.stats.System.OS, sizes)
-	if w.live && !isSame {
+	w.nextListing = time.Now().Add(listingPause * time.Since(began))
+	w.inventory, w.sizes = newInventory(embeddings, w.stats.System.OS, sizes), loaderSizes(sizes)
+	if w.live && (!isSame || !maps.Equal(sizes, old.sizes)) {
 		p.invalidateClasses()
 		p.notify()
 	}
 	return nil
+}
+
+// loaderSizes returns those of the sizes that belong to the folders of loaderInputs.
+func loaderSizes(sizes map[string]int64) map[modelFile]int64 {
+	inputs, out := loaderInputs(), map[modelFile]int64{}
+	for key, size := range sizes {
+		if folder, name, _ := strings.Cut(key, "/"); inputs[folder] != "" {
+			out[modelFile{inputs[folder], name}] = size
+		}
+	}
+	return out
 }
 
 // modelSizes returns the known sizes of the worker's model files, by folder/name. The lock is held.
@@ -114,14 +128,28 @@ func (a api) embeddings(ctx context.Context) ([]string, error) {
 	return names, err
 }
 
-// folderSizes returns the sizes of the files in model folders, by folder/name. It omits the folders
-// that the worker does not list within callTimeout.
-func (a api) folderSizes(ctx context.Context, folders []string) map[string]int64 {
+// modelFolders returns the names of the worker's model folders, including those of node packs. The folders of
+// loaderInputs come first.
+func (a api) modelFolders(ctx context.Context) []string {
+	folders := slices.Sorted(maps.Keys(loaderInputs()))
+	raw, _ := a.read(ctx, http.MethodGet, "/api/models", nil, nil, maxResponseBytes) //nolint:errcheck // the others are optional
+	list, _ := asList(raw)
+	for _, item := range list {
+		if name, _ := asText(item); name != "" && name != "custom_nodes" && !slices.Contains(folders, name) {
+			folders = append(folders, name)
+		}
+	}
+	return folders
+}
+
+// modelSizes returns the sizes of the worker's model files, by folder/name. A folder that the worker does not list
+// within callTimeout keeps its sizes from old.
+func (a api) modelSizes(ctx context.Context, old map[string]int64) map[string]int64 {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	sizes := map[string]int64{}
-	for _, folder := range folders {
-		raw, err := a.read(ctx, http.MethodGet, "/api/experiment/models/"+folder, nil, nil, maxResponseBytes)
+	sizes, isListed := map[string]int64{}, map[string]bool{}
+	for _, folder := range a.modelFolders(ctx) {
+		raw, err := a.read(ctx, http.MethodGet, "/api/experiment/models/"+url.PathEscape(folder), nil, nil, maxResponseBytes)
 		var files []struct {
 			Name string
 			Size int64
@@ -129,8 +157,14 @@ func (a api) folderSizes(ctx context.Context, folders []string) map[string]int64
 		if err != nil || json.Unmarshal(raw, &files) != nil {
 			continue
 		}
+		isListed[folder] = true
 		for _, f := range slices.Backward(files) { // ComfyUI loads the first file of a name
 			sizes[folder+"/"+withSlashes(f.Name)] = f.Size
+		}
+	}
+	for key, size := range old {
+		if folder, _, _ := strings.Cut(key, "/"); !isListed[folder] && ctx.Err() != nil {
+			sizes[key] = size
 		}
 	}
 	return sizes

@@ -58,6 +58,7 @@ type worker struct {
 	sizes          map[modelFile]int64            // of these files in bytes, if the worker reports them
 	renamed        map[string][]comfy.Replacement // successors of removed node classes
 	inventory      inventory
+	nextListing    time.Time // of its model files, at the earliest
 	own            ownFiles
 	stats          comfy.SystemStats
 	features       json.RawMessage // its feature flags, or nil
@@ -345,10 +346,9 @@ func (w *worker) fetchClasses(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	sizes := w.api.modelSizes(ctx)
 	p.mu.Lock()
 	w.classes, w.digest, w.listed, w.renamed = classes, sha256.Sum256(raw), listedFiles(classes), renamed
-	w.modelFiles, w.sizes = modelFiles(classes), sizes
+	w.modelFiles = modelFiles(classes)
 	p.remember(w, raw)
 	if w.live {
 		p.invalidateClasses()

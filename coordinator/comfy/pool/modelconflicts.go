@@ -1,0 +1,116 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"fmt"
+	"iter"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+)
+
+// One name of a model file must mean one content. The pool cannot know which copy the client means, so a prompt
+// does not start while the workers that could load its file disagree.
+
+// embeddingPrefix distinguishes the name of an embedding in a text from the value of an input.
+const embeddingPrefix = "embedding:"
+
+// findDifferingModels returns the files whose sizes differ among the workers, as folder/name. The keys are the
+// names by which a prompt chooses them. The pool's lock is held.
+func findDifferingModels(workers []*worker) map[string][]string {
+	first, differing := map[string]int64{}, map[string][]string{}
+	for _, w := range workers {
+		for key, size := range w.inventory.sizes {
+			if first[key] == 0 {
+				first[key] = size
+			}
+			folder, name, _ := strings.Cut(key, "/")
+			if size == 0 || size == first[key] || slices.Contains(differing[name], key) {
+				continue
+			}
+			differing[name] = append(differing[name], key)
+			for hasMore := folder == "embeddings"; hasMore; _, name, hasMore = strings.Cut(name, "/") { // ComfyUI searches every subfolder
+				for _, spelling := range []string{name, strings.TrimSuffix(name, path.Ext(name))} {
+					differing[embeddingPrefix+spelling] = append(differing[embeddingPrefix+spelling], key)
+				}
+			}
+		}
+	}
+	return differing
+}
+
+// namedModels yields the id of a node and a text by which it may choose a model file.
+func (d *demand) namedModels() iter.Seq2[string, string] {
+	return func(yield func(node, name string) bool) {
+		for _, c := range d.Choices { // those of a batch are not all in its graph
+			if !yield(c.Node, withSlashes(c.Value)) {
+				return
+			}
+		}
+		g := d.parsed()
+		for in := range g.textInputs(d.Prompt) {
+			if !yield(in.node, withSlashes(in.value)) {
+				return
+			}
+		}
+		for _, id := range g.ids {
+			for _, name := range g.nodes[id].embeddings() {
+				if !yield(id, embeddingPrefix+name) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// checkModels returns a *comfy.NoWorkerError if a prompt names a model file that differs among the workers on which
+// its node may run. Those are able, unless the prompt has a plan. The lock is held.
+func (p *Pool) checkModels(pr *comfy.Prompt, able []*worker, plan *cutPlan) error {
+	differing := p.unevenness().models
+	if len(differing) == 0 {
+		return nil
+	}
+	for id, name := range (&demand{Prompt: pr}).namedModels() {
+		for _, key := range differing[name] {
+			if plan != nil {
+				able = plan.workersOf(id)
+			}
+			if a, b := findDifferentSizes(able, key); a != nil {
+				return &comfy.NoWorkerError{Ambiguity: fmt.Sprintf(
+					"the model file %s (node %s) has %d bytes on worker %s and %d on %s; make the copies equal, rename one, or assign the node to a worker",
+					key, id, a.inventory.sizes[key], a.registration.Name, b.inventory.sizes[key], b.registration.Name)}
+			}
+		}
+	}
+	return nil
+}
+
+// workersOf returns the connected workers on which a node may run. The pool's lock is held.
+func (plan *cutPlan) workersOf(id string) []*worker {
+	return slices.DeleteFunc(plan.pool.liveWorkersLocked(), func(w *worker) bool {
+		for _, part := range plan.parts {
+			if slices.Contains(part.Nodes, id) && slices.Contains(part.Workers, w.registration.Name) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// findDifferentSizes returns two connected workers whose files with a key differ in size, or nil.
+func findDifferentSizes(workers []*worker, key string) (a, b *worker) {
+	for _, w := range workers {
+		switch size := w.inventory.sizes[key]; {
+		case !w.live || size == 0:
+		case a == nil:
+			a = w
+		case size != a.inventory.sizes[key]:
+			return a, w
+		}
+	}
+	return nil, nil
+}
