@@ -82,6 +82,8 @@ type Sink interface {
 type Message struct {
 	Type string          `json:"type"`
 	Data json.RawMessage `json:"data"`
+	// IsContinued marks an "executed" message of a prompt that a node has queued. It adds to the node's earlier output.
+	IsContinued bool `json:"-"`
 }
 
 // Prompt is a validated prompt.

@@ -4,8 +4,10 @@
 package comfy
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"encoding/json/jsontext"
 	"errors"
 	"io/fs"
 	"maps"
@@ -37,6 +39,37 @@ func (d *driver) setDelivered(e *entry, node string, output deliveredOutput) {
 	if e.delivered[node] = output; output.message == nil {
 		delete(e.delivered, node)
 	}
+}
+
+// extendDelivered adds an "executed" message to the node's delivered output, and returns the sum.
+func (r *run) extendDelivered(executed *object) *object {
+	node := executed.Text("node")
+	executed = executed.With("output", mergeOutputs(firstOf(r.e.delivered[node].message, "output"), firstOf(executed, "output")))
+	r.isTold[node] = true
+	output := newDeliveredOutput(executed)
+	r.update(func() { r.d.setDelivered(r.e, node, output) })
+	return executed
+}
+
+// mergeOutputs returns a node's later output, whose lists begin with the other items of the earlier one. Earlier
+// booleans are dropped, because they describe a past state, such as VideoHelperSuite's unfinished_batch.
+func mergeOutputs(earlier, later jsontext.Value) jsontext.Value {
+	old, _ := readObject(earlier) //nolint:errcheck // a nil object is empty
+	sum, err := readObject(later)
+	if err != nil {
+		return later
+	}
+	for _, m := range old.Members() {
+		items, _ := elements(m.Value)              //nolint:errcheck // only lists are merged
+		added, _ := elements(firstOf(sum, m.Name)) //nolint:errcheck // as above
+		items = slices.DeleteFunc(items, func(item jsontext.Value) bool {
+			return item.Kind() == 't' || item.Kind() == 'f' || slices.ContainsFunc(added, func(o jsontext.Value) bool { return bytes.Equal(o, item) })
+		})
+		if len(items) > 0 {
+			sum.Set(m.Name, array(append(items, added...)...))
+		}
+	}
+	return sum.JSON()
 }
 
 // forgetLostOutputs makes a run deliver the outputs again whose files are no longer stored, as after

@@ -112,7 +112,9 @@ func (r *run) Text(m Message) {
 	case "progress_state":
 		r.states(o)
 	case "executed":
-		if r.toldBefore(o) {
+		if m.IsContinued {
+			o = r.extendDelivered(o)
+		} else if r.toldBefore(o) {
 			return
 		}
 		r.keepOutput(o)

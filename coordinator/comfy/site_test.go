@@ -4,6 +4,7 @@
 package comfy_test
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -157,9 +158,10 @@ func newSite(t *testing.T) *site {
 func (s *site) startWorker() {
 	const paid = `{"input":{"required":{},"hidden":{"key":"API_KEY_COMFY_ORG"}},"output":[],"output_node":true}`
 	w, err := comfyworker.Start(comfyworker.Config{
-		Files: map[string][]string{"LoadImage.image": {"in.png"}}, Classes: map[string]json.RawMessage{"Paid": json.RawMessage(paid)},
+		Files: map[string][]string{"LoadImage.image": {"in.png"}}, Classes: map[string]json.RawMessage{"Paid": json.RawMessage(paid), "Parts": json.RawMessage(partsClass)},
+		Output: saveInParts,
 		Node: func(ctx context.Context, n comfyworker.Node, _ int) error {
-			if n.ID != "slow" {
+			if n.ID != "slow" && (n.Class != "Parts" || !bytes.Equal(n.Inputs["part"], n.Inputs["slow_part"])) {
 				return nil
 			}
 			s.reached <- struct{}{}

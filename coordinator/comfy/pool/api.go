@@ -5,6 +5,7 @@ package pool
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -189,7 +190,10 @@ func (a api) connect(ctx context.Context, line string) error {
 }
 
 // workerQueue has the ids of the prompts in a worker's queue.
-type workerQueue struct{ running, pending []string }
+type workerQueue struct {
+	running, pending []string
+	items            []queueItem // all of them, in the order in which they run
+}
 
 func (q workerQueue) has(id string) bool {
 	return slices.Contains(q.running, id) || slices.Contains(q.pending, id)
@@ -207,17 +211,19 @@ func (a api) queue(ctx context.Context) (workerQueue, error) {
 	if err := json.Unmarshal(raw, &answer); err != nil {
 		return workerQueue{}, fmt.Errorf("/api/queue: %w", err)
 	}
-	ids := func(items []json.RawMessage) (out []string) {
-		for _, item := range items {
-			id := ""
-			if l, ok := asList(item); ok && len(l) > 1 {
-				id, _ = asText(l[1])
-			}
-			out = append(out, id)
-		}
-		return out
+	var q workerQueue
+	for _, raw := range slices.Concat(answer.Running, answer.Pending) {
+		q.items = append(q.items, parseQueueItem(raw))
 	}
-	return workerQueue{ids(answer.Running), ids(answer.Pending)}, nil
+	slices.SortStableFunc(q.items[len(answer.Running):], func(a, b queueItem) int { return cmp.Compare(a.number, b.number) })
+	for i, item := range q.items {
+		if i < len(answer.Running) {
+			q.running = append(q.running, item.id)
+		} else {
+			q.pending = append(q.pending, item.id)
+		}
+	}
+	return q, nil
 }
 
 func (a api) stats(ctx context.Context) (json.RawMessage, error) {

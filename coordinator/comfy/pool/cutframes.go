@@ -78,7 +78,7 @@ func (r *partRun) Text(m comfy.Message) {
 	case "executing":
 		f.started[node], f.current, r.executing = true, r, &m
 	case "executed":
-		if f.delivered[node] {
+		if f.delivered[node] && !m.IsContinued {
 			return
 		}
 		f.delivered[node] = true

@@ -45,6 +45,10 @@ func (r *run) relayFrame(ctx context.Context, f frame) error {
 // relayMessage forwards a text frame with the client's prompt and node ids. For the last frame it returns the run's
 // outcome.
 func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
+	if m.Type == "status" {
+		r.noteStatus(m.Data)
+		return nil
+	}
 	data, ok := asObject(m.Data)
 	id := r.promptID()
 	if !ok || id == "" || data.Text("prompt_id") != id {
@@ -57,14 +61,12 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 	}
 	node := data.Text("node")
 	switch m.Type {
-	case "status":
-		return nil
 	case "execution_start":
 		if r.noteStart(data); r.isRetry {
 			return nil
 		}
 	case "execution_success":
-		if err := r.judgeSuccess(); err != nil {
+		if err := r.judgeSuccess(ctx); err != nil {
 			return err
 		}
 	case "execution_error":
@@ -86,8 +88,8 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "executed":
-		if r.delivered[node] || r.isAdopted && r.journal.IsDelivered(node) {
-			r.delivered[node] = true
+		if r.isDelivered(node) {
+			r.delivered[node], r.hasOutput[node] = true, true
 			return nil
 		}
 		output, err := r.collect(ctx, data)
@@ -98,7 +100,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return err
 		}
 		data = data.With("output", output)
-		r.delivered[node] = true
+		r.delivered[node], r.hasOutput[node], m.IsContinued = true, true, r.isContinuation
 	}
 	data = r.alias.apply(m.Type, data)
 	m.Data = restoreNames(bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID)))
@@ -112,6 +114,13 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 		return promptError(data)
 	}
 	return nil
+}
+
+// isDelivered reports whether the client has the output of a node. In a continuation, a node that runs again has a
+// further output.
+func (r *run) isDelivered(node string) bool {
+	hasOutput := r.hasOutput[node] || r.isAdopted && r.journal.IsDelivered(node)
+	return r.delivered[node] || hasOutput && (!r.isContinuation || r.cached[node])
 }
 
 // judgeNodeError returns the data of an execution_error for the client, or an error if the prompt is to run again.

@@ -5,6 +5,7 @@ package pool
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -88,8 +89,12 @@ func (r *run) findSkippedOutput(entry *object) *comfy.PromptError {
 	return nil
 }
 
-// judgeSuccess returns the outcome of a run whose worker reports success. It is nil only if no output is missing.
-func (r *run) judgeSuccess() error {
+// judgeSuccess returns the outcome of a run whose worker reports success. It is nil only if no output is missing
+// and no continuation follows.
+func (r *run) judgeSuccess(ctx context.Context) error {
+	if err := r.followContinuation(ctx); err != nil {
+		return err
+	}
 	switch {
 	case len(r.stale) > 0:
 		return errStaleOutput

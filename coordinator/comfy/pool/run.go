@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"time"
 	"uuid"
@@ -41,6 +42,10 @@ type run struct {
 	outputError  error         // why an executed frame could not be parsed, or nil
 
 	skipped *comfy.PromptError // why the worker has not accepted one of the outputs, or nil
+
+	hasCompany     bool            // the worker's queue has held another prompt during this one
+	isContinuation bool            // a node has queued the present prompt; see continuation.go
+	hasOutput      map[string]bool // nodes that were delivered by this prompt or by one that it continues
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
@@ -75,7 +80,7 @@ var errDone = errors.New("executed")
 
 func newRun(l *lease, sink comfy.Sink) *run {
 	journal, _ := sink.(comfy.Journal)
-	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}, fetched: map[string]file{}}
+	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}, fetched: map[string]file{}, hasOutput: map[string]bool{}}
 }
 
 // Run implements comfy.Lease.
@@ -94,6 +99,8 @@ func (r *run) complete(ctx context.Context, err error) error {
 	retry := func(mode replaceMode) error {
 		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
 		r.cached, r.stale, r.started, r.isRetry, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
+		r.withdrawContinuations(ctx)
+		r.hasCompany, r.isContinuation, r.delivered = false, false, maps.Clone(r.hasOutput)
 		return r.attempt(ctx, mode)
 	}
 	for _, mode := range []replaceMode{replaceWithoutPlacement, replaceNothing} {
@@ -129,11 +136,13 @@ func (r *run) finish(ctx context.Context, err error) error {
 		return nil
 	}
 	if failed, ok := errors.AsType[*comfy.PromptError](err); ok {
+		r.withdrawContinuations(ctx)
 		return failed
 	}
 	id := r.promptID()
 	switch {
 	case errors.Is(err, comfy.ErrInterrupted):
+		r.withdrawContinuations(ctx)
 		return comfy.ErrInterrupted
 	case errors.Is(err, comfy.ErrWorkerFault):
 		r.worker.log.Warn("comfyui worker cannot run a prompt", "prompt_id", r.prompt.ID, "error", err)
@@ -220,6 +229,7 @@ func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 	p := r.pool
 	p.mu.Lock()
 	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
+	r.worker.noteSubmitted(r.promptID())
 	classes := r.worker.classes
 	p.mu.Unlock()
 	body := struct {
@@ -283,7 +293,7 @@ func (r *run) follow(ctx context.Context) error {
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
-		if err != nil {
+		if err != nil && !errors.Is(err, errContinued) {
 			return err
 		}
 	}
@@ -370,7 +380,7 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 // finishFromHistory ends a run from the worker's history, because its last frames were missed.
 func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	r.isConcluding = true
-	if !r.isAnswered {
+	if !r.isAnswered && !r.isContinuation {
 		r.skipped = r.findSkippedOutput(entry)
 	}
 	raw, _ := entry.Get("status")
@@ -422,7 +432,7 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	}
 	switch state := status.Text("status_str"); state {
 	case "success":
-		return cmp.Or(r.judgeSuccess(), errDone)
+		return cmp.Or(r.judgeSuccess(ctx), errDone)
 	default:
 		return &comfy.PromptError{Type: "worker_failed", Message: "the worker's history says " + state + " and no more"}
 	}

@@ -228,8 +228,12 @@ func (w *Worker) change(_ http.ResponseWriter, r *http.Request) {
 func (w *Worker) past(rw http.ResponseWriter, r *http.Request) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	out := map[string]any{}
-	for _, it := range w.history {
+	entries := w.history
+	if count, err := strconv.Atoi(r.URL.Query().Get("max_items")); err == nil {
+		entries = entries[max(len(entries)-count, 0):]
+	}
+	var members [][]byte // oldest first, which a map cannot express
+	for _, it := range entries {
 		if id := r.PathValue("id"); id != "" && id != it.id {
 			continue
 		}
@@ -237,12 +241,16 @@ func (w *Worker) past(rw http.ResponseWriter, r *http.Request) {
 		for id := range it.ui {
 			meta[id] = map[string]any{"node_id": id, "display_node": id, "parent_node": nil, "real_node_id": id}
 		}
-		out[it.id] = map[string]any{
+		entry, err := json.Marshal(map[string]any{it.id: map[string]any{
 			"prompt": it.listed(), "outputs": it.ui, "meta": meta,
 			"status": map[string]any{"status_str": it.state, "completed": it.state == "success", "messages": it.messages},
+		}})
+		if err != nil {
+			panic(err) // it was made here
 		}
+		members = append(members, entry[1:len(entry)-1])
 	}
-	reply(rw, http.StatusOK, out)
+	reply(rw, http.StatusOK, json.RawMessage(fmt.Sprintf("{%s}", bytes.Join(members, []byte(",")))))
 }
 
 func (w *Worker) stopRun(_ http.ResponseWriter, r *http.Request) {

@@ -273,6 +273,22 @@ func (w *Worker) ExtraData() []map[string]json.RawMessage {
 	return slices.Clone(w.extraData)
 }
 
+// Requeue puts the running prompt at the front of the queue again, with one changed input, as a node can.
+func (w *Worker) Requeue(node, input string, value json.RawMessage) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	it := w.running
+	nodes, changed := maps.Clone(it.nodes), it.nodes[node]
+	changed.Inputs = maps.Clone(changed.Inputs)
+	changed.Inputs[input], nodes[node] = value, changed
+	w.number++
+	w.pending = slices.Insert(w.pending, 0, &item{
+		number: -float64(w.number), id: fmt.Sprint("requeued-", w.number), prompt: it.prompt, nodes: nodes, order: it.order,
+		extra: it.extra, outputs: it.outputs, client: it.client, ui: map[string]json.RawMessage{},
+	})
+	w.sendStatus()
+}
+
 // Uploads counts files that clients gave it; Freed the calls of /free.
 func (w *Worker) Uploads() int { w.mu.Lock(); defer w.mu.Unlock(); return w.uploads }
 
