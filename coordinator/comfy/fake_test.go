@@ -213,7 +213,7 @@ func succeed(_ context.Context, p *Prompt, sink Sink, _ <-chan struct{}) error {
 }
 
 func say(sink Sink, kind, format string, args ...any) {
-	sink.Text(Message{kind, json.RawMessage(fmt.Sprintf(format, args...))})
+	sink.Text(Message{Type: kind, Data: json.RawMessage(fmt.Sprintf(format, args...))})
 }
 
 // recordedClasses are the classes of object-info.json, with the files that the recorded prompts name.

@@ -79,9 +79,9 @@ func FuzzFrames(f *testing.F) {
 		k := newSocket("c", func() {})
 		s.hub.join(k)
 		r := newRun(s.driver, e, &body{prompt: &Prompt{ID: "p"}, shown: jsontext.Value("{}"), extra: jsontext.Value("{}")})
-		r.Text(Message{kind, data})
+		r.Text(Message{Type: kind, Data: data})
 		r.Binary(binaryFrame)
-		r.Text(Message{kind, data})
+		r.Text(Message{Type: kind, Data: data})
 		if rec := r.end(nil); !json.Valid(rec.value()) || !json.Valid(rec.job.object().JSON()) {
 			t.Fatalf("history %s", rec.value())
 		}

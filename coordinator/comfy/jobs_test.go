@@ -153,7 +153,7 @@ func TestPreviewsForEachClient(t *testing.T) {
 		sink.Binary([]byte{0, 0, 0, 4, 0, 0, 0xff, 0xff, '{'})
 		sink.Binary([]byte{0, 0, 0})
 		sink.Binary([]byte{0, 0, 0, 3, 0, 0, 0, 1, '7', 'h', 'i'})
-		sink.Text(Message{"executed", []byte(`not JSON`)})
+		sink.Text(Message{Type: "executed", Data: []byte(`not JSON`)})
 		say(sink, "executed", `{"node":"7:3","display_node":"7","output":{"text":["x"]},"prompt_id":%q}`, p.ID)
 		return nil
 	})})

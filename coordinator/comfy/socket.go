@@ -194,11 +194,11 @@ func (d *driver) joinSocket(k *socket) (old *socket) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	first := []frame{statusFrame(d.queue.remaining(), k.id)}
-	for _, e := range slices.Backward(d.queue.running) {
-		if e.hasClient && e.client == k.id && e.node != "" {
-			first = append(first, textFrame("executing", fields("node", e.node).JSON()))
-			break
-		}
+	own := slices.DeleteFunc(slices.Clone(d.queue.running), func(e *entry) bool { return !e.hasClient || e.client != k.id || e.node == "" })
+	if k.isInNode = len(own) > 0; k.isInNode {
+		f := textFrame("executing", fields("node", own[len(own)-1].node).JSON())
+		f.isExecuting = len(own) > 1 // with one prompt, no frame needs it again
+		first = append(first, f)
 	}
 	return d.hub.join(k, first...)
 }

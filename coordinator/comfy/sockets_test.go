@@ -159,7 +159,7 @@ func emit(m *marks, sink Sink, raw json.RawMessage, describes bool) {
 		panic(err)
 	}
 	if f.Event == 0 {
-		sink.Text(Message{f.Type, f.Data})
+		sink.Text(Message{Type: f.Type, Data: f.Data})
 		return
 	}
 	if f.Event == eventText { // The pool does not ask for the prompt id.

@@ -65,7 +65,9 @@ func TestEveryNameInAnOutputIsTheFarms(t *testing.T) {
 }
 
 func TestOldFileThatAnOutputNamesIsNoResult(t *testing.T) {
-	cfg := withSaver(func(*comfyworker.Worker, comfyworker.Node) json.RawMessage { return json.RawMessage(`{"result":["mesh.glb"]}`) })
+	cfg := withSaver(func(*comfyworker.Worker, comfyworker.Node) json.RawMessage {
+		return json.RawMessage(`{"result":["mesh.glb"]}`)
+	})
 	for name, c := range map[string]struct {
 		value, owner string
 		age          time.Duration

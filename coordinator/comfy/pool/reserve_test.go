@@ -78,7 +78,7 @@ func TestReserveLeastBusy(t *testing.T) {
 	hold := comfyworker.Config{Node: func(ctx context.Context, _ comfyworker.Node, _ int) error { <-ctx.Done(); return nil }}
 	a := scripted(t, hold)
 	p := started(t, Config{}, a, scripted(t, comfyworker.Config{}))
-	if err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(basic)}); err != nil {
+	if _, err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(basic)}); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, p, "the other's prompt shows", func() bool { return p.State()[0].Queued == 1 })

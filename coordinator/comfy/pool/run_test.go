@@ -215,7 +215,7 @@ func TestInterrupt(t *testing.T) {
 	}
 
 	// In the worker's own queue, behind a prompt of somebody else.
-	if err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(seeded(2))}); err != nil {
+	if _, err := p.liveWorkers()[0].api.prompt(t.Context(), map[string]any{"prompt": json.RawMessage(seeded(2))}); err != nil {
 		t.Fatal(err)
 	}
 	<-inStep

@@ -348,7 +348,9 @@ func (w *Worker) upload(rw http.ResponseWriter, r *http.Request) {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.uploads++
+	if !strings.HasPrefix(header.Filename, ".") {
+		w.uploads++
+	}
 	if ref := r.FormValue("original_ref"); ref != "" { // a mask: this one marks the original
 		var o struct{ Filename, Subfolder, Type string }
 		if json.Unmarshal([]byte(ref), &o) == nil {

@@ -289,7 +289,7 @@ func (w *Worker) Requeue(node, input string, value json.RawMessage) {
 	w.sendStatus()
 }
 
-// Uploads counts files that clients gave it; Freed the calls of /free.
+// Uploads returns the number of uploads, without hidden files such as the probe for a shared folder.
 func (w *Worker) Uploads() int { w.mu.Lock(); defer w.mu.Unlock(); return w.uploads }
 
 // Freed counts the calls of /free.

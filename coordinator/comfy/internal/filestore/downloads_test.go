@@ -31,7 +31,7 @@ func TestResultsStayUntilTheyAreDownloaded(t *testing.T) {
 		requireFull := func(when string) {
 			t.Helper()
 			synctest.Wait()
-			if err := s.CheckSpace(); !errors.Is(err, blobstore.ErrFull) || !strings.Contains(err.Error(), "15 bytes") || len(s.files) != 3 {
+			if err := s.CheckSpace(); !errors.Is(err, blobstore.ErrFull) || !strings.Contains(err.Error(), "no client has downloaded") || len(s.files) != 3 {
 				t.Fatalf("%s: %d files, error %v", when, len(s.files), err)
 			}
 		}

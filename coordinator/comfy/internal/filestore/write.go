@@ -29,7 +29,9 @@ var (
 
 // Claim reserves a name that no other file has or had: the file's own if that is free, else
 // ComfyUI's next number, or a number in parentheses.
-func (s *Store) Claim(ctx context.Context, f file) (file, error) { return s.ClaimBeside(ctx, f, file{}) }
+func (s *Store) Claim(ctx context.Context, f file) (file, error) {
+	return s.ClaimBeside(ctx, f, file{})
+}
 
 // ClaimBeside is Claim for a file that accompanies a stored result, as a_00007.png does a_00007.mp4.
 // It prefers the result's number if both belong to one series.
