@@ -406,9 +406,14 @@ func writeForm(form *multipart.Writer, f file, overwrite bool, fields map[string
 // names that ComfyUI's parser, aiohttp, would misread in a quoted string.
 func fileDisposition(name string) string {
 	if strings.ContainsFunc(name, func(r rune) bool { return r < ' ' || r == 0x7f || strings.ContainsRune(`;"\`, r) }) {
-		return `form-data; name="image"; filename*=UTF-8''` + strings.ReplaceAll(url.QueryEscape(name), "+", "%20")
+		return `form-data; name="image"; ` + extendedFileName(name)
 	}
 	return `form-data; name="image"; filename="` + name + `"`
+}
+
+// extendedFileName returns the parameter filename* of a Content-Disposition, which can hold any name.
+func extendedFileName(name string) string {
+	return "filename*=UTF-8''" + strings.ReplaceAll(url.QueryEscape(name), "+", "%20")
 }
 
 // contentType derives a MIME type from a file's name, as ComfyUI does.

@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
@@ -86,7 +87,7 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 		return nil, errors.Join(err, r.Close())
 	}
 	out := newResponse(http.StatusOK, contentType(v.File.Name), nil)
-	out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", v.File.Name))
+	out.Header.Set("Content-Disposition", viewDisposition(v.File.Name))
 	out.Header.Set("Accept-Ranges", "bytes")
 	out.ContentLength = size
 	if isSingleRange(v.Range) {
@@ -125,7 +126,7 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 	convert := func(w *worker, at file) *http.Response {
 		resp := w.tryView(ctx, at, v)
 		if resp != nil {
-			resp.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", v.File.Name))
+			resp.Header.Set("Content-Disposition", viewDisposition(v.File.Name))
 		}
 		return resp
 	}
@@ -155,6 +156,22 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 		}
 	}
 	return newResponse(http.StatusNotFound, "", nil), nil
+}
+
+// viewDisposition returns the Content-Disposition of a served file. A name that is not printable ASCII is also
+// encoded by RFC 6266. ComfyUI's plain form stays at the end, where its clients look for it.
+func viewDisposition(name string) string {
+	plain := strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) {
+			return '_'
+		}
+		return r
+	}, name)
+	header := `filename="` + strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(plain) + `"`
+	if strings.ContainsFunc(name, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return "inline; " + extendedFileName(name) + "; " + header
+	}
+	return header
 }
 
 // headRecorder is an http.ResponseWriter that keeps only the status and the headers.

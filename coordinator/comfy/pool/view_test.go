@@ -6,6 +6,8 @@ package pool
 import (
 	"fmt"
 	"io"
+	"mime"
+	"strings"
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
@@ -39,6 +41,21 @@ func TestRangesOfStoredFiles(t *testing.T) {
 			if h.Get("Content-Length") != fmt.Sprint(len(body)) || h.Get("Accept-Ranges") != "bytes" || h.Get("Content-Type") != "image/png" {
 				t.Errorf("%q of %q has the headers %v", asked, content, h)
 			}
+		}
+	}
+}
+
+func TestViewOffersAFileUnderItsName(t *testing.T) {
+	p := started(t, Config{})
+	for _, name := range []string{`é "a";.png`, "Screenshot 9.41.00\u202fAM.png", "東京\u3000夜.png", "two\nlines.png", `plain "a".png`} {
+		resp, err := p.View(t.Context(), comfy.View{File: uploaded(t, p, file{Type: kindInput, Name: name}, false, "x")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		closeBody(resp)
+		header := resp.Header.Get("Content-Disposition")
+		if _, parameters, err := mime.ParseMediaType("inline; " + strings.TrimPrefix(header, "inline; ")); err != nil || parameters["filename"] != name {
+			t.Errorf("%q is offered as %s (%v)", name, header, err)
 		}
 	}
 }
