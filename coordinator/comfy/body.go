@@ -158,33 +158,32 @@ func lostBody(e *entry, cause error) *body {
 }
 
 // item returns a prompt as GET /queue lists it.
-func (e *entry) item(b *body) jsontext.Value {
-	return array(e.number, text(e.id), b.shown, b.extra, encode(b.prompt.Outputs))
+func (e *entry) item(b *body) jsontext.Value { return bytes.Join(e.itemPieces(b), nil) }
+
+func (e *entry) itemPieces(b *body) pieces {
+	return listPieces(e.number, text(e.id), b.shown, b.extra, encode(b.prompt.Outputs))
 }
 
-// items returns entries as GET /queue lists them. A prompt whose body cannot be read is listed without
+// listedBodies returns the bodies of entries for a listing. A prompt whose body cannot be read is listed without
 // nodes, so that its client can still find and delete it. d.mu must not be held.
-func (d *driver) items(ctx context.Context, entries []*entry) ([]jsontext.Value, error) {
-	out := make([]jsontext.Value, len(entries))
-	withoutBody := func(i int, err error) { out[i] = entries[i].item(lostBody(entries[i], err)) }
+func (d *driver) listedBodies(ctx context.Context, entries []*entry) ([]*body, error) {
+	out := make([]*body, len(entries))
+	withoutBody := func(i int, err error) { out[i] = lostBody(entries[i], err) }
 	d.mu.Lock()
 	unreadable := maps.Clone(d.queue.unreadable)
 	d.mu.Unlock()
 	var unread []int
 	for i, e := range entries {
 		if b := e.body.Load(); b != nil {
-			out[i] = e.item(b)
+			out[i] = b
 		} else if err := unreadable[e]; err != nil {
 			withoutBody(i, err)
 		} else {
 			unread = append(unread, i)
 		}
 	}
-	return out, d.readEach(ctx, unread, func(ctx context.Context, i int) error {
-		b, err := d.loadBody(ctx, entries[i])
-		if err == nil {
-			out[i] = entries[i].item(b)
-		}
+	return out, d.readEach(ctx, unread, func(ctx context.Context, i int) (err error) {
+		out[i], err = d.loadBody(ctx, entries[i])
 		return err
 	}, withoutBody)
 }

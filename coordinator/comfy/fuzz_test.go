@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"bytes"
 	"encoding/binary"
 	"encoding/json"
 	"encoding/json/jsontext"
@@ -82,8 +83,8 @@ func FuzzFrames(f *testing.F) {
 		r.Text(Message{Type: kind, Data: data})
 		r.Binary(binaryFrame)
 		r.Text(Message{Type: kind, Data: data})
-		if rec := r.end(nil); !json.Valid(rec.value()) || !json.Valid(rec.job.object().JSON()) {
-			t.Fatalf("history %s", rec.value())
+		if rec := r.end(nil); !json.Valid(bytes.Join(rec.pieces(), nil)) || !json.Valid(rec.job.object().JSON()) {
+			t.Fatalf("history %s", bytes.Join(rec.pieces(), nil))
 		}
 		r.relayEnd()
 		frames, _ := k.take()

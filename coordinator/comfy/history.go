@@ -26,8 +26,9 @@ type record struct {
 	storedSize int64            // size of a restored entry, whose item is nil until historyStore.load has read it
 }
 
-func (r *record) value() jsontext.Value {
-	return fields("prompt", r.item, "outputs", r.outputs, "status", r.status, "meta", r.meta).JSON()
+// pieces returns the entry as GET /history shows it.
+func (r *record) pieces() pieces {
+	return pieces{[]byte(`{"prompt":`), r.item, []byte(`,"outputs":`), r.outputs, []byte(`,"status":`), r.status, []byte(`,"meta":`), r.meta, []byte("}")}
 }
 
 func (r *record) size() int64 {

@@ -155,12 +155,7 @@ func (s *Server) listJobs(w http.ResponseWriter, r *http.Request) {
 	if q.Has("limit") {
 		page, shownLimit = page[:min(limit, len(page))], encode(limit)
 	}
-	items := make([]jsontext.Value, len(page))
-	for i := range page {
-		items[i] = page[i].object().JSON()
-	}
-	answer(w, http.StatusOK, fields("jobs", items,
-		"pagination", fields("offset", offset, "limit", shownLimit, "total", total, "has_more", offset+len(page) < total)).JSON())
+	streamJobs(w, page, fields("offset", offset, "limit", shownLimit, "total", total, "has_more", offset+len(page) < total))
 }
 
 // oneJob is GET /api/jobs/{id}.
@@ -194,7 +189,7 @@ func (s *Server) findJob(ctx context.Context, id string) (*object, jsontext.Valu
 	case len(queued) == 0:
 		return nil, nil, err
 	}
-	items, err := s.items(ctx, queued[:1])
+	bodies, err := s.listedBodies(ctx, queued[:1])
 	if err != nil {
 		return nil, nil, err
 	}
@@ -202,7 +197,7 @@ func (s *Server) findJob(ctx context.Context, id string) (*object, jsontext.Valu
 	if state.IsRunning() {
 		j.status = jobRunning
 	}
-	return j.object(), items[0], nil
+	return j.object(), queued[0].item(bodies[0]), nil
 }
 
 // cancelJob is POST /api/jobs/{id}/cancel.

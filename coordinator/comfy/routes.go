@@ -61,12 +61,13 @@ func (s *Server) queueLength(w http.ResponseWriter, _ *http.Request) {
 // showQueue is GET /queue.
 func (s *Server) showQueue(w http.ResponseWriter, r *http.Request) {
 	running, pending := s.listQueue(nil)
-	items, err := s.items(r.Context(), slices.Concat(running, pending))
+	entries := slices.Concat(running, pending)
+	bodies, err := s.listedBodies(r.Context(), entries)
 	if err != nil {
 		s.refuse(w, err)
 		return
 	}
-	answer(w, http.StatusOK, fields("queue_running", items[:len(running)], "queue_pending", items[len(running):]).JSON())
+	streamQueue(w, entries, bodies, len(running))
 }
 
 // editQueue is POST /queue.
@@ -157,13 +158,7 @@ func (s *Server) showHistory(w http.ResponseWriter, err error, page ...*record) 
 		s.refuse(w, err)
 		return
 	}
-	o := &object{}
-	for _, rec := range page {
-		if rec != nil {
-			o.Set(rec.id, rec.value())
-		}
-	}
-	answer(w, http.StatusOK, o.JSON())
+	streamHistory(w, slices.DeleteFunc(page, func(rec *record) bool { return rec == nil || rec.item == nil }))
 }
 
 // editHistory is POST /history.

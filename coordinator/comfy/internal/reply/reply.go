@@ -7,6 +7,7 @@
 package reply
 
 import (
+	"bufio"
 	"io"
 	"net/http"
 
@@ -18,6 +19,19 @@ func JSON(w http.ResponseWriter, status int, body []byte) {
 	w.Header().Set("Content-Type", "application/json; charset=utf-8")
 	w.WriteHeader(status)
 	_, _ = w.Write(pyjson.Restore(body)) // a client that went away needs no answer
+}
+
+// Stream writes a JSON answer with the status 200 in pieces, so that a long listing is never in memory as a whole.
+// Each piece must consist of whole tokens.
+func Stream(w http.ResponseWriter, produce func(write func(pieces ...[]byte))) {
+	w.Header().Set("Content-Type", "application/json; charset=utf-8")
+	buffered := bufio.NewWriterSize(w, 32<<10)
+	produce(func(pieces ...[]byte) {
+		for _, piece := range pieces {
+			_, _ = buffered.Write(pyjson.Restore(piece)) // a client that went away needs no answer
+		}
+	})
+	_ = buffered.Flush()
 }
 
 // Empty answers with a status alone.
