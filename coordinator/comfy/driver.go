@@ -135,7 +135,7 @@ func (d *driver) perform(e *entry, action promptcore.Action, fx *effects) {
 		}
 		fx.changes = append(fx.changes, e.interruptedChange())
 	case promptcore.WriteOutcome:
-		fx.changes = append(append(fx.changes, deletions([]*entry{e})...), e.run.record.change())
+		fx.changes = append(append(fx.changes, e.run.record.change()), deletions([]*entry{e})...)
 	case promptcore.RefuseWrite:
 		fx.refusal = errTermEnded
 

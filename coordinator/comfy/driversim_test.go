@@ -128,10 +128,12 @@ func (s *simulation) checkEnd() {
 			t.Errorf("a batch has not ended: %+v", status)
 		}
 	}
-	_ = s.db.List(t.Context(), promptsPrefix, func(key string, value []byte) error {
-		t.Errorf("the record %s is left: %s", key, value)
-		return nil
-	})
+	for _, prefix := range []string{promptsPrefix, outputsPrefix} {
+		_ = s.db.List(t.Context(), prefix, func(key string, value []byte) error {
+			t.Errorf("the record %s is left: %s", key, value)
+			return nil
+		})
+	}
 	if err := d.bodyFolder.Sweep(t.Context(), func() error { return nil }); err != nil { // a failed sweep is repeated only after an hour
 		t.Error(err)
 	}

@@ -7,8 +7,6 @@ import (
 	"encoding/json/jsontext"
 	"encoding/json/v2"
 	"fmt"
-	"maps"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -31,12 +29,13 @@ const (
 	bodiesPrefix = "bodies/" // in the blob store
 )
 
-const (
-	digestBytes = 64
-	// maxToldBytes bounds the delivered outputs in a record. An output beyond it is delivered
-	// again if the coordinator restarts during its prompt.
-	maxToldBytes = 64 << 10
-)
+const digestBytes = 64
+
+// storedOutput is the record of a delivered output.
+type storedOutput struct {
+	Prompt   string         `json:"prompt"`
+	Executed jsontext.Value `json:"executed"`
+}
 
 // storedEntry is the record of a pending or running prompt.
 type storedEntry struct {
@@ -60,7 +59,7 @@ type storedEntry struct {
 	Retries     int                       `json:"retries,omitzero"`
 	Worker      string                    `json:"worker,omitzero"`
 	Checkpoint  jsontext.Value            `json:"checkpoint,omitzero"`
-	Told        map[string]jsontext.Value `json:"told,omitzero"`
+	Told        map[string]jsontext.Value `json:"told,omitzero"` // see entry.inlineOutputs
 }
 
 func sequenceKey(prefix string, n uint64) string { return fmt.Sprintf("%s%012x", prefix, n) }
@@ -102,20 +101,10 @@ func (e *entry) stored() storedEntry {
 	stored := storedEntry{
 		ID: e.id, Number: e.number, Owner: e.owner, FileOwner: e.fileOwner, Created: e.created.UnixMilli(), Size: e.size, Body: e.digest,
 		Batch: e.batch, Index: e.index, Demand: e.demand, Work: e.work, Workflow: e.workflow, NeedsKey: e.needsKey,
-		Attempts: e.life.Attempts(), Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
+		Attempts: e.life.Attempts(), Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint), Told: e.inlineOutputs,
 	}
 	if e.hasClient {
 		stored.Client = &e.client
-	}
-	if len(e.delivered) > 0 {
-		stored.Told = map[string]jsontext.Value{}
-		free := maxToldBytes
-		for _, node := range slices.Sorted(maps.Keys(e.delivered)) {
-			if message := e.delivered[node].message.JSON(); len(message) <= free {
-				stored.Told[node] = message
-				free -= len(message)
-			}
-		}
 	}
 	return stored
 }
@@ -131,18 +120,15 @@ func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 		id: stored.ID, number: stored.Number, order: numberOrder(stored.Number), seq: seq, owner: stored.Owner, fileOwner: stored.FileOwner,
 		created: time.UnixMilli(stored.Created), size: stored.Size, digest: stored.Body, batch: stored.Batch, index: stored.Index,
 		demand: stored.Demand, work: stored.Work, workflow: stored.Workflow, needsKey: stored.NeedsKey,
-		worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
+		worker: stored.Worker, checkpoint: []byte(stored.Checkpoint), inlineOutputs: stored.Told,
 		recordSize: records.Change{Key: key, Value: value}.Size(),
 	}
 	if stored.Client != nil {
 		e.client, e.hasClient = *stored.Client, true
 	}
-	if len(stored.Told) > 0 {
-		e.delivered = map[string]deliveredOutput{}
-	}
-	for node, message := range stored.Told {
+	for _, message := range stored.Told {
 		if o, err := readObject(message); err == nil {
-			e.delivered[node] = newDeliveredOutput(o)
+			e.restoreOutput(o)
 		}
 	}
 	if stored.Interrupted {
@@ -154,11 +140,17 @@ func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 	}, nil
 }
 
-// deletions returns the changes that delete the records of entries.
+// deletions returns the changes that delete the records of entries that do not run. The records of their outputs
+// come last, because those may need further transactions.
 func deletions(entries []*entry) []records.Change {
 	changes := make([]records.Change, len(entries))
 	for i, e := range entries {
 		changes[i].Key = sequenceKey(promptsPrefix, e.seq)
+	}
+	for _, e := range entries {
+		for key := range e.outputs.sizes {
+			changes = append(changes, records.Change{Key: key})
+		}
 	}
 	return changes
 }

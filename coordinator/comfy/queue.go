@@ -34,6 +34,8 @@ type entry struct {
 	work      schedule.Work
 	needsKey  bool             // a node uses the key of a paid service, which is never stored
 	digest    documents.Digest // of the body; empty in a batch
+	// inlineOutputs are the delivered outputs that an earlier release has stored in the entry's own record.
+	inlineOutputs map[string]jsontext.Value
 
 	size       int64     // bytes that the entry holds with its body
 	recordSize int64     // bytes of its record
@@ -47,6 +49,7 @@ type entry struct {
 	// The remaining fields are guarded by driver.mu.
 	life       promptcore.Prompt          // only the driver steps it
 	delivered  map[string]deliveredOutput // outputs that the client has received, by node; see setDelivered
+	outputs    outputRecords              // of delivered; only the prompt's run changes it
 	lease      Lease                      // nil unless the state holds a lease
 	run        *run                       // the latest attempt; nil while it waits
 	worker     string                     // while it runs

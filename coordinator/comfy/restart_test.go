@@ -94,7 +94,7 @@ func TestAdoption(t *testing.T) {
 			d.post("/prompt", submission("a", "slow", ""))
 			d.post("/prompt", submission("b", "last", ""))
 			s.awaitSlow()
-			s.await("the first output", func() bool { return s.db.contains(`"told"`) })
+			s.await("the first output", func() bool { return s.db.contains("outputs/") })
 			for range 3 { // more than its attempts
 				if err := d.stop(); err != nil {
 					t.Fatal(err)

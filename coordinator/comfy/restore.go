@@ -73,7 +73,7 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(s.restoreState(ctx), s.history.restore(ctx, &s.runs), s.batchRunner.restoreBatches(ctx, entries)); err != nil {
+	if err := errors.Join(s.restoreState(ctx), s.restoreOutputs(ctx, entries), s.history.restore(ctx, &s.runs), s.batchRunner.restoreBatches(ctx, entries)); err != nil {
 		return nil, err
 	}
 	s.restoreEntries(entries, states)

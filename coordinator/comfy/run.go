@@ -118,7 +118,7 @@ func (r *run) Text(m Message) {
 			return
 		}
 		r.keepOutput(o)
-		if r.d.save(r.d.term, r.e) != nil {
+		if r.d.saveOutput(r.e, o) != nil {
 			return // the next server delivers it
 		}
 	case "execution_start", "execution_cached":

@@ -12,7 +12,8 @@
 // cluster's key dispatchers/<queue>. The dispatcher also compacts the embedded etcd.
 //
 //   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts,
-//     id on the worker, and delivered outputs.
+//     and id on the worker.
+//   - outputs/<sequence>/<node>: an output of such a prompt that its client has received.
 //   - history/<sequence>: the digest of a history entry, or the entry itself if the blob store has
 //     refused it. One transaction writes it and deletes the prompt.
 //   - batches/...: each batch and its progress.
