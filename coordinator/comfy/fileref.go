@@ -32,7 +32,7 @@ func NewFileRef(kind, subfolder, name string) (FileRef, error) {
 	case strings.ContainsRune(clean, 0):
 		return f, &badFileError{f, "the path must not contain a NUL character"}
 	case len(clean) > maxPathBytes+len("/"):
-		return f, &badFileError{f, fmt.Sprintf("the subfolder and the name must not exceed %d bytes", maxPathBytes)}
+		return f, limitError{&badFileError{f, fmt.Sprintf("the subfolder and the name must not exceed %d bytes", maxPathBytes)}}
 	}
 	folder, base := path.Split(clean)
 	return FileRef{Type: kind, Subfolder: strings.TrimSuffix(folder, "/"), Name: base}, nil

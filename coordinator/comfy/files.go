@@ -121,8 +121,7 @@ func (s *Server) upload(w http.ResponseWriter, r *http.Request, mask bool) {
 		s.refuseForStorage(w, fmt.Errorf("%w: free space on the disk of %s (data_dir): %w", blobstore.ErrFull, s.cfg.Dir, err))
 		return
 	case err != nil:
-		s.log.Debug("upload refused", "err", err)
-		empty(w, http.StatusBadRequest)
+		s.refuseUpload(w, err)
 		return
 	}
 	u, err := form.upload(mask)
@@ -140,7 +139,21 @@ func (s *Server) upload(w http.ResponseWriter, r *http.Request, mask bool) {
 			return
 		}
 	}
+	s.refuseUpload(w, err)
+}
+
+// limitError is the refusal of a request that exceeds a limit which ComfyUI does not have.
+type limitError struct{ error }
+
+func (e limitError) Unwrap() error { return e.error }
+
+// refuseUpload answers 400. Like ComfyUI it gives no reason, except for a limitError.
+func (s *Server) refuseUpload(w http.ResponseWriter, err error) {
 	s.log.Debug("upload refused", "err", err)
+	if _, isLimit := errors.AsType[limitError](err); isLimit {
+		plain(w, http.StatusBadRequest, err.Error())
+		return
+	}
 	empty(w, http.StatusBadRequest)
 }
 
@@ -195,7 +208,7 @@ func (s *Server) readForm(r *http.Request) (*form, error) {
 				return f, err
 			}
 			if len(b) > maxFormField {
-				return f, fmt.Errorf("form field %q is longer than %d bytes", name, maxFormField)
+				return f, limitError{fmt.Errorf("form field %.80q is longer than %d bytes", name, maxFormField)}
 			}
 			f.values[name] = string(b)
 			continue
@@ -211,7 +224,7 @@ func (s *Server) readForm(r *http.Request) (*form, error) {
 			return f, err
 		}
 	}
-	return f, fmt.Errorf("more than %d parts in one upload", maxFormParts)
+	return f, limitError{fmt.Errorf("more than %d parts in one upload", maxFormParts)}
 }
 
 // partNames are the field's name and the file's as it was sent: Part.FileName would

@@ -11,6 +11,7 @@ import (
 	"encoding/json/jsontext"
 	"fmt"
 	"strconv"
+	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
 	"github.com/distorch/distorch/internal/farm/pyjson"
@@ -23,11 +24,17 @@ type (
 	Member = jsonobject.Member[jsontext.Value]
 )
 
+// maxDepth is the limit of package jsontext.
+const maxDepth = 10_000
+
 // Compact checks one JSON document and returns it without white space. It escapes Python's non-finite numbers.
 func Compact(text []byte) (jsontext.Value, error) {
 	v := jsontext.Value(bytes.Clone(pyjson.Escape(text)))
 	// Unlike Compact this refuses text that is no UTF-8, as Python does.
 	if err := v.Format(jsontext.AllowDuplicateNames(true), jsontext.PreserveRawStrings(true)); err != nil {
+		if strings.HasSuffix(err.Error(), "exceeded max depth") { // the library exports no such error
+			err = fmt.Errorf("its lists and objects are nested deeper than the limit of %d levels", maxDepth)
+		}
 		return nil, err
 	}
 	return v, nil

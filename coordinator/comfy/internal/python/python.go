@@ -8,6 +8,7 @@
 package python
 
 import (
+	"bytes"
 	"encoding/json/jsontext"
 	"fmt"
 	"math"
@@ -41,7 +42,10 @@ func Raise(class, format string, args ...any) *Exception {
 // maxDigits is Python's bound on the digits of an integer that is read from text.
 const maxDigits = 4300
 
-// Parse is json.loads(v).
+// maxValues limits the values that Parse builds, because each takes about 30 times the memory of its text.
+const maxValues = 1_000_000
+
+// Parse is json.loads(v), for up to maxValues values.
 func Parse(v jsontext.Value) (any, error) {
 	switch v.Kind() {
 	case 'n':
@@ -58,31 +62,62 @@ func Parse(v jsontext.Value) (any, error) {
 		return s, nil
 	case '0':
 		return parseNumber(string(v))
-	case '[':
-		parts, err := jsonvalue.Elements(v)
+	}
+	p := parser{Decoder: jsontext.NewDecoder(bytes.NewBuffer(v), jsontext.AllowDuplicateNames(true))}
+	return p.readValue()
+}
+
+// parser reads a list or a dict in one pass.
+type parser struct {
+	*jsontext.Decoder
+	count int // of the values so far
+}
+
+func (p *parser) readValue() (any, error) {
+	if p.count++; p.count > maxValues {
+		return nil, Raise("ValueError", "a list or an object with more than %d values, which is the limit; send the data as a file", maxValues)
+	}
+	kind := p.PeekKind()
+	if kind != '[' && kind != '{' {
+		scalar, err := p.ReadValue()
 		if err != nil {
 			return nil, err
 		}
-		out := make([]any, len(parts))
-		for i, p := range parts {
-			if out[i], err = Parse(p); err != nil {
-				return nil, err
-			}
-		}
-		return out, nil
-	default:
-		o, err := jsonvalue.ReadObject(v)
+		return Parse(scalar)
+	}
+	if _, err := p.ReadToken(); err != nil {
+		return nil, err
+	}
+	if kind == '{' {
+		return p.readDict()
+	}
+	list := []any{}
+	for p.PeekKind() != ']' {
+		element, err := p.readValue()
 		if err != nil {
 			return nil, err
 		}
-		d := &Dict{Values: make(map[string]any, len(o.Members()))}
-		for _, m := range o.Members() {
-			d.Keys = append(d.Keys, m.Name)
-			if d.Values[m.Name], err = Parse(m.Value); err != nil {
-				return nil, err
-			}
+		list = append(list, element)
+	}
+	_, err := p.ReadToken()
+	return list, err
+}
+
+// readDict reads the rest of a dict. A repeated key has its first position and its last value.
+func (p *parser) readDict() (any, error) {
+	d := &Dict{Values: map[string]any{}}
+	for {
+		token, err := p.ReadToken()
+		if err != nil || token.Kind() == '}' {
+			return d, err
 		}
-		return d, nil
+		key := token.String()
+		if _, isRepeated := d.Values[key]; !isRepeated {
+			d.Keys = append(d.Keys, key)
+		}
+		if d.Values[key], err = p.readValue(); err != nil {
+			return nil, err
+		}
 	}
 }
 
@@ -143,21 +178,37 @@ func Repr(v any) string {
 		return x.String()
 	case float64:
 		return pyFloat(x)
-	case []any:
-		parts := make([]string, len(x))
-		for i := range x {
-			parts[i] = Repr(x[i])
-		}
-		return "[" + strings.Join(parts, ", ") + "]"
-	case *Dict:
-		parts := make([]string, len(x.Keys))
-		for i, k := range x.Keys {
-			parts[i] = quote(k) + ": " + Repr(x.Values[k])
-		}
-		return "{" + strings.Join(parts, ", ") + "}"
+	case []any, *Dict:
+		return string(appendNested(nil, v, ", ", ": ", func(scalar any) []byte { return []byte(Repr(scalar)) }))
 	default:
 		return fmt.Sprint(v)
 	}
+}
+
+// appendNested appends the text of a value to b, in linear time at any depth. format returns the text of a key, or
+// of a value that is no list or dict.
+func appendNested(b []byte, v any, comma, colon string, format func(any) []byte) []byte {
+	switch x := v.(type) {
+	case []any:
+		b = append(b, '[')
+		for i, element := range x {
+			if i > 0 {
+				b = append(b, comma...)
+			}
+			b = appendNested(b, element, comma, colon, format)
+		}
+		return append(b, ']')
+	case *Dict:
+		b = append(b, '{')
+		for i, key := range x.Keys {
+			if i > 0 {
+				b = append(b, comma...)
+			}
+			b = appendNested(append(append(b, format(key)...), colon...), x.Values[key], comma, colon, format)
+		}
+		return append(b, '}')
+	}
+	return append(b, format(v)...)
 }
 
 // Str is str(v).
@@ -412,18 +463,8 @@ func Encode(v any) jsontext.Value {
 		return jsontext.Value(x.String())
 	case float64:
 		return floatJSON(x)
-	case []any:
-		parts := make([]jsontext.Value, len(x))
-		for i := range x {
-			parts[i] = Encode(x[i])
-		}
-		return jsonvalue.Array(parts...)
-	case *Dict:
-		o := &jsonvalue.Object{}
-		for _, k := range x.Keys {
-			o.Set(k, Encode(x.Values[k]))
-		}
-		return o.JSON()
+	case []any, *Dict:
+		return appendNested(nil, v, ",", ":", func(scalar any) []byte { return Encode(scalar) })
 	default:
 		return jsonvalue.Encode(v)
 	}
