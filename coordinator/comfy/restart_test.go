@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 
@@ -189,7 +190,7 @@ func TestEndIsRetriedAndReportedOnceDurable(t *testing.T) {
 	s := newSite(t)
 	refusals := make(chan struct{}, 100)
 	s.db.refuse = func(changes []records.Change) error {
-		if strings.HasPrefix(changes[len(changes)-1].Key, "history/") {
+		if slices.ContainsFunc(changes, func(c records.Change) bool { return strings.HasPrefix(c.Key, "history/") }) {
 			refusals <- struct{}{}
 			return errors.New("etcd is out of space")
 		}

@@ -11,7 +11,7 @@
 // Only the dispatcher writes them, in fenced transactions. The fencing token is the revision of the
 // cluster's key dispatchers/<queue>. The dispatcher also compacts the embedded etcd.
 //
-//   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts,
+//   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts
 //     and id on the worker.
 //   - outputs/<sequence>/<node>: an output of such a prompt that its client has received.
 //   - history/<sequence>: the digest of a history entry, or the entry itself if the blob store has

@@ -32,7 +32,7 @@ func Compact(text []byte) (jsontext.Value, error) {
 	v := jsontext.Value(bytes.Clone(pyjson.Escape(text)))
 	// Unlike Compact this refuses text that is no UTF-8, as Python does.
 	if err := v.Format(jsontext.AllowDuplicateNames(true), jsontext.PreserveRawStrings(true)); err != nil {
-		if strings.HasSuffix(err.Error(), "exceeded max depth") { // the library exports no such error
+		if strings.Contains(err.Error(), "exceeded max depth") { // the library exports no such error
 			err = fmt.Errorf("its lists and objects are nested deeper than the limit of %d levels", maxDepth)
 		}
 		return nil, err
