@@ -6,6 +6,7 @@ package comfy_test
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"strconv"
 	"strings"
 	"testing"
@@ -61,7 +62,7 @@ func TestContinuationIsAdopted(t *testing.T) {
 	s := newSite(t)
 	d := s.start()
 	d.post("/prompt", inParts(2))
-	s.await("the second part", func() bool { return len(s.reached) > 0 && s.db.contains(`"continuation":true`) })
+	s.await("the second part", func() bool { return len(s.reached) > 0 && s.db.contains(`"continued"`) })
 	d.kill()
 	s.proceed <- struct{}{}
 	s.start().expectAllParts()
@@ -71,7 +72,7 @@ func TestContinuationStartsOverOnANewWorker(t *testing.T) {
 	s := newSite(t)
 	d := s.start()
 	d.post("/prompt", inParts(2))
-	s.await("the second part", func() bool { return len(s.reached) > 0 && s.db.contains(`"continuation":true`) })
+	s.await("the second part", func() bool { return len(s.reached) > 0 && s.db.contains(`"continued"`) })
 	d.kill()
 	s.worker.Kill()
 	s.startWorker()
@@ -86,4 +87,19 @@ func TestInterruptEndsAContinuation(t *testing.T) {
 	s.await("the third part", func() bool { return len(s.reached) > 0 })
 	d.post("/interrupt", `{"prompt_id":"a"}`)
 	expectCounts(t, d.outcome("a"), map[string]int{`"execution_interrupted"`: 1, "video.mp4": 0})
+}
+
+func TestLaterPromptsDoNotContinueOneOfARestoredBackup(t *testing.T) {
+	s := newSite(t)
+	d := s.start()
+	d.post("/prompt", submission("a", "slow", ""))
+	s.awaitSlow()
+	var backup map[string][]byte
+	s.db.locked(func() { backup = maps.Clone(s.db.values) })
+	s.proceed <- struct{}{}
+	d.post("/prompt", submission("b", "last", ""))
+	d.outcome("b")
+	d.kill()
+	s.db.locked(func() { s.db.values = backup })
+	expectCounts(t, s.start().outcome("a"), map[string]int{"lasta_0": 1, "lastb_0": 0})
 }

@@ -25,8 +25,8 @@ type savedRun struct {
 	IsAccepted bool        `json:"accepted,omitzero"`
 	Replacing  replaceMode `json:"replacing,omitzero"`
 	Inputs     placement   `json:"inputs,omitzero"`
-	// IsContinuation is true if a node has queued the prompt.
-	IsContinuation bool `json:"continuation,omitzero"`
+	// Continued is the id of the submitted prompt, if a node has queued the present one.
+	Continued string `json:"continued,omitzero"`
 
 	// The remaining fields are those of aliases.
 	Added          map[string]string `json:"added,omitempty"`
@@ -44,7 +44,7 @@ func (r *run) saveCheckpoint(ctx context.Context, isAccepted bool) error {
 	}
 	a := r.alias
 	state, err := json.Marshal(savedRun{
-		ID: r.promptID(), Client: r.client, IsAccepted: isAccepted, Replacing: r.mode, Inputs: r.placement, IsContinuation: r.isContinuation,
+		ID: r.promptID(), Client: r.client, IsAccepted: isAccepted, Replacing: r.mode, Inputs: r.placement, Continued: r.continued,
 		Added: a.added, Classes: a.classes, UsesPackLoader: a.usesPackLoader, HasPlacement: a.hasPlacement, HasOwnFiles: a.hasOwnFiles,
 	})
 	if err != nil {
@@ -134,7 +134,7 @@ func (a *adoption) Run(ctx context.Context, sink comfy.Sink) error {
 	r := newRun(l, sink)
 	r.client, r.mode, r.isAccepted, r.isAdopted = c.Client, c.Replacing, c.IsAccepted, true
 	r.alias = aliases{added: c.Added, classes: c.Classes, usesPackLoader: c.UsesPackLoader, hasPlacement: c.HasPlacement, hasOwnFiles: c.HasOwnFiles}
-	r.placement, r.isContinuation, r.isRetry = c.Inputs, c.IsContinuation, c.IsContinuation
+	r.placement, r.continued, r.isRetry = c.Inputs, c.Continued, c.Continued != ""
 	r.restorePlaced()
 	return r.complete(ctx, r.resume(ctx))
 }

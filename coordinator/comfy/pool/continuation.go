@@ -16,12 +16,12 @@ import (
 )
 
 // A node may queue a further prompt on its worker, as VideoHelperSuite's Meta Batch does for each group of frames.
-// Such a continuation has the pool's client id, but not one of its prompt ids. The run keeps the worker and follows
-// it, so that the client sees one prompt with all outputs.
+// The run keeps the worker and follows such a continuation, so that the client sees one prompt with all outputs.
 
 const (
-	// maxSubmitted is the number of prompt ids that are remembered for a worker.
-	maxSubmitted = 256
+	// submissionKey is the member of extra_data with the id under which the pool has submitted a prompt. A node that
+	// copies extra_data thus names the prompt that it continues.
+	submissionKey = "distorch_submission"
 	// maxHistoryItems is the length of ComfyUI's history.
 	maxHistoryItems = 10_000
 )
@@ -48,10 +48,8 @@ func parseQueueItem(raw json.RawMessage) (item queueItem) {
 	return item
 }
 
-// noteSubmitted records the id of a prompt that the pool is about to submit. The pool's lock is held.
-func (w *worker) noteSubmitted(id string) {
-	w.submitted = append(w.submitted[max(len(w.submitted)+1-maxSubmitted, 0):], id)
-}
+// isContinuation reports whether a node has queued the run's present prompt.
+func (r *run) isContinuation() bool { return r.continued != "" }
 
 // noteStatus reads a "status" message. The worker sends one whenever its queue changes, so a prompt that runs alone
 // needs no search for continuations.
@@ -69,18 +67,16 @@ func (r *run) noteStatus(raw json.RawMessage) {
 }
 
 // mayContinue reports whether a node may have queued a prompt.
-func (r *run) mayContinue() bool { return r.hasCompany || r.isContinuation || r.isConcluding }
+func (r *run) mayContinue() bool { return r.hasCompany || r.isContinuation() || r.isConcluding }
 
-// keepContinuations returns the ids of those items that continue the run's prompt.
+// keepContinuations returns the ids of those items that continue the run's prompt. The client id alone is no proof
+// in an adopted run, because the earlier pool may have submitted further prompts, as after the restore of a backup.
 func (r *run) keepContinuations(items []queueItem) (ids []string) {
-	r.pool.mu.Lock()
-	submitted := slices.Clone(r.worker.submitted)
-	r.pool.mu.Unlock()
+	submitted := cmp.Or(r.continued, r.promptID())
 	for _, item := range items {
-		if item.id == r.promptID() || slices.Contains(submitted, item.id) {
-			continue
-		}
-		if extra, _ := asObject(item.extra); extra.Text("client_id") == r.client {
+		extra, _ := asObject(item.extra)
+		mark := extra.Text(submissionKey)
+		if item.id != r.promptID() && item.id != submitted && extra.Text("client_id") == r.client && (mark == submitted || mark == "" && !r.isAdopted) {
 			ids = append(ids, item.id)
 		}
 	}
@@ -121,11 +117,12 @@ func (r *run) followContinuation(ctx context.Context) error {
 	r.pool.mu.Lock()
 	r.worker.rememberPrompt(r.promptID())
 	r.pool.mu.Unlock()
+	r.continued = cmp.Or(r.continued, r.promptID())
 	r.setPromptID(next)
 	clear(r.cached)
 	clear(r.fetched)
 	clear(r.delivered)
-	r.isContinuation, r.isRetry, r.started, r.isConcluding, r.quiet = true, true, false, false, quietPolls
+	r.isRetry, r.started, r.knowsCached, r.isConcluding, r.quiet = true, false, false, false, quietPolls
 	if r.isInterrupted() {
 		r.Interrupt()
 	}

@@ -88,6 +88,9 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "executed":
+		if r.isContinuation() && !r.knowsCached && !r.isConcluding { // frames were missed, so the history decides
+			return nil
+		}
 		if r.isDelivered(node) {
 			r.delivered[node], r.hasOutput[node] = true, true
 			return nil
@@ -100,7 +103,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return err
 		}
 		data = data.With("output", output)
-		r.delivered[node], r.hasOutput[node], m.IsContinued = true, true, r.isContinuation
+		r.delivered[node], r.hasOutput[node], m.IsContinued = true, true, r.isContinuation()
 	}
 	data = r.alias.apply(m.Type, data)
 	m.Data = restoreNames(bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID)))
@@ -120,7 +123,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 // further output.
 func (r *run) isDelivered(node string) bool {
 	hasOutput := r.hasOutput[node] || r.isAdopted && r.journal.IsDelivered(node)
-	return r.delivered[node] || hasOutput && (!r.isContinuation || r.cached[node])
+	return r.delivered[node] || hasOutput && (!r.isContinuation() || r.cached[node])
 }
 
 // judgeNodeError returns the data of an execution_error for the client, or an error if the prompt is to run again.

@@ -43,9 +43,10 @@ type run struct {
 
 	skipped *comfy.PromptError // why the worker has not accepted one of the outputs, or nil
 
-	hasCompany     bool            // the worker's queue has held another prompt during this one
-	isContinuation bool            // a node has queued the present prompt; see continuation.go
-	hasOutput      map[string]bool // nodes that were delivered by this prompt or by one that it continues
+	hasCompany  bool            // the worker's queue has held another prompt during this one
+	continued   string          // id of the submitted prompt, once a node has queued the present one; see continuation.go
+	knowsCached bool            // "execution_cached" of the present prompt has arrived
+	hasOutput   map[string]bool // nodes that were delivered by this prompt or by one that it continues
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
@@ -80,7 +81,10 @@ var errDone = errors.New("executed")
 
 func newRun(l *lease, sink comfy.Sink) *run {
 	journal, _ := sink.(comfy.Journal)
-	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}, fetched: map[string]file{}, hasOutput: map[string]bool{}}
+	return &run{
+		lease: l, api: l.worker.api, sink: sink, journal: journal,
+		cached: map[string]bool{}, delivered: map[string]bool{}, hasOutput: map[string]bool{}, fetched: map[string]file{},
+	}
 }
 
 // Run implements comfy.Lease.
@@ -100,7 +104,7 @@ func (r *run) complete(ctx context.Context, err error) error {
 		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
 		r.cached, r.stale, r.started, r.isRetry, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
 		r.withdrawContinuations(ctx)
-		r.hasCompany, r.isContinuation, r.delivered = false, false, maps.Clone(r.hasOutput)
+		r.hasCompany, r.continued, r.delivered = false, "", maps.Clone(r.hasOutput)
 		return r.attempt(ctx, mode)
 	}
 	for _, mode := range []replaceMode{replaceWithoutPlacement, replaceNothing} {
@@ -229,9 +233,9 @@ func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 	p := r.pool
 	p.mu.Lock()
 	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
-	r.worker.noteSubmitted(r.promptID())
 	classes := r.worker.classes
 	p.mu.Unlock()
+	extra := extraDataFor(g, classes, r.prompt.ExtraData).With(submissionKey, quote(r.promptID()))
 	body := struct {
 		Prompt    json.RawMessage `json:"prompt"`
 		ClientID  string          `json:"client_id"`
@@ -240,7 +244,7 @@ func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
 		// Metadata is empty, so that the worker derives none. The endpoint adds the client's to all frames.
 		Metadata struct{} `json:"workflow_metadata"`
-	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extraDataFor(g, classes, r.prompt.ExtraData), Targets: r.prompt.Outputs}
+	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra.JSON(), Targets: r.prompt.Outputs}
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	return r.api.prompt(ctx, body)
@@ -380,7 +384,7 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 // finishFromHistory ends a run from the worker's history, because its last frames were missed.
 func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	r.isConcluding = true
-	if !r.isAnswered && !r.isContinuation {
+	if !r.isAnswered && !r.isContinuation() {
 		r.skipped = r.findSkippedOutput(entry)
 	}
 	raw, _ := entry.Get("status")
@@ -440,6 +444,7 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 
 // markCached records the nodes of an "execution_cached" message.
 func (r *run) markCached(data *object) {
+	r.knowsCached = true
 	raw, _ := data.Get("nodes")
 	nodes, _ := asList(raw)
 	for _, n := range nodes {

@@ -22,11 +22,11 @@ func declaredSecrets(info *object) []string {
 
 // extraDataFor returns a prompt's extra_data without the secrets that no node of g receives. ComfyUI's page sends
 // the account's token with every prompt. classes are the worker's, and g may be a part of the prompt.
-func extraDataFor(g graph, classes map[string]class, extraData json.RawMessage) json.RawMessage {
+func extraDataFor(g graph, classes map[string]class, extraData json.RawMessage) *object {
 	extra, _ := asObject(extraData)
 	unused := comfy.Secrets()
 	for _, n := range g.nodes {
 		unused = slices.DeleteFunc(unused, func(key string) bool { return slices.Contains(classes[n.class].secrets, key) })
 	}
-	return extra.Without(unused...).JSON()
+	return extra.Without(unused...)
 }

@@ -24,7 +24,7 @@ func TestSecretsGoOnlyToNodesThatDeclareThem(t *testing.T) {
 	}})
 	p := started(t, Config{}, w)
 	for name, want := range map[string]string{
-		"Plain": "client_id mine", "OwnKey": "api_key_comfy_org client_id mine", "Official": "api_key_comfy_org auth_token_comfy_org client_id mine",
+		"Plain": "client_id distorch_submission mine", "OwnKey": "api_key_comfy_org client_id distorch_submission mine", "Official": "api_key_comfy_org auth_token_comfy_org client_id distorch_submission mine",
 	} {
 		pr := prompted(t, "p", `{"1": {"class_type": "`+name+`", "inputs": {}}}`)
 		pr.ExtraData = json.RawMessage(`{"auth_token_comfy_org": "token", "mine": 1, "api_key_comfy_org": "key"}`)

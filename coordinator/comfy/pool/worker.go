@@ -65,7 +65,6 @@ type worker struct {
 	stuck          string          // id of a cancelled prompt that it still runs, or ""; it gets no other prompt meanwhile
 	foreign        int             // prompts of other clients in its queue
 	recent         []string        // ids of our last prompts on it
-	submitted      []string        // ids of the last prompts that were sent to it, with all attempts
 	loaded         []string        // see comfy.WorkerStatus.Models; replaced, never modified
 	unloads        uint64          // see comfy.WorkerStatus.Unloads
 	lease          *lease
