@@ -180,12 +180,12 @@ func (r *run) retryWorker(ctx context.Context, op func() error) error {
 }
 
 // storeResult stores one file of the worker under a new name like wanted. A full store evicts old files first.
-// beside is as for ClaimBeside.
+// beside is the stored result that it accompanies, or zero.
 func (r *run) storeResult(ctx context.Context, theirs, wanted, beside file) (ours file, err error) {
 	store := r.pool.store
 	for err = blobstore.ErrExists; errors.Is(err, blobstore.ErrExists); {
 		err = store.RetryWhenFull(ctx, func() (size int64, err error) {
-			if ours, err = store.ClaimBeside(ctx, wanted, beside); err != nil {
+			if ours, err = store.Claim(ctx, wanted, beside); err != nil {
 				return 0, storeError{err}
 			}
 			r.holds = append(r.holds, store.Hold(ours))

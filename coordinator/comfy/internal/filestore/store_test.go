@@ -42,7 +42,7 @@ func openedFiles(t *testing.T, cfg Config) *Store {
 
 func storedResult(t *testing.T, s *Store, name, content string) file {
 	t.Helper()
-	f, err := s.Claim(t.Context(), file{Type: Output, Name: name})
+	f, err := s.Claim(t.Context(), file{Type: Output, Name: name}, file{})
 	if err == nil {
 		err = s.Put(t.Context(), f, "", strings.NewReader(content), -1)
 	}
@@ -180,7 +180,7 @@ func TestFileStoreIsBounded(t *testing.T) {
 	if d := cmp.Diff([]string{"a", "a_00041_.png", "c", "d"}, left()); d != "" {
 		t.Error(d)
 	}
-	if f, err := s.Claim(t.Context(), file{Type: Output, Name: "a_00001_.png"}); err != nil || f.Name != "a_00042_.png" {
+	if f, err := s.Claim(t.Context(), file{Type: Output, Name: "a_00001_.png"}, file{}); err != nil || f.Name != "a_00042_.png" {
 		t.Errorf("%v %v", f, err)
 	}
 	if !s.Has(file{Type: Temp, Name: "t.png"}) {
@@ -194,7 +194,7 @@ func TestClaimedNamesDiffer(t *testing.T) {
 		s := &Store{isIndexed: map[string]bool{Output: true}, taken: map[file]bool{}, series: map[string]series{}}
 		seen := map[file]bool{}
 		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
-			f, err := s.Claim(t.Context(), file{Type: Output, Name: name})
+			f, err := s.Claim(t.Context(), file{Type: Output, Name: name}, file{})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -29,13 +29,10 @@ var (
 
 // Claim reserves a name that no other file has or had: the file's own if that is free, else
 // ComfyUI's next number, or a number in parentheses.
-func (s *Store) Claim(ctx context.Context, f file) (file, error) {
-	return s.ClaimBeside(ctx, f, file{})
-}
-
-// ClaimBeside is Claim for a file that accompanies a stored result, as a_00007.png does a_00007.mp4.
-// It prefers the result's number if both belong to one series.
-func (s *Store) ClaimBeside(ctx context.Context, f, result file) (file, error) {
+//
+// result is the stored result that f accompanies, as a_00007.png does a_00007.mp4, or zero. Claim prefers its
+// number if both belong to one series.
+func (s *Store) Claim(ctx context.Context, f, result file) (file, error) {
 	if err := s.AwaitIndex(ctx, f); err != nil {
 		return file{}, err
 	}
