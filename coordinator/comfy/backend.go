@@ -82,6 +82,8 @@ type Sink interface {
 type Message struct {
 	Type string          `json:"type"`
 	Data json.RawMessage `json:"data"`
+	// IsContinued marks an "executed" message of a prompt that a node has queued. It adds to the node's earlier output.
+	IsContinued bool `json:"-"`
 }
 
 // Prompt is a validated prompt.
@@ -126,6 +128,8 @@ type View struct {
 	File  FileRef
 	Query url.Values // as the client sent it: preview, channel and whatever else
 	Range string     // the Range header, or ""
+	// IsHead means that the body is not needed. Reading it to its end otherwise counts as a download.
+	IsHead bool
 }
 
 // Upload is a file that a client sent.
@@ -199,9 +203,14 @@ type NoWorkerError struct {
 	Classes []string // node classes, or class.input=value, that no one worker has
 	// Reason explains why the prompt cannot be split among several workers. It may be empty.
 	Reason string
+	// Ambiguity names a model file of the prompt that differs among the workers. The other fields are then empty.
+	Ambiguity string
 }
 
 func (e *NoWorkerError) Error() string {
+	if e.Ambiguity != "" {
+		return e.Ambiguity
+	}
 	if e.Reason != "" {
 		if len(e.Classes) == 0 {
 			return e.Reason

@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 
@@ -94,7 +95,7 @@ func TestAdoption(t *testing.T) {
 			d.post("/prompt", submission("a", "slow", ""))
 			d.post("/prompt", submission("b", "last", ""))
 			s.awaitSlow()
-			s.await("the first output", func() bool { return s.db.contains(`"told"`) })
+			s.await("the first output", func() bool { return s.db.contains("outputs/") })
 			for range 3 { // more than its attempts
 				if err := d.stop(); err != nil {
 					t.Fatal(err)
@@ -189,7 +190,7 @@ func TestEndIsRetriedAndReportedOnceDurable(t *testing.T) {
 	s := newSite(t)
 	refusals := make(chan struct{}, 100)
 	s.db.refuse = func(changes []records.Change) error {
-		if strings.HasPrefix(changes[len(changes)-1].Key, "history/") {
+		if slices.ContainsFunc(changes, func(c records.Change) bool { return strings.HasPrefix(c.Key, "history/") }) {
 			refusals <- struct{}{}
 			return errors.New("etcd is out of space")
 		}

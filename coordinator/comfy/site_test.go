@@ -4,6 +4,7 @@
 package comfy_test
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -137,6 +138,7 @@ type site struct {
 	worker  *comfyworker.Worker
 	reached chan struct{} // gets a value when the node "slow" starts
 	proceed chan struct{}
+	storage int64 // in bytes; 0 is the default
 }
 
 func newSite(t *testing.T) *site {
@@ -156,9 +158,10 @@ func newSite(t *testing.T) *site {
 func (s *site) startWorker() {
 	const paid = `{"input":{"required":{},"hidden":{"key":"API_KEY_COMFY_ORG"}},"output":[],"output_node":true}`
 	w, err := comfyworker.Start(comfyworker.Config{
-		Files: map[string][]string{"LoadImage.image": {"in.png"}}, Classes: map[string]json.RawMessage{"Paid": json.RawMessage(paid)},
+		Files: map[string][]string{"LoadImage.image": {"in.png"}}, Classes: map[string]json.RawMessage{"Paid": json.RawMessage(paid), "Parts": json.RawMessage(partsClass)},
+		Output: saveInParts,
 		Node: func(ctx context.Context, n comfyworker.Node, _ int) error {
-			if n.ID != "slow" {
+			if n.ID != "slow" && (n.Class != "Parts" || !bytes.Equal(n.Inputs["part"], n.Inputs["slow_part"])) {
 				return nil
 			}
 			s.reached <- struct{}{}
@@ -210,7 +213,7 @@ func (s *site) start() *dispatcher {
 	s.t.Helper()
 	registered := []pool.Registration{{Name: "w", URL: s.worker.URL()}}
 	p, err := pool.New(pool.Config{
-		Blobs: s.blobs, Poll: 20 * time.Millisecond,
+		Blobs: s.blobs, Storage: s.storage, Poll: 20 * time.Millisecond,
 		Workers: func(ctx context.Context, fn func([]pool.Registration)) error {
 			fn(registered)
 			<-ctx.Done()

@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
@@ -37,6 +38,10 @@ type socket struct {
 	flags  clientFlags        // guarded by the hub, as left
 	left   bool
 
+	// The hub's lock guards these too.
+	executing []byte // the last "executing" message, or nil
+	isInNode  bool   // that message names a node
+
 	mu      sync.Mutex
 	waiting []frame
 	bytes   int
@@ -54,11 +59,26 @@ type clientFlags struct {
 	textMetadata    bool // progress texts have the prompt id
 }
 
-// queue adds a frame, or gives the socket up. The hub's lock is held.
+// queue adds a frame in the client's form. Several prompts run at once, so an unlabelled frame may need its
+// "executing" message again. The hub's lock is held.
 func (s *socket) queue(f frame) {
 	if f.promptID != "" && s.flags.textMetadata {
 		f = f.withPromptID()
 	}
+	switch {
+	case f.isExecuting:
+		s.executing, s.isInNode = f.data, !f.endsPrompt
+	case !f.isUnlabelled:
+	case f.origin == nil && s.isInNode: // the client would take it for a frame of its own prompt
+		return
+	case f.origin != nil && s.executing != nil && !bytes.Equal(f.origin, s.executing):
+		s.queue(frame{data: f.origin, isExecuting: true})
+	}
+	s.push(f)
+}
+
+// push appends a frame to the backlog, or drops the socket if that is full.
+func (s *socket) push(f frame) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.dropped {
@@ -174,11 +194,11 @@ func (d *driver) joinSocket(k *socket) (old *socket) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	first := []frame{statusFrame(d.queue.remaining(), k.id)}
-	for _, e := range slices.Backward(d.queue.running) {
-		if e.hasClient && e.client == k.id && e.node != "" {
-			first = append(first, textFrame("executing", fields("node", e.node).JSON()))
-			break
-		}
+	own := slices.DeleteFunc(slices.Clone(d.queue.running), func(e *entry) bool { return !e.hasClient || e.client != k.id || e.node == "" })
+	if k.isInNode = len(own) > 0; k.isInNode {
+		f := textFrame("executing", fields("node", own[len(own)-1].node).JSON())
+		f.isExecuting = len(own) > 1 // with one prompt, no frame needs it again
+		first = append(first, f)
 	}
 	return d.hub.join(k, first...)
 }

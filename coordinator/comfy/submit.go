@@ -88,7 +88,7 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	} else if err != nil {
 		return nil, nil, nil, err
 	}
-	extra := sub.extra.Without(secrets()...)
+	extra := sub.extra.Without(Secrets()...)
 	extra.Set("create_time", encode(now.UnixMilli()))
 	e := newEntry(&body{prompt: p, shown: c.Shown, extra: extra.JSON()}, number, now)
 	e.client, e.hasClient, e.needsKey = sub.client, sub.hasClient, s.usesPaidService(p, sub.extra)
@@ -113,6 +113,9 @@ func (s *Server) checkSubmission(ctx context.Context, files *fileFinder, sub sub
 	none, ok := errors.AsType[*NoWorkerError](err)
 	if !ok {
 		return c, nil, err
+	}
+	if none.Ambiguity != "" {
+		return nil, &refusal{Kind: "invalid_prompt", Message: "Cannot execute because the workers differ in a model file.", Details: none.Error()}, nil
 	}
 	message := "Cannot execute because no worker has all of what the prompt needs."
 	if none.Reason != "" && len(none.Classes) == 0 {

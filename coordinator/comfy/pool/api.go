@@ -5,6 +5,7 @@ package pool
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -189,7 +190,10 @@ func (a api) connect(ctx context.Context, line string) error {
 }
 
 // workerQueue has the ids of the prompts in a worker's queue.
-type workerQueue struct{ running, pending []string }
+type workerQueue struct {
+	running, pending []string
+	items            []queueItem // all of them, in the order in which they run
+}
 
 func (q workerQueue) has(id string) bool {
 	return slices.Contains(q.running, id) || slices.Contains(q.pending, id)
@@ -207,17 +211,19 @@ func (a api) queue(ctx context.Context) (workerQueue, error) {
 	if err := json.Unmarshal(raw, &answer); err != nil {
 		return workerQueue{}, fmt.Errorf("/api/queue: %w", err)
 	}
-	ids := func(items []json.RawMessage) (out []string) {
-		for _, item := range items {
-			id := ""
-			if l, ok := asList(item); ok && len(l) > 1 {
-				id, _ = asText(l[1])
-			}
-			out = append(out, id)
-		}
-		return out
+	var q workerQueue
+	for _, raw := range slices.Concat(answer.Running, answer.Pending) {
+		q.items = append(q.items, parseQueueItem(raw))
 	}
-	return workerQueue{ids(answer.Running), ids(answer.Pending)}, nil
+	slices.SortStableFunc(q.items[len(answer.Running):], func(a, b queueItem) int { return cmp.Compare(a.number, b.number) })
+	for i, item := range q.items {
+		if i < len(answer.Running) {
+			q.running = append(q.running, item.id)
+		} else {
+			q.pending = append(q.pending, item.id)
+		}
+	}
+	return q, nil
 }
 
 func (a api) stats(ctx context.Context) (json.RawMessage, error) {
@@ -248,16 +254,6 @@ func (a api) features(ctx context.Context) (json.RawMessage, error) {
 	return raw, nil
 }
 
-// modelSizes returns the sizes of the files in the folders of loaderInputs, as far as folderSizes finds them.
-func (a api) modelSizes(ctx context.Context) map[modelFile]int64 {
-	inputs, out := loaderInputs(), map[modelFile]int64{}
-	for name, size := range a.folderSizes(ctx, slices.Sorted(maps.Keys(inputs))) {
-		folder, name, _ := strings.Cut(name, "/")
-		out[modelFile{inputs[folder], name}] = size
-	}
-	return out
-}
-
 // replacements returns the successors of removed node classes. It returns none if the worker lacks the route.
 func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replacement, err error) {
 	raw, err := a.read(ctx, http.MethodGet, "/api/node_replacements", nil, nil, maxResponseBytes)
@@ -273,19 +269,20 @@ func (a api) replacements(ctx context.Context) (out map[string][]comfy.Replaceme
 	return out, nil
 }
 
-// prompt queues a prompt.
-func (a api) prompt(ctx context.Context, body any) error {
+// prompt queues a prompt. If the worker skips some of its outputs, it returns the errors of the invalid nodes.
+func (a api) prompt(ctx context.Context, body any) (nodeErrors, error) {
 	raw, err := a.read(ctx, http.MethodPost, "/api/prompt", nil, body, maxResponseBytes)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	var answer struct {
-		PromptID string `json:"prompt_id"`
+		PromptID string     `json:"prompt_id"`
+		Nodes    nodeErrors `json:"node_errors"`
 	}
 	if err := json.Unmarshal(raw, &answer); err != nil || answer.PromptID == "" {
-		return fmt.Errorf("/api/prompt: the answer has no prompt_id: %.200s", raw)
+		return nil, fmt.Errorf("/api/prompt: the answer has no prompt_id or invalid node_errors: %.200s", raw)
 	}
-	return nil
+	return answer.Nodes, nil
 }
 
 // history returns the history entry of one prompt. ok is false until the prompt has ended.
@@ -409,9 +406,14 @@ func writeForm(form *multipart.Writer, f file, overwrite bool, fields map[string
 // names that ComfyUI's parser, aiohttp, would misread in a quoted string.
 func fileDisposition(name string) string {
 	if strings.ContainsFunc(name, func(r rune) bool { return r < ' ' || r == 0x7f || strings.ContainsRune(`;"\`, r) }) {
-		return `form-data; name="image"; filename*=UTF-8''` + strings.ReplaceAll(url.QueryEscape(name), "+", "%20")
+		return `form-data; name="image"; ` + extendedFileName(name)
 	}
 	return `form-data; name="image"; filename="` + name + `"`
+}
+
+// extendedFileName returns the parameter filename* of a Content-Disposition, which can hold any name.
+func extendedFileName(name string) string {
+	return "filename*=UTF-8''" + strings.ReplaceAll(url.QueryEscape(name), "+", "%20")
 }
 
 // contentType derives a MIME type from a file's name, as ComfyUI does.

@@ -45,33 +45,29 @@ func (r *run) relayFrame(ctx context.Context, f frame) error {
 // relayMessage forwards a text frame with the client's prompt and node ids. For the last frame it returns the run's
 // outcome.
 func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
+	if m.Type == "status" {
+		r.noteStatus(m.Data)
+		return nil
+	}
 	data, ok := asObject(m.Data)
 	id := r.promptID()
 	if !ok || id == "" || data.Text("prompt_id") != id {
 		return nil
 	}
 	r.started = true
-	if r.isAdopted && !r.isConcluding && slices.Contains([]string{"execution_success", "execution_error", "execution_interrupted"}, m.Type) {
+	if slices.Contains([]string{"execution_success", "execution_error", "execution_interrupted"}, m.Type) && !r.isConcluding && r.mayHaveMissed() {
 		r.quiet = quietPolls // the worker's history has the missed outputs, so the run ends from there
 		return nil
 	}
 	node := data.Text("node")
 	switch m.Type {
-	case "status":
-		return nil
 	case "execution_start":
-		if r.isRetry {
+		if r.noteStart(data); r.isRetry {
 			return nil
 		}
 	case "execution_success":
-		if len(r.stale) > 0 {
-			return errStaleOutput
-		}
-		if r.outputError != nil {
-			return &comfy.PromptError{
-				Type:    "UnreadableOutput",
-				Message: "The worker sent a node's output that is not JSON (" + r.outputError.Error() + "). Update or remove the node pack of that output node.",
-			}
+		if err := r.judgeSuccess(ctx); err != nil {
+			return err
 		}
 	case "execution_error":
 		var err error
@@ -92,8 +88,11 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "executed":
-		if r.delivered[node] || r.isAdopted && r.journal.IsDelivered(node) {
-			r.delivered[node] = true
+		if r.isContinuation() && !r.knowsCached && !r.isConcluding { // frames were missed, so the history decides
+			return nil
+		}
+		if r.isDelivered(node) {
+			r.delivered[node], r.hasOutput[node] = true, true
 			return nil
 		}
 		output, err := r.collect(ctx, data)
@@ -104,7 +103,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 			return err
 		}
 		data = data.With("output", output)
-		r.delivered[node] = true
+		r.delivered[node], r.hasOutput[node], m.IsContinued = true, true, r.isContinuation()
 	}
 	data = r.alias.apply(m.Type, data)
 	m.Data = restoreNames(bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID)))
@@ -118,6 +117,13 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 		return promptError(data)
 	}
 	return nil
+}
+
+// isDelivered reports whether the client has the output of a node. In a continuation, a node that runs again has a
+// further output.
+func (r *run) isDelivered(node string) bool {
+	hasOutput := r.hasOutput[node] || r.isAdopted && r.journal.IsDelivered(node)
+	return r.delivered[node] || hasOutput && (!r.isContinuation() || r.cached[node])
 }
 
 // judgeNodeError returns the data of an execution_error for the client, or an error if the prompt is to run again.
@@ -140,7 +146,7 @@ func (r *run) judgeNodeError(data *object) (*object, error) {
 
 // restoreNames returns a message's data with the client's names of files.
 func restoreNames(data []byte) []byte {
-	if bytes.Contains(data, []byte(relocatedFolder)) || bytes.Contains(data, []byte(dotSeparator)) {
+	if bytes.Contains(data, []byte(relocatedFolder)) || bytes.Contains(data, []byte(dotSeparator)) || bytes.Contains(data, []byte(workerTagStart)) {
 		return relocation.ReplaceAll(data, nil)
 	}
 	return data

@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"time"
 	"uuid"
@@ -37,10 +38,20 @@ type run struct {
 	isAccepted   bool          // the worker is known to have had the prompt
 	isAdopted    bool          // an earlier pool submitted it, so frames were missed
 	isConcluding bool          // frames come from the worker's history
+	isAnswered   bool          // the worker's answer to the submission has arrived
 	outputError  error         // why an executed frame could not be parsed, or nil
+
+	skipped *comfy.PromptError // why the worker has not accepted one of the outputs, or nil
+
+	hasCompany  bool            // the worker's queue has held another prompt during this one
+	continued   string          // id of the submitted prompt, once a node has queued the present one; see continuation.go
+	knowsCached bool            // "execution_cached" of the present prompt has arrived
+	hasOutput   map[string]bool // nodes that were delivered by this prompt or by one that it continues
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
+	fetched   map[string]file // the stored results, by their paths on the worker
+	began     time.Time       // of the prompt, by the worker's clock; zero if unknown
 	started   bool
 	reached   position
 	isRetry   bool // the client has already received the start of an earlier attempt
@@ -70,7 +81,10 @@ var errDone = errors.New("executed")
 
 func newRun(l *lease, sink comfy.Sink) *run {
 	journal, _ := sink.(comfy.Journal)
-	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}}
+	return &run{
+		lease: l, api: l.worker.api, sink: sink, journal: journal,
+		cached: map[string]bool{}, delivered: map[string]bool{}, hasOutput: map[string]bool{}, fetched: map[string]file{},
+	}
 }
 
 // Run implements comfy.Lease.
@@ -89,6 +103,8 @@ func (r *run) complete(ctx context.Context, err error) error {
 	retry := func(mode replaceMode) error {
 		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
 		r.cached, r.stale, r.started, r.isRetry, r.isAdopted, r.isConcluding = map[string]bool{}, nil, false, true, false, false
+		r.withdrawContinuations(ctx)
+		r.hasCompany, r.continued, r.delivered = false, "", maps.Clone(r.hasOutput)
 		return r.attempt(ctx, mode)
 	}
 	for _, mode := range []replaceMode{replaceWithoutPlacement, replaceNothing} {
@@ -124,11 +140,13 @@ func (r *run) finish(ctx context.Context, err error) error {
 		return nil
 	}
 	if failed, ok := errors.AsType[*comfy.PromptError](err); ok {
+		r.withdrawContinuations(ctx)
 		return failed
 	}
 	id := r.promptID()
 	switch {
 	case errors.Is(err, comfy.ErrInterrupted):
+		r.withdrawContinuations(ctx)
 		return comfy.ErrInterrupted
 	case errors.Is(err, comfy.ErrWorkerFault):
 		r.worker.log.Warn("comfyui worker cannot run a prompt", "prompt_id", r.prompt.ID, "error", err)
@@ -179,6 +197,9 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		if failure, _ := errors.AsType[*comfy.PromptError](err); isUndelivered(err) || failure != nil && failure.Type == refusedType {
 			return r.judgeRefusal(ctx, err)
 		}
+		if err == nil {
+			ready, err = r.separateResults(ctx, ready)
+		}
 		if err != nil {
 			return err
 		}
@@ -186,7 +207,12 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		if err := r.saveCheckpoint(ctx, false); err != nil {
 			return err
 		}
-		err = r.post(ctx, ready)
+		invalid, err := r.post(ctx, ready)
+		r.isAnswered, r.skipped = err == nil, invalid.first()
+		if try == 0 && invalid.rejectsRelocation(ready) {
+			r.withdraw(ctx)
+			continue
+		}
 		if err == nil {
 			return r.saveCheckpoint(ctx, true)
 		}
@@ -203,11 +229,13 @@ func (r *run) submit(ctx context.Context, g graph) error {
 	return nil
 }
 
-func (r *run) post(ctx context.Context, g graph) error {
-	extra := r.prompt.ExtraData
-	if len(extra) == 0 {
-		extra = json.RawMessage("{}")
-	}
+func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
+	p := r.pool
+	p.mu.Lock()
+	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
+	classes := r.worker.classes
+	p.mu.Unlock()
+	extra := extraDataFor(g, classes, r.prompt.ExtraData).With(submissionKey, quote(r.promptID()))
 	body := struct {
 		Prompt    json.RawMessage `json:"prompt"`
 		ClientID  string          `json:"client_id"`
@@ -216,48 +244,10 @@ func (r *run) post(ctx context.Context, g graph) error {
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
 		// Metadata is empty, so that the worker derives none. The endpoint adds the client's to all frames.
 		Metadata struct{} `json:"workflow_metadata"`
-	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra, Targets: r.prompt.Outputs}
-	p := r.pool
-	p.mu.Lock()
-	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
-	p.mu.Unlock()
+	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra.JSON(), Targets: r.prompt.Outputs}
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	return r.api.prompt(ctx, body)
-}
-
-// refusedType is the PromptError.Type of a worker's refusal that has no type of its own.
-const refusedType = "worker_refused"
-
-// newRefusal converts a worker's error response into the failure of a prompt.
-func newRefusal(err error) *comfy.PromptError {
-	out := &comfy.PromptError{Type: refusedType, Message: "the worker refused the prompt: " + err.Error()}
-	s, ok := errors.AsType[*statusError](err)
-	if !ok {
-		return out
-	}
-	var body struct {
-		Error struct{ Type, Message, Details string } `json:"error"`
-		Nodes map[string]struct {
-			Class  string `json:"class_type"`
-			Errors []struct{ Type, Message, Details string }
-		} `json:"node_errors"`
-	}
-	if json.Unmarshal(s.body, &body) != nil || body.Error.Message == "" {
-		return out
-	}
-	out.Type, out.Message = body.Error.Type, body.Error.Message
-	if body.Error.Details != "" {
-		out.Message += ": " + body.Error.Details
-	}
-	for id, n := range body.Nodes {
-		if len(n.Errors) == 0 || out.Node != "" && id > out.Node {
-			continue
-		}
-		out.Node, out.NodeType = id, n.Class
-		out.Type, out.Message = n.Errors[0].Type, n.Errors[0].Message+": "+n.Errors[0].Details
-	}
-	return out
 }
 
 // follow relays frames until the prompt has ended or the worker is lost.
@@ -307,7 +297,7 @@ func (r *run) follow(ctx context.Context) error {
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
-		if err != nil {
+		if err != nil && !errors.Is(err, errContinued) {
 			return err
 		}
 	}
@@ -317,6 +307,13 @@ func (r *run) connection() (live, refused bool, session int) {
 	r.pool.mu.Lock()
 	defer r.pool.mu.Unlock()
 	return r.worker.live, !r.worker.live && r.worker.refused, r.worker.session
+}
+
+// mayHaveMissed reports whether the run may lack a frame or the answer to its submission. It then ends from the
+// worker's history.
+func (r *run) mayHaveMissed() bool {
+	_, _, session := r.connection()
+	return !r.isAnswered || session != r.postedIn
 }
 
 // interrupt stops the prompt, or takes it out of the queue before it began.
@@ -387,6 +384,9 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 // finishFromHistory ends a run from the worker's history, because its last frames were missed.
 func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	r.isConcluding = true
+	if !r.isAnswered && !r.isContinuation() {
+		r.skipped = r.findSkippedOutput(entry)
+	}
 	raw, _ := entry.Get("status")
 	status, _ := asObject(raw)
 	raw, _ = status.Get("messages")
@@ -395,8 +395,14 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 		return r.giveBack(errors.New("it was interrupted there, but no client has cancelled it"))
 	}
 	for _, m := range messages {
-		if pair, _ := asList(m); len(pair) == 2 && string(pair[0]) == `"execution_cached"` {
-			data, _ := asObject(pair[1])
+		pair, _ := asList(m)
+		if len(pair) != 2 {
+			continue
+		}
+		switch data, _ := asObject(pair[1]); string(pair[0]) {
+		case `"execution_start"`:
+			r.noteStart(data)
+		case `"execution_cached"`:
 			r.markCached(data)
 		}
 	}
@@ -430,10 +436,7 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 	}
 	switch state := status.Text("status_str"); state {
 	case "success":
-		if len(r.stale) > 0 {
-			return errStaleOutput
-		}
-		return errDone
+		return cmp.Or(r.judgeSuccess(ctx), errDone)
 	default:
 		return &comfy.PromptError{Type: "worker_failed", Message: "the worker's history says " + state + " and no more"}
 	}
@@ -441,6 +444,7 @@ func (r *run) finishFromHistory(ctx context.Context, entry *object) error {
 
 // markCached records the nodes of an "execution_cached" message.
 func (r *run) markCached(data *object) {
+	r.knowsCached = true
 	raw, _ := data.Get("nodes")
 	nodes, _ := asList(raw)
 	for _, n := range nodes {

@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
@@ -43,10 +44,31 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 		return nil, err
 	}
 	if !isIssued && !isRelocated(f) {
-		for _, w := range p.liveWorkers() {
-			if resp := w.tryView(ctx, f, v); resp != nil {
-				return resp, nil
-			}
+		return p.viewOwnFile(ctx, v)
+	}
+	return newResponse(http.StatusNotFound, "", nil), nil
+}
+
+// viewOwnFile serves a file that is not the farm's from the workers. The error matches comfy.ErrAmbiguousFile if
+// they have different content under that name.
+func (p *Pool) viewOwnFile(ctx context.Context, v comfy.View) (*http.Response, error) {
+	workers := p.liveWorkers()
+	if len(workers) > 1 {
+		copies, err := p.compareCopies(ctx, nil, v.File, workers)
+		if err != nil {
+			return nil, err
+		}
+		if a, b, ok := findDifferingCopies(copies); ok {
+			return nil, fmt.Errorf("%w: %s differs between %s and %s; get it from the worker that you mean", comfy.ErrAmbiguousFile, filestore.PathOf(v.File), a, b)
+		}
+		workers = nil
+		for _, c := range copies {
+			workers = append(workers, c.worker)
+		}
+	}
+	for _, w := range workers {
+		if resp := w.tryView(ctx, v.File, v); resp != nil {
+			return resp, nil
 		}
 	}
 	return newResponse(http.StatusNotFound, "", nil), nil
@@ -65,7 +87,7 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 		return nil, errors.Join(err, r.Close())
 	}
 	out := newResponse(http.StatusOK, contentType(v.File.Name), nil)
-	out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", v.File.Name))
+	out.Header.Set("Content-Disposition", viewDisposition(v.File.Name))
 	out.Header.Set("Accept-Ranges", "bytes")
 	out.ContentLength = size
 	if isSingleRange(v.Range) {
@@ -76,10 +98,15 @@ func (p *Pool) serveStored(ctx context.Context, v comfy.View) (*http.Response, e
 		}
 		out.Header.Set("Content-Range", contentRange)
 	}
-	out.Body = struct {
-		io.Reader
-		io.Closer
-	}{io.LimitReader(r, out.ContentLength), r}
+	start, err := r.Seek(0, io.SeekCurrent)
+	if err != nil || v.IsHead {
+		err = errors.Join(err, r.Close())
+	} else {
+		out.Body = &download{content: r, store: p.store, file: v.File, start: start, end: start + out.ContentLength}
+	}
+	if err != nil {
+		return nil, err
+	}
 	out.Header.Set("Content-Length", strconv.FormatInt(out.ContentLength, 10)) // so that a client notices an early end
 	return out, nil
 }
@@ -99,7 +126,7 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 	convert := func(w *worker, at file) *http.Response {
 		resp := w.tryView(ctx, at, v)
 		if resp != nil {
-			resp.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", v.File.Name))
+			resp.Header.Set("Content-Disposition", viewDisposition(v.File.Name))
 		}
 		return resp
 	}
@@ -129,6 +156,22 @@ func (p *Pool) preview(ctx context.Context, v comfy.View) (*http.Response, error
 		}
 	}
 	return newResponse(http.StatusNotFound, "", nil), nil
+}
+
+// viewDisposition returns the Content-Disposition of a served file. A name that is not printable ASCII is also
+// encoded by RFC 6266. ComfyUI's plain form stays at the end, where its clients look for it.
+func viewDisposition(name string) string {
+	plain := strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) {
+			return '_'
+		}
+		return r
+	}, name)
+	header := `filename="` + strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(plain) + `"`
+	if strings.ContainsFunc(name, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return "inline; " + extendedFileName(name) + "; " + header
+	}
+	return header
 }
 
 // headRecorder is an http.ResponseWriter that keeps only the status and the headers.

@@ -11,8 +11,9 @@
 // Only the dispatcher writes them, in fenced transactions. The fencing token is the revision of the
 // cluster's key dispatchers/<queue>. The dispatcher also compacts the embedded etcd.
 //
-//   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts,
-//     id on the worker, and delivered outputs.
+//   - prompts/<sequence>: a queued or running prompt, with its ids, number, body digest, attempts
+//     and id on the worker.
+//   - outputs/<sequence>/<node>: an output of such a prompt that its client has received.
 //   - history/<sequence>: the digest of a history entry, or the entry itself if the blob store has
 //     refused it. One transaction writes it and deletes the prompt.
 //   - batches/...: each batch and its progress.

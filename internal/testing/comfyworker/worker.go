@@ -45,6 +45,10 @@ type Config struct {
 	// its error is the node's exception. step is 0, or counts the steps of a sampler
 	// from 1. An interrupt ends ctx.
 	Node func(ctx context.Context, n Node, step int) error
+	// Output, if not nil, returns the output of a node whose class has no script, or nil. It may call w's methods.
+	Output func(w *Worker, n Node) json.RawMessage
+	// Validate, if not nil, is a node pack's own validation. The outputs that depend on a node with an error are skipped.
+	Validate func(n Node) error
 	// Render, if not nil, returns the content of a saved image. loaded has the bytes that each LoadImage
 	// node has read, by node id. A changed file then also invalidates the cache, as in ComfyUI.
 	Render func(nodes map[string]Node, loaded map[string][]byte) []byte
@@ -99,6 +103,7 @@ type Worker struct {
 	files      map[string][]byte          // by type/subfolder/name
 	counters   map[string]int
 	prompts    []json.RawMessage
+	extraData  []map[string]json.RawMessage
 	uploads    int
 	freed      int
 	deprecated []string
@@ -116,6 +121,7 @@ type item struct {
 	order    []string
 	extra    map[string]json.RawMessage
 	outputs  []string
+	invalid  map[string]any // node_errors of the skipped outputs
 	client   string
 	ui       map[string]json.RawMessage
 	messages []any
@@ -260,7 +266,30 @@ func (w *Worker) Prompts() []json.RawMessage {
 	return slices.Clone(w.prompts)
 }
 
-// Uploads counts files that clients gave it; Freed the calls of /free.
+// ExtraData returns the extra_data of each queued prompt.
+func (w *Worker) ExtraData() []map[string]json.RawMessage {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.extraData)
+}
+
+// Requeue puts the running prompt at the front of the queue again, with one changed input, as a node can.
+func (w *Worker) Requeue(node, input string, value json.RawMessage) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	it := w.running
+	nodes, changed := maps.Clone(it.nodes), it.nodes[node]
+	changed.Inputs = maps.Clone(changed.Inputs)
+	changed.Inputs[input], nodes[node] = value, changed
+	w.number++
+	w.pending = slices.Insert(w.pending, 0, &item{
+		number: -float64(w.number), id: fmt.Sprint("requeued-", w.number), prompt: it.prompt, nodes: nodes, order: it.order,
+		extra: it.extra, outputs: it.outputs, client: it.client, ui: map[string]json.RawMessage{},
+	})
+	w.sendStatus()
+}
+
+// Uploads returns the number of uploads, without hidden files such as the probe for a shared folder.
 func (w *Worker) Uploads() int { w.mu.Lock(); defer w.mu.Unlock(); return w.uploads }
 
 // Freed counts the calls of /free.

@@ -42,7 +42,7 @@ func openedFiles(t *testing.T, cfg Config) *Store {
 
 func storedResult(t *testing.T, s *Store, name, content string) file {
 	t.Helper()
-	f, err := s.Claim(t.Context(), file{Type: Output, Name: name})
+	f, err := s.Claim(t.Context(), file{Type: Output, Name: name}, file{})
 	if err == nil {
 		err = s.Put(t.Context(), f, "", strings.NewReader(content), -1)
 	}
@@ -55,7 +55,7 @@ func storedResult(t *testing.T, s *Store, name, content string) file {
 func TestPinnedFilesAreNotEvicted(t *testing.T) {
 	blobs := blobFolder(t, t.TempDir())
 	var s *Store
-	s = openedFiles(t, Config{Blobs: blobs, Limit: 10, Pinned: func(f file) bool { return s.Has(f) && f.Name == "pinned" }})
+	s = openedFiles(t, Config{Blobs: blobs, Limit: 10, EvictsAny: true, Pinned: func(f file) bool { return s.Has(f) && f.Name == "pinned" }})
 	pinned, err := s.Upload(t.Context(), &comfy.Upload{FileRef: file{Type: Input, Name: "pinned"}, Content: strings.NewReader("123456")})
 	if err != nil {
 		t.Fatal(err)
@@ -81,7 +81,7 @@ func TestPinnedFilesAreNotEvicted(t *testing.T) {
 }
 
 func TestEvictedNamesAreNotAssignedAgain(t *testing.T) {
-	cfg := Config{Blobs: blobFolder(t, t.TempDir()), Limit: 1}
+	cfg := Config{Blobs: blobFolder(t, t.TempDir()), Limit: 1, EvictsAny: true}
 	seen := map[file]bool{}
 	for range 3 {
 		s := openedFiles(t, cfg)
@@ -129,7 +129,7 @@ func TestUploadsOfOneName(t *testing.T) {
 
 func TestFileStoreIsBounded(t *testing.T) {
 	dir := t.TempDir()
-	s, err := New(t.Context(), Config{Dir: dir, Limit: 10})
+	s, err := New(t.Context(), Config{Dir: dir, Limit: 10, EvictsAny: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -180,7 +180,7 @@ func TestFileStoreIsBounded(t *testing.T) {
 	if d := cmp.Diff([]string{"a", "a_00041_.png", "c", "d"}, left()); d != "" {
 		t.Error(d)
 	}
-	if f, err := s.Claim(t.Context(), file{Type: Output, Name: "a_00001_.png"}); err != nil || f.Name != "a_00042_.png" {
+	if f, err := s.Claim(t.Context(), file{Type: Output, Name: "a_00001_.png"}, file{}); err != nil || f.Name != "a_00042_.png" {
 		t.Errorf("%v %v", f, err)
 	}
 	if !s.Has(file{Type: Temp, Name: "t.png"}) {
@@ -194,7 +194,7 @@ func TestClaimedNamesDiffer(t *testing.T) {
 		s := &Store{isIndexed: map[string]bool{Output: true}, taken: map[file]bool{}, series: map[string]series{}}
 		seen := map[file]bool{}
 		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
-			f, err := s.Claim(t.Context(), file{Type: Output, Name: name})
+			f, err := s.Claim(t.Context(), file{Type: Output, Name: name}, file{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -211,7 +211,7 @@ func TestClaimedNamesDiffer(t *testing.T) {
 
 func TestEvictionStopsWhenItFreesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := openedFiles(t, Config{Blobs: blobstore.NewMemory(), Limit: 1 << 20})
+		s := openedFiles(t, Config{Blobs: blobstore.NewMemory(), Limit: 1 << 20, EvictsAny: true})
 		for range 10 {
 			storedResult(t, s, "a_00001_.png", "12345")
 		}
