@@ -110,7 +110,8 @@ def load_deployment(cluster: Cluster, name: str, spec: Spec, info: Spec) -> patc
 
 def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") -> patcher.RemotePatcher:
     """Builds a MODEL with both forms. If it cannot be recorded, the hand-written form still works."""
-    cluster, loaded, deployment = target.cluster, None, None
+    cluster, deployment = target.cluster, None
+    loaded: Any = None  # By ComfyUI's own loader. It reveals unknown weights even if it cannot be recorded.
     dtype = DTYPES.get(options.get("dtype", "")) or DTYPES.get(info.get("dtype", "")) or torch.bfloat16
     is_causal = causal_loading.is_causal(info, options)
     file = loading.File(info["name"])
@@ -129,7 +130,7 @@ def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") 
         obstacle = obstacle or str(e)
         log.debug("distorch: %s runs only without patches: %s", info.get("name"), e)
     given = {t["name"]: torch.empty(t["shape"], dtype=dtype, device="meta") for t in info.get("tensors") or []}
-    model = _build_without_weights(info, given, dtype, is_causal) if obstacle else loaded
+    model: Any = _build_without_weights(info, given, dtype, is_causal) if obstacle else loaded
     if is_causal and not hasattr(model.diffusion_model, "init_kv_caches"):
         raise causal_loading.refusal(info["name"])
     latent = _adapt_latent_format(model.latent_format, info.get("latent") or {}, given)
