@@ -15,6 +15,7 @@ import contextlib
 import functools
 import itertools
 import os
+import re
 import sys
 import types
 from collections.abc import Callable, Iterable, Iterator
@@ -45,8 +46,9 @@ _OPERATORS = {
 _OPERATORS |= {"__neg__", "__getitem__", "__setitem__"}
 _IGNORED_METHODS = frozenset(dir(torch.nn.Module)) - {"forward", "__call__"}
 _PACKAGE_FOLDER = os.path.dirname(os.path.realpath(__file__))  # the rest of the pack lies beside it
-# The embedded Python of ComfyUI's Windows build names these files without a folder.
-_STANDARD_WRAPPERS = ("contextlib.py", "functools.py")
+# The embedded Python of ComfyUI's Windows build has its standard library in an archive. A module's __file__ is a path
+# below that archive, and the file name of its code is a relative path. The group is the top-level module.
+_ARCHIVED_MODULE = re.compile(r"(?:.*[\\/]python\w*\.zip[\\/])?(\w+)(?:[\\/].*)?\.pyc?")
 
 Slot = tuple[Any, str]  # a class or a Python module, and the name of an attribute
 
@@ -274,6 +276,8 @@ def find_file_origin(file: str) -> str:
     """Python's own code counts as PyTorch's. Code that was compiled from a string counts as a pack's."""
     if not file or file.startswith("<"):
         return PACK if file and not file.startswith("<frozen") else TORCH
+    if is_standard_file(file):
+        return TORCH
     path = os.path.realpath(file)
     for origin, sibling in ((COMFYUI, comfy.utils.__file__), (DISTORCH, _PACKAGE_FOLDER), (TORCH, torch.__file__)):
         if _is_beside(path, sibling):
@@ -285,7 +289,16 @@ def find_file_origin(file: str) -> str:
     folders = set(path.split(os.sep))
     if folders & {"site-packages", "dist-packages"}:
         return PACK if "custom_nodes" in folders else TORCH if folders & LAYER_LIBRARIES else LIBRARY
-    return TORCH if file in _STANDARD_WRAPPERS or _is_beside(path, os.__file__) else PACK
+    return TORCH if _is_beside(path, os.__file__) else PACK
+
+
+def is_standard_file(file: str) -> bool:
+    """Returns whether a file is part of the standard library, although it is not in that library's folder."""
+    if match := _ARCHIVED_MODULE.fullmatch(file):
+        return match[1] in sys.stdlib_module_names
+    folder, name = os.path.split(file)
+    is_installed = folder in (sys.base_prefix, os.path.join(sys.base_prefix, "DLLs"))
+    return is_installed and name.removesuffix(".pyd") in sys.stdlib_module_names
 
 
 def _is_beside(path: str, file: str) -> bool:

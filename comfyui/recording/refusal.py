@@ -15,7 +15,7 @@ from types import FrameType
 import torch
 
 from ..errors import TYPE_NAMES, NeedsLocalModel
-from ..host import culprit
+from ..host import culprit, provenance
 
 _PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -46,4 +46,5 @@ def _find_caller(frames: Iterable[tuple[FrameType, int]]) -> str:
 
 
 def _is_foreign(path: str) -> bool:
-    return not path.startswith((_TORCH, "<frozen")) and os.path.dirname(os.path.abspath(path)) not in _OWN_FOLDERS
+    is_library = path.startswith((_TORCH, "<frozen")) or provenance.is_standard_file(path)
+    return not is_library and os.path.dirname(os.path.abspath(path)) not in _OWN_FOLDERS
