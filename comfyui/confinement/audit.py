@@ -217,13 +217,8 @@ class _Files:
         self._check_entry(source, source_dir_fd)
 
     def _check_database(self, database: Any) -> None:
-        path, options = os.fsdecode(database), ""
-        if path.startswith("file:"):
-            path, options = urllib.parse.urlsplit(path)[2:4]
-            path = urllib.parse.unquote(path)
-            if sys.platform == "win32":
-                path = re.sub("^/(?=.:)", "", path)
-        if path in ("", ":memory:") or {"mode=ro", "mode=memory", "immutable=1"} & set(options.split("&")):
+        path, options = parse_database(database)
+        if not path or {"mode=ro", "immutable=1"} & options:
             return
         # SQLite opens a database for reading if the system denies writing.
         if not (self._system_denies_writes and os.path.isfile(path)):
@@ -244,6 +239,18 @@ class _Files:
             if os.path.samestat(previous, current):
                 return False
         return True
+
+
+def parse_database(database: Any) -> tuple[str, set[str]]:
+    """Returns the file and the options in the name of an SQLite database. The file is "" for a database in memory."""
+    path, query = os.fsdecode(database), ""
+    if path.startswith("file:"):
+        path, query = urllib.parse.urlsplit(path)[2:4]
+        path = urllib.parse.unquote(path)
+        if sys.platform == "win32":
+            path = re.sub("^/(?=.:)", "", path)
+    options = set(query.split("&"))
+    return "" if path == ":memory:" or "mode=memory" in options else path, options
 
 
 def _is_relative_to_descriptor(path: Any, dir_fd: int | None) -> bool:

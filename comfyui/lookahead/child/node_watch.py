@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 import traceback
+import types
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -21,11 +22,18 @@ import comfy.model_management
 import folder_paths
 import torch
 
+from ...confinement import audit
 from ...host import provenance
 from ..outputs import file_stamps
+from .native_calls import NativeCalls
 
 WRITING_FLAGS = os.O_WRONLY | os.O_RDWR
 SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
+# These events read a file without the event "open". Each function returns that file from the first argument, or "".
+READING_EVENTS: dict[str, Callable[[Any], str]] = {
+    "sqlite3.connect": lambda database: audit.parse_database(database)[0],
+    "_winapi.CopyFile2": os.fsdecode,
+}
 SOURCE_ENDINGS = (".py", ".pyc")  # ComfyUI too keeps running the code that it has imported.
 FILE_EVENTS = frozenset(("open", "os.listdir", "os.scandir"))
 LOCAL_PATH = re.compile(r"(?![\\/]{2})[^\n\0]{2,260}")  # A network path would make Windows contact its host.
@@ -42,12 +50,13 @@ class Activity:
     read: file_stamps.Stamps = dataclasses.field(default_factory=dict)
     named: file_stamps.Stamps = dataclasses.field(default_factory=dict)  # Paths in its inputs, and listed folders.
     written: set[str] = dataclasses.field(default_factory=set)  # In the folder that stands for ComfyUI's temp folder.
+    denied: str = ""  # A denied file access by native code. It completes "the node".
     unverified: str = ""  # In a guest: a file or a folder of its own PC that a pack has tried to read.
     unsupplied: str = ""  # In a guest: a model that it has looked for, and that the job does not name.
 
 
 class NodeWatch:
-    """Its hooks stay until the process ends. They see only the thread that executes nodes."""
+    """Its hooks stay until the process ends. They also see the files of a node's own threads."""
 
     def __init__(
         self, packs: Sequence[str], own_folders: Sequence[str], is_supplied: Callable[[str], bool] | None = None
@@ -59,6 +68,8 @@ class NodeWatch:
         self._is_supplied = is_supplied
         self.unverified = ""  # The latest Activity.unverified, because a pack may keep what it has read.
         self._running = threading.local()
+        self._node_activity: Activity | None = None  # Unlike _activity, it is the same for all threads.
+        self._native_calls = NativeCalls(self)
         self._packs = tuple({form for path in packs for form in (path, os.path.realpath(path))})
         self._ignored = (*SYSTEM_FOLDERS, *(os.path.realpath(folder) for folder in own_folders if folder))
         self._reset_peak = torch.cuda.reset_peak_memory_stats
@@ -92,6 +103,41 @@ class NodeWatch:
             self._running.activity = None
             activity.has_used_gpu |= has_gpu and torch.cuda.max_memory_allocated() > before
             activity.is_costly = activity.has_used_gpu or time.process_time() - start > MIN_COSTLY_SECONDS
+
+    @contextlib.contextmanager
+    def watching_pack_code(self) -> Iterator[None]:
+        """Also observes native calls, and all threads. Use it inside watching."""
+        self._node_activity = self._activity
+        try:
+            with self._native_calls.watching():
+                yield
+        finally:
+            self._node_activity = None
+
+    def note_status(self, frame: types.FrameType, path: str) -> None:
+        """ComfyUI's search for a file counts too, because a pack may ask for any name."""
+        is_of_pack = self._is_called_by_pack(frame)
+        is_search = self._activity is not None and self._find_calling_file(frame) == folder_paths.__file__
+        if (activity := self._node_activity) and (is_of_pack or is_search):
+            self._note_file(activity, path, is_of_pack)
+
+    def note_native_read(self, frame: types.FrameType, path: str) -> None:
+        if (activity := self._node_activity) and self._is_called_by_pack(frame):
+            self._note_file(activity, path, is_of_pack=True)
+
+    def note_native_write(self, frame: types.FrameType, path: str) -> None:
+        """Raises the confinement's error outside the writable folders, as a write by Python code does."""
+        if (activity := self._node_activity) and self._is_called_by_pack(frame) and not path.endswith(SOURCE_ENDINGS):
+            try:
+                sys.audit("open", path, "w", os.O_WRONLY)
+            except PermissionError as error:
+                activity.denied = str(error)  # The confinement reports a denial only to its own thread.
+                raise
+            self._note_write(activity, path)
+
+    def note_native_denial(self, frame: types.FrameType, function: str) -> None:
+        if (activity := self._node_activity) and self._is_called_by_pack(frame):
+            activity.denied = f"tried to access a file through the native function {function}"
 
     def note_message(self, event: Any, data: Any) -> None:
         """Previews and the texts of a progress bar have numbers instead of names."""
@@ -133,10 +179,17 @@ class NodeWatch:
         folder_paths.get_filename_list = get_filename_list
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in FILE_EVENTS or (activity := self._activity) is None or isinstance(arguments[0], int):
+        if event in READING_EVENTS and (source := READING_EVENTS[event](arguments[0])):
+            event = "open"
+            arguments = source, "r", os.O_RDONLY
+        if event not in FILE_EVENTS or isinstance(arguments[0], int):
+            return
+        if (activity := self._activity or self._node_activity) is None:
             return
         path = os.path.abspath(os.fsdecode(arguments[0] or os.curdir))
         if path.endswith(SOURCE_ENDINGS) or not (caller := self._find_caller()):
+            return
+        if caller != provenance.PACK and self._activity is None:
             return
         is_writing = event == "open" and arguments[2] & WRITING_FLAGS
         if caller == provenance.PACK and not is_writing and self._is_unverified(path):
@@ -146,8 +199,21 @@ class NodeWatch:
                 activity.named.setdefault(path, file_stamps.stamp(path))
         elif not arguments[2] & WRITING_FLAGS:
             self._note_read(activity, path)
-        elif caller == provenance.PACK and path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
+        elif caller == provenance.PACK:
+            self._note_write(activity, path)
+
+    def _note_write(self, activity: Activity, path: str) -> None:
+        if path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
             activity.written.add(path)
+
+    def _note_file(self, activity: Activity, path: str, is_of_pack: bool) -> None:
+        """A folder counts only by its existence, because resolving a path asks about each of its ancestors."""
+        if os.path.isdir(path):
+            self._note_read(activity, file_stamps.name_existence(path))
+        elif not path.endswith(SOURCE_ENDINGS):
+            if is_of_pack and self._is_unverified(path):
+                self._note_unverified(activity, os.path.basename(path))
+            self._note_read(activity, path)
 
     def _note_unverified(self, activity: Activity, name: str) -> None:
         self.unverified = activity.unverified = name
@@ -163,13 +229,24 @@ class NodeWatch:
         if path and path not in activity.read and not os.path.realpath(path).startswith(self._ignored):
             activity.read[path] = file_stamps.stamp(path)
 
-    def _find_caller(self) -> str:
-        """Returns the origin of the node's code that opens a file, perhaps through a library. An import gives ""."""
-        for frame, _ in traceback.walk_stack(sys._getframe(2)):
+    def _is_called_by_pack(self, frame: types.FrameType) -> bool:
+        return self._find_caller(frame) == provenance.PACK
+
+    def _find_caller(self, frame: types.FrameType | None = None) -> str:
+        """Returns the origin of the node's code that opens a file, perhaps through a library. An import gives "".
+
+        The search starts at frame, or else at the code that has called the calling hook.
+        """
+        file = self._find_calling_file(frame or sys._getframe(1).f_back)
+        origin = provenance.find_file_origin(file) if file else ""
+        return origin if origin != provenance.PACK or file.startswith(self._packs) else ""
+
+    def _find_calling_file(self, start: types.FrameType | None) -> str:
+        for frame, _ in traceback.walk_stack(start) if start else ():
             file = frame.f_code.co_filename
             origin = provenance.find_file_origin(file)
             if origin == provenance.DISTORCH or file.startswith("<frozen importlib"):
                 break
             if origin not in (provenance.TORCH, provenance.LIBRARY):
-                return origin if origin != provenance.PACK or file.startswith(self._packs) else ""
+                return file
         return ""

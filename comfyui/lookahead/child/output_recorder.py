@@ -185,6 +185,8 @@ class OutputRecorder:
                 self.models.note_receiver(node)
         if run.call_obstacle:
             raise _make_key_error(run.call_obstacle)
+        if run.activity.denied:
+            raise MustStay(f"{run.activity.denied}, which only ComfyUI may do")
         suspected = run.activity.unsupplied or self.watch.unverified
         if unverified := suspected if run.has_pack_code else run.activity.unverified:
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
@@ -280,9 +282,10 @@ class OutputRecorder:
         texts = [each for listed in run.inputs.values() for each in listed if may_name_paths and isinstance(each, str)]
         is_listed = job["prompt"].get(run.node, {}).get("class_type") in guest.read_node_classes()
         watching = self.watch.watching(texts, may_list=is_listed)
+        native_calls = self.watch.watching_pack_code() if run.has_pack_code else contextlib.nullcontext()
         try:
             with watching as run.activity, guard:
-                with call_cache.handling(lambda call: self._run_call(run, call)):
+                with native_calls, call_cache.handling(lambda call: self._run_call(run, call)):
                     returned = await compute()
                 run.activity.has_used_gpu |= self.forwards.last_request is not None
                 return returned

@@ -33,6 +33,17 @@ class FileStamps(unittest.TestCase):
         path.touch()
         self.assertEqual(file_stamps.find_changed(stamps), str(path))
 
+    def test_a_folder_that_a_node_has_only_found_changes_when_it_disappears(self):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "wildcards")
+        folder.mkdir()
+        os.utime(folder, (0, 0))
+        name = file_stamps.name_existence(str(folder))
+        stamps = {name: file_stamps.stamp(name)}
+        os.utime(folder)
+        self.assertEqual(file_stamps.find_changed(stamps), "")
+        folder.rmdir()
+        self.assertEqual(file_stamps.find_changed(stamps), str(folder))
+
 
 class PassedNodes(unittest.TestCase):
     def test_a_later_report_adds_to_the_earlier_ones(self):

@@ -1,0 +1,291 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the file accesses that raise no audit event: calls into native libraries, and questions such as os.stat.
+
+A call into a native library with a path counts as an access to that path. Python 3.12 and later report each call with
+its first argument (sys.monitoring). Older versions report only the calls of built-in functions, without arguments
+(sys.setprofile). So the paths among the caller's variables count too.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import ctypes
+import enum
+import errno
+import functools
+import os
+import pathlib
+import re
+import sys
+import threading
+import types
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+from ...host import provenance
+
+# Functions of the modules posix and nt, and of DirEntry. On Windows, os.path uses the last ones instead of stat.
+STATUS_FUNCTION = re.compile(r"l?stat|access|readlink|_path_(is(dir|file|link|junction)|l?exists)")
+# These match the names of native functions and classes, such as imwrite, VideoWriter and serialize_file.
+WRITING_NAME = re.compile(r"write|save|export|(?<!de)serialize|dump(?!s)", re.IGNORECASE)
+READING_NAME = re.compile(r"read|load|capture", re.IGNORECASE)
+FILE_NAME = re.compile(r"[^\n\0]{1,1024}\.[A-Za-z]\w{0,11}")
+ARRAY_LIBRARIES = ("numpy", "torch")  # Their operations are too many to inspect, and they raise errors for files.
+MAX_REPEATS = 64  # After so many calls without a new path, a call site is not inspected for the rest of the node.
+TOOL_IDS = (2, 1, 4, 3)  # Of sys.monitoring. The first one that is free is used.
+PATH_TYPES = (str, bytes, pathlib.PurePath, os.DirEntry)
+LIBRARY_CALLERS = (provenance.PACK, provenance.LIBRARY)
+
+
+class Callee(enum.Enum):
+    STATUS = enum.auto()  # See STATUS_FUNCTION.
+    NATIVE = enum.auto()  # A library's compiled code.
+    OTHER = enum.auto()  # Python code, or an array library. It may pass its first argument on to native code.
+    STANDARD = enum.auto()  # The standard library, which raises audit events.
+
+
+class Listener(Protocol):
+    """frame has made the call. Paths are absolute."""
+
+    def note_status(self, frame: types.FrameType, path: str) -> None: ...
+
+    def note_native_read(self, frame: types.FrameType, path: str) -> None: ...
+
+    def note_native_write(self, frame: types.FrameType, path: str) -> None:
+        """May raise an error, which prevents the call."""
+
+    def note_native_denial(self, frame: types.FrameType, function: str) -> None: ...
+
+
+class _ThreadState(threading.local):
+    def __init__(self) -> None:
+        self.joined = (0, "")  # The latest result of os.path.join, after the id of the frame that has received it.
+        self.pending = ""  # The name of the running native function, if errno was cleared for it.
+        self.errno = _locate_errno()
+
+
+class NativeCalls:
+    """Its hooks stay until the process ends. With sys.monitoring, they see all threads."""
+
+    def __init__(self, listener: Listener) -> None:
+        self._listener = listener
+        self._thread = _ThreadState()
+        self._is_watching = False
+        self._seen: set[tuple[str, str]] = set()  # The functions and paths that the running node has used.
+        self._repeats: collections.Counter[tuple[int, int]] = collections.Counter()  # By code id and offset.
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Surrounds one node."""
+        self._seen = set()
+        self._repeats = collections.Counter()
+        previous = sys.getprofile()
+        if self._monitoring is None:
+            sys.setprofile(self._on_profile_event)
+        self._is_watching = True
+        try:
+            yield
+        finally:
+            self._is_watching = False
+            if self._monitoring is None:
+                sys.setprofile(previous)
+
+    @functools.cached_property
+    def _monitoring(self) -> Any:
+        """sys.monitoring with the installed hooks, or None. They stay on, because each change recompiles all code."""
+        monitoring: Any = getattr(sys, "monitoring", None)
+        tool = next((each for each in TOOL_IDS if monitoring and monitoring.get_tool(each) is None), None)
+        if tool is None:
+            return None
+        events = monitoring.events
+        monitoring.use_tool_id(tool, "distorch files")
+        monitoring.register_callback(tool, events.CALL, functools.partial(self._on_call, monitoring.DISABLE))
+        monitoring.register_callback(tool, events.C_RETURN, self._on_native_return)
+        monitoring.register_callback(tool, events.C_RAISE, self._on_native_return)
+        monitoring.register_callback(tool, events.PY_RETURN, self._on_join)
+        monitoring.set_local_events(tool, os.path.join.__code__, events.PY_RETURN)
+        monitoring.set_events(tool, events.CALL)
+        return monitoring
+
+    def _on_call(self, disable: object, code: types.CodeType, offset: int, callee: Any, first: Any) -> object:
+        """Returns disable for a call site that cannot access a file, which then runs at full speed."""
+        origin = provenance.find_file_origin(code.co_filename)
+        if origin == provenance.DISTORCH or code.co_filename.startswith("<frozen importlib"):
+            return disable
+        kind, name = classify(callee)
+        if _may_access(origin, kind, first):
+            if self._is_watching:
+                self._inspect(sys._getframe(1), kind, name, first)
+            return None
+        return disable if origin not in LIBRARY_CALLERS or name in code.co_names else None  # A variable may change.
+
+    def _on_native_return(self, *_: object) -> None:
+        if self._thread.pending:
+            self._check_errno(sys._getframe(1))
+
+    def _on_join(self, code: types.CodeType, offset: int, path: Any) -> None:
+        self._thread.joined = id(sys._getframe(1).f_back), path
+
+    def _on_profile_event(self, frame: types.FrameType, event: str, value: Any) -> None:
+        if event == "c_call":
+            origin = provenance.find_file_origin(frame.f_code.co_filename)
+            if origin not in LIBRARY_CALLERS and not STATUS_FUNCTION.fullmatch(value.__name__):
+                return
+            kind, name = classify(value)
+            if _may_access(origin, kind, None):
+                self._inspect(frame, kind, name, value.__self__)
+        elif event == "return":
+            if frame.f_code is os.path.join.__code__:
+                self._thread.joined = id(frame.f_back), value
+        elif event == "call":
+            caller = frame.f_back
+            if caller and provenance.find_file_origin(caller.f_code.co_filename) == provenance.PACK:
+                code = frame.f_code
+                if code.co_argcount and not _is_standard(frame.f_globals.get("__name__")):
+                    self._inspect(caller, Callee.OTHER, code.co_name, frame.f_locals.get(code.co_varnames[0]))
+        elif self._thread.pending:
+            self._check_errno(frame)
+
+    def _inspect(self, frame: types.FrameType, kind: Callee, name: str, first: Any) -> None:
+        site = id(frame.f_code), frame.f_lasti
+        given = _decode(first)
+        if not given and (kind is Callee.OTHER or self._repeats[site] >= MAX_REPEATS):
+            return
+        if kind is Callee.STATUS:
+            for path in [given] if given else self._list_texts(frame):
+                self._listener.note_status(frame, os.path.abspath(path))
+            return
+        self._repeats[site] += 1
+        has_path = _is_path_argument(kind, name, given)
+        if has_path and self._is_new(name, given, site):
+            self._note_access(frame, kind, name, given, is_argument=True)
+        if kind is Callee.NATIVE and self._repeats[site] < MAX_REPEATS:
+            is_complete = has_path and WRITING_NAME.search(name)  # The other paths are not written.
+            for path in () if is_complete else filter(_may_be_local_file, self._list_texts(frame)):
+                if self._is_new(name, path, site):
+                    self._note_access(frame, kind, name, path, is_argument=False)
+            if self._thread.errno is not None:
+                self._thread.pending = name or "a function"
+                self._thread.errno.value = 0
+
+    def _is_new(self, name: str, path: str, site: tuple[int, int]) -> bool:
+        if (name, path) in self._seen:
+            return False
+        self._seen.add((name, path))
+        self._repeats[site] = 0
+        return True
+
+    def _note_access(self, frame: types.FrameType, kind: Callee, name: str, path: str, is_argument: bool) -> None:
+        """A function whose name tells nothing is taken to create a missing file, and to read an existing one."""
+        may_create = is_argument and not READING_NAME.search(name) and not os.path.exists(path)
+        if kind is Callee.NATIVE and (may_create or WRITING_NAME.search(name)):
+            self._listener.note_native_write(frame, os.path.abspath(path))
+        else:
+            self._listener.note_native_read(frame, os.path.abspath(path))
+
+    def _list_texts(self, frame: types.FrameType) -> list[str]:
+        """Returns the texts and paths in a frame's variables and constants, and in the attributes that it names."""
+        code = frame.f_code
+        variables = dict(frame.f_locals) if frame.f_locals is not frame.f_globals else {}
+        values = [*variables.values(), *code.co_consts, *map(frame.f_globals.get, code.co_names)]
+        if "self" in variables:
+            with contextlib.suppress(AttributeError, TypeError):
+                values += map(object.__getattribute__(variables["self"], "__dict__").get, code.co_names)
+        receiver, joined = self._thread.joined
+        return list(filter(None, map(_decode, [*values, joined] if receiver == id(frame) else values)))
+
+    def _check_errno(self, frame: types.FrameType) -> None:
+        """Landlock's denial leaves EACCES in errno, even if the library ignores it, and whatever the path was."""
+        thread = self._thread
+        is_denied = thread.errno is not None and thread.errno.value == errno.EACCES
+        name = thread.pending
+        thread.pending = ""
+        if is_denied:
+            self._listener.note_native_denial(frame, name)
+
+
+def classify(callee: Any) -> tuple[Callee, str]:
+    """Returns the kind and the name of a callable. It runs no Python code of that object."""
+    kind = type(callee)
+    if kind is types.MethodType:
+        return classify(callee.__func__)
+    if kind is functools.partial:
+        return classify(callee.func)
+    if kind is types.FunctionType:
+        return Callee.STANDARD if _is_standard(callee.__module__) else Callee.OTHER, callee.__name__
+    if issubclass(kind, type):
+        constructor = callee.__new__ if callee.__init__ is object.__init__ else callee.__init__
+        return classify(constructor)[0], callee.__name__
+    if not callable(callee) or isinstance(kind.__call__, types.FunctionType):
+        return Callee.OTHER, ""
+    name = str(getattr(callee, "__name__", ""))
+    package = str(_find_module(callee)).partition(".")[0]
+    if package in ("posix", "nt") and STATUS_FUNCTION.fullmatch(name):
+        return Callee.STATUS, name
+    if package in ARRAY_LIBRARIES:
+        return Callee.OTHER, name
+    is_foreign = issubclass(kind, ctypes._CFuncPtr) or not _is_standard(package)
+    return Callee.NATIVE if is_foreign else Callee.STANDARD, name
+
+
+def _find_module(callee: Any) -> object:
+    """Returns the name of the module of a native callable, or "". OpenCV's have none, and Cython's a descriptor."""
+    if isinstance(callee, (types.MethodDescriptorType, types.WrapperDescriptorType, types.MethodWrapperType)):
+        return callee.__objclass__.__module__
+    if not isinstance(callee, types.BuiltinFunctionType):
+        return type(callee).__module__
+    owner = callee.__self__
+    if callee.__module__ or owner is None:
+        return callee.__module__ or ""
+    cls = owner if isinstance(owner, type) else type(owner)
+    return next((base for base in cls.__mro__ if callee.__name__ in vars(base)), cls).__module__
+
+
+def _is_standard(module: object) -> bool:
+    return str(module).partition(".")[0] in sys.stdlib_module_names
+
+
+def _may_access(origin: str, kind: Callee, first: Any) -> bool:
+    """origin is that of the caller's file."""
+    if kind is Callee.NATIVE:
+        return origin in LIBRARY_CALLERS
+    if kind is Callee.OTHER:
+        return origin == provenance.PACK and issubclass(type(first), PATH_TYPES)
+    return kind is Callee.STATUS
+
+
+def _decode(value: Any) -> str:
+    """Returns "" for a value that cannot be a path."""
+    if not issubclass(type(value), PATH_TYPES) or isinstance(value, (str, bytes)) and len(value) > 4096:
+        return ""
+    with contextlib.suppress(UnicodeError):
+        text = os.fsdecode(value)
+        return "" if "\0" in text else text
+    return ""
+
+
+def _is_path_argument(kind: Callee, name: str, text: str) -> bool:
+    """Most texts that a function gets are no paths, so its name or the file's existence must suggest one."""
+    if kind is not Callee.NATIVE:
+        return _may_be_local_file(text) and os.path.isfile(text)
+    if WRITING_NAME.search(name) or READING_NAME.search(name):
+        return os.path.isabs(text) or FILE_NAME.fullmatch(text) is not None
+    return _may_be_local_file(text)
+
+
+def _may_be_local_file(text: str) -> bool:
+    """A variable may hold any text, and a network path would make Windows contact its host."""
+    if not FILE_NAME.fullmatch(text) or set(text[:2]) <= set("/\\"):
+        return False
+    return os.path.isfile(text) or os.path.isabs(text) and not os.path.exists(text)
+
+
+def _locate_errno() -> ctypes.c_int | None:
+    """Returns the calling thread's errno on Linux. Other systems deny nothing, or keep the error only briefly."""
+    if sys.platform != "linux":
+        return None
+    locate: Callable[[], int] = ctypes.CFUNCTYPE(ctypes.c_void_p)(("__errno_location", ctypes.CDLL(None)))
+    return ctypes.c_int.from_address(locate())

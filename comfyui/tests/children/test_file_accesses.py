@@ -1,0 +1,159 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Each way in which a pack looks at a file or writes one, in a real confined process."""
+
+import json
+import os
+import pathlib
+import shutil
+import subprocess
+import sys
+import tempfile
+import textwrap
+import unittest
+
+import folder_paths
+from PIL import ImageFont
+
+# It runs each action as a function of a pack, and prints the paths that it has read and the denial.
+CHILD = """
+import ctypes, json, os, sys
+globals().update(json.load(sys.stdin))
+sys.path[:] = path
+from comfyui import confinement
+confinement.confine(os.path.join(root, "scratch"))
+import folder_paths
+from comfyui.lookahead.child import native_calls, node_watch
+
+if not has_monitoring:
+    native_calls.TOOL_IDS = ()
+libc = ctypes.CDLL(None)
+kept = []
+
+def make_builtin(name, function):
+    \"""Returns a built-in function of one argument without a module, as OpenCV has them.\"""
+    body = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.py_object)(lambda _, value: function(value))
+    definition = (ctypes.c_void_p * 4)(ctypes.cast(name, ctypes.c_void_p), ctypes.cast(body, ctypes.c_void_p), 8, None)
+    kept.extend([name, body, definition])
+    create = ctypes.PYFUNCTYPE(ctypes.py_object, *[ctypes.c_void_p] * 3)(("PyCFunction_NewEx", ctypes.pythonapi))
+    return create(definition, None, None)
+
+names = {
+    "libc": libc,
+    "folder": os.path.join(root, "files"),
+    "work": confinement.work_folder(os.path.join(root, "scratch")),
+    "imread": make_builtin(b"imread", lambda path: None),
+    "imwrite": make_builtin(b"imwrite", lambda path: False),
+    "resize": make_builtin(b"resize", lambda array: array),
+}
+folder_paths.folder_names_and_paths["notes"] = [names["folder"]], set()
+pack = os.path.join(root, "pack")
+exec("import concurrent.futures, folder_paths, glob, mmap, os, pathlib, sqlite3; from PIL import ImageFont", names)
+watch = node_watch.NodeWatch([pack], [os.path.join(root, "scratch")])
+results = []
+for source in sources:
+    exec(compile(source, os.path.join(pack, "nodes.py"), "exec"), names)
+    for _ in range(2):  # The second node finds the call sites that the first one has disabled.
+        with watch.watching([]) as activity, watch.watching_pack_code():
+            try:
+                names["run"]()
+            except confinement.Denied:
+                pass
+    results.append([[*activity.read, *activity.named], activity.denied])
+print(json.dumps(results))
+"""
+
+READS = (
+    "imread(os.path.join(folder, 'old.png'))",
+    "path = f'{folder}/old.png'; imread(path)",
+    "for each in [resize, imread]: each(os.path.join(folder, 'old.png') if each is imread else 1)",
+    "os.path.exists(folder + '/old.png')",
+    "os.path.getsize(folder + '/old.png')",
+    "os.stat(os.path.join(folder, 'old.png'))",
+    "os.access(os.path.join(folder, 'old.png'), os.R_OK)",
+    "pathlib.Path(folder, 'old.png').is_file()",
+    "pathlib.Path(folder, 'old.png').stat()",
+    "glob.glob(folder + '/old.png')",
+    "[entry.stat() for entry in os.scandir(folder)]",
+    "sqlite3.connect(f'file:{folder}/old.png?mode=ro', uri=True).close()",
+    "with open(folder + '/old.png', 'rb') as file: mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)",
+    "ImageFont.truetype(size=9, font=folder + '/old.png')",
+    "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: open(folder + '/old.png').close())",
+)
+SEARCHES = ("os.path.isfile(folder + '/new.png')", "folder_paths.get_full_path('notes', 'new.png')")
+WRITES = ("imwrite(os.path.join(folder, 'new.png'))", "path = folder + '/old.png'; imwrite(path)")
+HARMLESS = (
+    "path = folder + '/new.png'; [resize([1, 2]) for _ in range(200)]; resize([1, 2])",
+    "imwrite(os.path.join(work, 'new.png'))",
+    "imread(os.path.join(folder, 'new.png'))",
+    "os.path.realpath(folder)",
+)
+# Only sys.monitoring reports an argument that no variable holds, a call through ctypes, and the calls of a thread.
+MONITORED_READS = (
+    "imread(f'{folder}/old.png')",
+    "libc.open(os.fsencode(folder + '/old.png'), 0)",
+    "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imread(folder + '/old.png'))",
+)
+MONITORED_WRITES = (
+    "imwrite(f'{folder}/old.png')",
+    "libc.creat(os.fsencode(folder + '/new.png'), 0o600)",
+    "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imwrite(folder + '/old.png'))",
+)
+HIDDEN_WRITE = "libc.openat(-100, os.fsencode(folder + '/old.png'), os.O_WRONLY)"  # Only errno reveals it.
+
+
+class WithProfiler(unittest.TestCase):
+    """It is the only way on Python 3.10 and 3.11."""
+
+    HAS_MONITORING = False
+    READS = READS
+    WRITES = WRITES
+
+    @classmethod
+    def setUpClass(cls):
+        root = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory())).resolve()
+        cls.folder = root / "files"
+        cls.folder.mkdir()
+        (cls.folder / "old.png").write_bytes(ImageFont.load_default(9).font_bytes)
+        shutil.copy(folder_paths.__file__, root)  # The double counts as distorch's own code in its usual place.
+        actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE]
+        setup = {
+            "root": str(root),
+            "path": [str(root), *sys.path],
+            "has_monitoring": cls.HAS_MONITORING,
+            "sources": [f"def run():\n{textwrap.indent(action, ' ')}" for action in actions],
+        }
+        command = [sys.executable, "-B", "-c", CHILD]
+        child = subprocess.run(command, input=json.dumps(setup), capture_output=True, text=True, check=False)
+        assert child.returncode == 0, child.stderr
+        cls.results = dict(zip(actions, json.loads(child.stdout), strict=True))
+
+    def test_each_look_at_a_file_is_a_read(self):
+        for actions, name in ((self.READS, "old.png"), (SEARCHES, "new.png")):
+            for action in actions:
+                with self.subTest(action):
+                    paths, denied = self.results[action]
+                    self.assertIn(str(self.folder / name), paths)
+                    self.assertEqual(denied, "")
+
+    def test_a_native_write_is_denied_and_named(self):
+        for action in self.WRITES:
+            with self.subTest(action):
+                self.assertRegex(self.results[action][1], rf"^tried to write {self.folder}/(old|new)\.png$")
+
+    def test_arrays_own_files_and_folders_keep_no_node_in_comfyui(self):
+        for action in HARMLESS:
+            with self.subTest(action):
+                paths, denied = self.results[action]
+                self.assertEqual(denied, "")
+                self.assertEqual([path for path in paths if os.path.isdir(path) and not path.endswith("/.")], [])
+
+
+class WithMonitoring(WithProfiler):
+    HAS_MONITORING = True
+    READS = READS + MONITORED_READS
+    WRITES = WRITES + MONITORED_WRITES
+
+    def test_a_denial_by_the_system_is_noticed_without_its_path(self):
+        self.assertEqual(self.results[HIDDEN_WRITE][1], "tried to access a file through the native function openat")
