@@ -32,7 +32,8 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     state.held = {}
     state.own_models = Loaded()
     state.workflows.reset()
-    state.origins.cached = {}
+    if not event.is_partial:
+        state.origins.cached = {}
     state.routing.loaded = {}
     state.backoffs.clear(Attempt.ADOPTION, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
     if (state.deferred_free is not None or state.latest is None) and not event.has_replaced_files:

@@ -218,15 +218,22 @@ def _entering(flight: _Flight | None) -> Iterator[None]:
         _own_flight.reset(token)
 
 
-def empty_cache(executor: Any) -> None:
-    """Does what POST /free does. Prompts in flight need their keys, and keep the outputs that they still use."""
-    if not executor.runs:
-        executor.reset()
-        return
-    caches = list(executor.caches.all)
+def evict(executor: Any, keeps_output: Callable[[Any], bool], keeps_instance: Callable[[Any], bool]) -> None:
+    """Removes outputs and node objects from the caches. keeps_output gets a key, and keeps_instance an object.
+
+    Prompts in flight keep their keys, and the outputs that they still use.
+    """
+    for cache in _list_with_subcaches(executor.caches.outputs):
+        cache.cache = {key: entry for key, entry in cache.cache.items() if keeps_output(key)}
+    for cache in _list_with_subcaches(executor.caches.objects):
+        cache.cache = {key: instance for key, instance in cache.cache.items() if keeps_instance(instance)}
+
+
+def _list_with_subcaches(root: Any) -> list[Any]:
+    caches = [root]
     for cache in caches:
-        cache.cache = {}
         caches += cache.subcaches.values()
+    return caches
 
 
 @contextlib.contextmanager

@@ -13,6 +13,7 @@ from ...prompts import graph
 from ..driver.guard import logging_errors
 from . import user_prompt
 from .adapter import Execution
+from .cache_sources import PromptSources
 from .turn import Turn
 
 NODE_LISTS = ("nodes", "executed", "current_outputs")  # the fields of the executor's messages that list node ids
@@ -26,6 +27,8 @@ class FollowedPrompt:
         self.call = call
         self.prompt = call.prompt  # The one that ComfyUI runs. It may be rewritten.
         self.turn: Turn | None = None  # Without it, ComfyUI runs the prompt as it would alone.
+        self.sources = PromptSources()
+        self.has_keys = False  # In ComfyUI's cache.
         self._on_switch = on_switch
         self._overlay: user_prompt.Overlay | None = None
 
@@ -67,6 +70,7 @@ class FollowedPrompt:
             with logging_errors():
                 self.turn.finish()
         send(self._hide_copies(data))
+        self.has_keys |= event == "execution_cached"
         if event == "execution_cached" and self.turn is not None:
             with logging_errors():
                 self.turn.begin()
@@ -74,6 +78,10 @@ class FollowedPrompt:
     def find_source(self, node: str) -> str:
         """Returns a node's id in the user's prompt. It differs for a copy with ComfyUI's loaders."""
         return self.prompt.keyed_as.get(node, node) if isinstance(self.prompt, graph.Rewritten) else node
+
+    def list_owners(self, node: str) -> list[str]:
+        """Returns a running node, or the nodes that may have expanded into it. Its id then begins with its parent's."""
+        return [each for each in (node, node.partition(".")[0]) if each in self.prompt][:1] or list(self.prompt)
 
     def _hide_copies(self, data: Any) -> Any:
         """Returns a message without the nodes that the user's prompt lacks."""

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import logging
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Protocol
 
 import execution
@@ -34,9 +34,10 @@ from ..outputs.tracer import IS_ANNOUNCED, Tracer
 from ..view import route_view
 from . import adapter, cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
 from .adapter import Execution
+from .cache_sources import CacheSources, Helper, OfferedFile, Source, list_computations
 from .followed_prompt import FollowedPrompt
 from .handover import Handover
-from .loaded_files import LoadedFiles
+from .loaded_files import LoadedFiles, identify_instance
 from .running import RunningPrompt
 from .smoke_test import SmokeTest
 from .substituter import Substituter
@@ -82,7 +83,9 @@ class Hooks:
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
         self._loaded = LoadedFiles()
-        self._may_have_old_outputs = False  # A prompt in flight writes its inputs back into an emptied cache.
+        self._sources = CacheSources()
+        # These are evicted again once no prompt is in flight, because such a prompt writes its inputs back.
+        self._outdated: set[Source] = set()
         self._cache: Any = lambda: None  # a weak reference; ComfyUI replaces it when the user frees memory
 
     @property
@@ -124,7 +127,9 @@ class Hooks:
                 return get_output_data(prompt_id, source, instance, inputs, *args, **kwargs)
 
             with logging_errors():
-                self._loaded.record(turn.running.item.prompt.get(source) if turn else None, input_data_all)
+                named = self._loaded.record(turn.running.item.prompt.get(source) if turn else None, input_data_all, obj)
+                if named and followed is not None and not (turn and turn.is_evaluating):
+                    followed.sources.add(followed.list_owners(unique_id), named)
             if followed is None or turn is None or turn.is_evaluating:
                 return await call(obj, input_data_all)
             supplied = list(map(offers.to_reference, turn.running.item.plan.missing_files))
@@ -170,26 +175,36 @@ class Hooks:
         return self._turn.explain_unused_file(name) if self._turn else ""
 
     def _follow_cache(self, executor: Any) -> None:
-        if self._may_have_old_outputs and not executor.runs:
-            self._empty_cache(executor)
-        elif executor.caches.outputs is not self._cache():
+        if executor.caches.outputs is not self._cache():
             self._forget_cache(executor)
+        elif not executor.runs:
+            if self._outdated:
+                self._evict(executor, ())
+            self._sources.keep_only(executor.caches.outputs.cache)
 
-    def _empty_cache(self, executor: Any, has_replaced_files: bool = False) -> None:
-        adapter.empty_cache(executor)
-        self._may_have_old_outputs = bool(executor.runs)
-        self._forget_cache(executor, has_replaced_files)
+    def _evict(self, executor: Any, sources: Iterable[Source], has_replaced_files: bool = False) -> None:
+        """Evicts the outputs that stem from some sources. Node objects stay, unless they have got one of its files."""
+        outdated = self._outdated.union(sources)
+        readers = self._loaded.forget(source for source in outdated if isinstance(source, files.Reference))
+        is_current = functools.partial(self._sources.is_current, outdated=outdated)
+        adapter.evict(executor, is_current, lambda instance: identify_instance(instance) not in readers)
+        self._outdated = outdated if executor.runs else set()
+        self._substituter.forget_outputs()
+        self.dispatcher.checks.reset()
+        self.dispatcher.post(events.CacheEmptied(has_replaced_files, is_partial=True))
 
-    def _forget_cache(self, executor: Any, has_replaced_files: bool = False) -> None:
-        """Forgets all that is known about ComfyUI's cache, which has been emptied."""
+    def _forget_cache(self, executor: Any) -> None:
+        """Forgets all that is known about ComfyUI's cache, which ComfyUI has replaced."""
         self._cache = weakref.ref(executor.caches.outputs)
         self._substituter = Substituter()
         self._loaded = LoadedFiles()
+        self._sources = CacheSources()
+        self._outdated = set()
         self.dispatcher.checks.reset()
-        self.dispatcher.post(events.CacheEmptied(has_replaced_files))
+        self.dispatcher.post(events.CacheEmptied())
 
     def _reload_replaced_files(self, executor: Any, item: Queued) -> bool:
-        """Empties ComfyUI's cache if it may hold other weights than another PC would load.
+        """Evicts the cached outputs that may hold other weights than another PC would load.
 
         Returns False if a file cannot be loaded now, so that the prompt must stay in ComfyUI.
         """
@@ -197,35 +212,40 @@ class Hooks:
             return True
         changes = self._loaded.find_changes({node: item.prompt[node] for node in item.plan.digests})
         if changes.replaced and not changes.unreadable:
-            self._empty_cache(executor, has_replaced_files=True)
+            self._evict(executor, changes.replaced, has_replaced_files=True)
         if note := changes.describe():
             self.dispatcher.post(events.Noted(note))
         return not changes.unreadable
 
     def _follow_offered_files(self, executor: Any, item: Queued) -> None:
-        """Empties ComfyUI's cache and ends all jobs if another PC's file has changed, because no key covers that."""
+        """Evicts the outputs of other PCs' files and ends all jobs if one has changed, because no key covers that."""
         offers.follow_files(item.plan)
         if endpoint_state.offered_files.take_replacement():
-            log.info("distorch: ComfyUI's cache is emptied, because a file has changed on another PC")
-            self._empty_cache(executor, has_replaced_files=True)
+            log.info("distorch: the nodes that use another PC's files run again, because a file has changed there")
+            self._evict(executor, [OfferedFile()], has_replaced_files=True)
 
-    def _note_helpers(self, running: RunningPrompt) -> None:
+    def _record_sources(self, followed: FollowedPrompt, running: RunningPrompt) -> None:
+        helpers = set(running.partners)
         if running.item.plan.mode is Mode.SHARED or running.is_rescued:
-            self._helpers.update(self.dispatcher.apply_exclusions().others)
-        self._helpers |= running.partners
+            helpers.update(self.dispatcher.apply_exclusions().others)
         if (replay := running.replay) is not None:
-            self._helpers.add(replay.job.gpu if replay.job else replay.gpu)
+            helpers.add(replay.job.gpu if replay.job else replay.gpu)
+        self._helpers |= helpers
+        remote = followed.turn.list_remote_nodes() if followed.turn else ()
+        followed.sources.add(remote, list(map(Helper, helpers)))
+        followed.sources.add_plan(followed.call.prompt, running.item.plan)
+        if followed.has_keys:
+            keys = followed.call.executor.caches.outputs.cache_key_set
+            self._sources.record(followed.prompt, followed.sources, keys.get_data_key)
 
     def _evict_excluded(self, executor: Any) -> None:
-        """Empties ComfyUI's cache if an excluded PC has contributed to it.
-
-        Any later node may then hold a wrong result.
-        """
-        helping_pcs = set(map(find_node, self._helpers))  # A replica's name does not always tell its device.
-        if excluded := [gpu for gpu in self.dispatcher.apply_exclusions().excluded if find_node(gpu) in helping_pcs]:
-            log.info("distorch: ComfyUI's cache is emptied, because it may hold results of %s", ", ".join(excluded))
-            self._empty_cache(executor)
-            self._helpers.clear()
+        """Evicts the outputs to which an excluded PC has contributed, because they may be wrong."""
+        excluded_pcs = set(map(find_node, self.dispatcher.apply_exclusions().excluded))
+        # A replica's name does not always tell its device.
+        if excluded := {gpu for gpu in self._helpers if find_node(gpu) in excluded_pcs}:
+            log.info("distorch: the results of %s are evicted from ComfyUI's cache", ", ".join(sorted(excluded)))
+            self._evict(executor, map(Helper, excluded))
+            self._helpers -= excluded
 
     def _begin(self, call: Execution) -> RunningPrompt:
         dispatcher = self.dispatcher
@@ -248,8 +268,8 @@ class Hooks:
         chosen = self.dispatcher.await_route(ask)
         assert isinstance(chosen, actions.RouteChosen)
         if chosen.discards_cache:
-            log.info("distorch: ComfyUI's cache is emptied, because it may hold this image from another GPU")
-            self._empty_cache(executor)
+            log.info("distorch: this prompt is computed again, because ComfyUI's cache may hold another GPU's result")
+            self._evict(executor, list_computations(item.plan).values())
         return chosen.route
 
     def _end(self, running: RunningPrompt, is_success: bool) -> None:
@@ -262,7 +282,6 @@ class Hooks:
             self._handover.give_to_agent()
         else:
             self.queues.end(running.times, is_success, waiting_ids | self._adapter.list_ids() - {running.item.id})
-        self._note_helpers(running)
 
     def _switch(self, followed: FollowedPrompt, is_active: bool) -> None:
         """Points the state of the whole process at a prompt, or at none."""
@@ -274,6 +293,9 @@ class Hooks:
             self._handover.end_prompt()
 
     def _suspend_or_resume(self, followed: FollowedPrompt, is_active: bool) -> None:
+        if not is_active and followed.turn is not None:  # Another prompt may now build on this one's outputs.
+            with logging_errors():
+                self._record_sources(followed, followed.turn.running)
         self._switch(followed, is_active)
         self.dispatcher.post(events.PromptResumed(followed.call.id) if is_active else events.PromptSuspended())
 
@@ -297,8 +319,8 @@ class Hooks:
             self._switch(followed, True)
             late.clear_texts()
             if executor.cache_type != execution.CacheType.NONE:
-                self._evict_excluded(executor)
                 self._follow_cache(executor)
+                self._evict_excluded(executor)
                 running = self._begin(call)
                 self.dispatcher.vacate_claimed_gpus(running.item)
                 has_current_files = self._reload_replaced_files(executor, running.item)
@@ -322,3 +344,4 @@ class Hooks:
             with logging_errors():
                 if running is not None:
                     self._end(running, call.is_success)
+                    self._record_sources(followed, running)

@@ -4,13 +4,14 @@
 """Notices a file that was replaced after ComfyUI had loaded it. Only the execution thread uses it.
 
 ComfyUI's cache keeps the old weights, and another PC would load the new ones. So before a prompt that another PC may
-compute, ComfyUI's cache is emptied, and both PCs load the new file. Keeping the old weights instead is not always
-possible, because ComfyUI may have loaded a file only for prompts that another PC has computed.
+compute, that file's nodes are evicted from ComfyUI's cache, and both PCs load the new file. Keeping the old weights
+instead is not always possible, because ComfyUI may have loaded a file only for prompts that another PC has computed.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from ... import same
@@ -21,9 +22,9 @@ from ..driver.planning.files import Reference, Stamps
 
 
 class Changes(NamedTuple):
-    """The names of the replaced files of one prompt."""
+    """The replaced files of one prompt."""
 
-    replaced: list[str]
+    replaced: list[Reference]
     unreadable: list[str]  # They are missing or still being written, so only ComfyUI's cache can run the prompt.
 
     def describe(self) -> str:
@@ -34,7 +35,8 @@ class Changes(NamedTuple):
                 "because that file is now missing or incomplete"
             )
         if self.replaced:
-            return f"all PCs load this workflow's models again, because {_join(self.replaced)} changed on the disk"
+            names = _join([reference.name for reference in self.replaced])
+            return f"all PCs load this workflow's models again, because {names} changed on the disk"
         return ""
 
 
@@ -44,18 +46,32 @@ class LoadedFiles:
     def __init__(self) -> None:
         self._stamps: dict[Reference, Stamps] = {}
         self._computed: set[Reference] = set()  # Their names were outputs of nodes, so any prompt may use them.
+        # The id and the class of each node object that has got a file's name. A reference would keep its tensors alive.
+        self._readers: dict[Reference, set[tuple[int, type]]] = {}
 
-    def record(self, node: graph.Node | None, inputs: dict[str, Any]) -> None:
-        """Records the files in the inputs of a node that is about to run. node is None if it is not in the prompt.
+    def record(self, node: graph.Node | None, inputs: dict[str, Any], instance: object = None) -> set[Reference]:
+        """Records and returns the files in the inputs of a node that is about to run. node is None outside the prompt.
 
         The first stamp stays, because a node such as ComfyUI's LoRA loader keeps a file's tensors on its instance.
         """
         constants = files.list_references(node["inputs"].values()) if node else set()
-        for reference in files.list_references(inputs.values()):
+        references = files.list_references(inputs.values())
+        for reference in references:
+            self._readers.setdefault(reference, set()).add(identify_instance(instance))
             if reference not in self._stamps:
                 self._stamps[reference] = files.stamp_reference(reference)
             if reference not in constants:
                 self._computed.add(reference)
+        return references
+
+    def forget(self, references: Iterable[Reference]) -> set[tuple[int, type]]:
+        """Forgets files whose outputs are evicted. Returns the node objects that may still hold their tensors."""
+        readers = set()
+        for reference in references:
+            self._stamps.pop(reference, None)
+            self._computed.discard(reference)
+            readers |= self._readers.pop(reference, set())
+        return readers
 
     def find_changes(self, prompt: graph.Prompt) -> Changes:
         named = files.list_references(value for node in prompt.values() for value in node["inputs"].values())
@@ -72,10 +88,14 @@ class LoadedFiles:
             written = [path for path in stamps if stamps[path] != before.get(path)]
             models = [path for path in written if files.MODEL_FILE.fullmatch(os.path.basename(path))]
             if not is_missing and all(map(same.is_complete, models)):
-                changes.replaced.append(reference.name)
+                changes.replaced.append(reference)
             elif reference in named or not is_missing:
                 changes.unreadable.append(reference.name)
         return changes
+
+
+def identify_instance(instance: object) -> tuple[int, type]:
+    return id(instance), type(instance)
 
 
 def _join(names: list[str]) -> str:

@@ -32,6 +32,12 @@ class Substituter:
         """plan is that of the prompt's job, if it has one."""
         return substitution.substitute(item.prompt, plan, placement, self._cached, self._generation)
 
+    def forget_outputs(self) -> None:
+        """Is called after some outputs were evicted. The keys of the remaining ones must keep their meaning."""
+        self._cached = set()
+        self._keys = {}
+        self._workflows = {}
+
     def has_models(self, plan: Plan) -> bool:
         """Returns whether the cache has kept a plan's models from an earlier prompt."""
         return plan.files in self._workflows

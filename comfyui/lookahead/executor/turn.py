@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
 
 import comfy.model_management
@@ -111,6 +111,15 @@ class Turn(progress.ProgressHandler):
             return Placement(route.gpu, (), frozenset())
         has_fallen_back = self._fallback is not None and bool(self._fallback.reason)
         return None if self._substitution is None or has_fallen_back else self._substitution.placement
+
+    def list_remote_nodes(self) -> Collection[str]:
+        """Returns the nodes whose results another GPU may have computed, wholly or in part."""
+        if self._running.is_rescued:
+            return self._item.prompt.keys()
+        if self._substitution is None:
+            return self._shared.keys()
+        placement = self._substitution.placement
+        return placement.adoptable if placement.keeps_loaders else placement.on_cluster
 
     @property
     def _held(self) -> Mapping[str, Held]:

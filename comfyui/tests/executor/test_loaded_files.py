@@ -39,6 +39,10 @@ class Stamps(unittest.TestCase):
         self.loaded.record(node("Any", **inputs), {name: [value] for name, value in inputs.items()})
         return {"1": node("Any", **inputs)}
 
+    def name_changes(self, prompt):
+        replaced, unreadable = self.loaded.find_changes(prompt)
+        return [reference.name for reference in replaced], unreadable
+
     def test_each_way_to_name_a_file(self):
         for file, value in (
             ("checkpoints/anime/a.safetensors", "anime/a.safetensors"),
@@ -58,7 +62,7 @@ class Stamps(unittest.TestCase):
         self.write("loras/a.safetensors")
         self.loaded.record(node("Stack", stack=["2", 0]), {"stack": [[("a.safetensors", 1.0)]]})
         path = self.write("loras/a.safetensors", 1.0)
-        self.assertEqual(self.loaded.find_changes({}), (["a.safetensors"], []))
+        self.assertEqual(self.name_changes({}), (["a.safetensors"], []))
         path.unlink()
         self.assertEqual(self.loaded.find_changes({}), ([], []))
 
@@ -74,7 +78,7 @@ class Stamps(unittest.TestCase):
         self.run_node(lora_name="a.safetensors", strength=1.0)
         self.write("loras/a.safetensors", 1.0)
         prompt = self.run_node(lora_name="a.safetensors", strength=0.5)
-        self.assertEqual(self.loaded.find_changes(prompt).replaced, ["a.safetensors"])
+        self.assertEqual(self.name_changes(prompt)[0], ["a.safetensors"])
 
     def test_copy_with_the_same_size_and_time(self):
         path = self.write("vae/a.safetensors")
@@ -82,14 +86,14 @@ class Stamps(unittest.TestCase):
         first_id = same.identity(str(path))
         prompt = self.run_node(vae_name=path.name)
         os.utime(self.write("vae/a.safetensors", 1.0), ns=(status.st_atime_ns, status.st_mtime_ns))
-        self.assertEqual(self.loaded.find_changes(prompt).replaced, [path.name])
+        self.assertEqual(self.name_changes(prompt)[0], [path.name])
         self.assertNotEqual(same.identity(str(path)), first_id)
 
     def test_embedding_that_appears_or_disappears(self):
         path = self.write("embeddings/old.safetensors")
         prompt = self.run_node(text="embedding:old embedding:new")
         path.rename(path.with_stem("new"))
-        self.assertEqual(self.loaded.find_changes(prompt), (["new", "old"], []))
+        self.assertEqual(self.name_changes(prompt), (["new", "old"], []))
 
     def test_missing_or_incomplete_file_cannot_be_loaded(self):
         path = self.write("vae/a.safetensors")
@@ -150,6 +154,19 @@ class ReplacedFiles(Scene):
         self.addCleanup(self.rig.run_queue, self.make_prompts(1))
         self.addCleanup(workflows.write_lora, path)
         self.assert_new_version_on_both_pcs(old)
+
+    def test_only_the_files_nodes_run_again_and_other_node_objects_stay(self):
+        def run():
+            (prompt,) = self.make_prompts(1)
+            return self.comfyui.run({**prompt, "counter": node("Counter", tag=prompt["sampler"]["inputs"]["tag"])})
+
+        (before,) = run().select("count")
+        os.utime(self.rig.models / "loras" / LORA, (1, 1))
+        result = run()
+        self.assertIn(RELOADED, self.read_log())
+        self.assertEqual([event["count"] for event in result.select("count")], [before["count"] + 1])
+        self.assertIn("LoraLoaderModelOnly", result.classes)
+        self.assertEqual((result.select("load"), result.select("encoding")), ([], []))
 
     def test_file_that_is_being_written_keeps_the_prompt_in_comfyui(self):
         old = self.comfyui.run(*self.make_prompts(1))

@@ -67,6 +67,20 @@ class FickleText(Text):
         return super().run(text + " in a child" * (script.name_process() == "child"))
 
 
+class Counter(nodes.Node):
+    """Counts its runs in its object, as a node that numbers files does."""
+
+    INPUTS = {"tag": "INT"}
+    RETURN_TYPES = ()
+    OUTPUT_NODE = True
+    count = 0
+
+    def run(self, tag):
+        self.count += 1
+        script.record("count", count=self.count)
+        return ()
+
+
 class FickleNumber(nodes.Node):
     RETURN_TYPES = ("FLOAT",)
 

@@ -1,0 +1,106 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Records the sources of each output in ComfyUI's cache, so that only the outputs of an outdated source are evicted.
+
+A source is a file, a GPU or a node. An output has the sources of its node and of all that node's ancestors. ComfyUI's
+keys are opaque, and cover neither the content of a file nor the GPU that has computed a result.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from ...prompts import graph
+from ...prompts.plan import Plan
+from ..driver.planning import files, offers
+
+
+@dataclasses.dataclass(frozen=True)
+class Helper:
+    """Another GPU that may have computed an output."""
+
+    gpu: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Computation:
+    """A node whose result depends on the rounding of the GPU that computes it."""
+
+    digest: str  # See Plan.digests.
+
+
+@dataclasses.dataclass(frozen=True)
+class OfferedFile:
+    """Any file that only another PC has."""
+
+
+Source = files.Reference | Helper | Computation | OfferedFile
+
+
+def list_computations(plan: Plan) -> dict[str, Computation]:
+    """Returns the nodes of a plan that compute with a model or may be costly. Loaders and LoRAs are not among them."""
+    found = {}
+    for each in filter(None, (plan, plan.output_plan)):
+        holders = {node for node, _ in each.objects}
+        linked = {node: graph.links(value).values() for node, value in each.child_prompt.items()}
+        users = {node for node, links in linked.items() if not each.objects.isdisjoint(links)}
+        computing = (users - holders) | each.sampled | each.adoptable
+        found.update({node: Computation(each.digests[node]) for node in computing & each.digests.keys()})
+    return found
+
+
+class PromptSources:
+    """Collects the sources of the nodes of one prompt while it runs."""
+
+    def __init__(self) -> None:
+        self._own: dict[str, set[Source]] = collections.defaultdict(set)  # By node, without its ancestors' sources.
+
+    def add(self, nodes: Iterable[str], sources: Collection[Source]) -> None:
+        for node in nodes:
+            self._own[node].update(sources)
+
+    def add_plan(self, prompt: graph.Prompt, plan: Plan) -> None:
+        """prompt is the user's."""
+        missing = set(map(offers.to_reference, plan.missing_files))
+        for node, value in prompt.items():
+            references = files.list_references(value["inputs"].values())
+            self._own[node].update(references, [OfferedFile()] if references & missing else [])
+        if plan.output_plan is not None:
+            self.add(plan.output_plan.missing_loaders, [OfferedFile()])
+        for node, computation in list_computations(plan).items():
+            self._own[node].add(computation)
+
+    def find(self, node: str) -> set[Source]:
+        return self._own.get(node, set())
+
+
+class CacheSources:
+    """Only ComfyUI's execution thread uses it."""
+
+    def __init__(self) -> None:
+        self._sources: dict[Any, frozenset[Source]] = {}  # By the keys of ComfyUI's cache.
+
+    def record(self, prompt: graph.Prompt, own: PromptSources, find_key: Callable[[str], Any]) -> None:
+        """Is called after a prompt. prompt is the one that has run, which may be rewritten."""
+        keyed_as = prompt.keyed_as if isinstance(prompt, graph.Rewritten) else {}
+        placeholders = prompt.cache_keys if isinstance(prompt, graph.Rewritten) else {}
+        found: dict[str, frozenset[Source]] = {}
+        for node in graph.ancestors(prompt, prompt.keys() - placeholders.keys(), lambda node: node not in prompt):
+            if node not in prompt:  # ComfyUI accepts a broken link in a node that no output needs.
+                continue
+            key = find_key(node)
+            inherited = (found.get(source, frozenset()) for source, _ in graph.links(prompt[node]).values())
+            known = self._sources.get(key, frozenset())
+            found[node] = known.union(own.find(node), own.find(keyed_as.get(node, node)), *inherited)
+            self._sources[key] = found[node]
+
+    def keep_only(self, keys: Iterable[Any]) -> None:
+        self._sources = {key: self._sources[key] for key in keys if key in self._sources}
+
+    def is_current(self, key: Any, outdated: Collection[Source]) -> bool:
+        """Returns False for an unknown key too, such as that of a prompt in flight or of an expanded node."""
+        return key in self._sources and self._sources[key].isdisjoint(outdated)
