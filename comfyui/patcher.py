@@ -84,9 +84,7 @@ class RemotePatcher(ClusterPatcher):
         reasons += [f"another pack's {name}" for name in merge_code.find_foreign(self, hooks)]
         if len(self._fixed_loras) > lora.MAX_LORAS:
             reasons.append(f"more than {lora.MAX_LORAS} LoRAs")
-        if self.forms.replaces_loader:
-            reasons += lora.find_order_dependence(self.distorch_loras)
-        return reasons
+        return reasons + lora.find_order_dependence(self.distorch_loras)
 
     def find_hook_loras(self) -> HookLoras:
         """Returns the registered weight hooks in the form that hand-written graphs take."""
@@ -312,8 +310,6 @@ def sample_hand_written(guider, sample, headers: dict, video: causal.Video | Non
     remote = patcher.remote
     run, outer = Run(least(guider.conds), headers), remote.run
     remote.run, run.video = run, video
-    for patch in lora.find_order_dependence(patcher.distorch_loras):
-        run.notices.append(f"{patch} changes the checkpoint's weight alone, so the image differs from a local MODEL's")
     try:
         with patcher.forms.using(forms.HAND_WRITTEN), recording_state.downloads.forbidden():
             return sample_and_report(sample, run, remote.target, patcher.load_device, "hand-written graph")

@@ -53,8 +53,7 @@ class Formulas(test_recorded.WithBothForms):
     def assert_hand_written(self, model) -> None:
         self.assertEqual(refuse.in_patcher(model), [])
 
-    def test_order_of_patches_counts_for_a_replaced_loader(self):
-        self.model.forms.replaces_loader = True
+    def test_order_of_patches_counts(self):
         plain = {QKV: LoRAAdapter(*pair(1))}
         self.assert_reason(self.add(plain, {QKV: make_dora()}), "a DoRA after another patch of double_blocks.0.img")
         self.assert_reason(self.add(plain, {(QKV, (0, H, H)): make_dora(H)}), "a DoRA after")
@@ -65,11 +64,11 @@ class Formulas(test_recorded.WithBothForms):
         self.assert_hand_written(self.add({QKV: make_dora()}, plain, plain))
         self.assert_hand_written(self.add({(QKV, (0, 0, H)): make_dora(H), (QKV, (0, H, H)): make_dora(H)}))
 
-    def test_own_loader_keeps_its_graph_and_reports_the_difference(self):
-        with mock.patch("comfyui.late.show") as show:
+    def test_own_loader_records_a_dora_after_another_lora(self):
+        with self.assertLogs("distorch", "INFO") as logs:
             self.sample(self.add({QKV: LoRAAdapter(*pair(1))}, {QKV: make_dora()}), steps=1)
-        self.assertEqual(len(self.server.forwards), 1)
-        self.assertRegex(show.call_args_list[0].args[0], "a DoRA after .* differs from a local MODEL's")
+        self.assertEqual(self.server.forwards, [])
+        self.assertIn("recorded graph, because of a DoRA after another patch", "\n".join(logs.output))
 
     def test_replaced_loaders_mark_their_models(self):
         self.assertFalse(self.model.forms.replaces_loader)
