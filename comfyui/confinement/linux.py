@@ -18,7 +18,9 @@ import socket
 import stat
 import struct
 import sys
-from collections.abc import Mapping, Sequence
+import tempfile
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 # Patterns of the device files that stay writable. /dev/dxg is the GPU on WSL.
@@ -109,9 +111,11 @@ def _restrict_files(writable: Sequence[str], abi: int) -> None:
     rules = {SHARED_MEMORY: write | MAKE_REGULAR_FILE | REMOVE_FILE, THREADS: write}
     rules.update(dict.fromkeys(writable, handled))
     rules.update((device, write) for pattern in DEVICES for device in glob.glob(pattern))
+    usable = list(filter(_can_write, writable))
+    for folder in usable:
+        _keep_open(folder)
     if (ruleset := _build_ruleset(handled, rules)) >= 0:
-        _enforce(ruleset)
-        os.close(ruleset)
+        _enforce_after_trial(ruleset, lambda: all(map(_can_write, usable)))
 
 
 def has_landlock() -> bool:
@@ -121,20 +125,38 @@ def has_landlock() -> bool:
 def restrict_reads(handled: int, rules: Mapping[str, int], required: Sequence[str]) -> bool:
     """Denies the handled rights outside the rules' paths, to the calling thread and to those that it starts later.
 
-    Returns False, and denies nothing, if one of the required files would no longer open. A thread tries that first,
-    because Landlock cannot be undone, and its rules have no effect on some network file systems.
+    Returns False, and denies nothing, if one of the required files would no longer open.
     """
     refer = REFER if _query_landlock_abi() >= 2 else 0  # A ruleset denies moves between folders by default.
     ruleset = _build_ruleset(handled | refer, {**rules, os.sep: rules.get(os.sep, 0) | refer})
     if ruleset < 0:
         return False
     opening = list(filter(can_open, required))
+    return _enforce_after_trial(ruleset, lambda: all(map(can_open, opening)))
+
+
+def _enforce_after_trial(ruleset: int, is_usable: Callable[[], bool]) -> bool:
+    """Enforces a ruleset if is_usable passes under it, and closes it.
+
+    A thread tries it first, because Landlock cannot be undone, and its rules fail on some network file systems.
+    """
     try:
         with concurrent.futures.ThreadPoolExecutor(1) as trial:
-            has_passed = trial.submit(lambda: _enforce(ruleset) and all(map(can_open, opening))).result()
+            task = f"{THREADS}/{trial.submit(threading.get_native_id).result()}"
+            has_passed = trial.submit(lambda: _enforce(ruleset) and is_usable()).result()
+        while os.path.exists(task):  # Python joins a thread before it has ended, and restrict_process counts threads.
+            os.sched_yield()
         return has_passed and _enforce(ruleset)
     finally:
         os.close(ruleset)
+
+
+def _can_write(folder: str) -> bool:
+    try:
+        with tempfile.NamedTemporaryFile(dir=folder):
+            return True
+    except OSError:
+        return False
 
 
 def can_open(path: str) -> bool:
@@ -168,7 +190,7 @@ def _build_ruleset(handled: int, rules: Mapping[str, int]) -> int:
 
 @functools.cache
 def _keep_open(path: str) -> int:
-    """A rule names an inode, and procfs replaces one that is not open."""
+    """A rule names an inode, and procfs and 9p replace one that is not open. WSL's Windows drives use 9p."""
     return os.open(path, os.O_PATH)
 
 

@@ -81,6 +81,15 @@ class Copies(PC):
         self.assertTrue(self.load(3, loaded=False))
         self.assertEqual(self.copies, 2 * GIB)
 
+    def test_a_models_cache_follows_comfyuis_rule_or_ends_the_job(self):
+        self.patch(ensure_pin_budget=lambda size, **_: size <= self.available)
+        weight_copies.CopyLimit().set_growth(0)
+        for module in ("comfy.ldm.qwen_image21.model", "comfy.model_base"):
+            names = {"__name__": module, "management": comfy.model_management}
+            ask = eval("lambda size: management.ensure_pin_budget(size, evict_active=False)", names)
+            self.assertTrue(ask(GIB))
+            self.assertRaisesRegex(RuntimeError, "RAM for the model's cache", ask, 31 * GIB)
+
     def test_windows_pins_less_than_half_before_comfyui_has_unpinned_a_share(self):
         self.patch(TOTAL_PINNED_MEMORY=16 * GIB, MAX_PINNED_MEMORY=8 * GIB)
         with mock.patch.object(sys, "platform", "win32"):
@@ -185,3 +194,11 @@ class NoiseBuffer(unittest.TestCase):
         other.start()
         other.join()
         self.assertEqual(self.drawn, [])
+
+
+class Container(PC):
+    def test_its_limit_counts_although_the_host_has_free_ram(self):
+        limits = {"virtual_memory_total": lambda: 8 * GIB, "virtual_memory_available": lambda: GIB}
+        with mock.patch.multiple("comfy.system_memory", **limits):
+            self.assertIn("needs 2", memory.Budget().find_ram_shortage())
+            self.assertEqual(weight_copies.measure_spare_ram(), -2 * GIB)

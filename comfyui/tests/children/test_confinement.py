@@ -249,6 +249,12 @@ class HarmlessActions(Case):
         ]
         self.assert_works(actions)
 
+    def test_comfy_kitchen_extends_a_copy_of_comfyuis_tuning(self):
+        (self.outside / "sm_89.json").write_text("tuned")
+        table = "pathlib.Path(os.environ['COMFY_KITCHEN_ADAPTER_TUNE_CACHE'], 'sm_89.json')"
+        actions = [f"assert {table}.read_text() == 'tuned'", f"{table}.write_text('extended')"]
+        self.assert_works(actions, "os.environ['COMFY_KITCHEN_ADAPTER_TUNE_CACHE'] = outside")
+
     def test_probes_of_the_standard_library_end_no_job(self):
         actions = [
             "platform.platform()",
@@ -328,6 +334,16 @@ if LINUX:
     class Linux(Case):
         def test_kernel_without_landlock(self):
             self.assertEqual(self.assert_gaps_are_true("confinement.linux._query_landlock_abi = lambda: -1"), ["write"])
+
+        def test_the_writable_folder_stays_open_because_9p_would_replace_its_inode(self):
+            self.assert_works(["assert work in map(os.path.realpath, pathlib.Path('/proc/self/fd').iterdir())"])
+
+        def test_rules_without_effect_on_the_writable_folder_are_a_gap(self):
+            before = """
+                build = confinement.linux._build_ruleset
+                confinement.linux._build_ruleset = lambda handled, rules: build(handled, {})
+            """
+            self.assertEqual(self.assert_works(["open(inside, 'w').close()"], before), ["write"])
 
         def test_unknown_architecture(self):
             gaps = self.assert_gaps_are_true("platform.machine = lambda: 'riscv64'")

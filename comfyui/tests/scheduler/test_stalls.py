@@ -325,3 +325,9 @@ class CPUTime(unittest.TestCase):
         child = types.SimpleNamespace(pid=1, has_job=True, _next_listing=0.0)
         with mock.patch("psutil.Process.children", return_value=[compiler]):
             self.assertEqual(process.Child.read_cpu_seconds(child), 4.0)
+
+    def test_a_starting_child_behind_a_launcher_is_active(self):
+        python = types.SimpleNamespace(cpu_times=lambda: types.SimpleNamespace(user=3.0, system=1.0))
+        child = types.SimpleNamespace(pid=1, has_job=False, _is_starting=True, _next_listing=0, _descendant_seconds=0)
+        with mock.patch("psutil.Process.children", return_value=[python]):
+            self.assertEqual(process.Child.read_cpu_seconds(child), 4.0)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import comfy.model_management
+import comfy.system_memory
 import psutil
 import torch
 
@@ -105,8 +106,8 @@ def measure_result_ram() -> int:
 
 
 def measure_available_ram() -> int:
-    """Returns the free RAM, without the part that exceeds Windows' commit limit."""
-    return int(min(psutil.virtual_memory().available, commit_limit.read_free_bytes()))
+    """Returns the free RAM, without the part that exceeds a container's limit or Windows' commit limit."""
+    return int(min(comfy.system_memory.virtual_memory_available(), commit_limit.read_free_bytes()))
 
 
 def identify_gpu_model() -> str:

@@ -15,7 +15,7 @@ import sys
 from typing import Any
 
 import comfy.model_management
-import psutil
+import comfy.system_memory
 
 from ....host import commit_limit
 
@@ -25,6 +25,7 @@ MIN_HEADROOM_BYTES = 2 << 30
 MAX_HEADROOM_BYTES = 10 << 30
 MARGIN_BYTES = 1 << 30  # It is more than ComfyUI evicts beyond its headroom.
 WINDOWS_PINNED_SHARE = 0.48  # Windows pins at most half of the RAM.
+MODEL_MODULES = ("comfy.ldm.", "comfy.model_base")
 
 
 def measure_own_copies() -> int:
@@ -38,10 +39,11 @@ def measure_spare_ram(gpu_bytes: int = 0) -> int:
 
     gpu_bytes are about to be allocated on a GPU, and count against Windows' commit limit.
     """
-    ram = psutil.virtual_memory()
-    default_headroom = min(max(HEADROOM_SHARE * ram.total, MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
+    total_bytes = comfy.system_memory.virtual_memory_total()  # Both figures respect a container's limit.
+    available_bytes = comfy.system_memory.virtual_memory_available()
+    default_headroom = min(max(HEADROOM_SHARE * total_bytes, MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
     headroom = max(default_headroom, getattr(sys.modules.get("comfy.memory_management"), "RAM_CACHE_HEADROOM", 0))
-    return int(min(ram.available - headroom, commit_limit.read_free_bytes() - gpu_bytes) - MARGIN_BYTES)
+    return int(min(available_bytes - headroom, commit_limit.read_free_bytes() - gpu_bytes) - MARGIN_BYTES)
 
 
 def count_allowed_growth(file_bytes: int, has_new_files: bool, direct_children: int) -> int:
@@ -54,7 +56,8 @@ def count_allowed_growth(file_bytes: int, has_new_files: bool, direct_children: 
     pinned_bytes = getattr(comfy.model_management, "TOTAL_PINNED_MEMORY", 0)
     if sys.platform == "win32" and pinned_bytes > getattr(comfy.model_management, "MAX_PINNED_MEMORY", 0) > 0:
         # ComfyUI has yet to unpin the children's shares.
-        spare_bytes = min(spare_bytes, int(WINDOWS_PINNED_SHARE * psutil.virtual_memory().total) - pinned_bytes)
+        pinnable_bytes = int(WINDOWS_PINNED_SHARE * comfy.system_memory.virtual_memory_total())
+        spare_bytes = min(spare_bytes, pinnable_bytes - pinned_bytes)
     return spare_bytes // max(1, direct_children)
 
 
@@ -75,7 +78,15 @@ class CopyLimit:
             self._free(-growth_bytes)
 
     def _admit(self, size: int, *args: Any, **kwargs: Any) -> Any:
-        """Returns whether a weight gets a copy. Only an offloaded weight evicts others, because each step reads it."""
+        """Returns whether a weight gets a copy. Only an offloaded weight evicts others, because each step reads it.
+
+        A model's own code asks for the RAM of a cache, as Qwen-Image 2.1 does, and rounds differently without it. So
+        only ComfyUI's rule applies to that request, and a refusal ends the job.
+        """
+        if str(sys._getframe(1).f_globals.get("__name__")).startswith(MODEL_MODULES):
+            if not self._ensure_budget(size, *args, **kwargs):
+                raise RuntimeError("that GPU's PC lacks the RAM for the model's cache, without which the image differs")
+            return True
         excess_bytes = measure_own_copies() + size - self._max_bytes
         if excess_bytes > 0 and (kwargs.get("loaded") or not self._free or self._free(excess_bytes) < excess_bytes):
             return False

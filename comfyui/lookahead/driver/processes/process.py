@@ -45,7 +45,7 @@ NO_COMPILERS = {"TORCH_DISABLE_NATIVE_JIT": "1"}
 MAX_OUTPUT_LINES = 200
 MAX_LINE_BYTES = 1000
 POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
-LISTING_SECONDS = 10.0  # Finding a child's compilers reads all processes of the PC, so it is done only this often.
+LISTING_SECONDS = 10.0  # Finding a child's descendants reads all processes of the PC, so it is done only this often.
 COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -76,7 +76,8 @@ class Child:
         self.start_time = time.monotonic()
         self.has_job = False  # The receiver of its messages clears it.
         self.awaits_comfyui = False
-        self._compiler_seconds = 0.0
+        self._is_starting = True
+        self._descendant_seconds = 0.0
         self._next_listing = 0.0
         self._on_message = on_message
         self._on_exit = on_exit
@@ -105,13 +106,17 @@ class Child:
         return bool(self._open_requests) or time.monotonic() - self._last_reply < POLL_SECONDS
 
     def read_cpu_seconds(self) -> float | None:
-        """Returns the CPU time of the child and of its compilers, or None if it cannot be read."""
+        """Returns the CPU time of the child and of its descendants, or None if it cannot be read.
+
+        Those are its compilers. In a virtual environment on Windows, the started program is only a launcher, and the
+        child's Python is a descendant too.
+        """
         try:
             process = psutil.Process(self.pid)
-            if self.has_job and time.monotonic() >= self._next_listing:
+            if (self.has_job or self._is_starting) and time.monotonic() >= self._next_listing:
                 self._next_listing = time.monotonic() + LISTING_SECONDS
-                self._compiler_seconds = sum(map(_read_cpu_seconds, process.children(recursive=True)))
-            return _read_cpu_seconds(process) + self._compiler_seconds
+                self._descendant_seconds = sum(map(_read_cpu_seconds, process.children(recursive=True)))
+            return _read_cpu_seconds(process) + self._descendant_seconds
         except psutil.Error:  # One of them has ended.
             return None
 
@@ -146,7 +151,9 @@ class Child:
         self.send(message, payload)
 
     def _pass_on(self, message: messages.FromChild, payload: bytes) -> None:
-        if message["type"] == "request":
+        if message["type"] == "ready":
+            self._is_starting = False
+        elif message["type"] == "request":
             self._open_requests.add(message["call"])
         elif message["type"] in ("draw", "rows"):
             self.awaits_comfyui = True
