@@ -10,6 +10,7 @@ its first argument (sys.monitoring). Older versions report only the calls of bui
 
 from __future__ import annotations
 
+import _ctypes
 import collections
 import contextlib
 import ctypes
@@ -227,7 +228,7 @@ def classify(callee: Any) -> tuple[Callee, str]:
         return Callee.STATUS, name
     if package in ARRAY_LIBRARIES:
         return Callee.OTHER, name
-    is_foreign = issubclass(kind, ctypes._CFuncPtr) or not _is_standard(package)
+    is_foreign = issubclass(kind, _ctypes.CFuncPtr) or not _is_standard(package)
     return Callee.NATIVE if is_foreign else Callee.STANDARD, name
 
 

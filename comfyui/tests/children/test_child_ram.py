@@ -82,11 +82,13 @@ class Copies(PC):
         self.assertEqual(self.copies, 2 * GIB)
 
     def test_a_models_cache_follows_comfyuis_rule_or_ends_the_job(self):
+        def ask_for_cache(size):
+            return comfy.model_management.ensure_pin_budget(size, evict_active=False)
+
         self.patch(ensure_pin_budget=lambda size, **_: size <= self.available)
         weight_copies.CopyLimit().set_growth(0)
         for module in ("comfy.ldm.qwen_image21.model", "comfy.model_base"):
-            names = {"__name__": module, "management": comfy.model_management}
-            ask = eval("lambda size: management.ensure_pin_budget(size, evict_active=False)", names)
+            ask = types.FunctionType(ask_for_cache.__code__, {"__name__": module, "comfy": comfy})
             self.assertTrue(ask(GIB))
             self.assertRaisesRegex(RuntimeError, "RAM for the model's cache", ask, 31 * GIB)
 
