@@ -10,7 +10,6 @@ its first argument (sys.monitoring). Older versions report only the calls of bui
 
 from __future__ import annotations
 
-import _ctypes
 import collections
 import contextlib
 import ctypes
@@ -228,8 +227,8 @@ def classify(callee: Any) -> tuple[Callee, str]:
         return Callee.STATUS, name
     if package in ARRAY_LIBRARIES:
         return Callee.OTHER, name
-    is_foreign = issubclass(kind, _ctypes.CFuncPtr) or not _is_standard(package)
-    return Callee.NATIVE if is_foreign else Callee.STANDARD, name
+    is_from_ctypes = any(base.__name__ == "CFuncPtr" for base in kind.__mro__)
+    return Callee.NATIVE if is_from_ctypes or not _is_standard(package) else Callee.STANDARD, name
 
 
 def _find_module(callee: Any) -> object:

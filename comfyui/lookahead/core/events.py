@@ -322,7 +322,7 @@ class DemoModelNotReleased(Event):
 @dataclass(frozen=True)
 class CacheEmptied(Event):
     has_replaced_files: bool = False  # If so, all jobs are outdated.
-    is_partial: bool = False  # Only outdated outputs were evicted, so the cache may still have earlier samplings.
+    is_partial: bool = False  # Only outdated outputs were evicted, so ComfyUI keeps other models and samplings.
 
 
 @dataclass(frozen=True)

@@ -30,9 +30,9 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     The first prompt also finds an empty cache, but the children may have loaded its models already.
     """
     state.held = {}
-    state.own_models = Loaded()
     state.workflows.reset()
     if not event.is_partial:
+        state.own_models = Loaded()
         state.origins.cached = {}
     state.routing.loaded = {}
     state.backoffs.clear(Attempt.ADOPTION, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.

@@ -224,9 +224,9 @@ def evict(executor: Any, keeps_output: Callable[[Any], bool], keeps_instance: Ca
     Prompts in flight keep their keys, and the outputs that they still use.
     """
     for cache in _list_with_subcaches(executor.caches.outputs):
-        cache.cache = {key: entry for key, entry in cache.cache.items() if keeps_output(key)}
+        cache.cache = {key: cache.cache[key] for key in cache.cache if keeps_output(key)}
     for cache in _list_with_subcaches(executor.caches.objects):
-        cache.cache = {key: instance for key, instance in cache.cache.items() if keeps_instance(instance)}
+        cache.cache = {key: cache.cache[key] for key in cache.cache if keeps_instance(cache.cache[key])}
 
 
 def _list_with_subcaches(root: Any) -> list[Any]:
