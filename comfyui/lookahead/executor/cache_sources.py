@@ -87,9 +87,9 @@ class CacheSources:
     def record(self, prompt: graph.Prompt, own: PromptSources, find_key: Callable[[str], Any]) -> None:
         """Is called after a prompt. prompt is the one that has run, which may be rewritten."""
         keyed_as = prompt.keyed_as if isinstance(prompt, graph.Rewritten) else {}
-        placeholders = prompt.cache_keys if isinstance(prompt, graph.Rewritten) else {}
+        unconnected = prompt.cache_keys if isinstance(prompt, graph.Rewritten) else {}
         found: dict[str, frozenset[Source]] = {}
-        for node in graph.ancestors(prompt, prompt.keys() - placeholders.keys(), lambda node: node not in prompt):
+        for node in graph.ancestors(prompt, prompt.keys() - unconnected.keys(), lambda node: node not in prompt):
             if node not in prompt:  # ComfyUI accepts a broken link in a node that no output needs.
                 continue
             key = find_key(node)
