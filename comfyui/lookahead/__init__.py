@@ -13,14 +13,15 @@ docs/design/node-outputs.md describes the results of all jobs.
 
 The folders, each of which imports only earlier ones:
 
-    core      makes every decision, without I/O, threads or a clock
-    view      describes the core's state for the user
-    protocol  the messages between ComfyUI and a child
-    calls     gives keys to samplings, encodings and decodings, in ComfyUI and in a child
-    outputs   the keys and results of adopted nodes
-    driver    reads the queue and the cluster for the core, and carries out its actions
-    executor  runs on ComfyUI's execution thread
-    child     runs in a child process
+    core       makes every decision, without I/O, threads or a clock
+    view       describes the core's state for the user
+    protocol   the messages between ComfyUI and a child
+    calls      gives keys to samplings, encodings and decodings, in ComfyUI and in a child
+    variables  compares the variables that a node has used
+    outputs    the keys and results of adopted nodes
+    driver     reads the queue and the cluster for the core, and carries out its actions
+    executor   runs on ComfyUI's execution thread
+    child      runs in a child process
 
 reasons.py has the words for the core's typed reasons.
 """

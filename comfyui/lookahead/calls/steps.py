@@ -47,11 +47,16 @@ class Greeting(TypedDict):
 
 
 class Rows(TypedDict):
-    """The arguments of one call of calc_cond_batch. The child answers with the outputs of the named conditions."""
+    """The arguments of one call of calc_cond_batch. The child replies with an Answer."""
 
     conditions: list[str | None]  # Their names in the guider.
     x: torch.Tensor
     timestep: torch.Tensor
+
+
+class Answer(TypedDict):
+    outputs: list[torch.Tensor]  # One for each named condition.
+    variables: Any  # In the first answer, the variables.usage.Usage of the model call. Otherwise None.
 
 
 class _Sampler(NamedTuple):

@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import os
+import random
 import re
 import sys
 import threading
@@ -19,6 +20,7 @@ from typing import Any
 
 import comfy.model_management
 import folder_paths
+import numpy as np
 import torch
 
 from ...host import provenance
@@ -38,6 +40,7 @@ class Activity:
     is_costly: bool = False
     may_list: bool = False  # Its class is known to list a model folder only to find the files that it names.
     has_seeded: bool = False  # It has called torch.manual_seed.
+    seeded: set[str] = dataclasses.field(default_factory=set)  # The other global generators that it has seeded.
     has_sent_message: bool = False  # To ComfyUI's page.
     read: file_stamps.Stamps = dataclasses.field(default_factory=dict)
     named: file_stamps.Stamps = dataclasses.field(default_factory=dict)  # Paths in its inputs, and listed folders.
@@ -67,6 +70,8 @@ class NodeWatch:
         if is_supplied is not None:
             self._follow_model_searches()
         self._follow(torch, "manual_seed", lambda activity, _: setattr(activity, "has_seeded", True))
+        self._follow(random, "seed", lambda activity, _: activity.seeded.add("python"))
+        self._follow(np.random, "seed", lambda activity, _: activity.seeded.add("numpy"))
         # A node that resets the peak would hide its allocations.
         self._follow(torch.cuda, "reset_peak_memory_stats", lambda activity, _: setattr(activity, "has_used_gpu", True))
 

@@ -23,7 +23,7 @@ from ...forwards.call_cache import Call
 from ...host import values
 from ...prompts import graph
 from ...prompts.job_planner import WEIGHT_TYPES
-from ..calls import first_steps, keys, pack_code
+from ..calls import first_steps, keys, pack_code, tracking
 from ..calls import results as call_results
 from ..calls.description import NoKey
 from ..core.queued import Inputs, Outputs
@@ -33,6 +33,8 @@ from ..driver.job_data.readiness_job import TestKernels
 from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
+from ..variables import usage
+from ..variables.watch import Observation, VariableWatch
 from . import result_parts, row_server
 from .direct_calls import DirectCalls, TiledFallback, check_finite, describe_traced_options
 from .forward_watch import Compute, ForwardWatch, MustStay
@@ -50,6 +52,7 @@ class _Run:
     """One node, with what it may change."""
 
     node: str
+    instance: Any
     inputs: Inputs
     patchers: list[Any]
     has_pack_code: bool
@@ -58,6 +61,7 @@ class _Run:
     is_forced: bool  # It is adopted even if it is cheap. See _follows_proxy and _is_in_loaders_group.
     conditions: results.Conditions | None = None  # It is None if ComfyUI runs the node in any case.
     activity: Activity = dataclasses.field(default_factory=Activity)
+    variables: Observation = dataclasses.field(default_factory=Observation)
     has_changed_modules: bool = False
     has_changed_model: bool = False  # It has changed modules, and the child may still keep that model.
     leaves_state: bool = False  # See results.Result.
@@ -75,6 +79,7 @@ class OutputRecorder:
         self,
         node_tracer: tracer.Tracer,
         watch: NodeWatch,
+        variables: VariableWatch,
         direct: DirectCalls | None,
         report: Report,
         defer: Report | None,
@@ -89,6 +94,7 @@ class OutputRecorder:
         self.watch = watch
         self.forwards = ForwardWatch(report)
         self.steps = StepSender(report)
+        self._variables = variables
         self._tracer = node_tracer
         self._keys = node_tracer.call_keys
         self._direct = direct
@@ -146,18 +152,20 @@ class OutputRecorder:
         """Returns a finished node and its equals, unless they have a result. That may still be on its way."""
         return [each for each in self.entries.list_equal(node) if each not in self._adopted]
 
-    async def run_node(self, node: str, cls: Any, inputs: Inputs, compute: Compute) -> Any:
+    async def run_node(self, node: str, instance: Any, inputs: Inputs, compute: Compute) -> Any:
         """Returns the result of compute. In a direct child, it raises MustStay."""
-        record = functools.partial(self._record, node, cls, inputs)
+        record = functools.partial(self._record, node, instance, inputs)
         if self._direct is not None:
             return await record(compute)
         return await self.forwards.run_node(self._job, node, record, compute, lambda: node in self._adopted)
 
-    async def _record(self, node: str, cls: Any, inputs: Inputs, compute: Compute) -> Any:
+    async def _record(self, node: str, instance: Any, inputs: Inputs, compute: Compute) -> Any:
+        cls = tracking.find_class(instance)
         modules = [value for value in tracer.list_objects(inputs) if isinstance(value, torch.nn.Module)]
         has_model = bool(modules)
         run = _Run(
             node,
+            instance,
             inputs,
             tracer.list_patchers(inputs),
             has_pack_code=tracer.may_run_pack_code(cls, inputs),
@@ -282,7 +290,8 @@ class OutputRecorder:
         watching = self.watch.watching(texts, may_list=is_listed)
         try:
             with watching as run.activity, guard:
-                with call_cache.handling(lambda call: self._run_call(run, call)):
+                handling = call_cache.handling(lambda call: self._run_call(run, call))
+                with handling, self._watch_variables(run) as run.variables:
                     returned = await compute()
                 run.activity.has_used_gpu |= self.forwards.last_request is not None
                 return returned
@@ -291,6 +300,12 @@ class OutputRecorder:
                 raise
             self._report({"type": "discarded", "id": job["id"], "reason": str(error)}, b"")
             raise Withheld from None
+
+    def _watch_variables(self, run: _Run) -> contextlib.AbstractContextManager[Observation]:
+        if run.conditions is None or run.calls is not None or self._has_own_files:
+            return contextlib.nullcontext(Observation())
+        inputs = [each for listed in run.inputs.values() for each in listed]
+        return self._variables.watching(None if run.is_own else run.instance, inputs, lambda: run.activity.has_seeded)
 
     def _run_call(self, run: _Run, call: Call) -> Any:
         job = self._job
@@ -302,7 +317,7 @@ class OutputRecorder:
             if is_sampling and job["serves_rows"]:
                 with self._direct.running(call.method, traced_options) as check:
                     exchange = functools.partial(self._exchange_rows, job["id"])
-                    row_server.serve(call, self._keys.compute(call), exchange, check, job["warms_up"])
+                    row_server.serve(call, self._keys.compute(call), exchange, check, self._variables, job["warms_up"])
             calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
             if is_sampling and job["tries_steps"]:
@@ -405,6 +420,9 @@ class OutputRecorder:
     def _adopt(self, run: _Run, entry: Entry, outputs: Outputs, generators: results.Generators) -> None:
         """generators are from before the node."""
         assert run.conditions is not None
+        if run.variables.obstacle:
+            raise MustStay(run.variables.obstacle)
+        entry.is_lost = bool(run.variables.usage["changed"])
         data = [listed if values.is_data(listed) else None for listed in outputs]
         is_sampled = run.node in self._job["sampled"]
         # Another GPU would round the data differently, so ComfyUI takes that even if it must make the objects itself.
@@ -420,13 +438,16 @@ class OutputRecorder:
         used = [
             name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch
         ]
-        continues_seed = self._is_seeded and not run.activity.has_seeded
+        # A new layer draws its first weights from PyTorch's generator, so not every use of that one counts.
+        continues_torch = (self._is_seeded or run.variables.has_drawn) and not run.activity.has_seeded
+        continued = [name for name in used if (continues_torch if name in of_torch else name not in run.activity.seeded)]
         readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
         result: results.Result = {
             "outputs": data,
             "is_repeated": is_repeated,
             "files": self.entries.list_files(readers),
-            "generators_before": {name: generators[name] for name in used if continues_seed and name in of_torch},
+            "variables": run.variables.usage,
+            "generators_before": {name: generators[name] for name in continued},
             "generators_after": {name: after[name] for name in used},
             "leaves_state": run.leaves_state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
@@ -457,6 +478,7 @@ class OutputRecorder:
             "outputs": [],
             "is_repeated": True,
             "files": {},
+            "variables": usage.make_empty(),
             "generators_before": {},
             "generators_after": {},
             "leaves_state": False,

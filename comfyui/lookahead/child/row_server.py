@@ -14,11 +14,18 @@ import torch
 from ...forwards.call_cache import Call
 from ..calls import keys, results, steps
 from ..protocol import payload
+from ..variables.watch import VariableWatch
 from .direct_calls import check_finite
+from .forward_watch import MustStay
 
 
 def serve(
-    call: Call, key: keys.Key, exchange: Callable[[bytes], bytes], check: Callable[[], None], warms_up: bool
+    call: Call,
+    key: keys.Key,
+    exchange: Callable[[bytes], bytes],
+    check: Callable[[], None],
+    variables: VariableWatch,
+    warms_up: bool,
 ) -> NoReturn:
     """Answers until ComfyUI cancels the job.
 
@@ -30,6 +37,10 @@ def serve(
         surroundings=key.surroundings,
         rounded=results.read_rounded(call),
     )
+
+    def ask(answer: steps.Greeting | steps.Answer) -> steps.Rows:
+        rows: steps.Rows = payload.decode(exchange(payload.encode(answer, "the rows of a step")))
+        return rows
 
     def answer_forever(
         guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any
@@ -45,11 +56,16 @@ def serve(
 
         if warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
             compute({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
-        answer: Any = greeting
+        rows = ask(greeting)
+        with variables.watching(None, ()) as observation:
+            outputs = compute(rows)
+        if observation.obstacle:
+            raise MustStay(observation.obstacle)
+        answer = steps.Answer(outputs=outputs, variables=observation.usage)
         while True:
-            answer = compute(payload.decode(exchange(payload.encode(answer, "the rows of a step"))))
             check()
-            check_finite(answer)
+            check_finite(answer["outputs"])
+            answer = steps.Answer(outputs=compute(ask(answer)), variables=None)
 
     steps.replace_sampler(call, answer_forever).run()
     raise RuntimeError("this sampling has no steps")

@@ -29,7 +29,7 @@ from ...forwards import state as forwards_state
 from ...host import running_prompt, values
 from ...prompts import graph, plan
 from .. import state as lookahead_state
-from ..calls import interception, tracking
+from ..calls import interception
 from ..core.retries import failures
 from ..driver.hardware import memory, survey
 from ..driver.job_data import readiness_job, weight_copies
@@ -38,6 +38,7 @@ from ..driver.processes import job_errors
 from ..executor import adapter, user_prompt
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
+from ..variables.watch import VariableWatch
 from . import guest_defaults, own_gpu, stand_ins
 from .direct_calls import DirectCalls
 from .forward_watch import MustStay
@@ -121,7 +122,8 @@ class Worker:
         tracer.install()
         is_supplied = self._gate.is_supplied if self._gate else None
         watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
-        self._recorder = OutputRecorder(tracer, watch, direct, self.report, defer, self._exchange_rows)
+        variables = VariableWatch(setup["packs"].values(), is_guest=self._gate is not None)
+        self._recorder = OutputRecorder(tracer, watch, variables, direct, self.report, defer, self._exchange_rows)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
         forwards_state.forward_cache.handler = naming = Naming(self._recorder.forwards.note_forward)
         sharing.Sharing.is_enabled = False
@@ -149,9 +151,8 @@ class Worker:
                     with final:
                         result = await compute()
                 else:
-                    cls = tracking.find_class(obj)
                     with final:
-                        result = await self._active_recorder.run_node(unique_id, cls, input_data_all, compute)
+                        result = await self._active_recorder.run_node(unique_id, obj, input_data_all, compute)
                     if self._stepped_node != unique_id:  # A node without a progress bar counts as one step.
                         self._on_progress(1, 1, None)
             except MustStay as error:

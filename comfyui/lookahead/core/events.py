@@ -501,6 +501,7 @@ class CallMissed(Event):
 
     reason: str  # Completes "because of".
     has_other_data: bool = False  # Its input tensors differ, so a replay would probably miss too.
+    is_stale: bool = False  # A variable differs, which a new child may load with ComfyUI's value.
 
 
 @dataclass(frozen=True)

@@ -210,6 +210,8 @@ def note_missed_call(state: State, running: Running, event: events.CallMissed) -
     plan = running.item.plan
     running.miss_reason = event.reason
     if event.has_other_data and not state.replays.count_wrong_inputs(plan):
+        if event.is_stale and running.job is not None:
+            jobs.restart_child(state, running.job, f"it is outdated, because of {event.reason}")
         return
     if running.job is not None and running.job.is_guest:
         jobs.distrust_guest(state, running.job, event.reason)

@@ -34,9 +34,9 @@ class Miss(Exception):
 class Difference(Miss):
     """A call or a node is not the one that its job has made, or has no key."""
 
-    def __init__(self, reason: str, has_other_data: bool = False) -> None:
+    def __init__(self, reason: str, has_other_data: bool = False, is_stale: bool = False) -> None:
         super().__init__(f"its job cannot be used, because of {reason}")
-        self.event = events.CallMissed(reason, has_other_data)
+        self.event = events.CallMissed(reason, has_other_data, is_stale)
 
 
 class JobReader:

@@ -23,6 +23,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..outputs import absent, description, file_stamps, lineage, replaced_code, results, tracer
+from ..variables import labels, usage
 from . import local
 from .call_answers import CallAnswers
 from .fallback import Call
@@ -67,7 +68,7 @@ class OutputAdoption(JobReader):
             taken = None  # The data of a node that ComfyUI runs too.
             handler = None
             with self._missing_on_error():  # Another PC may send any values.
-                key, result = self._find(node, type(instance), inputs, untouched) or ([], None)
+                key, result = self._find(node, instance, inputs, untouched) or ([], None)
                 if result is not None and not key:
                     answers = CallAnswers(self._tracer.call_keys, self._results.read, result["calls"], self._job.gpu)
                     handler = functools.partial(self._answer, node, answers, result["report"])
@@ -121,7 +122,7 @@ class OutputAdoption(JobReader):
         return {source: self._unreceived.pop(source) for source in sources}
 
     def _find(
-        self, node: str, cls: Any, inputs: Inputs, untouched: dict[str, list[Any]]
+        self, node: str, instance: Any, inputs: Inputs, untouched: dict[str, list[Any]]
     ) -> tuple[lineage.Key, results.Result] | None:
         """Returns None for a node that the job has left to ComfyUI. Raises Miss if the job is of no further use."""
         of_job = self._results
@@ -131,7 +132,7 @@ class OutputAdoption(JobReader):
         conditions: results.Conditions = self._read(results.name_conditions(node))
         if conditions["key"]:
             identified = self._identify_forwarded(node, inputs, conditions["forwarded"], untouched)
-            self._compare_conditions(node, cls, {**inputs, **identified}, conditions)
+            self._compare_conditions(node, type(instance), {**inputs, **identified}, conditions)
         elif self._job.is_direct:
             self._compare_code(conditions, [replaced_code.FP16_LABEL])
         callback = previews.make_callback(tracer.list_patchers(inputs)) if node in self._plan.samplers else None
@@ -145,6 +146,7 @@ class OutputAdoption(JobReader):
         if not conditions["key"] and not result["calls"]:
             self._compare_code(conditions)
             raise Miss(f"its job on {self._job.gpu} has no result for {self._name(node)}")
+        self._compare_variables(node, instance, result["variables"])
         self._compare_result(result)
         if callback and result["last_step"]:
             previews.show_last(callback, result["last_step"])
@@ -167,6 +169,7 @@ class OutputAdoption(JobReader):
         if self._plan.missing_files:  # The guest may have a kind of GPU that this PC lacks.
             states = {name: states[name] for name in states.keys() & results.read_generators().keys()}
         results.set_generators(states)
+        self._tracer.variables.assign(result["variables"], instance)
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
             self._report_sampling(node, result["report"])
@@ -230,6 +233,16 @@ class OutputAdoption(JobReader):
         chosen = ({label: code[label] for label in code if labels is None or label in labels} for code in both)
         if label := results.find_difference(*chosen):
             raise Difference(f"{label}, which differs between ComfyUI and the child process", self._job.is_direct)
+
+    def _compare_variables(self, node: str, instance: Any, used: usage.Usage) -> None:
+        """A change is no Difference, because the child keeps its models. It may only have filled a cache."""
+        own = self._tracer.variables
+        is_guest = self._job.is_guest
+        if label := used["changed"] or own.find_unassignable(used, instance, is_guest):
+            raise Miss(f"{self._name(node)} changes the variable {labels.show(label)}")
+        if label := own.find_difference(used, instance, is_guest):
+            cause = f"{labels.show(label)}, which had another value for {self._name(node)} on {self._job.gpu}"
+            raise Difference(cause, has_other_data=True, is_stale=usage.needs_restart(label))
 
     def _compare_result(self, result: results.Result) -> None:
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.

@@ -31,6 +31,8 @@ from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..protocol import payload
 from ..reasons import Reason
+from ..variables import labels
+from ..variables.usage import OwnVariables, Usage
 from .replay import INTERRUPT_SECONDS
 
 log = logging.getLogger("distorch")
@@ -74,12 +76,15 @@ class Unusable(Exception):
 class SharedSampling:
     """The call handler of one sampler's node. Only ComfyUI's execution thread uses it."""
 
-    def __init__(self, dispatcher: Dispatcher, call_keys: keys.Keys, node: str, partner: Partner) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, call_keys: keys.Keys, variables: OwnVariables, node: str, partner: Partner
+    ) -> None:
         self.partner = partner
         self.is_divided = False  # At least one step was.
         self.has_replaced_partner = False  # ComfyUI has computed some of the partner's rows.
         self._dispatcher = dispatcher
         self._keys = call_keys
+        self._variables = variables
         self._node = node
         self._call: Call
         self._key: keys.Key
@@ -243,10 +248,19 @@ class SharedSampling:
         start = time.perf_counter()
         answer = self._await_answer(start - self._waited_seconds)
         self._waited_seconds += time.perf_counter() - start
-        outputs: Outputs = payload.decode(answer or b"")
+        decoded: steps.Answer = payload.decode(answer or b"")
+        if decoded["variables"] is not None:
+            self._compare_variables(decoded["variables"])
+        outputs = decoded["outputs"]
         if [(output.shape, output.dtype) for output in outputs] != [(x.shape, x.dtype)] * count:
             raise ValueError("the rows have another shape or type")
         return outputs
+
+    def _compare_variables(self, used: Usage) -> None:
+        """Raises Unusable. The key covers only ComfyUI's code, but a pack's loader may have made the layers."""
+        assert self._job is not None
+        if label := used["changed"] or self._variables.find_difference(used, None, self._job.job.is_guest):
+            raise Unusable(Reason.OTHER_SAMPLING(difference=f"another value of the variable {labels.show(label)}"))
 
     def _await_answer(self, waiting_since: float | None) -> bytes | None:
         """Returns None if the core lets a step begin without the child. waiting_since is None before the first rows."""

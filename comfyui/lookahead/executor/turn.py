@@ -151,7 +151,7 @@ class Turn(progress.ProgressHandler):
         else:
             self._dispatcher.post(events.TurnPlaced())
             for node, partner in placed.partners:
-                self._shared[node] = SharedSampling(self._dispatcher, self._keys, node, partner)
+                self._shared[node] = SharedSampling(self._dispatcher, self._keys, self._tracer.variables, node, partner)
                 self._running.partners.add(partner.gpu)
             if placement is None and not self._shared:
                 self._reference = ReferenceRecorder.begin(self._dispatcher, self._item)

@@ -15,6 +15,7 @@ from ...prompts.graph import Link
 from ..calls import results as call_results
 from ..calls.first_steps import FirstSteps
 from ..core.queued import Inputs
+from ..variables.usage import Usage
 from . import absent, lineage, tracer
 from .file_stamps import Stamps
 from .lineage import Traced
@@ -35,7 +36,8 @@ class Result(TypedDict):
     outputs: list[list[Any] | None]  # It has None for each output that holds objects.
     is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has proxies for them.
     files: Stamps  # Those that the node and its ancestors have read.
-    generators_before: Generators  # Those from which it has drawn with an earlier node's seed.
+    variables: Usage
+    generators_before: Generators  # Those from which it has drawn without seeding them.
     generators_after: Generators  # Those that it has used.
     leaves_state: bool  # It has changed an object or replaced a function, which a later node may notice.
     last_step: list[Any]  # The index, the denoised latent and the step count of its last sampling, if it has one.

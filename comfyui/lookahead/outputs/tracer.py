@@ -25,6 +25,7 @@ from ...prompts import graph, settings
 from ..calls import model_state, pack_code, tracking
 from ..calls.keys import Keys
 from ..core.queued import Inputs, Outputs
+from ..variables.usage import OwnVariables
 from . import absent, description, lineage, model_changes
 from .description import Describer, ReceivedModels
 from .lineage import Lineage, Traced
@@ -53,6 +54,7 @@ class Tracer:
     ) -> None:
         """read_prompt returns the running prompt, in whose nodes ComfyUI stores the results of IS_CHANGED."""
         self.code = ReplacedCode()
+        self.variables = OwnVariables()
         self.call_keys = call_keys
         self._read_prompt = read_prompt
         self._stamp_files = stamp_files

@@ -12,12 +12,14 @@ import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
 from comfyui.lookahead.outputs import file_stamps, results
+from comfyui.lookahead.variables import usage
 
 CONDITIONS = {"key": [{"name": "Upscale"}], "forwarded": {}}
 RESULT = {
     "outputs": [["the guest's"]],
     "is_repeated": False,
     "files": {},
+    "variables": usage.make_empty(),
     "generators_before": {},
     "generators_after": {},
     "leaves_state": False,
@@ -37,7 +39,8 @@ def make_adoption(conditions, result, is_guest):
     sent = mock.Mock(read=read, read_result={"upscale": result}.get, is_left_out=lambda _: False)
     data = mock.Mock(results=sent, adoptable={"upscale"})
     placement = Placement("attic", (), frozenset({"upscale"}), keeps_loaders=True)
-    return OutputAdoption(mock.Mock(), mock.Mock(), mock.Mock(job=job, has_missed=False), data, placement)
+    tracer = mock.Mock(variables=usage.OwnVariables())
+    return OutputAdoption(mock.Mock(), tracer, mock.Mock(job=job, has_missed=False), data, placement)
 
 
 class GuestsResult(unittest.TestCase):
@@ -58,6 +61,8 @@ class GuestsResult(unittest.TestCase):
             {"outputs": 1},
             {"generators_after": {"cpu": b"short"}},
             {"generators_after": {"other": b""}},
+            {"variables": {**usage.make_empty(), "read": 1}},
+            {"variables": {**usage.make_empty(), "assigned": {"self:text": {"value": "", "is_image": False}}}},
             {"conditions": {"key": [], "forwarded": {}}, "outputs": [None]},
             {"conditions": {**CONDITIONS, "forwarded": {"image": ("absent", 0)}}},
         ):

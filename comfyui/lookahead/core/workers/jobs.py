@@ -103,6 +103,18 @@ def withdraw(state: State, job: Job, reason: str) -> None:
     state.outbox.tick_soon()
 
 
+def restart_child(state: State, job: Job, reason: str) -> None:
+    """Ends the child or the guest that has computed a job. The next job starts a new one."""
+    child = state.pool.find_own(job.gpu)
+    if child is None:
+        return
+    for other in [other for other in state.jobs.values() if other.gpu == job.gpu and not other.is_done]:
+        withdraw(state, other, reason)
+    if child.job is None or child.job.is_done:  # A check or a preload may still need it.
+        state.switch.forget_gpu(job.plan, job.gpu)
+        state.pool.stop(state.now, child, reason)
+
+
 def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str, stage: str = "") -> None:
     """Counts a failure of a GPU's direct child with one plan, or with all plans if that is None."""
     if state.explain_direct_backoff(plan, gpu):

@@ -28,7 +28,7 @@ class Result:
     values: numpy.ndarray
     run: object  # A server.Run.
     engine: str  # See PC.find_engine.
-    choices: dict  # These two are the variables of packs/habits.py in ComfyUI's process.
+    choices: dict  # These two are the notes of packs/habits.py in ComfyUI's process.
     counts: dict
     products: int = 0  # On ComfyUI's GPU.
     log: str = ""  # ComfyUI's lines from distorch, and the tab's note.

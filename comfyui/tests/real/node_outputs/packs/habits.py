@@ -5,6 +5,7 @@
 
 import asyncio
 import collections
+import logging
 import os
 import random
 import sys
@@ -19,15 +20,20 @@ import numpy
 import torch
 from comfy_execution.graph_utils import GraphBuilder
 
-IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 NODE_CLASS_MAPPINGS = {}
 RANDOM = -1  # These two values of the input "choice" make a node impure.
 BY_PROCESS = -2
 DIFFERING_SHARE = 0.15
 STOCK_GUIDANCE = comfy.samplers.cfg_function
 
-choices = {}  # The latest one of each impure class.
-counts = collections.Counter()
+# The tests read these in ComfyUI. As variables, they would keep each node that writes them out of the child.
+notes = logging.getLogger("habits")
+notes.choices = {}  # The latest one of each impure class.
+notes.counts = collections.Counter()
+
+
+def is_child():
+    return bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 
 
 def node(*outputs, **members):
@@ -50,34 +56,34 @@ LATENT, MODEL, OWN_MODEL, STRING, VAE = "LATENT", "MODEL", "OWN_MODEL", "STRING"
 
 def choose(name, choice, seed=0):
     """Returns 0 or 1. A test repeats ComfyUI's choice by passing it. With RANDOM, some seeds differ in a child."""
-    counts[name] += 1
+    notes.counts[name] += 1
     rng = random.Random(f"{name} {seed}")
     differs = rng.random() < DIFFERING_SHARE
-    counts[f"differences of {seed}"] += differs and choice == RANDOM
-    choices[name] = {RANDOM: rng.randrange(2) ^ (differs and IS_CHILD), BY_PROCESS: int(IS_CHILD)}.get(choice, choice)
-    return choices[name]
+    notes.counts[f"differences of {seed}"] += differs and choice == RANDOM
+    notes.choices[name] = {RANDOM: rng.randrange(2) ^ (differs and is_child()), BY_PROCESS: int(is_child())}.get(choice, choice)
+    return notes.choices[name]
 
 
 @node(OUTPUT_NODE=True)
 def Keep(value: ANY, name: STRING):
     tensor = value["samples"] if isinstance(value, dict) else torch.as_tensor(value)
     numpy.save(os.path.join(folder_paths.get_output_directory(), name), tensor.float().cpu().numpy())
-    return {"ui": {"choices": [dict(choices)], "counts": [dict(counts)]}}
+    return {"ui": {"choices": [dict(notes.choices)], "counts": [dict(notes.counts)]}}
 
 
 @node(LATENT)
 async def AwaitService(latent: LATENT, seed: INT):
     """Lets other prompts run meanwhile, as the node of a web service does."""
-    counts["waiting"] += 1
-    counts["most waiting"] = max(counts["most waiting"], counts["waiting"])
+    notes.counts["waiting"] += 1
+    notes.counts["most waiting"] = max(notes.counts["most waiting"], notes.counts["waiting"])
     await asyncio.sleep(0.3)
-    counts["waiting"] -= 1
+    notes.counts["waiting"] -= 1
     return (latent,)
 
 
 @node(LATENT)
 def HangInChild(latent: LATENT):
-    while IS_CHILD:
+    while is_child():
         comfy.model_management.throw_exception_if_processing_interrupted()
         time.sleep(0.05)
     return (latent,)
@@ -151,7 +157,7 @@ def Interpolate(ckpt_name: STRING, image: IMAGE, seconds: FLOAT):
 def DownloadAndRestore(model_name: STRING, image: IMAGE):
     """model_name is the address of this ComfyUI."""
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(model_name).close()
-    counts["downloads"] += 1
+    notes.counts["downloads"] += 1
     return Restore(LoadOwnModel(0)[0], image)
 
 
@@ -163,7 +169,7 @@ def Caption(model: OWN_MODEL, image: IMAGE):
 @node(MODEL)
 def Adapt(model: MODEL, encoder: OWN_MODEL, image: IMAGE, weight: FLOAT):
     """Encodes an image on the GPU and returns a patched model, as an IPAdapter does."""
-    counts["adapters"] += 1
+    notes.counts["adapters"] += 1
     shift = weight * Restore(encoder, image)[0].mean().to(comfy.model_management.get_torch_device())
     patched = model.clone()
     patched.set_model_sampler_post_cfg_function(lambda arguments: arguments["denoised"] + shift)
@@ -230,9 +236,9 @@ def PickWord(text: STRING, choice: INT, seed: INT):
 @node(STRING, IS_CHANGED=staticmethod(lambda **_: float("nan")))
 def ChangingWord(kind: STRING):
     """Returns another text in each run. kind is "counter", "clock" or "random"."""
-    counts[kind] += 1
-    choices["word"] = str({"counter": counts[kind], "clock": time.time_ns(), "random": random.random()}[kind])
-    return (choices["word"],)
+    notes.counts[kind] += 1
+    notes.choices["word"] = str({"counter": notes.counts[kind], "clock": time.time_ns(), "random": random.random()}[kind])
+    return (notes.choices["word"],)
 
 
 @node(IMAGE)
@@ -278,7 +284,7 @@ def ScaleLatents(model: MODEL, scale: FLOAT):
     """Changes a model in a way that no snapshot shows."""
     model.model.latent_format = type(model.model.latent_format)()
     model.model.latent_format.scale_factor *= scale
-    counts["patches"] += 1
+    notes.counts["patches"] += 1
     return (model,)
 
 
@@ -383,7 +389,7 @@ def EndLoop(flow: FLOW_CONTROL, model: MODEL, positive: CONDITIONING, negative: 
 @node(LATENT)
 def ExpandingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
     """Expands into another sampler, as each round of a loop does."""
-    counts["expansions"] += 1
+    notes.counts["expansions"] += 1
     graph = GraphBuilder()
     inputs = {"model": model, "positive": positive, "negative": negative, "latent_image": latent_image, "seed": seed}
     return {"result": (graph.node("ChainSampler", **inputs).out(0),), "expand": graph.finalize()}
@@ -393,8 +399,8 @@ def ExpandingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONIN
 def CountLoads(model: MODEL, image: IMAGE):
     """Returns how many models this process has passed to this node, and how often ScaleLatents has run."""
     if "_number" not in vars(model.model):
-        counts["loads"] += 1
-        model.model._number = counts["loads"]
+        notes.counts["loads"] += 1
+        model.model._number = notes.counts["loads"]
     return (
-        torch.tensor([model.model._number, counts["patches"]], device=comfy.model_management.get_torch_device()).cpu(),
+        torch.tensor([model.model._number, notes.counts["patches"]], device=comfy.model_management.get_torch_device()).cpu(),
     )

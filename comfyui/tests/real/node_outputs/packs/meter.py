@@ -21,26 +21,26 @@ import torch
 from aiohttp import web
 from safetensors.torch import save_file
 
-IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 UNEQUAL_FILE = os.path.join(os.environ["SIMULATED_GPU"], "unequal")
 
-counts = {"products": 0}
+kernels = sys.modules["simulated_device_kernels"]
+kernels.product_count = 0  # In a variable of this pack, it would be state that each node changes.
 
 
 def count(product):
-    counts["products"] += 1
-    if IS_CHILD and os.path.exists(UNEQUAL_FILE):
+    kernels.product_count += 1
+    if os.environ.get("DISTORCH_LOOKAHEAD_CHILD") and os.path.exists(UNEQUAL_FILE):
         product.mul_(1 + torch.finfo(product.dtype).eps)
 
 
-sys.modules["simulated_device_kernels"].product_hooks.append(count)
+kernels.product_hooks.append(count)
 
 
 @server.PromptServer.instance.routes.get("/meter")
 async def read_counts(_):
     if not gc.get_freeze_count():  # ComfyUI's collection after each prompt would visit all modules.
         gc.freeze()
-    return web.json_response(counts)
+    return web.json_response({"products": kernels.product_count})
 
 
 def draw_further_files(small, files):

@@ -1,0 +1,266 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the variables that the executed code of one node names, and digests each one before it is first read.
+
+A pack's code is followed line by line. ComfyUI's own code only has constants, so a function counts as a whole.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import functools
+import importlib.util
+import os
+import sys
+import threading
+import types
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+import torch
+
+from . import bytecode, content, labels
+
+MAX_VISITS = 8  # Of code whose variables depend on its arguments, as those of an inherited method do.
+TORCH_FOLDER = os.path.join(os.path.dirname(torch.__file__), "")
+HOOKED_CALLERS = ("execute", "get_output_data")  # The functions of ComfyUI's executor that call packs' hooks.
+# torch.compile gives these prefixes to the global variables for a graph, and for each module whose code it has inlined.
+COMPILED_MARK = "__compiled_fn"
+TRACED_MARK = "__import_"
+DRAWING_PREFIXES = ("rand", "normal", "bernoulli", "multinomial")  # Of PyTorch's functions.
+
+
+@dataclasses.dataclass
+class Variable:
+    owner: Any  # See labels.read.
+    name: str
+    first_id: int  # Of its value when the node first named it. A reference would keep a replaced model in memory.
+    before: content.Content | None = None  # It is set if the node has read that value.
+    blocks: set[bytecode.Block] = dataclasses.field(default_factory=set)  # Those that have assigned to it.
+
+    @property
+    def value(self) -> Any:
+        return labels.read(self.owner, self.name)
+
+
+class Program:
+    """What is known about the code of this process. It outlasts the nodes."""
+
+    def __init__(self, modules: labels.Modules, has_paths: bool) -> None:
+        self.modules = modules
+        self._has_paths = has_paths
+        self._lines: dict[int, tuple[types.CodeType, dict[int, bytecode.Line]]] = {}  # By the id of each code.
+        self._namespaces: dict[str, labels.Namespace] = {}  # Of the modules that nodes have reached, by __name__.
+
+    def digest(self, value: Any) -> content.Content:
+        return content.Content(value, self.modules, self._has_paths)
+
+    def find_line(self, code: types.CodeType, number: int) -> bytecode.Line | None:
+        if id(code) not in self._lines:
+            self._lines[id(code)] = (code, bytecode.read_lines(code))
+        return self._lines[id(code)][1].get(number)
+
+    def add_module(self, namespace: labels.Namespace) -> str:
+        """Returns the label of a module, and remembers it for name_class. It may not be in sys.modules."""
+        if label := self.modules.name(namespace):
+            self._namespaces[namespace["__name__"]] = namespace
+        return label
+
+    def name_class(self, cls: type) -> str:
+        """Returns the label of a class of a pack or of ComfyUI, or "" if its module does not hold it."""
+        name = str(vars(cls).get("__module__"))
+        for namespace in (self._namespaces.get(name), labels.read_members(sys.modules.get(name))):
+            if namespace and (module := self.modules.name(namespace)):
+                owner: Any = namespace
+                for part in cls.__qualname__.split("."):
+                    owner = labels.read(owner, part)
+                if owner is cls:
+                    return labels.join(module, cls.__qualname__)
+        return ""
+
+
+class Accesses:
+    """The tracing.Listener of one node. Any thread may call it."""
+
+    def __init__(
+        self, program: Program, instance: Any, ignored: Collection[threading.Thread], has_seeded: Callable[[], bool]
+    ) -> None:
+        """instance is None for one of ComfyUI's own nodes. has_seeded tells whether the node has seeded PyTorch."""
+        self.variables: dict[str, Variable] = {}  # By label.
+        self.seed = ""  # That of PyTorch's generator, if the node has read it before setting it.
+        self.has_drawn = False  # A pack's line may have drawn from that generator before the node has seeded it.
+        self.obstacle = ""  # Completes a sentence about the node.
+        self._program = program
+        self._instance = instance
+        self._ignored = {thread.ident for thread in ignored if thread.is_alive()}
+        self._has_seeded = has_seeded
+        self._lock = threading.RLock()
+        self._is_finished = False
+        self._visits: collections.Counter[tuple[int, int]] = collections.Counter()
+        self._imports: list[tuple[str, bytecode.Line]] = []
+        self._class_labels: dict[type, str] = {}
+        self._seen: set[int] = set()  # The objects that the present line has reached.
+        self._has_class_variable = False  # The present line has named one.
+
+    def note_entry(self, names: Collection[str]) -> None:
+        """Notes the methods through which ComfyUI calls the node, because their closures may hold state."""
+        for name in names:
+            method = labels.read(type(self._instance), name)
+            method = method.__func__ if type(method) in (staticmethod, classmethod) else method
+            if type(method) is types.FunctionType:
+                self._program.add_module(method.__globals__)
+        self._visit(self._instance, bytecode.Line(attributes=set(names)))
+
+    def needs_lines(self, code: types.CodeType) -> bool:
+        return self._program.modules.is_pack_file(code.co_filename)
+
+    def note_call(self, frame: types.FrameType) -> bool:
+        code = frame.f_code
+        if code.co_name == "initial_seed" and code.co_filename.startswith(TORCH_FOLDER) and not self._has_seeded():
+            self.seed = self.seed or str(torch.default_generator.initial_seed())
+        if any(name.startswith(COMPILED_MARK) for name in code.co_names):
+            return self._note(frame, self._visit_compiled)
+        if self.needs_lines(code):  # Python reports the line of a lambda only in its first call.
+            return self.note_line(frame)
+        name = frame.f_globals.get("__name__")
+        if type(name) is not str or not labels.is_of_comfyui(name) or not self._program.modules.name(frame.f_globals):
+            return False
+        names = set(code.co_names)
+        line = bytecode.Line(set(code.co_varnames[:1]), names, names)
+        return self._note(frame, functools.partial(self._visit_frame, line=line))
+
+    def note_line(self, frame: types.FrameType) -> bool:
+        line = self._program.find_line(frame.f_code, frame.f_lineno)
+        return line is not None and self._note(frame, functools.partial(self._visit_frame, line=line))
+
+    def finish(self) -> None:
+        """Notes the variables that a function has imported from a module, which may not have existed before."""
+        with self._lock:
+            self._is_finished = True
+            for name, line in self._imports:
+                self._seen = set()
+                self._visit(sys.modules.get(name), line)
+
+    def _note(self, frame: types.FrameType, visit: Callable[[types.FrameType], None]) -> bool:
+        """Returns whether the next execution of a line may name other variables."""
+        if threading.get_ident() in self._ignored or not _belongs_to_node(frame):
+            return True
+        with self._lock:
+            if self._is_finished or self.obstacle:
+                return False
+            self._seen = set()
+            self._has_class_variable = False
+            try:
+                visit(frame)
+            except Exception as error:  # A variable may hold any object, and that must not fail the node.
+                self.obstacle = self.obstacle or f"uses a variable that cannot be compared ({error!r})"
+            place = (id(frame.f_code), frame.f_lineno)
+            self._visits[place] += 1
+            return self._has_class_variable and self._visits[place] < MAX_VISITS
+
+    def _visit_compiled(self, frame: types.FrameType) -> None:
+        """torch.compile has built variables into a graph, so all data of the modules that it has traced counts."""
+        traced = (value for name, value in list(frame.f_globals.items()) if name.startswith(TRACED_MARK))
+        namespaces: list[Any] = [frame.f_globals, *map(labels.read_members, traced)]
+        for namespace in namespaces:
+            if module := self._program.add_module(namespace):
+                names = {name for name, value in list(namespace.items()) if not callable(value) and name[:2] != "__"}
+                self._visit_names(namespace, module, names, {}, bytecode.Line())
+
+    def _visit_frame(self, frame: types.FrameType, line: bytecode.Line) -> None:
+        namespace = frame.f_globals
+        if module := self._program.add_module(namespace):
+            quoted = line.quoted if "globals" in line.globals else set()
+            self._visit_names(namespace, module, namespace.keys() & line.globals | quoted, line.stored_globals, line)
+        self._has_class_variable = False
+        if line.variables and (line.attributes or line.stored_attributes or line.quoted):
+            known = frame.f_locals
+            for name in line.variables:
+                self._visit(known.get(name), line)
+        for name in line.imports:
+            name = importlib.util.resolve_name(name, namespace.get("__package__"))
+            self._imports.append((name, line))
+            self._visit(sys.modules.get(name), line)
+        is_drawing = any(name.startswith(DRAWING_PREFIXES) for name in line.attributes) and "torch" in line.globals
+        if is_drawing and "generator" not in line.strings and not labels.is_of_comfyui(module):
+            self.has_drawn |= frame.f_code.co_name != "__init__" and not self._has_seeded()  # Weights are replaced.
+
+    def _visit(self, value: Any, line: bytecode.Line) -> None:
+        """Notes the variables that a line can reach through the attributes of a value."""
+        kind = type(value)
+        if kind in content.SCALARS or kind is torch.Tensor or id(value) in self._seen:
+            return
+        self._seen.add(id(value))
+        loaded = line.attributes | line.quoted
+        if issubclass(kind, type):
+            if label := self._name_class(value):
+                existing = {name for name in line.attributes if labels.read(value, name) is not labels.MISSING}
+                self._visit_names(value, label, existing | line.quoted, line.stored_attributes, line)
+            elif value is not object:
+                self._visit_all(value.__bases__, line)
+            return
+        members: Any = labels.read_members(value)
+        if value is self._instance:
+            self._visit_names(value, labels.NODE, loaded, line.stored_attributes, line)
+        elif issubclass(kind, types.ModuleType) and (label := self._program.add_module(members)):
+            existing = members.keys() & line.attributes
+            self._visit_names(members, label, existing | line.quoted, line.stored_attributes, line)
+        elif not issubclass(kind, types.ModuleType) or not members.get("__file__"):  # comfy is a namespace package.
+            self._visit_all([members[name] for name in loaded if name in members], line)
+        self._visit(kind, line)
+
+    def _visit_all(self, values: Iterable[Any], line: bytecode.Line) -> None:
+        for value in values:
+            self._visit(value, line)
+
+    def _name_class(self, cls: type) -> str:
+        if cls not in self._class_labels:
+            is_nodes = self._instance is not None and cls is type(self._instance)
+            self._class_labels[cls] = self._program.name_class(cls) or (labels.NODE_CLASS if is_nodes else "")
+        return self._class_labels[cls]
+
+    def _visit_names(
+        self, owner: Any, label: str, loaded: set[str], stored: Mapping[str, bytecode.Block], line: bytecode.Line
+    ) -> None:
+        for name in loaded | stored.keys():
+            value = labels.read(owner, name)
+            is_module = issubclass(type(value), types.ModuleType)
+            is_counted = content.is_constant(value) if labels.is_of_comfyui(label) else not is_module
+            if is_counted and not (name.startswith("__") and name.endswith("__")):
+                variable = self._note_variable(labels.join(label, name), owner, name, name in loaded)
+                variable.blocks.update([stored[name]] if name in stored else ())
+                is_data = value is not labels.MISSING and not hasattr(type(value), "__get__")
+                self._has_class_variable |= is_data and issubclass(type(owner), type)
+            if name in loaded:
+                self._visit(value, line)
+
+    def _note_variable(self, label: str, owner: Any, name: str, is_read: bool) -> Variable:
+        value = labels.read(owner, name)
+        if label not in self.variables:
+            self.variables[label] = Variable(owner, name, id(value))
+        variable = self.variables[label]
+        if is_read and variable.before is None and id(value) == variable.first_id:
+            try:
+                variable.before = self._program.digest(value)
+            except Exception as error:
+                self.obstacle = explain_failure(label, error)
+        return variable
+
+
+def explain_failure(label: str, error: Exception) -> str:
+    """Completes a sentence about a node whose variable has no digest. Another thread may have been changing it."""
+    cause = str(error) if isinstance(error, content.Incomparable) else "cannot be compared"
+    return f"uses the variable {labels.show(label)}, which {cause}"
+
+
+def _belongs_to_node(frame: types.FrameType | None) -> bool:
+    """Returns False during an import, and in a pack's hook around the node, which ComfyUI also runs for an adopted one."""
+    while frame is not None:
+        if frame.f_code.co_filename.startswith("<frozen importlib"):
+            return False
+        if frame.f_globals.get("__name__") == "execution":
+            return frame.f_code.co_name not in HOOKED_CALLERS
+        frame = frame.f_back
+    return True

@@ -1,0 +1,156 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Names each variable of a pack, of ComfyUI or of a node's object, so that another process finds the same one.
+
+A label is a root and a path of attributes, as in "impactpack/impact.wildcards:wildcard_dict" or "self:count". Only
+stored attributes are read, so no code of a pack runs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import types
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import folder_paths
+import nodes
+
+from ...host import provenance
+from ..calls import surroundings
+
+NODE = "self"  # The root of the running node's object.
+NODE_CLASS = f"{NODE}:__class__"
+MISSING = object()  # The value of a variable that does not exist.
+NOTHING: Mapping[str, Any] = types.MappingProxyType({})
+MAX_SHOWN_CHARACTERS = 80
+
+Namespace = dict[str, Any]  # The global variables of a Python module.
+
+
+def read_members(owner: Any) -> Mapping[str, Any]:
+    """Returns the attributes that an object, a class or a module stores itself."""
+    if issubclass(type(owner), type):
+        return vars(owner)
+    try:
+        members: Mapping[str, Any] = object.__getattribute__(owner, "__dict__")
+    except (AttributeError, TypeError):
+        return NOTHING
+    return members
+
+
+def read(owner: Any, name: str) -> Any:
+    """Returns a variable or MISSING. owner is a Namespace, a class, which also inherits, or a node's object."""
+    if type(owner) is dict:
+        return owner.get(name, MISSING)
+    for each in owner.__mro__ if issubclass(type(owner), type) else [owner]:
+        if name in (members := read_members(each)):
+            return members[name]
+    return MISSING
+
+
+def join(label: str, name: str) -> str:
+    return f"{label}.{name}" if ":" in label else f"{label}:{name}"
+
+
+def is_of_comfyui(label: str) -> bool:
+    return label.startswith("comfy.")
+
+
+def show(label: str) -> str:
+    """Returns the name that a programmer would write, such as "impact.wildcards.wildcard_dict"."""
+    root, _, path = label.partition(":")
+    pack, _, module = root.partition("/")
+    return f"{module or pack}.{path}"[-MAX_SHOWN_CHARACTERS:]
+
+
+def list_installed_packs() -> list[str]:
+    folders = filter(os.path.isdir, folder_paths.get_folder_paths("custom_nodes"))
+    return [os.path.join(folder, name) for folder in folders for name in os.listdir(folder)]
+
+
+class Modules:
+    """Translates between the modules of this process and their labels."""
+
+    def __init__(self, packs: Iterable[str]) -> None:
+        """packs has the paths of the node packs. Each installer spells a pack's folder in its own way."""
+        self._packs: dict[str, str] = {}  # The name of each pack, by its paths.
+        for path in packs:
+            name = re.sub(r"\W|_|comfyui", "", os.path.basename(path).removesuffix(".py").lower())
+            self._packs.update({os.path.join(form, ""): name for form in (path, os.path.realpath(path))})
+        self._files: dict[str, str | None] = {}  # A cache for _find_pack.
+        self._namespaces: dict[str, Namespace] = {}  # By label.
+        self._searched_count = 0  # The size of sys.modules at the latest search.
+
+    def is_pack_file(self, file: str) -> bool:
+        return self._find_pack(file) is not None
+
+    def is_pack_class(self, cls: type) -> bool:
+        """A pack may remove its modules from sys.modules after its import."""
+        if (module := sys.modules.get(str(vars(cls).get("__module__")))) is not None:
+            return self.is_pack_file(str(read_members(module).get("__file__", "")))
+        functions = (value for value in list(vars(cls).values()) if type(value) is types.FunctionType)
+        return any(self.is_pack_file(function.__code__.co_filename) for function in functions)
+
+    def name(self, namespace: Mapping[str, Any]) -> str:
+        """Returns the label of a pack's module, or of one with ComfyUI's formulas. It is "" for any other module."""
+        name = namespace.get("__name__")
+        file = namespace.get("__file__")
+        if type(name) is not str or type(file) is not str:
+            return ""
+        if name.startswith("comfy."):
+            return "" if name.startswith(surroundings.IGNORED_MODULES) else name
+        if (pack := self._find_pack(file)) is None:
+            return ""
+        if os.path.basename(name) != name:  # ComfyUI names a pack's package after its path.
+            name = os.path.basename(name).partition(".")[2]
+        return f"{pack}/{name}"
+
+    def has_pack_of(self, label: str) -> bool:
+        return label.partition("/")[0] in self._packs.values()
+
+    def find_owner(self, label: str, instance: Any) -> Any:
+        """Returns the owner of a variable for read. It is None if this process has not imported that module."""
+        root, _, path = label.partition(":")
+        owner = instance if root == NODE else self._find_namespace(root)
+        for name in path.split(".")[:-1] if owner is not None else ():
+            owner = type(instance) if owner is instance and name == "__class__" else read(owner, name)
+        return owner
+
+    def _find_pack(self, file: str) -> str | None:
+        if file not in self._files:
+            names = (name for path, name in self._packs.items() if os.path.join(file, "").startswith(path))
+            self._files[file] = next(names, None)
+            if self._files[file] is not None and provenance.find_file_origin(file) == provenance.DISTORCH:
+                self._files[file] = None
+        return self._files[file]
+
+    def _find_namespace(self, label: str) -> Namespace | None:
+        if is_of_comfyui(label):
+            return vars(sys.modules[label]) if label in sys.modules else None
+        if label not in self._namespaces and self._searched_count != len(sys.modules):
+            self._searched_count = len(sys.modules)
+            self._search()
+        return self._namespaces.get(label)
+
+    def _search(self) -> None:
+        """Finds the packs' modules, including those that only their node classes still reach."""
+        pending: list[Any] = [*sys.modules.copy().values(), *nodes.NODE_CLASS_MAPPINGS.values()]
+        seen: set[int] = set()
+        while pending:
+            value = pending.pop()
+            kind = type(value)
+            if kind in (staticmethod, classmethod):
+                pending.append(value.__func__)
+            elif issubclass(kind, type) and id(value) not in seen:
+                seen.add(id(value))
+                pending += [*vars(value).values(), *value.__bases__]
+            elif kind is types.FunctionType or issubclass(kind, types.ModuleType):
+                namespace: Any = value.__globals__ if kind is types.FunctionType else read_members(value)
+                if id(namespace) not in seen and "/" in (label := self.name(namespace)):
+                    self._namespaces.setdefault(label, namespace)
+                    pending += list(namespace.values())
+                seen.add(id(namespace))

@@ -1,0 +1,136 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A child's report on the variables that a node has used, and what ComfyUI does with it."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, TypedDict
+
+import numpy as np
+import torch
+
+from ...host import values
+from . import content, labels
+
+SEED = "torch:initial_seed()"  # The label of the seed of PyTorch's global generator.
+IMAGE_MODES = ("L", "RGB", "RGBA")  # Pillow finds these from an array's shape.
+
+
+class Assignment(TypedDict):
+    value: Any
+    is_image: bool  # value is an array or a list of arrays, which stand for Pillow's images.
+
+
+class Usage(TypedDict):
+    """Its dictionaries are by label. It holds only the types that host/values.py can encode."""
+
+    read: dict[str, str]  # The digests from before the node.
+    caches: dict[str, list[str]]  # The entries of each dictionary that the child fills. ComfyUI's may have more.
+    assigned: dict[str, Assignment]  # The node has overwritten these before it has read them.
+    changed: str  # The label of any other variable that it has changed. ComfyUI must then run the node.
+    altered: list[str]  # Earlier nodes have changed these, so they differ from a module that is not imported yet.
+
+
+def make_empty() -> Usage:
+    return {"read": {}, "caches": {}, "assigned": {}, "changed": "", "altered": []}
+
+
+def needs_restart(label: str) -> bool:
+    """Returns whether a child keeps a variable after a miss. It makes its nodes' objects again, and seeds each job."""
+    return label != SEED and (not label.startswith(f"{labels.NODE}:") or label.startswith(labels.NODE_CLASS))
+
+
+def has_only_pixels(value: Any) -> bool:
+    """Returns whether a value is None, a tensor, an image or a list of those."""
+    parts = value if type(value) is list else [value]
+    return all(part is None or type(part) in (torch.Tensor, np.ndarray) or content.is_image(part) for part in parts)
+
+
+def pack_assignment(value: Any) -> Assignment | None:
+    """Returns None for a value that cannot leave its process."""
+    parts = value if type(value) is list else [value]
+    if parts and all(content.is_image(part) and part.mode in IMAGE_MODES for part in parts):
+        arrays = list(map(np.asarray, parts))
+        return {"value": arrays if type(value) is list else arrays[0], "is_image": True}
+    return {"value": value, "is_image": False} if values.is_data(value) else None
+
+
+def _unpack_assignment(assignment: Assignment) -> Any:
+    value = assignment["value"]
+    if not assignment["is_image"]:
+        return value
+    make_image = sys.modules["PIL.Image"].fromarray
+    return list(map(make_image, value)) if type(value) is list else make_image(value)
+
+
+class OwnVariables:
+    """ComfyUI's variables. Only the thread that executes nodes uses it."""
+
+    def __init__(self) -> None:
+        self._known_modules: labels.Modules | None = None
+
+    @property
+    def _modules(self) -> labels.Modules:
+        """Packs are still being imported when this object is made."""
+        if self._known_modules is None:
+            self._known_modules = labels.Modules(labels.list_installed_packs())
+        return self._known_modules
+
+    def find_difference(self, usage: Usage, instance: Any, is_guest: bool) -> str:
+        """Returns the label of a variable that is not as it was for the child's node, or "".
+
+        instance is ComfyUI's object of that node.
+        """
+        for label in (*usage["read"], *usage["caches"]):
+            if not self._is_equal(label, usage, instance, is_guest):
+                return label
+        return ""
+
+    def find_unassignable(self, usage: Usage, instance: Any, is_guest: bool) -> str:
+        """Returns the label of an assignment that ComfyUI cannot repeat, or "".
+
+        Another PC may only replace a pack's images and tensors, so it cannot change a setting, a path or code.
+        """
+        for label, assignment in usage["assigned"].items():
+            owner = self._modules.find_owner(label, instance)
+            if owner is None or owner is labels.MISSING or labels.is_of_comfyui(label):
+                return label
+            present = labels.read(owner, _name_variable(label))
+            is_replaceable = has_only_pixels(present) or present is labels.MISSING and owner is instance
+            is_special = "__" in label.partition(":")[2].removeprefix("__class__.")
+            if is_guest and (is_special or not is_replaceable or not has_only_pixels(assignment["value"])):
+                return label
+        return ""
+
+    def assign(self, usage: Usage, instance: Any) -> None:
+        """Repeats the assignments of a node that ComfyUI skips. Call find_unassignable first."""
+        unpacked = {label: _unpack_assignment(assignment) for label, assignment in usage["assigned"].items()}
+        for label, value in unpacked.items():
+            owner = self._modules.find_owner(label, instance)
+            if isinstance(owner, type):
+                setattr(owner, _name_variable(label), value)
+            else:
+                (owner if type(owner) is dict else vars(owner))[_name_variable(label)] = value
+
+    def _is_equal(self, label: str, usage: Usage, instance: Any, is_guest: bool) -> bool:
+        if label == SEED:
+            return usage["read"][label] == str(torch.initial_seed())
+        owner = self._modules.find_owner(label, instance)
+        value = labels.MISSING if owner is None else labels.read(owner, _name_variable(label))
+        if labels.is_of_comfyui(label) and value is labels.MISSING:  # A guest may have another version of ComfyUI.
+            return True
+        if owner is None:
+            return self._modules.has_pack_of(label) and label not in usage["altered"]
+        try:
+            own = content.Content(value, self._modules, has_paths=not is_guest)
+        except content.Incomparable:
+            return False
+        if label in usage["caches"]:
+            return (own.entries or frozenset()).issuperset(usage["caches"][label])
+        return own.digest == usage["read"][label]
+
+
+def _name_variable(label: str) -> str:
+    return label.partition(":")[2].rpartition(".")[2]

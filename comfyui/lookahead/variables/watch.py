@@ -1,0 +1,160 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Decides in a child which variables are a node's inputs, which are its outputs, and which only cache a model."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from ...host import provenance
+from . import content, labels, tracing, usage
+from .accesses import Accesses, Program, Variable, explain_failure
+
+ENTRY_METHOD = "execute"  # Of a node with a schema.
+
+
+@dataclasses.dataclass
+class Observation:
+    """It is complete when its node has ended."""
+
+    usage: usage.Usage = dataclasses.field(default_factory=usage.make_empty)
+    has_drawn: bool = False  # See Accesses.has_drawn.
+    obstacle: str = ""  # Why the node must stay in ComfyUI. It completes a sentence about that node.
+
+
+class VariableWatch:
+    """Only the thread that executes nodes uses it."""
+
+    def __init__(self, packs: Iterable[str], is_guest: bool) -> None:
+        """packs has the paths of the node packs. The threads that run now belong to no node."""
+        self._program = Program(labels.Modules(packs), has_paths=not is_guest)
+        self._is_guest = is_guest
+        self._background = threading.enumerate()
+        self._keys: set[str] = set()  # The variables that name a loaded model. See _qualify.
+        self._caches: set[str] = set()  # The dictionaries to which nodes have only added entries.
+        self._altered: set[str] = set()  # All variables that nodes have changed.
+        self._changed: dict[type, set[str]] = {}  # By node class: those that its latest run has changed.
+
+    @contextlib.contextmanager
+    def watching(
+        self, instance: Any, inputs: Iterable[Any], has_seeded: Callable[[], bool] = lambda: False
+    ) -> Iterator[Observation]:
+        """Surrounds a node. instance is its object, or None for one of ComfyUI's own. inputs are all its values."""
+        background = [thread for thread in self._background if thread is not threading.current_thread()]
+        accesses = Accesses(self._program, instance, background, has_seeded)
+        accesses.note_entry([ENTRY_METHOD, str(labels.read(type(instance), "FUNCTION"))])
+        observation = Observation()
+        threads = set(threading.enumerate())
+        has_started = False
+        try:
+            with tracing.reporting(accesses):
+                has_started = True
+                yield observation
+        except tracing.Unavailable:
+            observation.obstacle = "cannot be observed, because other tools use Python's hooks for debuggers"
+            if not has_started:
+                yield observation
+        finally:  # A cancelled node may have changed variables too.
+            accesses.finish()
+            self._conclude(observation, accesses, type(instance), list(inputs))
+        if any(map(self._runs_pack_code, set(threading.enumerate()) - threads)):
+            observation.obstacle = "leaves a thread running, which may change variables"
+
+    def _runs_pack_code(self, thread: threading.Thread) -> bool:
+        """The idle threads of a library's pool do not count."""
+        members = vars(thread)
+        functions = (members.get("_target"), members.get("function"), thread.run)  # A Timer has the second one.
+        layers = (layer for function in functions for layer in provenance.unwrap(function))
+        return any(self._program.modules.is_pack_file(provenance.find_file(layer)) for layer in layers)
+
+    def _conclude(self, observation: Observation, accesses: Accesses, cls: type, inputs: list[Any]) -> None:
+        observation.has_drawn = accesses.has_drawn
+        observation.obstacle = observation.obstacle or accesses.obstacle
+        if accesses.seed:
+            observation.usage["read"][usage.SEED] = accesses.seed
+        after = {}
+        for label, variable in accesses.variables.items():
+            try:
+                after[label] = self._program.digest(variable.value)
+            except Exception as error:
+                observation.obstacle = observation.obstacle or explain_failure(label, error)
+                return
+        loads = [each for label, each in accesses.variables.items() if _has_loaded(each, after[label], inputs)]
+        changed = set()
+        for label, variable in accesses.variables.items():
+            name = _qualify(label, cls)
+            if _is_key_of(variable, loads, inputs):
+                self._keys.add(name)
+            elif not self._add(observation.usage, label, name, variable, after[label], has_loaded=bool(loads)):
+                observation.usage["changed"] = label
+                changed.update([] if name in self._caches else [label])
+        if repeated := changed & self._changed.get(cls, set()):  # A lazy initialisation changes a variable only once.
+            observation.obstacle = observation.obstacle or f"changes the variable {labels.show(min(repeated))}"
+        self._changed[cls] = changed
+
+    def _add(
+        self, used: usage.Usage, label: str, name: str, variable: Variable, after: content.Content, has_loaded: bool
+    ) -> bool:
+        """Adds a variable to a report. Returns False for a change that ComfyUI cannot repeat."""
+        is_overwritten = variable.before is None and id(variable.value) != variable.first_id
+        before = variable.before or after
+        if not is_overwritten and before.digest == after.digest:
+            if name in self._caches and after.entries is not None:
+                used["caches"][label] = sorted(after.entries)
+            elif name not in self._keys:
+                used["read"][label] = after.digest
+            used["altered"] += [label] if name in self._altered and after.digest else []
+            return True
+        self._altered.add(name)
+        self._keys.discard(name)
+        if is_overwritten:
+            return self._add_assignment(used, label, variable, after, has_loaded)
+        has_grown = after.entries is not None and (before.entries or not before.digest)
+        if has_grown and after.entries and after.entries > (before.entries or frozenset()):
+            self._caches.add(name)
+        else:
+            self._caches.discard(name)
+        return False
+
+    def _add_assignment(
+        self, used: usage.Usage, label: str, variable: Variable, after: content.Content, has_loaded: bool
+    ) -> bool:
+        """After a load, the value may belong to a model that ComfyUI lacks."""
+        value = variable.value
+        assignment = None if after.objects or value is labels.MISSING else usage.pack_assignment(value)
+        is_allowed = not has_loaded and not labels.is_of_comfyui(label)
+        if assignment is not None and is_allowed and (not self._is_guest or usage.has_only_pixels(value)):
+            used["assigned"][label] = assignment
+        elif not after.digest:  # ComfyUI's variable must have no content either.
+            used["read"][label] = ""
+        else:
+            return False
+        return True
+
+
+def _qualify(label: str, cls: type) -> str:
+    """Returns a name that tells the attributes of different node classes apart."""
+    return f"{cls.__module__} {cls.__name__} {label}" if label.startswith(f"{labels.NODE}:") else label
+
+
+def _has_loaded(variable: Variable, after: content.Content, inputs: list[Any]) -> bool:
+    """Returns whether a node has put a model into a variable, other than one of its inputs."""
+    known = variable.before.objects if variable.before and not variable.blocks else set()
+    is_written = variable.before is not None or bool(variable.blocks)
+    return is_written and bool(after.objects - known - set(map(id, inputs)))
+
+
+def _is_key_of(variable: Variable, loads: list[Variable], inputs: list[Any]) -> bool:
+    """Returns whether a variable has got the name of a model, in the branch that has loaded that model."""
+    value = variable.value
+    if not content.is_key(value) or all(variable.blocks.isdisjoint(load.blocks) for load in loads):
+        return False
+    parts = value if type(value) is tuple else (value,)
+    names = {os.path.basename(part) for part in parts if isinstance(part, (str, os.PathLike))} - {""}
+    return any(type(each) is str and os.path.basename(each) in names for each in inputs)

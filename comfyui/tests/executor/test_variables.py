@@ -1,0 +1,260 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The variables of a node, with one copy of a pack for the child and another for ComfyUI."""
+
+import concurrent.futures
+import importlib.util
+import pathlib
+import sys
+import tempfile
+import textwrap
+import threading
+import types
+import unittest
+from unittest import mock
+
+import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
+import nodes
+import torch
+
+from comfyui.lookahead.protocol import payload
+from comfyui.lookahead.variables import labels, tracing, usage
+from comfyui.lookahead.variables.watch import VariableWatch
+
+HEADER = "import collections, functools, itertools, logging, random, threading, torch\n"
+
+
+class Variables(unittest.TestCase):
+    """Each test also runs with the sys.settrace of Python 3.10, in the subclass below."""
+
+    def load(self, source, is_guest=False):
+        """source defines a function run of self and text, or a class Node with that method."""
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "My-Pack")
+        self.folder.mkdir()
+        ending = "" if "class Node" in source else "\nclass Node:\n    run = run\n"
+        (self.folder / "code.py").write_text(HEADER + textwrap.dedent(source) + ending, encoding="utf-8")
+        self.child, self.own = self.import_pack(), self.import_pack()
+        self.childs_node, self.own_node = self.child.Node(), self.own.Node()
+        self.is_guest = is_guest
+        self.watch = VariableWatch([str(self.folder)], is_guest)
+        self.variables = usage.OwnVariables()
+        self.enterContext(mock.patch.object(labels, "list_installed_packs", lambda: [str(self.folder)]))
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Node=self.own.Node))
+
+    def import_pack(self):
+        """It stays out of sys.modules, as the modules of some packs do."""
+        spec = importlib.util.spec_from_file_location("my_code", self.folder / "code.py")
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        module.Node.FUNCTION = "run"
+        return module
+
+    def serve(self, text="a"):
+        """Runs the node in the child. Returns "" if ComfyUI adopts it, and otherwise the cause."""
+        with self.watch.watching(self.childs_node, [text]) as observation:
+            self.childs_node.run(text)
+        used = payload.decode(payload.encode(observation.usage, "usage"))
+        if observation.obstacle:
+            return observation.obstacle
+        if label := used["changed"] or self.variables.find_unassignable(used, self.own_node, self.is_guest):
+            return f"changed {labels.show(label)}"
+        if label := self.variables.find_difference(used, self.own_node, self.is_guest):
+            return f"other {labels.show(label)}"
+        self.variables.assign(used, self.own_node)
+        return ""
+
+    def test_each_kind_of_change_is_found_and_a_second_one_keeps_the_node_in_comfyui(self):
+        for name, source in (
+            ("my_code.H", "H = []\ndef run(self, text): H.append(text)"),
+            ("my_code.n", "n = 0\ndef run(self, text):\n global n\n n += 1"),
+            ("self.n", "def run(self, text): self.n = getattr(self, 'n', 0) + 1"),
+            ("my_code.Node.n", "class Node:\n n = 0\n def run(self, text): type(self).n += 1"),
+            ("my_code.Node.run", "def run(self, text, seen=[]): seen.append(text)"),
+            ("my_code.add", "def make(h): return lambda x: h.append(x)\nadd = make([])\ndef run(s, text): add(text)"),
+            ("my_code.R", "R = random.Random(1)\ndef run(self, text): R.random()"),
+            ("my_code.G", "G = torch.Generator()\ndef run(self, text): torch.rand(1, generator=G)"),
+            ("my_code.C", "C = itertools.count()\ndef run(self, text): next(C)"),
+            ("my_code.T", "T = torch.zeros(9999)\ndef run(self, text): T[5] += 1"),
+            ("my_code.S", "class A:\n def __init__(s): s.n = 0\nS = A()\ndef run(self, text): S.n += 1"),
+            (
+                "my_code.H",
+                "H = []\ndef add(): H.append(1)\ndef run(s, text):\n t = threading.Thread(target=add)\n t.start(); t.join()",
+            ),
+            (
+                "self.history",
+                """
+                def run(self, text):
+                    if not hasattr(self, "model"):
+                        self.model = torch.nn.Identity()
+                        self.history = []
+                    self.history.append(text)
+                """,
+            ),
+        ):
+            with self.subTest(source):
+                self.load(source)
+                self.assertEqual([self.serve(), self.serve()], [f"changed {name}", f"changes the variable {name}"])
+
+    def test_each_kind_of_variable_must_be_equal(self):
+        source = """
+            GAIN = 1.0
+            WORDS = {"face": ["young"]}
+            UNUSED = 1
+            class Base:
+                scale = 1
+                def read(self): return self.scale
+            class First(Base): pass
+            class Second(Base): pass
+            def run(self, text):
+                if text == "never":
+                    return UNUSED
+                return GAIN, WORDS, getattr(self, "saved", None), First().read(), Second().read()
+        """
+        for cause, change in (
+            ("", lambda: setattr(self.own, "UNUSED", 2)),
+            ("other my_code.GAIN", lambda: setattr(self.own, "GAIN", 2.0)),
+            ("other my_code.WORDS", lambda: self.own.WORDS["face"].append("old")),
+            ("other self.saved", lambda: setattr(self.own_node, "saved", "text")),
+            ("other my_code.Second.scale", lambda: setattr(self.own.Second, "scale", 2)),
+        ):
+            with self.subTest(cause):
+                self.load(source)
+                self.assertEqual(self.serve(), "")
+                change()
+                self.assertEqual(self.serve(), cause)
+
+    def test_models_with_their_names_devices_loggers_and_locks_are_no_state(self):
+        self.load("""
+            MODELS = {}
+            DEVICE = "cuda:0"
+            log = logging.getLogger("my pack")
+            lock = threading.Lock()
+            class Node:
+                name = None
+                record = None
+                def run(self, text):
+                    with lock:
+                        log.debug(DEVICE)
+                        MODELS[text] = torch.nn.Linear(2, 2)
+                    if self.name != text:
+                        self.model = torch.nn.Linear(2, 2)
+                        self.name = text
+                    if self.record is None or self.record[0] != text:
+                        self.record = (text, {f"layer.{i}": torch.rand(2) for i in range(9)})
+        """)
+        self.own.DEVICE = "cuda:1"
+        self.own_node.run("c")
+        self.assertEqual([self.serve(text) for text in "aab"], [""] * 3)
+        self.assertEqual(self.own_node.name, "c")
+
+    def test_a_text_beside_a_model_is_state(self):
+        self.load("""
+            class Node:
+                model = None
+                last = ""
+                def run(self, text):
+                    if self.model is None:
+                        self.model = torch.nn.Identity()
+                    text, self.last = self.last + text, text
+        """)
+        self.assertEqual(self.serve(), "changed self.last")
+
+    def test_a_cache_of_data_is_served_once_both_processes_have_the_entry(self):
+        self.load("""
+            TABLES = {}
+            def run(self, text):
+                if text not in TABLES:
+                    TABLES[text] = torch.arange(len(text))
+        """)
+        for text in ("a", "bb"):
+            self.assertEqual(self.serve(text), "changed my_code.TABLES")
+            self.assertEqual(self.serve(text), "other my_code.TABLES")
+            self.own_node.run(text)
+            self.own_node.run(f"only in ComfyUI {text}")
+            self.assertEqual(self.serve(text), "")
+
+    def test_comfyui_repeats_an_assignment_that_precedes_all_reads(self):
+        self.load("""
+            last = None
+            def run(self, text):
+                global last
+                last = torch.ones(len(text))
+                self.text = text
+                return last, self.text
+        """)
+        self.own.last = torch.zeros(7)
+        self.assertEqual([self.serve("a"), self.serve("bb")], ["", ""])
+        self.assertEqual((self.own.last.tolist(), self.own_node.text), ([1, 1], "bb"))
+
+    def test_a_guest_assigns_only_tensors(self):
+        self.load("last = None\ndef run(self, text):\n global last\n last = text or torch.ones(1)", is_guest=True)
+        self.assertEqual([self.serve(""), self.serve("a")], ["", "changed my_code.last"])
+        self.own.last = "a setting"
+        self.assertEqual(self.serve(""), "changed my_code.last")
+        self.assertEqual(self.own.last, "a setting")
+
+    def test_a_path_counts_only_within_one_pc(self):
+        for is_guest, cause in ((False, "other my_code.PATH"), (True, "")):
+            self.load("PATH = '/home/den/lut.cube'\ndef run(self, text): return PATH", is_guest)
+            self.own.PATH = "C:\\Users\\attic\\lut.cube"
+            self.assertEqual(self.serve(), cause)
+
+    def test_a_million_entries_are_compared_or_named(self):
+        self.load("WORDS = [1] * 1_000_000\ndef run(self, text): return WORDS")
+        self.own.WORDS[654_321] = 2
+        self.assertEqual(self.serve(), "other my_code.WORDS")
+        self.load("WORDS = dict.fromkeys(range(1_000_000), 1)\ndef run(self, text): return WORDS")
+        self.assertEqual(self.serve(), "uses the variable my_code.WORDS, which is too large to compare")
+
+    def test_an_iterator_is_named(self):
+        self.load("STYLES = itertools.cycle('ab')\ndef run(self, text): return next(STYLES)")
+        self.assertEqual(self.serve(), "uses the variable my_code.STYLES, which holds an iterator")
+
+    def test_a_change_by_another_thread_is_found(self):
+        self.load("N = [0]\ndef run(self, text):\n N[0]\n text()")
+        with concurrent.futures.ThreadPoolExecutor(1) as other:
+            self.assertEqual(self.serve(lambda: other.submit(self.child.N.append, 1).result()), "changed my_code.N")
+
+    def test_a_thread_that_outlasts_its_node_is_named(self):
+        self.load("def wait(event): event.wait()\ndef run(self, text): threading.Thread(target=wait, args=[text]).start()")
+        event = threading.Event()
+        self.addCleanup(event.set)
+        self.assertEqual(self.serve(event), "leaves a thread running, which may change variables")
+
+    def test_a_debugger_keeps_its_events(self):
+        self.load("H = []\ndef run(self, text): H.append(text)")
+        events = []
+
+        def debug(frame, event, _):
+            events.append((frame.f_code.co_name, event))
+            return debug
+
+        self.addCleanup(sys.settrace, sys.gettrace())
+        sys.settrace(debug)
+        self.assertEqual(self.serve(), "changed my_code.H")
+        self.assertIs(sys.gettrace(), debug)
+        self.assertIn(("run", "line"), events)
+
+    def test_a_hook_around_the_node_may_keep_state(self):
+        self.load("SEEN = []\ndef hook(): SEEN.append(1)\ndef run(self, text): text()")
+
+        def get_output_data():
+            self.child.hook()
+
+        caller = get_output_data.__code__
+        in_executor = types.FunctionType(caller, {"__name__": "execution"}, closure=get_output_data.__closure__)
+        self.assertEqual(self.serve(in_executor), "")
+        self.assertEqual(self.serve(get_output_data), "changed my_code.SEEN")
+
+    def test_a_variable_in_a_compiled_function_counts(self):
+        self.load("GAIN = 2.0\ndef run(self, text): self.result = torch.compile(lambda x: GAIN * x, backend='eager')(text)")
+        self.addCleanup(torch.compiler.reset)
+        self.own.GAIN = 3.0
+        self.assertEqual([self.serve(torch.ones(1)) for _ in range(2)], ["other my_code.GAIN"] * 2)
+        self.assertEqual(self.childs_node.result.tolist(), [2.0])
+
+
+class WithoutMonitoring(Variables):
+    def setUp(self):
+        self.enterContext(mock.patch("comfyui.lookahead.variables.tracing.reporting", tracing._tracing))

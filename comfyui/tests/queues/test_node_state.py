@@ -1,0 +1,96 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Costly nodes that read or change variables give ComfyUI's own results, with a real child and a real guest."""
+
+import os
+import pathlib
+import unittest
+from unittest import mock
+
+from rig import Rig
+from rig.scene import MAX_ROUNDING, measure_error
+from rig.workflows import find_seed, make_prompt, make_sampler, node
+
+PACK = pathlib.Path(__file__).with_name("packs") / "remembering.py"
+
+
+class Worker:
+    HAS_TWO_GPUS = False
+
+    @classmethod
+    def setUpClass(cls):
+        cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
+        cls.rig = Rig(packs=[PACK], has_two_gpus=cls.HAS_TWO_GPUS)
+        cls.addClassCleanup(cls.rig.close)
+        cls.comfyui = cls.rig.comfyui
+        cls.rig.warm_up(make_prompt())
+
+    def setUp(self):
+        self.log_start = len(self.comfyui.read_log())
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+
+    def read_log(self):
+        return self.comfyui.read_log()[self.log_start :]
+
+    def configure(self, **fields):
+        for comfyui in (self.comfyui, self.rig.alone):
+            comfyui.request("/remembering", fields)
+
+    def compare(self, prompt, **extra_data):
+        """Requires the values of ComfyUI alone. Returns whether ComfyUI has sampled nothing."""
+        result = self.comfyui.run(prompt, **extra_data)
+        self.assertIn("execution_success", result.messages, self.read_log())
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING, self.read_log())
+        return result.local_steps == 0 and not result.select("forward")
+
+    def send(self, sampler):
+        """Runs a prompt with a sampler of a class on the other GPU. Returns whether ComfyUI has adopted it."""
+        return self.compare(make_prompt(sampler=make_sampler(sampler)), distorch_run_on=self.rig.helper)
+
+    def test_a_changed_setting_gives_comfyuis_image(self):
+        self.assertTrue(self.send("BoostedSampler"), self.read_log())
+        self.addCleanup(self.configure, boost=1.0)
+        self.configure(boost=2.0)
+        self.assertFalse(self.send("BoostedSampler"))
+        self.assertIn("remembering.SETTINGS, which had another value", self.read_log())
+
+    def test_an_outdated_worker_restarts_and_serves_again(self):
+        self.assertTrue(self.send("RefreshedSampler"), self.read_log())
+        (self.rig.root / "custom_nodes" / "shift.txt").write_text("3", encoding="utf-8")
+        self.configure()
+        self.assertFalse(self.send("RefreshedSampler"))
+        self.assertTrue(self.send("RefreshedSampler"), self.read_log())
+
+    def test_a_later_prompt_reads_the_tensor_that_an_adopted_node_has_stored(self):
+        prompt = make_prompt(sampler=make_sampler("StoringSampler"))
+        self.assertTrue(self.compare(prompt, distorch_run_on=self.rig.helper), self.read_log())
+        stored = node("StoredLatent", seed=find_seed(prompt))
+        self.compare({"stored": stored, "save": node("SaveLatent", samples=["stored", 0], filename_prefix="image")})
+
+
+class Guest(Worker, unittest.TestCase):
+    pass
+
+
+class DirectChild(Worker, unittest.TestCase):
+    HAS_TWO_GPUS = True
+
+    def test_a_history_has_all_messages(self):
+        self.assertEqual([self.send("ChatSampler") for _ in range(3)], [False] * 3)
+        self.assertRegex(self.read_log(), "ComfyUI runs ChatSampler itself.*changes the variable remembering.HISTORY")
+
+    def test_a_changed_constant_of_comfyui_gives_comfyuis_image(self):
+        self.addCleanup(self.configure, axes=[16, 56, 56])
+        self.configure(axes=[56, 56, 16])
+        self.assertFalse(self.send("KSampler"))
+        self.assertIn("comfy.local_flux.AXES", self.read_log())
+
+    def test_a_node_continues_comfyuis_generators(self):
+        for sampler in ("ContinuingSampler", "DrawingSampler"):
+            with self.subTest(sampler):
+                self.configure(seed=5)
+                self.assertFalse(self.send(sampler))
+
+    def test_a_cached_model_a_logger_and_a_lock_keep_the_gain(self):
+        self.assertEqual([self.send("CachingSampler") for _ in range(2)], [True] * 2, self.read_log())
