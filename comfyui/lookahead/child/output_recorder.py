@@ -440,7 +440,9 @@ class OutputRecorder:
         ]
         # A new layer draws its first weights from PyTorch's generator, so not every use of that one counts.
         continues_torch = (self._is_seeded or run.variables.has_drawn) and not run.activity.has_seeded
-        continued = [name for name in used if (continues_torch if name in of_torch else name not in run.activity.seeded)]
+        continued = [
+            name for name in used if (continues_torch if name in of_torch else name not in run.activity.seeded)
+        ]
         readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
         result: results.Result = {
             "outputs": data,

@@ -241,6 +241,8 @@ class OutputAdoption(JobReader):
         if label := used["changed"] or own.find_unassignable(used, instance, is_guest):
             raise Miss(f"{self._name(node)} changes the variable {labels.show(label)}")
         if label := own.find_difference(used, instance, is_guest):
+            if label in used["filled"]:
+                raise Miss(f"{self._name(node)} has yet to fill its cache {labels.show(label)} in ComfyUI")
             cause = f"{labels.show(label)}, which had another value for {self._name(node)} on {self._job.gpu}"
             raise Difference(cause, has_other_data=True, is_stale=usage.needs_restart(label))
 

@@ -38,6 +38,10 @@ class Variable:
     name: str
     first_id: int  # Of its value when the node first named it. A reference would keep a replaced model in memory.
     before: content.Content | None = None  # It is set if the node has read that value.
+    is_keyed: bool = True  # The node has only looked up single entries of it, and set them in a branch.
+    is_lazy: bool = True  # Each assignment to it may be a lazy initialisation.
+    initial: content.Content | None = None  # The first new value that the node has read from a variable that was None.
+    is_split: bool = False  # It holds an object, each of whose attributes counts as a variable instead.
     blocks: set[bytecode.Block] = dataclasses.field(default_factory=set)  # Those that have assigned to it.
 
     @property
@@ -101,6 +105,8 @@ class Accesses:
         self._visits: collections.Counter[tuple[int, int]] = collections.Counter()
         self._imports: list[tuple[str, bytecode.Line]] = []
         self._class_labels: dict[type, str] = {}
+        self._holders: dict[int, str] = {}  # By the id of a pack's object: the label of the first variable with it.
+        self._read_attributes: set[str] = set()  # The names that lines have read, from any object.
         self._seen: set[int] = set()  # The objects that the present line has reached.
         self._has_class_variable = False  # The present line has named one.
 
@@ -171,6 +177,7 @@ class Accesses:
 
     def _visit_frame(self, frame: types.FrameType, line: bytecode.Line) -> None:
         namespace = frame.f_globals
+        self._read_attributes |= line.attributes | line.quoted
         if module := self._program.add_module(namespace):
             quoted = line.quoted if "globals" in line.globals else set()
             self._visit_names(namespace, module, namespace.keys() & line.globals | quoted, line.stored_globals, line)
@@ -207,9 +214,24 @@ class Accesses:
         elif issubclass(kind, types.ModuleType) and (label := self._program.add_module(members)):
             existing = members.keys() & line.attributes
             self._visit_names(members, label, existing | line.quoted, line.stored_attributes, line)
+        elif id(value) in self._holders and self._split(value, line):
+            self._visit_names(value, self._holders[id(value)], loaded, line.stored_attributes, line)
         elif not issubclass(kind, types.ModuleType) or not members.get("__file__"):  # comfy is a namespace package.
             self._visit_all([members[name] for name in loaded if name in members], line)
         self._visit(kind, line)
+
+    def _split(self, value: Any, line: bytecode.Line) -> bool:
+        """Returns whether an object counts by its attributes. That begins at the first assignment to one of them."""
+        label = self._holders[id(value)]
+        holder = self.variables[label]
+        if holder.value is not value or holder.before is None:
+            return False
+        if not holder.is_split and line.stored_attributes:
+            holder.is_split = self._program.digest(value).digest == holder.before.digest
+            for name in [*labels.read_members(value), *line.stored_attributes] if holder.is_split else ():
+                is_read = name in self._read_attributes or name not in line.stored_attributes
+                self._note_variable(labels.join(label, name), value, name, is_read)
+        return holder.is_split
 
     def _visit_all(self, values: Iterable[Any], line: bytecode.Line) -> None:
         for value in values:
@@ -230,6 +252,8 @@ class Accesses:
             is_counted = content.is_constant(value) if labels.is_of_comfyui(label) else not is_module
             if is_counted and not (name.startswith("__") and name.endswith("__")):
                 variable = self._note_variable(labels.join(label, name), owner, name, name in loaded)
+                variable.is_keyed &= name not in loaded or line.keyed.get(name, False) and not line.always_sets_entry
+                variable.is_lazy &= name not in stored or line.may_initialise
                 variable.blocks.update([stored[name]] if name in stored else ())
                 is_data = value is not labels.MISSING and not hasattr(type(value), "__get__")
                 self._has_class_variable |= is_data and issubclass(type(owner), type)
@@ -241,11 +265,15 @@ class Accesses:
         if label not in self.variables:
             self.variables[label] = Variable(owner, name, id(value))
         variable = self.variables[label]
-        if is_read and variable.before is None and id(value) == variable.first_id:
-            try:
-                variable.before = self._program.digest(value)
-            except Exception as error:
-                self.obstacle = explain_failure(label, error)
+        if self._program.modules.is_pack_object(value) and value is not self._instance:
+            self._holders.setdefault(id(value), label)
+        try:
+            if is_read and id(value) == variable.first_id:
+                variable.before = variable.before or self._program.digest(value)
+            elif is_read and variable.before and variable.first_id == id(None):
+                variable.initial = variable.initial or self._program.digest(value)
+        except Exception as error:
+            self.obstacle = explain_failure(label, error)
         return variable
 
 
@@ -256,7 +284,7 @@ def explain_failure(label: str, error: Exception) -> str:
 
 
 def _belongs_to_node(frame: types.FrameType | None) -> bool:
-    """Returns False during an import, and in a pack's hook around the node, which ComfyUI also runs for an adopted one."""
+    """Returns False during an import, and in a pack's hook around the node. ComfyUI always runs such a hook."""
     while frame is not None:
         if frame.f_code.co_filename.startswith("<frozen importlib"):
             return False

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import dataclasses
 import dis
+import inspect
 import types
 
 GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
 ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM")
 # With one of these on a line, a string there may name a variable.
 REFLECTION = frozenset(("getattr", "hasattr", "setattr", "delattr", "vars", "globals", "__dict__"))
+PATH_ENDINGS = ("RETURN_", "RAISE_", "JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD")
+MAX_KEY_INSTRUCTIONS = 24
 
 Block = tuple[int, int]  # The id of a function's code, and the number of a basic block in it.
 
@@ -25,6 +28,9 @@ class Line:
     strings: set[str] = dataclasses.field(default_factory=set)  # Its literals and keywords that are identifiers.
     stored_globals: dict[str, Block] = dataclasses.field(default_factory=dict)
     stored_attributes: dict[str, Block] = dataclasses.field(default_factory=dict)
+    keyed: dict[str, bool] = dataclasses.field(default_factory=dict)  # By name: it only looks up or sets entries.
+    always_sets_entry: bool = False  # It assigns to d[k] outside any branch, so it fills no cache.
+    may_initialise: bool = True  # It assigns only in a branch of a function without arguments.
     imports: set[str] = dataclasses.field(default_factory=set)  # Modules, with the dots of a relative import.
 
     @property
@@ -40,6 +46,8 @@ def read_lines(code: types.CodeType) -> dict[int, Line]:
     lines: dict[int, Line] = {}
     line = Line()
     block = 0
+    has_arguments = any(name not in ("self", "cls") for name in _list_arguments(code))
+    is_in_branch = False
     instructions = list(dis.get_instructions(code))
     for index, instruction in enumerate(instructions):
         if (number := starts.get(instruction.offset)) is not None:
@@ -48,13 +56,44 @@ def read_lines(code: types.CodeType) -> dict[int, Line]:
             if instruction.opname in (*ATTRIBUTE_LOADS, "STORE_ATTR"):  # Its object is on the previous line.
                 line.variables |= previous.variables
                 line.globals |= previous.globals
-        block += instruction.is_jump_target
+        if instruction.is_jump_target:  # Two paths join here, unless the previous one has ended.
+            block += 1
+            is_in_branch = instructions[index - 1].opname.startswith(PATH_ENDINGS)
+        line.always_sets_entry |= instruction.opname == "STORE_SUBSCR" and not is_in_branch
+        if instruction.opname in ("STORE_GLOBAL", "STORE_ATTR"):
+            line.may_initialise &= is_in_branch and not has_arguments
+        is_in_branch |= "JUMP_" in instruction.opname and "_IF_" in instruction.opname
         if instruction.opname == "IMPORT_NAME":
             level = instructions[index - 2].argval
             line.imports.add("." * (level if type(level) is int else 0) + instruction.argval)
+        if instruction.opname in (*GLOBAL_LOADS, *ATTRIBUTE_LOADS):
+            is_keyed = _is_keyed(instructions[index + 1 : index + MAX_KEY_INSTRUCTIONS])
+            line.keyed[instruction.argval] = line.keyed.get(instruction.argval, True) and is_keyed
         _add_names(line, instruction, (id(code), block))
         block += "JUMP" in instruction.opname
     return lines
+
+
+def _list_arguments(code: types.CodeType) -> list[str]:
+    arguments = inspect.getargs(code)
+    return [name for name in (*arguments.args, arguments.varargs, arguments.varkw, *code.co_freevars) if name]
+
+
+def _is_keyed(following: list[dis.Instruction]) -> bool:
+    """Returns whether some instructions use the value on the stack only as in "k in d", "d[k]" or "d.get(k)"."""
+    depth = 0  # The number of values above it.
+    for instruction in following:
+        operation = instruction.opname
+        if depth == 0 and operation in ATTRIBUTE_LOADS:
+            return instruction.argval in ("get", "setdefault")
+        if depth == 1 and (operation.endswith("_SUBSCR") or operation == "BINARY_OP" and instruction.argrepr == "[]"):
+            return True
+        if depth == 0 and not operation.startswith("LOAD_"):
+            return operation == "CONTAINS_OP"
+        depth += dis.stack_effect(instruction.opcode, instruction.arg)
+        if depth <= 0 or "JUMP" in operation:
+            break
+    return False
 
 
 def _add_names(line: Line, instruction: dis.Instruction, block: Block) -> None:

@@ -37,7 +37,9 @@ MIN_WEIGHTS = 8  # A dictionary of so many named tensors is a model's state_dict
 SCALARS = frozenset(model_state.SCALARS)
 SEQUENCES = (list, tuple, collections.deque)
 # The classes of these standard modules only hold the data of their users.
-CONTAINER_MODULES = frozenset("abc argparse builtins collections collections.abc configparser queue types typing".split())
+CONTAINER_MODULES = frozenset(
+    "abc argparse builtins collections collections.abc configparser queue types typing".split()
+)
 DEVICE = re.compile(r"'(cuda|xpu|npu|mlu):\d+'")
 ABSOLUTE_PATH = re.compile(r"'(?:/[^/'\\]+/|[A-Za-z]:(?:\\\\|/))[^']*'")  # It matches the repr of a string.
 
@@ -79,9 +81,12 @@ class Content:
         self._count = 0
         self._tensor_bytes = 0
         self.entries: frozenset[str] | None = None  # For a dictionary: the digest of each of its entries.
+        self.tensor_entries: set[str] = set()  # Those among them that hold only tensors.
         if issubclass(type(value), dict):
             self._enclosing.add(id(value))
-            self.entries = frozenset(map(self._digest, self._describe_entries(value)))
+            described = {self._digest(text): each for text, each in self._describe_entries(value).items()}
+            self.entries = frozenset(described)
+            self.tensor_entries = {digest for digest, each in described.items() if _has_only_tensors(each)}
             self.digest = self._digest("".join(sorted(self.entries)))
         else:
             self.digest = self._digest(self._describe(value))
@@ -138,15 +143,16 @@ class Content:
         self.objects.add(id(value))
         return ""
 
-    def _describe_entries(self, mapping: dict[Any, Any]) -> list[str]:
+    def _describe_entries(self, mapping: dict[Any, Any]) -> dict[str, Any]:
+        """Returns the values that have content, by the text of their entries."""
         self._add_items(len(mapping))
         items = list(dict.items(mapping))
         if len(items) >= MIN_WEIGHTS and all(
             type(key) is str and issubclass(type(value), torch.Tensor) and "." in key for key, value in items
         ):
             self.objects.add(id(mapping))
-            return []
-        return [f"{self._describe(key)}:{text}" for key, value in items if (text := self._describe(value))]
+            return {}
+        return {f"{self._describe(key)}:{text}": value for key, value in items if (text := self._describe(value))}
 
     def _describe_sequence(self, sequence: Any) -> str:
         items = list(sequence)
@@ -193,6 +199,10 @@ class Content:
         bases = (base for base in kind.__mro__ if base.__module__ not in CONTAINER_MODULES)
         is_open = all(map(self._modules.is_pack_class, bases))
         return [_read_attributes(value)] if is_open and kind.__module__ != "builtins" else None
+
+
+def _has_only_tensors(value: Any) -> bool:
+    return all(type(part) in (torch.Tensor, np.ndarray) for part in (value if type(value) is tuple else [value]))
 
 
 def _enclose(texts: Iterable[str]) -> str:

@@ -43,7 +43,7 @@ def read_members(owner: Any) -> Mapping[str, Any]:
 
 
 def read(owner: Any, name: str) -> Any:
-    """Returns a variable or MISSING. owner is a Namespace, a class, which also inherits, or a node's object."""
+    """Returns a variable or MISSING. owner is a Namespace, a class, which also inherits, or another object."""
     if type(owner) is dict:
         return owner.get(name, MISSING)
     for each in owner.__mro__ if issubclass(type(owner), type) else [owner]:
@@ -95,6 +95,11 @@ class Modules:
         functions = (value for value in list(vars(cls).values()) if type(value) is types.FunctionType)
         return any(self.is_pack_file(function.__code__.co_filename) for function in functions)
 
+    def is_pack_object(self, value: Any) -> bool:
+        """Returns whether a value stores its attributes in a dictionary, and has only classes of packs."""
+        classes = type(value).__mro__[:-1]
+        return bool(classes) and all(self.is_pack_class(cls) and "__slots__" not in vars(cls) for cls in classes)
+
     def name(self, namespace: Mapping[str, Any]) -> str:
         """Returns the label of a pack's module, or of one with ComfyUI's formulas. It is "" for any other module."""
         name = namespace.get("__name__")
@@ -118,6 +123,8 @@ class Modules:
         owner = instance if root == NODE else self._find_namespace(root)
         for name in path.split(".")[:-1] if owner is not None else ():
             owner = type(instance) if owner is instance and name == "__class__" else read(owner, name)
+            if not issubclass(type(owner), type) and not self.is_pack_object(owner):
+                return MISSING
         return owner
 
     def _find_pack(self, file: str) -> str | None:

@@ -26,15 +26,16 @@ class Assignment(TypedDict):
 class Usage(TypedDict):
     """Its dictionaries are by label. It holds only the types that host/values.py can encode."""
 
-    read: dict[str, str]  # The digests from before the node.
+    read: dict[str, str]  # The digests that ComfyUI's variables must have.
     caches: dict[str, list[str]]  # The entries of each dictionary that the child fills. ComfyUI's may have more.
+    filled: list[str]  # Those among these two that ComfyUI fills too, when it runs the node.
     assigned: dict[str, Assignment]  # The node has overwritten these before it has read them.
     changed: str  # The label of any other variable that it has changed. ComfyUI must then run the node.
     altered: list[str]  # Earlier nodes have changed these, so they differ from a module that is not imported yet.
 
 
 def make_empty() -> Usage:
-    return {"read": {}, "caches": {}, "assigned": {}, "changed": "", "altered": []}
+    return {"read": {}, "caches": {}, "filled": [], "assigned": {}, "changed": "", "altered": []}
 
 
 def needs_restart(label: str) -> bool:
@@ -46,6 +47,10 @@ def has_only_pixels(value: Any) -> bool:
     """Returns whether a value is None, a tensor, an image or a list of those."""
     parts = value if type(value) is list else [value]
     return all(part is None or type(part) in (torch.Tensor, np.ndarray) or content.is_image(part) for part in parts)
+
+
+def may_guest_send(value: Any) -> bool:
+    return type(value) in (int, float) or has_only_pixels(value)
 
 
 def pack_assignment(value: Any) -> Assignment | None:
@@ -91,16 +96,13 @@ class OwnVariables:
     def find_unassignable(self, usage: Usage, instance: Any, is_guest: bool) -> str:
         """Returns the label of an assignment that ComfyUI cannot repeat, or "".
 
-        Another PC may only replace a pack's images and tensors, so it cannot change a setting, a path or code.
+        Another PC may only assign images, tensors and numbers, so it cannot change a text, a switch or code.
         """
         for label, assignment in usage["assigned"].items():
             owner = self._modules.find_owner(label, instance)
             if owner is None or owner is labels.MISSING or labels.is_of_comfyui(label):
                 return label
-            present = labels.read(owner, _name_variable(label))
-            is_replaceable = has_only_pixels(present) or present is labels.MISSING and owner is instance
-            is_special = "__" in label.partition(":")[2].removeprefix("__class__.")
-            if is_guest and (is_special or not is_replaceable or not has_only_pixels(assignment["value"])):
+            if is_guest and not self._may_guest_assign(owner, _name_variable(label), assignment["value"]):
                 return label
         return ""
 
@@ -113,6 +115,15 @@ class OwnVariables:
                 setattr(owner, _name_variable(label), value)
             else:
                 (owner if type(owner) is dict else vars(owner))[_name_variable(label)] = value
+
+    def _may_guest_assign(self, owner: Any, name: str, value: Any) -> bool:
+        """Only an attribute of an object may be new or a number, and it must hide no other value of its class."""
+        if name.startswith("__") or isinstance(owner, type) and not self._modules.is_pack_class(owner):
+            return False
+        if type(owner) is dict or isinstance(owner, type):
+            return has_only_pixels(value) and has_only_pixels(labels.read(owner, name))
+        present = (labels.read(each, name) for each in (owner, type(owner)))
+        return may_guest_send(value) and all(each is labels.MISSING or may_guest_send(each) for each in present)
 
     def _is_equal(self, label: str, usage: Usage, instance: Any, is_guest: bool) -> bool:
         if label == SEED:

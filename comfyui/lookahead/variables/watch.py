@@ -10,7 +10,7 @@ import dataclasses
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...host import provenance
 from . import content, labels, tracing, usage
@@ -28,6 +28,13 @@ class Observation:
     obstacle: str = ""  # Why the node must stay in ComfyUI. It completes a sentence about that node.
 
 
+class _Name(NamedTuple):
+    """A variable as one class of nodes uses it. Another class may use it in another way."""
+
+    cls: type
+    label: str
+
+
 class VariableWatch:
     """Only the thread that executes nodes uses it."""
 
@@ -36,9 +43,9 @@ class VariableWatch:
         self._program = Program(labels.Modules(packs), has_paths=not is_guest)
         self._is_guest = is_guest
         self._background = threading.enumerate()
-        self._keys: set[str] = set()  # The variables that name a loaded model. See _qualify.
-        self._caches: set[str] = set()  # The dictionaries to which nodes have only added entries.
-        self._altered: set[str] = set()  # All variables that nodes have changed.
+        self._keys: set[_Name] = set()  # The variables that name a loaded model.
+        self._caches: set[_Name] = set()  # The dictionaries to which a class has only added entries.
+        self._altered: set[str] = set()  # The labels of all variables that nodes have changed.
         self._changed: dict[type, set[str]] = {}  # By node class: those that its latest run has changed.
 
     @contextlib.contextmanager
@@ -88,10 +95,12 @@ class VariableWatch:
         loads = [each for label, each in accesses.variables.items() if _has_loaded(each, after[label], inputs)]
         changed = set()
         for label, variable in accesses.variables.items():
-            name = _qualify(label, cls)
+            name = _Name(cls, label)
+            if variable.is_split and id(variable.value) == variable.first_id:
+                continue
             if _is_key_of(variable, loads, inputs):
                 self._keys.add(name)
-            elif not self._add(observation.usage, label, name, variable, after[label], has_loaded=bool(loads)):
+            elif not self._add(observation.usage, name, variable, after[label], has_loaded=bool(loads)):
                 observation.usage["changed"] = label
                 changed.update([] if name in self._caches else [label])
         if repeated := changed & self._changed.get(cls, set()):  # A lazy initialisation changes a variable only once.
@@ -99,26 +108,37 @@ class VariableWatch:
         self._changed[cls] = changed
 
     def _add(
-        self, used: usage.Usage, label: str, name: str, variable: Variable, after: content.Content, has_loaded: bool
+        self, used: usage.Usage, name: _Name, variable: Variable, after: content.Content, has_loaded: bool
     ) -> bool:
         """Adds a variable to a report. Returns False for a change that ComfyUI cannot repeat."""
+        label = name.label
+        if _is_initialised(variable, after):
+            self._altered.add(label)
+            used["read"][label] = after.digest
+            used["filled"].append(label)
+            used["altered"].append(label)
+            return True
         is_overwritten = variable.before is None and id(variable.value) != variable.first_id
         before = variable.before or after
-        if not is_overwritten and before.digest == after.digest:
-            if name in self._caches and after.entries is not None:
+        has_grown = variable.is_keyed and before.entries is not None and (after.entries or frozenset()) > before.entries
+        if has_grown:
+            self._caches.add(name)
+            self._altered.add(label)
+        # ComfyUI may have computed the same tensors. Any other new entry could tell the node that it has run before.
+        is_filled = has_grown and after.tensor_entries.issuperset((after.entries or set()) - (before.entries or set()))
+        if is_filled or not is_overwritten and before.digest == after.digest:
+            if name in self._caches and variable.is_keyed and after.entries is not None:
                 used["caches"][label] = sorted(after.entries)
+                used["filled"].append(label)
             elif name not in self._keys:
                 used["read"][label] = after.digest
-            used["altered"] += [label] if name in self._altered and after.digest else []
+            used["altered"] += [label] if label in self._altered and after.digest else []
             return True
-        self._altered.add(name)
+        self._altered.add(label)
         self._keys.discard(name)
         if is_overwritten:
             return self._add_assignment(used, label, variable, after, has_loaded)
-        has_grown = after.entries is not None and (before.entries or not before.digest)
-        if has_grown and after.entries and after.entries > (before.entries or frozenset()):
-            self._caches.add(name)
-        else:
+        if not has_grown:
             self._caches.discard(name)
         return False
 
@@ -129,7 +149,7 @@ class VariableWatch:
         value = variable.value
         assignment = None if after.objects or value is labels.MISSING else usage.pack_assignment(value)
         is_allowed = not has_loaded and not labels.is_of_comfyui(label)
-        if assignment is not None and is_allowed and (not self._is_guest or usage.has_only_pixels(value)):
+        if assignment is not None and is_allowed and (not self._is_guest or usage.may_guest_send(value)):
             used["assigned"][label] = assignment
         elif not after.digest:  # ComfyUI's variable must have no content either.
             used["read"][label] = ""
@@ -138,9 +158,10 @@ class VariableWatch:
         return True
 
 
-def _qualify(label: str, cls: type) -> str:
-    """Returns a name that tells the attributes of different node classes apart."""
-    return f"{cls.__module__} {cls.__name__} {label}" if label.startswith(f"{labels.NODE}:") else label
+def _is_initialised(variable: Variable, after: content.Content) -> bool:
+    """Returns whether a node has only filled a variable that was None, as a function that loads settings does."""
+    is_kept = variable.initial is not None and variable.initial.digest == after.digest != ""
+    return is_kept and variable.is_lazy and bool(variable.blocks) and type(variable.value) not in content.SCALARS
 
 
 def _has_loaded(variable: Variable, after: content.Content, inputs: list[Any]) -> bool:

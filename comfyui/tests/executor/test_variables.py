@@ -18,6 +18,7 @@ import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
 import nodes
 import torch
 
+from comfyui.lookahead.executor import shared_steps
 from comfyui.lookahead.protocol import payload
 from comfyui.lookahead.variables import labels, tracing, usage
 from comfyui.lookahead.variables.watch import VariableWatch
@@ -76,10 +77,10 @@ class Variables(unittest.TestCase):
             ("my_code.G", "G = torch.Generator()\ndef run(self, text): torch.rand(1, generator=G)"),
             ("my_code.C", "C = itertools.count()\ndef run(self, text): next(C)"),
             ("my_code.T", "T = torch.zeros(9999)\ndef run(self, text): T[5] += 1"),
-            ("my_code.S", "class A:\n def __init__(s): s.n = 0\nS = A()\ndef run(self, text): S.n += 1"),
+            ("my_code.S.n", "class A:\n def __init__(s): s.n = 0\nS = A()\ndef run(self, text): S.n += 1"),
             (
                 "my_code.H",
-                "H = []\ndef add(): H.append(1)\ndef run(s, text):\n t = threading.Thread(target=add)\n t.start(); t.join()",
+                "H = []\ndef add(): H.append(1)\ndef run(*_):\n (t := threading.Thread(target=add)).start(); t.join()",
             ),
             (
                 "self.history",
@@ -168,11 +169,83 @@ class Variables(unittest.TestCase):
                     TABLES[text] = torch.arange(len(text))
         """)
         for text in ("a", "bb"):
-            self.assertEqual(self.serve(text), "changed my_code.TABLES")
-            self.assertEqual(self.serve(text), "other my_code.TABLES")
+            self.assertEqual([self.serve(text), self.serve(text)], ["other my_code.TABLES"] * 2)
             self.own_node.run(text)
             self.own_node.run(f"only in ComfyUI {text}")
             self.assertEqual(self.serve(text), "")
+        self.assertEqual(self.serve("only in ComfyUI a"), "")
+
+    def test_settings_that_are_loaded_at_their_first_use_must_equal_comfyuis(self):
+        source = """
+            config = None
+            def read_config():
+                global config
+                if config is None:
+                    config = {"words": []}
+                return config
+            def run(self, text): read_config()["words"].extend(text)
+        """
+        for has_loaded, text, cause in (
+            (True, "", ""),
+            (False, "", "other my_code.config"),
+            (True, "a", "changed my_code.config"),
+        ):
+            with self.subTest(cause):
+                self.load(source)
+                if has_loaded:
+                    self.own_node.run(text)
+                self.assertEqual(self.serve(text), cause)
+
+    def test_an_entry_that_tells_of_an_earlier_run_is_a_change(self):
+        for body in ("if text not in D: D[text] = True", "if text in D: print(D[text])\n D[text] = torch.ones(1)"):
+            with self.subTest(body):
+                self.load(f"D = {{}}\ndef run(self, text):\n {body}")
+                self.own_node.run("a")
+                self.assertEqual(self.serve("a"), "changed my_code.D")
+
+    def test_an_overwritten_attribute_of_a_packs_object_is_assigned_and_the_others_count(self):
+        source = """
+            class State:
+                def __init__(self): self.words = ["a"]
+            state = State()
+            def run(self, text):
+                state.tiles = len(text)
+                return vars(state)
+        """
+        for is_guest in (False, True):
+            self.load(source, is_guest)
+            self.own.state.tiles = 7
+            self.assertEqual((self.serve("abc"), self.own.state.tiles), ("", 3))
+            self.own.state.words.append("b")
+            self.assertEqual(self.serve("ab"), "other my_code.state.words")
+
+    def test_a_dictionary_that_is_read_as_a_whole_is_no_cache(self):
+        for use in ("len(SEEN)", "max(SEEN, text[0], key=len)", "[*SEEN.values()]"):
+            with self.subTest(use):
+                self.load(f"SEEN = {{}}\ndef run(self, text):\n if text: SEEN[text] = 1\n return {use}")
+                self.assertEqual(self.serve("a"), "changed my_code.SEEN")
+                self.own.SEEN.update(a=1, b=1)
+                self.assertEqual(self.serve("a"), "other my_code.SEEN")
+
+    def test_a_guest_replaces_no_method_and_nothing_outside_the_pack(self):
+        self.load("SETTINGS = {'proxy': None}\nLogger = logging.Logger\ndef run(self, text): pass", is_guest=True)
+        names = ("SETTINGS.proxy", "threading.last", "Logger.root", "__doc__", "new")
+        for label in ("self:run", *(f"mypack/my_code:{name}" for name in names)):
+            used = {**usage.make_empty(), "assigned": {label: {"value": torch.ones(1), "is_image": False}}}
+            self.assertEqual(self.variables.find_unassignable(used, self.own_node, is_guest=True), label)
+
+    def test_the_rows_of_a_partner_with_another_variable_are_refused(self):
+        self.load("GAIN = 1.0\ndef run(self, text): return GAIN")
+        x = torch.ones(1)
+        with self.watch.watching(None, ()) as observation:
+            self.childs_node.run("")
+        answer = payload.encode({"outputs": [x], "variables": observation.usage}, "rows")
+        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), self.variables, "sampler", mock.Mock())
+        sampling._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
+        self.assertEqual(sampling._receive(x, 1), [x])
+        self.own.GAIN = 2.0
+        with self.assertRaisesRegex(shared_steps.Unusable, "another value of the variable my_code.GAIN"):
+            sampling._receive(x, 1)
 
     def test_comfyui_repeats_an_assignment_that_precedes_all_reads(self):
         self.load("""
@@ -187,7 +260,7 @@ class Variables(unittest.TestCase):
         self.assertEqual([self.serve("a"), self.serve("bb")], ["", ""])
         self.assertEqual((self.own.last.tolist(), self.own_node.text), ([1, 1], "bb"))
 
-    def test_a_guest_assigns_only_tensors(self):
+    def test_a_guest_assigns_no_text(self):
         self.load("last = None\ndef run(self, text):\n global last\n last = text or torch.ones(1)", is_guest=True)
         self.assertEqual([self.serve(""), self.serve("a")], ["", "changed my_code.last"])
         self.own.last = "a setting"
@@ -217,7 +290,9 @@ class Variables(unittest.TestCase):
             self.assertEqual(self.serve(lambda: other.submit(self.child.N.append, 1).result()), "changed my_code.N")
 
     def test_a_thread_that_outlasts_its_node_is_named(self):
-        self.load("def wait(event): event.wait()\ndef run(self, text): threading.Thread(target=wait, args=[text]).start()")
+        self.load(
+            "def wait(event): event.wait()\ndef run(self, text): threading.Thread(target=wait, args=[text]).start()"
+        )
         event = threading.Event()
         self.addCleanup(event.set)
         self.assertEqual(self.serve(event), "leaves a thread running, which may change variables")
@@ -248,7 +323,9 @@ class Variables(unittest.TestCase):
         self.assertEqual(self.serve(get_output_data), "changed my_code.SEEN")
 
     def test_a_variable_in_a_compiled_function_counts(self):
-        self.load("GAIN = 2.0\ndef run(self, text): self.result = torch.compile(lambda x: GAIN * x, backend='eager')(text)")
+        self.load(
+            "GAIN = 2.0\ndef run(self, text): self.result = torch.compile(lambda x: GAIN * x, backend='eager')(text)"
+        )
         self.addCleanup(torch.compiler.reset)
         self.own.GAIN = 3.0
         self.assertEqual([self.serve(torch.ones(1)) for _ in range(2)], ["other my_code.GAIN"] * 2)

@@ -60,7 +60,9 @@ def choose(name, choice, seed=0):
     rng = random.Random(f"{name} {seed}")
     differs = rng.random() < DIFFERING_SHARE
     notes.counts[f"differences of {seed}"] += differs and choice == RANDOM
-    notes.choices[name] = {RANDOM: rng.randrange(2) ^ (differs and is_child()), BY_PROCESS: int(is_child())}.get(choice, choice)
+    notes.choices[name] = {RANDOM: rng.randrange(2) ^ (differs and is_child()), BY_PROCESS: int(is_child())}.get(
+        choice, choice
+    )
     return notes.choices[name]
 
 
@@ -237,7 +239,9 @@ def PickWord(text: STRING, choice: INT, seed: INT):
 def ChangingWord(kind: STRING):
     """Returns another text in each run. kind is "counter", "clock" or "random"."""
     notes.counts[kind] += 1
-    notes.choices["word"] = str({"counter": notes.counts[kind], "clock": time.time_ns(), "random": random.random()}[kind])
+    notes.choices["word"] = str(
+        {"counter": notes.counts[kind], "clock": time.time_ns(), "random": random.random()}[kind]
+    )
     return (notes.choices["word"],)
 
 
@@ -402,5 +406,7 @@ def CountLoads(model: MODEL, image: IMAGE):
         notes.counts["loads"] += 1
         model.model._number = notes.counts["loads"]
     return (
-        torch.tensor([model.model._number, notes.counts["patches"]], device=comfy.model_management.get_torch_device()).cpu(),
+        torch.tensor(
+            [model.model._number, notes.counts["patches"]], device=comfy.model_management.get_torch_device()
+        ).cpu(),
     )
