@@ -181,7 +181,7 @@ class Variables(unittest.TestCase):
             def read_config():
                 global config
                 if config is None:
-                    config = {"words": []}
+                    config = {"words": ["red"]}
                 return config
             def run(self, text): read_config()["words"].extend(text)
         """
