@@ -77,7 +77,7 @@ def _tracing(listener: Listener) -> Iterator[None]:
     finished: dict[int, types.CodeType] = {}  # By id. It keeps those ids valid.
     finished_lines: set[tuple[int, int]] = set()
 
-    def on_call(frame: types.FrameType, event: str, argument: Any) -> Any:
+    def on_call(frame: types.FrameType, event: Any, argument: Any) -> Any:
         code = frame.f_code
         if id(code) not in finished and not listener.note_call(frame):
             finished[id(code)] = code
