@@ -17,7 +17,7 @@ PACKAGES = {entry.package for entry in ENTRIES}
 LAYER = "torch.nn.modules.module.Module"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 NOT_OF_LIBRARIES = {
-    *("_replace", "_asdict", "_fields", "_exit", "_getframe", "_handle", "_weakrefset"),  # Python's own
+    *("_replace", "_asdict", "_fields", "_exit", "_getframe", "_handle", "_target", "_weakrefset"),  # Python's own
     # These are affixes and file keys.
     *("_function", "_hooks", "_transpose", "_torchdynamo", "_K", "_XS", "_quantization_metadata"),
 }

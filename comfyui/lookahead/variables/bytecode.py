@@ -62,7 +62,7 @@ def read_lines(code: types.CodeType) -> dict[int, Line]:
         line.always_sets_entry |= instruction.opname == "STORE_SUBSCR" and not is_in_branch
         if instruction.opname in ("STORE_GLOBAL", "STORE_ATTR"):
             line.may_initialise &= is_in_branch and not has_arguments
-        is_in_branch |= "JUMP_" in instruction.opname and "_IF_" in instruction.opname
+        is_in_branch |= "JUMP" in instruction.opname and "IF" in instruction.opname
         if instruction.opname == "IMPORT_NAME":
             level = instructions[index - 2].argval
             line.imports.add("." * (level if type(level) is int else 0) + instruction.argval)
@@ -86,7 +86,7 @@ def _is_keyed(following: list[dis.Instruction]) -> bool:
         operation = instruction.opname
         if depth == 0 and operation in ATTRIBUTE_LOADS:
             return instruction.argval in ("get", "setdefault")
-        if depth == 1 and (operation.endswith("_SUBSCR") or operation == "BINARY_OP" and instruction.argrepr == "[]"):
+        if depth == 1 and (operation.endswith("SUBSCR") or operation == "BINARY_OP" and instruction.argrepr == "[]"):
             return True
         if depth == 0 and not operation.startswith("LOAD_"):
             return operation == "CONTAINS_OP"

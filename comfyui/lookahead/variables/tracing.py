@@ -16,6 +16,8 @@ import types
 from collections.abc import Iterator
 from typing import Any, Protocol
 
+import torch
+
 TOOL_IDS = (4, 3, 2, 1)  # Python reserves the first two for no kind of tool.
 
 
@@ -74,12 +76,17 @@ def _monitoring(monitoring: Any, listener: Listener) -> Iterator[None]:
 def _tracing(listener: Listener) -> Iterator[None]:
     debugger = sys.gettrace()
     threads_debugger = threading.gettrace()
+    note_call = listener.note_call
+    note_line = listener.note_line
+    if "torch._dynamo" in sys.modules:  # It would try to compile these too. Its import takes seconds.
+        note_call = torch.compiler.disable(note_call)
+        note_line = torch.compiler.disable(note_line)
     finished: dict[int, types.CodeType] = {}  # By id. It keeps those ids valid.
     finished_lines: set[tuple[int, int]] = set()
 
     def on_call(frame: types.FrameType, event: Any, argument: Any) -> Any:
         code = frame.f_code
-        if id(code) not in finished and not listener.note_call(frame):
+        if id(code) not in finished and not note_call(frame):
             finished[id(code)] = code
         other = debugger(frame, event, argument) if debugger else None
         return follow_lines(other) if listener.needs_lines(code) else other
@@ -88,7 +95,7 @@ def _tracing(listener: Listener) -> Iterator[None]:
         def on_event(frame: types.FrameType, event: str, argument: Any) -> Any:
             nonlocal other
             line = (id(frame.f_code), frame.f_lineno)
-            if event == "line" and line not in finished_lines and not listener.note_line(frame):
+            if event == "line" and line not in finished_lines and not note_line(frame):
                 finished_lines.add(line)
             other = other and other(frame, event, argument)
             return on_event

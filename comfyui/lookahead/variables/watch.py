@@ -44,7 +44,7 @@ class VariableWatch:
         self._is_guest = is_guest
         self._background = threading.enumerate()
         self._keys: set[_Name] = set()  # The variables that name a loaded model.
-        self._caches: set[_Name] = set()  # The dictionaries to which a class has only added entries.
+        self._growing: set[_Name] = set()  # The dictionaries to which a class has only added entries.
         self._altered: set[str] = set()  # The labels of all variables that nodes have changed.
         self._changed: dict[type, set[str]] = {}  # By node class: those that its latest run has changed.
 
@@ -102,7 +102,7 @@ class VariableWatch:
                 self._keys.add(name)
             elif not self._add(observation.usage, name, variable, after[label], has_loaded=bool(loads)):
                 observation.usage["changed"] = label
-                changed.update([] if name in self._caches else [label])
+                changed.update([] if name in self._growing else [label])
         if repeated := changed & self._changed.get(cls, set()):  # A lazy initialisation changes a variable only once.
             observation.obstacle = observation.obstacle or f"changes the variable {labels.show(min(repeated))}"
         self._changed[cls] = changed
@@ -122,12 +122,12 @@ class VariableWatch:
         before = variable.before or after
         has_grown = variable.is_keyed and before.entries is not None and (after.entries or frozenset()) > before.entries
         if has_grown:
-            self._caches.add(name)
+            self._growing.add(name)
             self._altered.add(label)
         # ComfyUI may have computed the same tensors. Any other new entry could tell the node that it has run before.
         is_filled = has_grown and after.tensor_entries.issuperset((after.entries or set()) - (before.entries or set()))
         if is_filled or not is_overwritten and before.digest == after.digest:
-            if name in self._caches and variable.is_keyed and after.entries is not None:
+            if name in self._growing and variable.is_keyed and after.entries is not None:
                 used["caches"][label] = sorted(after.entries)
                 used["filled"].append(label)
             elif name not in self._keys:
@@ -139,7 +139,7 @@ class VariableWatch:
         if is_overwritten:
             return self._add_assignment(used, label, variable, after, has_loaded)
         if not has_grown:
-            self._caches.discard(name)
+            self._growing.discard(name)
         return False
 
     def _add_assignment(
