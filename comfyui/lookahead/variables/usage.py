@@ -111,6 +111,8 @@ class OwnVariables:
         unpacked = {label: _unpack_assignment(assignment) for label, assignment in usage["assigned"].items()}
         for label, value in unpacked.items():
             owner = self._modules.find_owner(label, instance)
+            if label in usage["filled"] and labels.read(owner, _name_variable(label)) is not None:
+                continue
             if isinstance(owner, type):
                 setattr(owner, _name_variable(label), value)
             else:
@@ -134,6 +136,8 @@ class OwnVariables:
             return True
         if owner is None:
             return self._modules.has_pack_of(label) and label not in usage["altered"]
+        if value is None and label in usage["filled"] and label in usage["assigned"]:
+            return True
         try:
             own = content.Content(value, self._modules, has_paths=not is_guest)
         except content.Incomparable:

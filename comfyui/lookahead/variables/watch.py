@@ -117,6 +117,7 @@ class VariableWatch:
             used["read"][label] = after.digest
             used["filled"].append(label)
             used["altered"].append(label)
+            self._add_assignment(used, label, variable, after, has_loaded)  # It applies if ComfyUI's is None too.
             return True
         is_overwritten = variable.before is None and id(variable.value) != variable.first_id
         before = variable.before or after

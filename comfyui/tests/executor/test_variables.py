@@ -187,7 +187,7 @@ class Variables(unittest.TestCase):
         """
         for has_loaded, text, cause in (
             (True, "", ""),
-            (False, "", "other my_code.config"),
+            (False, "", ""),
             (True, "a", "changed my_code.config"),
         ):
             with self.subTest(cause):
@@ -195,6 +195,10 @@ class Variables(unittest.TestCase):
                 if has_loaded:
                     self.own_node.run(text)
                 self.assertEqual(self.serve(text), cause)
+                self.assertEqual(self.own.config, {"words": ["red", *text]})
+        self.load(source)
+        self.own.config = {"words": ["blue"]}
+        self.assertEqual(self.serve(""), "other my_code.config")
 
     def test_an_entry_that_tells_of_an_earlier_run_is_a_change(self):
         for body in ("if text not in D: D[text] = True", "if text in D: print(D[text])\n D[text] = torch.ones(1)"):
