@@ -25,7 +25,6 @@ from ..calls import surroundings
 NODE = "self"  # The root of the running node's object.
 NODE_CLASS = f"{NODE}:__class__"
 MISSING = object()  # The value of a variable that does not exist.
-NOTHING: Mapping[str, Any] = types.MappingProxyType({})
 MAX_SHOWN_CHARACTERS = 80
 
 Namespace = dict[str, Any]  # The global variables of a Python module.
@@ -38,7 +37,7 @@ def read_members(owner: Any) -> Mapping[str, Any]:
     try:
         members: Mapping[str, Any] = object.__getattribute__(owner, "__dict__")
     except (AttributeError, TypeError):
-        return NOTHING
+        return {}
     return members
 
 
