@@ -114,7 +114,8 @@ class Turn(progress.ProgressHandler):
 
     def list_remote_nodes(self) -> Collection[str]:
         """Returns the nodes whose results another GPU may have computed, wholly or in part."""
-        if self._running.is_rescued:
+        has_own_loaders = self._substitution is None and self._running.replay is not None
+        if self._running.is_rescued or has_own_loaders:
             return self._item.prompt.keys()
         if self._substitution is None:
             return self._shared.keys()

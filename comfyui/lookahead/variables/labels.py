@@ -88,11 +88,15 @@ class Modules:
         return self._find_pack(file) is not None
 
     def is_pack_class(self, cls: type) -> bool:
-        """A pack may remove its modules from sys.modules after its import."""
+        return self.find_class_pack(cls) is not None
+
+    def find_class_pack(self, cls: type) -> str | None:
+        """Returns the name of a class's pack. A pack may remove its modules from sys.modules after its import."""
         if (module := sys.modules.get(str(vars(cls).get("__module__")))) is not None:
-            return self.is_pack_file(str(read_members(module).get("__file__", "")))
+            return self._find_pack(str(read_members(module).get("__file__", "")))
         functions = (value for value in list(vars(cls).values()) if type(value) is types.FunctionType)
-        return any(self.is_pack_file(function.__code__.co_filename) for function in functions)
+        packs = (self._find_pack(function.__code__.co_filename) for function in functions)
+        return next((pack for pack in packs if pack is not None), None)
 
     def is_pack_object(self, value: Any) -> bool:
         """Returns whether a value stores its attributes in a dictionary, and has only classes of packs."""
@@ -136,7 +140,8 @@ class Modules:
 
     def _find_namespace(self, label: str) -> Namespace | None:
         if is_of_comfyui(label):
-            return vars(sys.modules[label]) if label in sys.modules else None
+            is_compared = label in sys.modules and not label.startswith(surroundings.IGNORED_MODULES)
+            return vars(sys.modules[label]) if is_compared else None
         if label not in self._namespaces and self._searched_count != len(sys.modules):
             self._searched_count = len(sys.modules)
             self._search()

@@ -96,11 +96,14 @@ class OwnVariables:
     def find_unassignable(self, usage: Usage, instance: Any, is_guest: bool) -> str:
         """Returns the label of an assignment that ComfyUI cannot repeat, or "".
 
-        Another PC may only assign images, tensors and numbers, so it cannot change a text, a switch or code.
+        Another PC may only assign images, tensors and numbers, so it cannot change a text, a switch or code. It may
+        do so only within the node's own pack.
         """
         for label, assignment in usage["assigned"].items():
             owner = self._modules.find_owner(label, instance)
             if owner is None or owner is labels.MISSING or labels.is_of_comfyui(label):
+                return label
+            if is_guest and not self._is_of_own_pack(label, instance):
                 return label
             if is_guest and not self._may_guest_assign(owner, _name_variable(label), assignment["value"]):
                 return label
@@ -117,6 +120,13 @@ class OwnVariables:
                 setattr(owner, _name_variable(label), value)
             else:
                 (owner if type(owner) is dict else vars(owner))[_name_variable(label)] = value
+
+    def _is_of_own_pack(self, label: str, instance: Any) -> bool:
+        """A node's attributes in upper case, such as INPUT_IS_LIST, belong to ComfyUI's executor."""
+        pack = self._modules.find_class_pack(type(instance))
+        if label.startswith(f"{labels.NODE}:"):
+            return pack is not None and not _name_variable(label).isupper()
+        return label.partition("/")[0] == pack
 
     def _may_guest_assign(self, owner: Any, name: str, value: Any) -> bool:
         """Only an attribute of an object may be new or a number, and it must hide no other value of its class."""

@@ -50,9 +50,18 @@ class VariableWatch:
 
     @contextlib.contextmanager
     def watching(
-        self, instance: Any, inputs: Iterable[Any], has_seeded: Callable[[], bool] = lambda: False
+        self,
+        instance: Any,
+        inputs: Iterable[Any],
+        has_seeded: Callable[[], bool] = lambda: False,
+        is_own: bool = False,
     ) -> Iterator[Observation]:
-        """Surrounds a node. instance is its object, or None for one of ComfyUI's own. inputs are all its values."""
+        """Surrounds a node. instance is its object, and inputs are all its values.
+
+        is_own means that the node has only ComfyUI's code, so that its object has no variables.
+        """
+        cls = type(instance)
+        instance = None if is_own else instance
         background = [thread for thread in self._background if thread is not threading.current_thread()]
         accesses = Accesses(self._program, instance, background, has_seeded)
         accesses.note_entry([ENTRY_METHOD, str(labels.read(type(instance), "FUNCTION"))])
@@ -69,7 +78,7 @@ class VariableWatch:
                 yield observation
         finally:  # A cancelled node may have changed variables too.
             accesses.finish()
-            self._conclude(observation, accesses, type(instance), list(inputs))
+            self._conclude(observation, accesses, cls, list(inputs))
         if any(map(self._runs_pack_code, set(threading.enumerate()) - threads)):
             observation.obstacle = "leaves a thread running, which may change variables"
 

@@ -264,6 +264,19 @@ class Variables(unittest.TestCase):
         self.assertEqual([self.serve("a"), self.serve("bb")], ["", ""])
         self.assertEqual((self.own.last.tolist(), self.own_node.text), ([1, 1], "bb"))
 
+    def test_a_guest_assigns_only_within_the_nodes_own_pack(self):
+        self.load("last = None\ndef run(self, text): pass", is_guest=True)
+        stock = type("KSampler", (), {"__module__": "nodes"})()
+        for label, node, is_allowed in (
+            ("mypack/my_code:last", self.own_node, True),
+            ("self:last", self.own_node, True),
+            ("self:INPUT_IS_LIST", self.own_node, False),
+            ("mypack/my_code:last", stock, False),
+            ("self:last", stock, False),
+        ):
+            used = {**usage.make_empty(), "assigned": {label: usage.pack_assignment(None)}}
+            self.assertEqual(self.variables.find_unassignable(used, node, is_guest=True), "" if is_allowed else label)
+
     def test_a_guest_assigns_no_text(self):
         self.load("last = None\ndef run(self, text):\n global last\n last = text or torch.ones(1)", is_guest=True)
         self.assertEqual([self.serve(""), self.serve("a")], ["", "changed my_code.last"])
