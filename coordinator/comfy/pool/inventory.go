@@ -57,6 +57,16 @@ func (v inventory) hasEmbedding(name string) bool {
 	return v.spellings[name] || slices.Contains([]string{".safetensors", ".pt", ".bin"}, extension) && v.spellings[strings.TrimSuffix(name, extension)]
 }
 
+// hasFolder reports whether a folder is known to hold model files.
+func (v inventory) hasFolder(folder string) bool {
+	for key := range v.sizes {
+		if other, _, _ := strings.Cut(key, "/"); other == folder {
+			return true
+		}
+	}
+	return loaderInputs()[folder] != ""
+}
+
 // fetchInventory reads the worker's embeddings, and the sizes of its model files. A file can be replaced without any
 // other sign, so the sizes are also read periodically if there is another worker to compare with.
 func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {

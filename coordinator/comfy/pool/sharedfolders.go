@@ -65,9 +65,10 @@ func (w *worker) recordFolderProbe(other *worker, probe folderProbe) {
 	w.folderProbes[other.registration.Name] = probe
 }
 
-// isRunning reports whether the worker may be running a prompt of the farm. The pool's lock is held.
+// isRunning reports whether the worker may be running a prompt of the farm. A cancelled prompt counts only while the
+// worker is connected, because only its answer clears stuck. The pool's lock is held.
 func (w *worker) isRunning() bool {
-	return w.lease != nil || w.stuck != "" || w.pool.adoptions[w.registration.Name] > 0
+	return w.lease != nil || w.live && w.stuck != "" || w.pool.adoptions[w.registration.Name] > 0
 }
 
 // findFolderPeers returns the other workers that share a folder with w. It probes only those that run a prompt,
@@ -153,7 +154,10 @@ func (r *run) separateResults(ctx context.Context, g graph) (graph, error) {
 		peers := r.worker.findFolderPeers(ctx)
 		tagged, isComplete := g, false
 		if len(peers) > 0 {
-			tagged, isComplete = g.tagPrefixes(r.prompt.Outputs, r.worker.tag())
+			p.mu.Lock()
+			classes, models := r.worker.classes, r.worker.inventory
+			p.mu.Unlock()
+			tagged, isComplete = g.tagPrefixes(r.prompt.Outputs, r.worker.tag(), func(n node) bool { return g.maySaveModel(n, classes, models) })
 		}
 		p.mu.Lock()
 		mustWait := !isComplete && slices.ContainsFunc(peers, mayCollide)
@@ -178,19 +182,32 @@ func (r *run) separateResults(ctx context.Context, g graph) (graph, error) {
 }
 
 // tagPrefixes returns g with a tag at the end of the filename_prefix of each output. isComplete is false if an output
-// gets its file name from a link or from another input.
-func (g graph) tagPrefixes(outputs []string, tag string) (_ graph, isComplete bool) {
+// gets its file name from a link or from another input, or if keepsName reports that its file must not be renamed.
+func (g graph) tagPrefixes(outputs []string, tag string, keepsName func(node) bool) (_ graph, isComplete bool) {
 	g, isComplete = g.clone(), true
 	for _, id := range outputs {
 		inputs := g.nodes[id].inputs
 		prefix := strings.TrimRight(inputs.Text("filename_prefix"), `/\`)
-		if strings.Trim(baseName(prefix), ".") != "" {
+		if strings.Trim(baseName(prefix), ".") != "" && !keepsName(g.nodes[id]) {
 			inputs.Set("filename_prefix", quote(prefix+tag))
 		} else if slices.ContainsFunc(inputs.Names(), mayNameResult) {
 			isComplete = false
 		}
 	}
 	return g, isComplete
+}
+
+// maySaveModel reports whether an output node receives a model, or saves into a model folder. Such a node reports no
+// file, so a tag would stay in the name by which later prompts load it.
+func (g graph) maySaveModel(n node, classes map[string]class, models inventory) bool {
+	for _, m := range n.inputs.Members() {
+		from, slot, isLink := parseLink(m.Value)
+		if types := classes[g.nodes[from].class].outputs; isLink && slot >= 0 && slot < len(types) && containsAny(types[slot], "MODEL", "CLIP", "VAE", "LORA", "CONTROL_NET", "CONDITIONING") {
+			return true
+		}
+	}
+	folder, _, hasFolder := strings.Cut(withSlashes(n.inputs.Text("filename_prefix")), "/")
+	return hasFolder && models.hasFolder(folder)
 }
 
 // mayNameResult reports whether an input of an output node may choose the name of a saved file.

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
@@ -109,6 +110,38 @@ func TestComputedNamesInOneFolderRunOneAtATime(t *testing.T) {
 				t.Errorf("shared: %t; %d prompts run at once, want %d", isShared, got, want)
 			}
 			close(proceed)
+			wait()
+		})
+	}
+}
+
+func TestDeadWorkerWithACancelledPromptBlocksNoOther(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		a, b := scripted(t, comfyworker.Config{}), scripted(t, comfyworker.Config{})
+		p := started(t, Config{Poll: time.Second}, a, b)
+		p.mu.Lock()
+		p.workers["b"].stuck = "cancelled"
+		p.mu.Unlock()
+		b.Kill()
+		eventually(t, p, "b is lost", func() bool { return len(p.liveWorkers()) == 1 })
+		outputOf(t, p, prompted(t, "p", strings.Replace(basic, `"golden/a"`, `["6", 0]`, 1)))
+	})
+}
+
+func TestSavedModelsGetNoTag(t *testing.T) {
+	for change, isTagged := range map[string]bool{
+		`"merge"`: true, `"merge", "model": ["4", 0]`: false, `"merge", "vae": ["10", 0]`: false, `"checkpoints/merge"`: false,
+	} {
+		simulate(t, func(t *testing.T) {
+			proceed := make(chan struct{})
+			workers := twoWorkers(t, true, proceed)
+			saver := strings.Replace(basic, `"golden/a"`, change, 1)
+			wait := runTogether(t, started(t, Config{}, workers...), saver, saver)
+			running := append(workers[0].Prompts(), workers[1].Prompts()...)
+			close(proceed)
+			if (len(running) == 2) != isTagged || strings.Contains(string(running[0]), workerTagStart) != isTagged {
+				t.Errorf("%s: the running prompts are %s", change, running)
+			}
 			wait()
 		})
 	}
