@@ -38,10 +38,13 @@ type input struct {
 	isRequired bool
 }
 
+// textKeyPrefix precedes the text in the canonicalJSON of a string.
+const textKeyPrefix = "s"
+
 // canonicalJSON returns a map key for a JSON value. Equal strings have equal keys, however they are escaped.
 func canonicalJSON(raw json.RawMessage) string {
 	if s, ok := asText(raw); ok {
-		return "s" + s
+		return textKeyPrefix + s
 	}
 	var b bytes.Buffer
 	if json.Compact(&b, raw) != nil {

@@ -43,23 +43,23 @@ func findDifferingModels(workers []*worker) map[string][]string {
 	return differing
 }
 
-// namedModels yields the id of a node and a text by which it may choose a model file.
-func (d *demand) namedModels() iter.Seq2[string, string] {
-	return func(yield func(node, name string) bool) {
+// namedModels yields each text by which a node may choose a model file, and its input. An embedding has only a Node.
+func (d *demand) namedModels() iter.Seq2[comfy.Choice, string] {
+	return func(yield func(comfy.Choice, string) bool) {
 		for _, c := range d.Choices { // those of a batch are not all in its graph
-			if !yield(c.Node, withSlashes(c.Value)) {
+			if !yield(c, withSlashes(c.Value)) {
 				return
 			}
 		}
 		g := d.parsed()
 		for in := range g.textInputs(d.Prompt) {
-			if !yield(in.node, withSlashes(in.value)) {
+			if !yield(comfy.Choice{Node: in.node, Class: g.nodes[in.node].class, Input: in.name()}, withSlashes(in.value)) {
 				return
 			}
 		}
 		for _, id := range g.ids {
 			for _, name := range g.nodes[id].embeddings() {
-				if !yield(id, embeddingPrefix+name) {
+				if !yield(comfy.Choice{Node: id}, embeddingPrefix+name) {
 					return
 				}
 			}
@@ -74,19 +74,50 @@ func (p *Pool) checkModels(pr *comfy.Prompt, able []*worker, plan *cutPlan) erro
 	if len(differing) == 0 {
 		return nil
 	}
-	for id, name := range (&demand{Prompt: pr}).namedModels() {
+	for in, name := range (&demand{Prompt: pr}).namedModels() {
 		for _, key := range differing[name] {
 			if plan != nil {
-				able = plan.workersOf(id)
+				able = plan.workersOf(in.Node)
 			}
-			if a, b := findDifferentSizes(able, key); a != nil {
+			mayLoad := func(w *worker) bool { return w.live && w.mayLoad(in, key) }
+			if a, b := findDifferentSizes(able, key); a != nil && slices.ContainsFunc(able, mayLoad) {
 				return &comfy.NoWorkerError{Ambiguity: fmt.Sprintf(
 					"the model file %s (node %s) has %d bytes on worker %s and %d on %s; make the copies equal, rename one, or assign the node to a worker",
-					key, id, a.inventory.sizes[key], a.registration.Name, b.inventory.sizes[key], b.registration.Name)}
+					key, in.Node, a.inventory.sizes[key], a.registration.Name, b.inventory.sizes[key], b.registration.Name)}
 			}
 		}
 	}
 	return nil
+}
+
+// mayLoad reports whether an input may choose the worker's file with a key. ComfyUI does not report the folder of a
+// menu. Among the folders with a file of that name, those count whose files differ least from the menu's entries.
+// An input without a menu may use any folder. The pool's lock is held.
+func (w *worker) mayLoad(in comfy.Choice, key string) bool {
+	sizes, options := w.inventory.sizes, w.classes[in.Class].inputs[in.Input].options
+	if _, hasFile := sizes[key]; !hasFile || options == nil {
+		return hasFile
+	}
+	isListed := make(map[string]bool, len(options))
+	for option := range options {
+		isListed[withSlashes(option)] = true
+	}
+	scores := map[string]int{} // by folder: its files in the menu, minus its other files
+	for other := range sizes {
+		folder, name, _ := strings.Cut(other, "/")
+		if isListed[textKeyPrefix+name] {
+			scores[folder]++
+		} else {
+			scores[folder]--
+		}
+	}
+	own, name, _ := strings.Cut(key, "/")
+	for folder, score := range scores {
+		if _, hasFile := sizes[folder+"/"+name]; hasFile && score > scores[own] {
+			return false
+		}
+	}
+	return true
 }
 
 // workersOf returns the connected workers on which a node may run. The pool's lock is held.

@@ -4,6 +4,7 @@
 package pool
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -75,4 +76,39 @@ func TestModelsOfDifferentSizeAreNotMixed(t *testing.T) {
 			t.Errorf("after the copy the candidates are %q (%v)", got, err)
 		}
 	})
+}
+
+func TestModelConflictCountsOnlyInTheMenusFolder(t *testing.T) {
+	withVisionSize := func(size int) *comfyworker.Worker {
+		pages := map[string]string{
+			"/api/models":                          `["clip_vision", "text_encoders"]`,
+			"/api/experiment/models/clip_vision":   fmt.Sprintf(`[{"name": "model.safetensors", "size": %d}]`, size),
+			"/api/experiment/models/text_encoders": `[{"name": "model.safetensors", "size": 5}, {"name": "t5.safetensors", "size": 6}]`,
+		}
+		return scripted(t, comfyworker.Config{
+			Classes: map[string]json.RawMessage{
+				"SaveText":   json.RawMessage(`{"input": {"required": {"clip_name": [["model.safetensors", "t5.safetensors"]]}}, "output": [], "output_node": true}`),
+				"SaveVision": json.RawMessage(`{"input": {"required": {"clip_name": [["model.safetensors"]]}}, "output": [], "output_node": true}`),
+			},
+			Intercept: func(next http.Handler) http.Handler {
+				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					if page, ok := pages[r.URL.Path]; ok {
+						fmt.Fprint(w, page)
+						return
+					}
+					next.ServeHTTP(w, r)
+				})
+			},
+		})
+	}
+	p := started(t, Config{}, withVisionSize(100), withVisionSize(200))
+	check := func(class string) error {
+		return p.Check(prompted(t, "p", `{"1": {"class_type": "`+class+`", "inputs": {"clip_name": "model.safetensors"}}}`))
+	}
+	if err := check("SaveText"); err != nil {
+		t.Errorf("the equal file is refused: %v", err)
+	}
+	if err := check("SaveVision"); err == nil || !strings.Contains(err.Error(), "clip_vision/model.safetensors") {
+		t.Errorf("the differing file: %v", err)
+	}
 }
