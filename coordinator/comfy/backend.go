@@ -84,6 +84,15 @@ type Message struct {
 	Data json.RawMessage `json:"data"`
 	// IsContinued marks an "executed" message of a prompt that a node has queued. It adds to the node's earlier output.
 	IsContinued bool `json:"-"`
+	// OnDiscard may be nil. See Discard.
+	OnDiscard func() `json:"-"`
+}
+
+// Discard reports that no client gets the message, so that its files need no download. A Sink calls it within Text.
+func (m Message) Discard() {
+	if m.OnDiscard != nil {
+		m.OnDiscard()
+	}
 }
 
 // Prompt is a validated prompt.

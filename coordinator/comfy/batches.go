@@ -182,7 +182,10 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 	b.addDigests(ctx, output.Files, e.fileOwner)
 	err := retryWhenFull(ctx, b.files, maxResultTexts*maxResultTextBytes, func() error { return b.store.End(ctx, e.batch, outcome, output, e.index) })
 	if errors.Is(err, batchstore.ErrOutputRefused) { // Waiting for this blob would hold the worker. A failed prompt can be retried.
-		return b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
+		outcome, err = batch.Failed, b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
+	}
+	if err == nil && outcome == batch.Failed && b.files != nil { // the batch lists no file of a failed prompt
+		b.files.AbandonResults(e.id)
 	}
 	return err
 }

@@ -52,6 +52,9 @@ type FileStore interface {
 	HasFolder(ctx context.Context, input, value, owner string) bool
 	// Stat describes a stored file. The error matches fs.ErrNotExist if it is not stored. It may read a blob.
 	Stat(ctx context.Context, f FileRef) (StoredFile, error)
+	// AbandonResults lets the results of prompts be evicted without a download, unless another prompt has them too.
+	// It does not wait.
+	AbandonResults(promptIDs ...string)
 	// RetryWhenFull calls write, which stores a blob of about size bytes, and returns its last error. While
 	// the blob store is full and evicting old files can help, it evicts them and calls write again.
 	RetryWhenFull(ctx context.Context, size int64, write func() error) error

@@ -316,3 +316,5 @@ func TestRepeatedDeletionIsNotAcknowledgedBeforeItIsStored(t *testing.T) {
 		})
 	}
 }
+
+func (*scriptedBackend) AbandonResults(...string) {}

@@ -18,6 +18,8 @@ type record struct {
 	status  jsontext.Value
 	meta    jsontext.Value // by node
 	job     job
+	// isOfBatch means that a batch lists its files too, so they still await their download when it is deleted.
+	isOfBatch bool
 
 	position   uint64           // orders the history
 	digest     documents.Digest // of its document; empty if the document is inline

@@ -34,7 +34,8 @@ type storedOutcome struct {
 	Document documents.Digest `json:"document"`
 	Size     int64            `json:"size"`
 	// Inline replaces Document if the blob store has refused it.
-	Inline jsontext.Value `json:"inline,omitzero"`
+	Inline    jsontext.Value `json:"inline,omitzero"`
+	IsOfBatch bool           `json:"of_batch,omitzero"`
 }
 
 // storedRecord is the document of a history entry.
@@ -64,7 +65,7 @@ func (r *record) document() []byte {
 
 // change returns the write of the history entry's small record.
 func (r *record) change() records.Change {
-	return records.Change{Key: sequenceKey(historyPrefix, r.position), Value: encodeRecord(storedOutcome{r.id, r.digest, r.size(), r.inline})}
+	return records.Change{Key: sequenceKey(historyPrefix, r.position), Value: encodeRecord(storedOutcome{r.id, r.digest, r.size(), r.inline, r.isOfBatch})}
 }
 
 func recordDeletions(all []*record) []records.Change {
@@ -90,7 +91,7 @@ func (h *historyStore) restore(ctx context.Context, background *sync.WaitGroup) 
 		h.next = position + 1
 		h.insert(&record{
 			id: stored.ID, position: position, digest: stored.Document, inline: stored.Inline, storedSize: stored.Size,
-			recordSize: records.Change{Key: key, Value: value}.Size(),
+			recordSize: records.Change{Key: key, Value: value}.Size(), isOfBatch: stored.IsOfBatch,
 		}, background)
 		return nil
 	})
@@ -171,7 +172,7 @@ func (h *historyStore) usedRecordBytes() int64 {
 	return h.recordBytes
 }
 
-// delete durably deletes all entries, or those of some ids.
+// delete durably deletes all entries, or those of some ids. Their results then need no download.
 func (h *historyStore) delete(all bool, ids []string) error {
 	var doomed []*record
 	if all {
@@ -184,6 +185,11 @@ func (h *historyStore) delete(all bool, ids []string) error {
 	}
 	if err := h.store.writer.Submit(recordDeletions(doomed)...).Wait(); err != nil {
 		return err
+	}
+	for _, r := range doomed {
+		if !r.isOfBatch && h.store.files != nil {
+			h.store.files.AbandonResults(r.id)
+		}
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -115,6 +115,7 @@ func (r *run) Text(m Message) {
 		if m.IsContinued {
 			o = r.extendDelivered(o)
 		} else if r.toldBefore(o) {
+			m.Discard()
 			return
 		}
 		r.keepOutput(o)
@@ -371,7 +372,7 @@ func (r *run) end(err error) *record {
 	rec := &record{
 		id: r.e.id, item: r.e.item(r.body), outputs: r.outputs.JSON(), meta: r.meta.JSON(),
 		status: fields("status_str", state, "completed", done, "messages", r.messages).JSON(),
-		job:    r.e.job(jobRunning),
+		job:    r.e.job(jobRunning), isOfBatch: r.e.batch != "",
 	}
 	rec.job.began, rec.job.ended, rec.job.failure = r.began, r.at, r.failure
 	rec.job.summarise(r.outputs)

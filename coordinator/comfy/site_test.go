@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -161,6 +162,9 @@ func (s *site) startWorker() {
 		Files: map[string][]string{"LoadImage.image": {"in.png"}}, Classes: map[string]json.RawMessage{"Paid": json.RawMessage(paid), "Parts": json.RawMessage(partsClass)},
 		Output: saveInParts,
 		Node: func(ctx context.Context, n comfyworker.Node, _ int) error {
+			if n.ID == "throwing" {
+				return errors.New("the node fails")
+			}
 			if n.ID != "slow" && (n.Class != "Parts" || !bytes.Equal(n.Inputs["part"], n.Inputs["slow_part"])) {
 				return nil
 			}

@@ -26,6 +26,9 @@ func (p *Pool) Stat(ctx context.Context, f comfy.FileRef) (comfy.StoredFile, err
 	return p.store.Stat(ctx, f)
 }
 
+// AbandonResults implements comfy.FileStore.
+func (p *Pool) AbandonResults(promptIDs ...string) { p.store.AbandonResults(promptIDs...) }
+
 // RetryWhenFull implements comfy.FileStore.
 func (p *Pool) RetryWhenFull(ctx context.Context, size int64, write func() error) error {
 	return p.store.RetryWhenFull(ctx, func() (int64, error) { return size, write() })

@@ -79,6 +79,7 @@ func (r *partRun) Text(m comfy.Message) {
 		f.started[node], f.current, r.executing = true, r, &m
 	case "executed":
 		if f.delivered[node] && !m.IsContinued {
+			m.Discard()
 			return
 		}
 		f.delivered[node] = true

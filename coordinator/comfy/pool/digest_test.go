@@ -25,7 +25,7 @@ func TestResultOmitsTheDigestOfAnotherOwnersFile(t *testing.T) {
 			<-ctx.Done()
 			return nil
 		}}, w)
-		if err := p.store.Put(t.Context(), file{Type: kindOutput, Name: "ada.glb"}, "client/ada", strings.NewReader("mesh"), -1); err != nil {
+		if err := p.store.Put(t.Context(), file{Type: kindOutput, Name: "ada.glb"}, "client/ada", "p", strings.NewReader("mesh"), -1); err != nil {
 			t.Fatal(err)
 		}
 		s := startSplitServer(t, p, t.TempDir(), &recordMap{all: map[string][]byte{}})

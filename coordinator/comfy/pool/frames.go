@@ -107,7 +107,7 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 	}
 	data = r.alias.apply(m.Type, data)
 	m.Data = restoreNames(bytes.ReplaceAll(data.JSON(), quote(id), quote(r.prompt.ID)))
-	r.sink.Text(m)
+	r.deliverMessage(m)
 	switch m.Type {
 	case "execution_success":
 		return errDone

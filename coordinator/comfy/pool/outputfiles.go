@@ -38,6 +38,7 @@ func (r *run) storeOutput(ctx context.Context, output json.RawMessage, n outputN
 		if m.Name == valuesOutput { // the values of a split prompt are not results
 			continue
 		}
+		n.isText = m.Name == "text"
 		if ui.Members()[i].Value, err = r.storeValue(ctx, m.Value, n, 0); err != nil {
 			return nil, err
 		}
@@ -145,6 +146,7 @@ func (r *run) fetchAndNote(ctx context.Context, theirs file, n outputNode) (file
 		return file{}, fmt.Errorf("copy %s: %w", filestore.PathOf(theirs), err)
 	}
 	r.fetched[withSlashes(filestore.PathOf(theirs))] = ours
+	r.collected = append(r.collected, ours)
 	return ours, nil
 }
 
@@ -164,9 +166,10 @@ func (r *run) fetchIfResult(ctx context.Context, theirs file, n outputNode) (fil
 	}
 	seen, _ := r.copier().lastSeen(theirs)
 	if ours, ok := r.fetched[withSlashes(filestore.PathOf(theirs))]; ok && (seen.etag == "" || seen.etag == etag) {
+		r.collected = append(r.collected, ours)
 		return ours, nil
 	}
-	if mayRunAgain := n.isCached && r.rerun == nil; !mayRunAgain && !r.mayHaveWritten(theirs, etag) {
+	if mayRunAgain := n.isCached && r.rerun == nil; !mayRunAgain && !r.mayHaveWritten(theirs, etag, n.isText) {
 		return file{}, nil
 	}
 	ours, err := r.fetchAndNote(ctx, theirs, n)
@@ -196,14 +199,16 @@ func (r *run) findFile(ctx context.Context, f file) (exists bool, etag string, e
 }
 
 // mayHaveWritten reports whether a worker's file counts as this prompt's result. A name that the client has sent is
-// one of the farm's, and a token must not get other clients' results. Such a file must therefore be new.
-func (r *run) mayHaveWritten(theirs file, etag string) bool {
+// one of the farm's, and a token must not get other clients' results. Such a file must therefore be new. So must
+// the file of a displayed text, which may equal an old file's name by chance.
+func (r *run) mayHaveWritten(theirs file, etag string, isText bool) bool {
 	_, isClients := findString(r.prompt.Graph, func(text string) bool { return strings.Contains(text, theirs.Name) })
+	mayBeOld := !isClients && !isText
 	modified, isKnown := parseModified(etag)
 	if !isKnown || r.began.IsZero() {
-		return !isClients
+		return mayBeOld
 	}
-	return !isClients && r.prompt.Owner == "" || !modified.Before(r.began.Add(-clockTick))
+	return mayBeOld && r.prompt.Owner == "" || !modified.Before(r.began.Add(-clockTick))
 }
 
 // parseModified returns the modification time in an ETag of ComfyUI, which is "NANOSECONDS-SIZE" in hexadecimal.

@@ -65,7 +65,10 @@ func TestEveryNameInAnOutputIsTheFarms(t *testing.T) {
 }
 
 func TestOldFileThatAnOutputNamesIsNoResult(t *testing.T) {
-	cfg := withSaver(func(*comfyworker.Worker, comfyworker.Node) json.RawMessage {
+	cfg := withSaver(func(_ *comfyworker.Worker, n comfyworker.Node) json.RawMessage {
+		if string(n.Inputs["value"]) == `"text"` {
+			return json.RawMessage(`{"text":["mesh.glb"]}`)
+		}
 		return json.RawMessage(`{"result":["mesh.glb"]}`)
 	})
 	for name, c := range map[string]struct {
@@ -77,6 +80,8 @@ func TestOldFileThatAnOutputNamesIsNoResult(t *testing.T) {
 		"the client's name of a new file":  {"mesh.glb", "", -time.Hour, true},
 		"the node's name of an old file":   {"x", "", time.Hour, true},
 		"the same for a token":             {"x", "token", time.Hour, false},
+		"a text that equals an old name":   {"text", "", time.Hour, false},
+		"a text that names a new file":     {"text", "", -time.Hour, true},
 	} {
 		cfg.Intercept = func(next http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -141,4 +146,16 @@ func TestFilesAreListedFromTheStore(t *testing.T) {
 			t.Errorf("%s: %d %s, want %s", kind, resp.StatusCode, body, want)
 		}
 	}
+}
+
+func TestResultOfAnUndeliveredOutputNeedsNoDownload(t *testing.T) {
+	w := scripted(t, withSaver(func(w *comfyworker.Worker, _ comfyworker.Node) json.RawMessage {
+		w.Put(kindOutput, "", "first.png", []byte("123456"))
+		return json.RawMessage(`{"images":[{"filename":"first.png"},{"filename":"absent.png"}]}`)
+	}))
+	p := started(t, Config{Storage: 12}, w)
+	if _, _, err := ran(t, p, saverPrompt(t, "x")); err == nil {
+		t.Fatal("the prompt has succeeded without its second file")
+	}
+	uploaded(t, p, catFile, false, "twelve bytes")
 }

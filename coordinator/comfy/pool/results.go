@@ -46,6 +46,7 @@ type storedOutput struct {
 type outputNode struct {
 	id        string // in the submitted graph
 	isCached  bool
+	isText    bool // the present value is below the key "text", which clients display
 	signature string
 	beside    file // the stored result that the present file accompanies, or zero
 }
@@ -58,6 +59,7 @@ func (r *run) collect(ctx context.Context, data *object) (json.RawMessage, error
 		n.id = cmp.Or(data.Text("display_node"), n.id)
 	}
 	n.isCached, n.signature = r.cached[n.id], r.sent.signature(n.id)
+	r.collected = nil
 	output, _ := data.Get("output")
 	err := r.recheckInputs(ctx)
 	if err == nil {
@@ -105,6 +107,7 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 	if err != nil {
 		return file{}, r.resultError(ctx, theirs, n, err)
 	}
+	r.undelivered[ours] = true
 	p, w := r.pool, r.worker
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -131,7 +134,14 @@ func (r *run) findStored(ctx context.Context, theirs file, n outputNode) (file, 
 	content, record, err := r.pool.store.OpenWithRecord(ctx, stored.ours)
 	seen, _ := r.copier().lastSeen(theirs)
 	isUsable := filestore.ReadToEnd(content, err) == nil && record.Owner == r.prompt.Owner && record.Digest == seen.digest
-	return stored.ours, isUsable && r.pool.store.Retain(ctx, stored.ours) == nil
+	if !isUsable {
+		return file{}, false
+	}
+	isNew, err := r.pool.store.Retain(ctx, stored.ours, r.prompt.ID)
+	if isNew { // otherwise an earlier attempt may have delivered it
+		r.undelivered[stored.ours] = true
+	}
+	return stored.ours, err == nil
 }
 
 // resultError converts the last error of a copy into the outcome of the run.
@@ -228,7 +238,7 @@ func (r *run) copyResult(storeCtx context.Context, theirs, ours file) (int64, er
 		isEdited = removed > 0
 	}
 	if source.err == nil {
-		err = r.pool.store.Put(storeCtx, ours, r.prompt.Owner, content, size) // the store has its own timeout
+		err = r.pool.store.Put(storeCtx, ours, r.prompt.Owner, r.prompt.ID, content, size) // the store has its own timeout
 	}
 	if size < 0 && errors.Is(err, blobstore.ErrFull) { // the size decides whether eviction can help
 		_, _ = io.CopyN(io.Discard, source, r.pool.cfg.Storage) //nolint:errcheck // source.err has it
@@ -301,8 +311,28 @@ func (r *run) checkSize(ctx context.Context, theirs file, size int64) error {
 	return io.ErrUnexpectedEOF
 }
 
-// releaseResults lets the results of a finished run be evicted.
+// deliverMessage sends a message to the sink. An "executed" message must have the last collected output.
+func (r *run) deliverMessage(m comfy.Message) {
+	if m.Type != "executed" {
+		r.sink.Text(m)
+		return
+	}
+	isDiscarded := false
+	m.OnDiscard = func() { isDiscarded = true }
+	if r.sink.Text(m); isDiscarded {
+		return
+	}
+	for _, f := range r.collected {
+		delete(r.undelivered, f)
+	}
+}
+
+// releaseResults ends the holds of a finished run. Its undelivered results need no download, because no client has
+// their names.
 func (r *run) releaseResults() {
+	for f := range r.undelivered {
+		r.pool.store.Abandon(f, r.prompt.ID)
+	}
 	for _, release := range r.holds {
 		release()
 	}

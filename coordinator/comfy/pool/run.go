@@ -67,6 +67,9 @@ type run struct {
 	stale    []string      // nodes whose output was not delivered; see errStaleOutput
 	rerun    []string      // nodes that must not come from the worker's cache; nil in the first run
 	holds    []func()      // release the results for eviction
+
+	collected   []file        // the results that the last collected output names
+	undelivered map[file]bool // results that this run has retained, and that no delivered output names
 }
 
 var (
@@ -84,6 +87,7 @@ func newRun(l *lease, sink comfy.Sink) *run {
 	return &run{
 		lease: l, api: l.worker.api, sink: sink, journal: journal,
 		cached: map[string]bool{}, delivered: map[string]bool{}, hasOutput: map[string]bool{}, fetched: map[string]file{},
+		undelivered: map[file]bool{},
 	}
 }
 

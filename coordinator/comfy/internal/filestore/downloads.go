@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -29,9 +30,10 @@ const (
 
 // downloadState is the state of TrackDownloads. Store.mu guards it.
 type downloadState struct {
-	unsaved map[file]bool // outputs whose record may be out of date
-	wake    chan struct{} // holds a token when unsaved has grown or full was set
-	full    error         // see CheckSpace
+	unsaved   map[file]bool   // outputs whose record may be out of date
+	abandoned map[string]bool // hashed ids of the prompts of AbandonResults whose files have not been updated
+	wake      chan struct{}   // holds a token when unsaved has grown or full was set
+	full      error           // see CheckSpace
 }
 
 // isRetained reports whether a file must stay until it has been downloaded. s.mu is held.
@@ -58,14 +60,14 @@ func (s *Store) loadRetentions(ctx context.Context, files []*storedFile) {
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			found := retentionNone
+			found, awaitedBy := retentionNone, []string(nil)
 			if record, err := decodeRecord(blob); err == nil && record.AwaitsDownload {
-				found = retentionUntilDownload
+				found, awaitedBy = retentionUntilDownload, record.AwaitedBy
 			}
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			if stored.retention == retentionUnknown {
-				stored.retention = found
+				stored.retention, stored.awaitedBy = found, awaitedBy
 			}
 			return nil
 		})
@@ -94,19 +96,35 @@ func (s *Store) NoteSent(f file, start, end int64) {
 func (s *Store) AllowEviction(f file) {
 	s.update(f, func(stored *storedFile) {
 		if f.Type == Output && stored.retention != retentionNone {
-			stored.retention, s.downloads.unsaved[f] = retentionNone, true
+			stored.retention, stored.awaitedBy, s.downloads.unsaved[f] = retentionNone, nil, true
 			s.wakeTracker()
 		}
 	})
 }
 
-// Retain durably keeps an output until its next download, because a further prompt has it as a result.
-func (s *Store) Retain(ctx context.Context, f file) error {
+// Retain durably keeps an output until its next download, because a further prompt has it as a result. isNew is
+// false if it may have been kept for that prompt already.
+func (s *Store) Retain(ctx context.Context, f file, promptID string) (isNew bool, err error) {
 	if f.Type != Output {
-		return nil
+		return false, nil
 	}
-	s.update(f, func(stored *storedFile) { stored.retention, stored.sent = retentionUntilDownload, 0 })
-	return s.saveRetention(ctx, f)
+	prompt := s.cancelAbandonment(promptID)
+	s.mu.Lock()
+	if stored := s.files[f]; stored != nil {
+		s.loadRetentions(ctx, []*storedFile{stored})
+	}
+	s.mu.Unlock()
+	s.update(f, func(stored *storedFile) {
+		switch count := len(stored.awaitedBy); {
+		case slices.Contains(stored.awaitedBy, prompt):
+		case stored.retention == retentionNone || count > 0 && count < maxAwaitingPrompts:
+			stored.awaitedBy, isNew = append(slices.Clone(stored.awaitedBy), prompt), true
+		default:
+			stored.awaitedBy = nil
+		}
+		stored.retention, stored.sent = retentionUntilDownload, 0
+	})
+	return isNew, s.saveRetention(ctx, f)
 }
 
 // saveRetention writes the record of f if its retention has changed.
@@ -117,11 +135,12 @@ func (s *Store) saveRetention(ctx context.Context, f file) error {
 		return nil
 	}
 	record, err := s.readRecord(ctx, f)
-	if err != nil || record.AwaitsDownload == (known.retention == retentionUntilDownload) {
+	isAwaited := known.retention == retentionUntilDownload
+	if err != nil || record.AwaitsDownload == isAwaited && slices.Equal(record.AwaitedBy, known.awaitedBy) {
 		return err
 	}
 	changed := *record
-	changed.AwaitsDownload = !record.AwaitsDownload
+	changed.AwaitsDownload, changed.AwaitedBy = isAwaited, known.awaitedBy
 	if err := blobstore.PutBytes(ctx, s.blobs, s.recordKey(f), changed.encode()); err != nil {
 		return err
 	}
@@ -196,7 +215,8 @@ func (s *Store) wakeTracker() {
 func (s *Store) TrackDownloads(ctx context.Context) {
 	for {
 		var retry <-chan time.Time
-		if isSaved := s.saveDownloads(ctx); !isSaved || s.CheckSpace() != nil { // pins end without notice
+		isApplied := s.applyAbandonments(ctx)
+		if isSaved := s.saveDownloads(ctx); !isApplied || !isSaved || s.CheckSpace() != nil { // pins end without notice
 			retry = time.After(RetryInterval)
 		}
 		select {

@@ -20,7 +20,7 @@ func TestResultsStayUntilTheyAreDownloaded(t *testing.T) {
 		s := openedFiles(t, Config{Blobs: blobstore.NewMemory(), Limit: 10, OnSpace: func() { announced++ }})
 		go s.TrackDownloads(t.Context())
 		preview := file{Type: Temp, Name: "preview"}
-		if err := s.Put(t.Context(), preview, "", strings.NewReader("12345"), -1); err != nil {
+		if err := s.Put(t.Context(), preview, "", "p", strings.NewReader("12345"), -1); err != nil {
 			t.Fatal(err)
 		}
 		first, second := storedResult(t, s, "a", "12345"), storedResult(t, s, "b", "12345")
@@ -65,7 +65,8 @@ func TestDownloadsSurviveARestart(t *testing.T) {
 		t.Fatal("the downloads were not saved")
 	}
 	ofEarlierRelease := file{Type: Output, Name: "old"}
-	if err := errors.Join(s.Retain(t.Context(), reused), blobstore.PutBytes(t.Context(), cfg.Blobs, s.key(ofEarlierRelease), []byte("1"))); err != nil {
+	_, err := s.Retain(t.Context(), reused, "q")
+	if err := errors.Join(err, blobstore.PutBytes(t.Context(), cfg.Blobs, s.key(ofEarlierRelease), []byte("1"))); err != nil {
 		t.Fatal(err)
 	}
 	cfg.Limit = 1
@@ -77,4 +78,36 @@ func TestDownloadsSurviveARestart(t *testing.T) {
 			t.Errorf("%s is stored: %t, want %t", f.Name, !want, want)
 		}
 	}
+}
+
+func TestResultStaysUntilAllItsPromptsAbandonIt(t *testing.T) {
+	cfg := Config{Blobs: blobstore.NewMemory(), Limit: 100}
+	s := openedFiles(t, cfg)
+	own, shared, reused := storedResult(t, s, "a", "1"), storedResult(t, s, "b", "1"), storedResult(t, s, "c", "1")
+	s.NoteSent(reused, 0, 1)
+	retain := func(f file) {
+		if _, err := s.Retain(t.Context(), f, "q"); err != nil {
+			t.Fatal(err)
+		}
+	}
+	retain(shared)
+	retain(reused)
+	expectAfterRestart := func(want map[file]bool) {
+		t.Helper()
+		if !s.applyAbandonments(t.Context()) || !s.saveDownloads(t.Context()) {
+			t.Fatal("the abandonments were not saved")
+		}
+		s = openedFiles(t, cfg)
+		s.LoadIndex(t.Context())
+		for f, isAwaited := range want {
+			if record, err := s.readRecord(t.Context(), f); err != nil || record.AwaitsDownload != isAwaited {
+				t.Errorf("%s: record %+v, error %v", f.Name, record, err)
+			}
+		}
+	}
+	s.AbandonResults("p", "p", "q")
+	retain(shared) // a retry of q
+	expectAfterRestart(map[file]bool{own: false, shared: true, reused: true})
+	s.AbandonResults("q")
+	expectAfterRestart(map[file]bool{shared: false, reused: false})
 }

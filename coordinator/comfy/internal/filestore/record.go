@@ -32,6 +32,9 @@ type Record struct {
 	Owner  string `json:"owner,omitzero"`
 	// AwaitsDownload marks a result that no client has downloaded. Results of earlier releases never have it.
 	AwaitsDownload bool `json:"awaits_download,omitzero"`
+	// AwaitedBy has the ShortHash of the id of each prompt for which such a result is kept. If it is empty, the prompts
+	// are unknown, and only a download allows the eviction.
+	AwaitedBy []string `json:"awaited_by,omitempty"`
 	// Blocks has the CRC-32 of each block, so that a range can be verified without the rest of the file.
 	Blocks []uint32 `json:"blocks,omitzero"`
 	// Previous is set while an overwrite is in progress. The blob then has either content.

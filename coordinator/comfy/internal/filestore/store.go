@@ -96,7 +96,8 @@ type storedFile struct {
 	// isDamaged is true once a read has failed midway, so that later requests fail before they start.
 	isDamaged bool
 	retention retention
-	sent      int64 // bytes from its start that clients have been sent
+	awaitedBy []string // see Record.AwaitedBy; it is replaced, never modified
+	sent      int64    // bytes from its start that clients have been sent
 }
 
 // New opens the files in cfg.Blobs, or else in cfg.Dir. It indexes a folder at once.

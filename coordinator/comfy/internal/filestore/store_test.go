@@ -44,7 +44,7 @@ func storedResult(t *testing.T, s *Store, name, content string) file {
 	t.Helper()
 	f, err := s.Claim(t.Context(), file{Type: Output, Name: name}, file{})
 	if err == nil {
-		err = s.Put(t.Context(), f, "", strings.NewReader(content), -1)
+		err = s.Put(t.Context(), f, "", "p", strings.NewReader(content), -1)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -134,7 +134,7 @@ func TestFileStoreIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	put := func(name string, n int) error {
-		return s.Put(t.Context(), file{Type: Output, Name: name}, "", strings.NewReader(strings.Repeat("x", n)), -1)
+		return s.Put(t.Context(), file{Type: Output, Name: name}, "", "p", strings.NewReader(strings.Repeat("x", n)), -1)
 	}
 	if err := put("large", 11); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("a file larger than the limit: %v", err)

@@ -74,11 +74,15 @@ func (s *Store) Release(f file) {
 }
 
 // Put stores a file durably under a name that Claim has reserved, and then evicts others. size is negative
-// if it is unknown. An output is retained until its download. Put returns blobstore.ErrExists if an earlier dispatcher
-// has written that name meanwhile.
-func (s *Store) Put(ctx context.Context, f file, owner string, content io.Reader, size int64) error {
+// if it is unknown. An output is retained for a prompt until its download. Put returns blobstore.ErrExists if an earlier
+// dispatcher has written that name meanwhile.
+func (s *Store) Put(ctx context.Context, f file, owner, promptID string, content io.Reader, size int64) error {
+	draft := Record{Owner: owner, Size: size}
+	if f.Type == Output {
+		draft.AwaitsDownload, draft.AwaitedBy = true, []string{s.cancelAbandonment(promptID)}
+	}
 	unlock := s.lockFile(f)
-	err := s.create(ctx, f, Record{Owner: owner, Size: size, AwaitsDownload: f.Type == Output}, content)
+	err := s.create(ctx, f, draft, content)
 	unlock()
 	if err == nil {
 		s.evict(ctx, f)
@@ -102,7 +106,7 @@ func (s *Store) create(ctx context.Context, f file, draft Record, content io.Rea
 	source := &sourceReader{r: content, size: size, limit: s.limit, recorder: newRecorder()}
 	source.atEnd = func() error {
 		record = source.recorder.record(owner)
-		record.AwaitsDownload = draft.AwaitsDownload
+		record.AwaitsDownload, record.AwaitedBy = draft.AwaitsDownload, draft.AwaitedBy
 		blob := record.encode()
 		recording.Go(func() error {
 			return blobstore.Create(ctx, s.blobs, s.recordKey(f), bytes.NewReader(blob), int64(len(blob)))
@@ -125,7 +129,7 @@ func (s *Store) create(ctx context.Context, f file, draft Record, content io.Rea
 	case err == nil:
 		stored := &storedFile{file: f, size: record.Size, record: record, serial: s.serials.Add(1), retention: retentionNone}
 		if record.AwaitsDownload {
-			stored.retention = retentionUntilDownload
+			stored.retention, stored.awaitedBy = retentionUntilDownload, record.AwaitedBy
 		}
 		s.add(stored)
 		s.resumeEviction()
