@@ -269,7 +269,8 @@ class Plans(Laptop):
         loaded = loaded_files.LoadedFiles()
         loaded.record(unchanged()["vae"], {"vae_name": [AE]})
         file.unlink()
-        self.assertEqual(loaded.find_changes(unchanged()), ([AE], []))
+        replaced, unreadable = loaded.find_changes(unchanged())
+        self.assertEqual(([reference.name for reference in replaced], unreadable), ([AE], []))
 
     def test_the_error_names_the_file_the_pc_and_the_reason(self):
         self.refresh(f"vae/{AE}", "diffusion_models/large.safetensors")

@@ -25,6 +25,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/loopguard"
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
@@ -84,10 +85,7 @@ func (e *statusError) Error() string {
 	if e.status == http.StatusUnauthorized || e.status == http.StatusForbidden && e.path == statsPath { // ComfyUI itself sends neither
 		return explainDenial(e)
 	}
-	text := strings.TrimSpace(string(e.body))
-	if len(text) > 200 {
-		text = text[:200] + "..."
-	}
+	text := plaintext.Truncate(strings.TrimSpace(string(e.body)), 200, "...")
 	return strings.TrimSpace(fmt.Sprintf("%s answered %d %s", e.path, e.status, text))
 }
 
