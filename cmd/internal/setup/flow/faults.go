@@ -78,7 +78,7 @@ func describeDamage(damage Damage) screen.Screen {
 	s.Actions = []screen.Action{primaryButton(ResetDatabase, resetLabel)}
 	if damage.BackupTime != "" {
 		problem.What = "The newest backup is from " + damage.BackupTime + "."
-		problem.Fix = `Click "Restore the backup". Only a PC that you added after that time must be paired again. A token that you made in a terminal needs distorch token resume.`
+		problem.Fix = `Click "Restore the backup". Only a PC that you added after that time must be paired again. Tokens that you made yourself are suspended until you resume them.`
 		s.Actions = []screen.Action{
 			primaryButton(RestoreBackup, "Restore the backup"),
 			button(ResetDatabase, resetLabel),
