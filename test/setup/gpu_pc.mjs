@@ -22,6 +22,7 @@ export function poll(what, check, timeout = 180_000) {
 export class GPUPC extends PC {
   deviceFlags = [];
   comfyUIsGPU = 0;
+  clientID; // ComfyUI's page sends one with each prompt, and a script may not.
 
   /** Installs GPUs of pc.py, and the packs for narrow models. gpuPython is from prepare.py. */
   install(gpuPython, models) {
@@ -107,7 +108,7 @@ export class GPUPC extends PC {
 
   /** Queues prompts, and returns their ids. */
   queue(prompts) {
-    return prompts.map((prompt) => this.call("/prompt", { prompt }).prompt_id);
+    return prompts.map((prompt) => this.call("/prompt", { prompt, client_id: this.clientID }).prompt_id);
   }
 
   /** Waits for the ends of prompts, and returns their files. It throws if one has failed. onPoll runs meanwhile. */

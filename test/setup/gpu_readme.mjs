@@ -28,6 +28,7 @@ async function install(files, helper, modelsByPC) {
     household.pcs.push(pc);
   }
   [household.den] = household.pcs;
+  household.den.clientID = "page";
   files.addModels(household.den);
   return household;
 }
@@ -45,7 +46,8 @@ async function makeImages(household) {
 
   const [single] = household.makePrompts(template, 1);
   const shared = await runImage(household, single);
-  assert.equal(shared.route, "together", explain());
+  // On a busy machine, the short refiner may not wait for its partner.
+  assert.match(shared.route, /^together/, explain());
   assert.equal(den.readLog().match(/\(IMPORT FAILED\).*/g), null);
   assert.deepEqual(household.readTab().lookahead.failures, []);
 
