@@ -26,7 +26,7 @@ import torch
 
 from ...confinement import audit
 from ...host import provenance
-from ..outputs import file_stamps
+from ..outputs import file_stamps, pack_files
 from .native_calls import NativeCalls
 
 WRITING_FLAGS = os.O_WRONLY | os.O_RDWR
@@ -70,6 +70,8 @@ class NodeWatch:
         """
         self._is_supplied = is_supplied
         self.unverified = ""  # The latest Activity.unverified, because a pack may keep what it has read.
+        self.missing: set[str] = set()  # In a guest: all results of pack_files.name_missing, for the same reason.
+        self._pack_paths = packs
         self._running = threading.local()
         self._node_activity: Activity | None = None  # Unlike _activity, it is the same for all threads.
         self._native_calls = NativeCalls(self)
@@ -198,7 +200,7 @@ class NodeWatch:
             return
         is_writing = event == "open" and arguments[2] & WRITING_FLAGS
         if caller == provenance.PACK and not is_writing and self._is_unverified(path):
-            self._note_unverified(activity, os.path.basename(path))
+            self._note_unverified_path(activity, path)
         if event != "open":
             if caller == provenance.PACK and not path.startswith(self._ignored):
                 activity.named.setdefault(path, file_stamps.stamp(path))
@@ -217,8 +219,14 @@ class NodeWatch:
             self._note_read(activity, file_stamps.name_existence(path))
         elif not path.endswith(SOURCE_ENDINGS):
             if is_of_pack and self._is_unverified(path):
-                self._note_unverified(activity, os.path.basename(path))
+                self._note_unverified_path(activity, path)
             self._note_read(activity, path)
+
+    def _note_unverified_path(self, activity: Activity, path: str) -> None:
+        if name := pack_files.name_missing(path, self._pack_paths):
+            self.missing.add(name)
+        else:
+            self._note_unverified(activity, os.path.basename(path))
 
     def _note_unverified(self, activity: Activity, name: str) -> None:
         self.unverified = activity.unverified = name

@@ -30,7 +30,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
 from ..driver.job_data.readiness_job import TestKernels
-from ..outputs import description, lineage, results, tracer
+from ..outputs import description, file_stamps, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
 from ..variables import usage
@@ -195,7 +195,8 @@ class OutputRecorder:
             raise _make_key_error(run.call_obstacle)
         if run.activity.denied:
             raise MustStay(f"{run.activity.denied}, which only ComfyUI may do")
-        suspected = run.activity.unsupplied or self.watch.unverified
+        unsent = min(self.watch.missing, default="") if self._job["serves_rows"] else ""  # Rows have no such field.
+        suspected = run.activity.unsupplied or self.watch.unverified or unsent
         if unverified := suspected if run.has_pack_code else run.activity.unverified:
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
         if name and not any(returned[2:]):
@@ -447,10 +448,11 @@ class OutputRecorder:
             name for name in used if (continues_torch if name in of_torch else name not in run.activity.seeded)
         ]
         readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
+        missing: file_stamps.Stamps = dict.fromkeys(sorted(self.watch.missing) if run.has_pack_code else (), ())
         result: results.Result = {
             "outputs": data,
             "is_repeated": is_repeated,
-            "files": self.entries.list_files(readers),
+            "files": {**self.entries.list_files(readers), **missing},
             "variables": run.variables.usage,
             "generators_before": {name: generators[name] for name in continued},
             "generators_after": {name: after[name] for name in used},

@@ -22,7 +22,7 @@ from ..core.actions import Placement
 from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
-from ..outputs import absent, description, file_stamps, lineage, replaced_code, results, tracer
+from ..outputs import absent, description, file_stamps, lineage, pack_files, replaced_code, results, tracer
 from ..variables import labels, usage
 from . import local
 from .call_answers import CallAnswers
@@ -252,6 +252,8 @@ class OutputAdoption(JobReader):
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.
         if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
             raise Difference(f"{os.path.basename(path)}, which has changed on the disk", has_other_data=True)
+        if self._job.is_guest and (name := pack_files.find_existing(result["files"], labels.list_installed_packs())):
+            raise Difference(f"{name}, which {self._job.gpu} lacks", has_other_data=True)
         states = results.read_generators()
         expected = {} if self._plan.missing_files else result["generators_before"]
         if any(states.get(name) != state for name, state in expected.items()):

@@ -66,6 +66,11 @@ def show(label: str) -> str:
     return f"{module or pack}.{path}"[-MAX_SHOWN_CHARACTERS:]
 
 
+def name_pack(path: str) -> str:
+    """Returns a name that is equal on each PC, although each installer spells a pack's folder in its own way."""
+    return re.sub(r"\W|_|comfyui", "", os.path.basename(path).removesuffix(".py").lower())
+
+
 def list_installed_packs() -> list[str]:
     folders = filter(os.path.isdir, folder_paths.get_folder_paths("custom_nodes"))
     return [os.path.join(folder, name) for folder in folders for name in os.listdir(folder)]
@@ -75,10 +80,10 @@ class Modules:
     """Translates between the modules of this process and their labels."""
 
     def __init__(self, packs: Iterable[str]) -> None:
-        """packs has the paths of the node packs. Each installer spells a pack's folder in its own way."""
+        """packs has the paths of the node packs."""
         self._packs: dict[str, str] = {}  # The name of each pack, by its paths.
         for path in packs:
-            name = re.sub(r"\W|_|comfyui", "", os.path.basename(path).removesuffix(".py").lower())
+            name = name_pack(path)
             self._packs.update({os.path.join(form, ""): name for form in (path, os.path.realpath(path))})
         self._files: dict[str, str | None] = {}  # A cache for _find_pack.
         self._namespaces: dict[str, Namespace] = {}  # By label.

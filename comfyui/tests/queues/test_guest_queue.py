@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import pathlib
+import shutil
 import signal
 import sys
 import unittest
@@ -49,9 +50,11 @@ def read_oom_scores(folder):
 
 
 class GuestScene(unittest.TestCase):
+    PACKS = ()
+
     @classmethod
     def setUpClass(cls):
-        cls.rig = Rig()
+        cls.rig = Rig(cls.PACKS)
         cls.addClassCleanup(cls.rig.close)
         cls.comfyui = cls.rig.comfyui
 
@@ -234,6 +237,8 @@ class GuestReads(GuestScene):
 
 
 class GuestWithAllNodes(GuestScene):
+    PACKS = (pathlib.Path(__file__).parent / "packs" / "optional_settings",)
+
     @classmethod
     def setUpClass(cls):
         cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
@@ -244,6 +249,18 @@ class GuestWithAllNodes(GuestScene):
         sampler = make_sampler("AdaptedSampler", model=["adapter", 0])
         prompt = make_guest_prompt(photo=node("Photo", seed=1), adapter=adapter, sampler=sampler)
         self.assertTrue(self.serve(prompt), self.read_engine())
+
+    def test_a_file_that_a_guests_pack_lacks_must_be_missing_here_too(self):
+        self.assertTrue(self.serve(make_guest_prompt(sampler=make_sampler("OptionalSampler", model=["lora", 0]))))
+        settings = self.rig.root / "custom_nodes" / "optional_settings" / "settings"
+        settings.mkdir()
+        self.addCleanup(shutil.rmtree, settings)
+        (settings / "config.json").touch()
+        # Both PCs have one folder here. This node does not look again, as if its pack had kept the answer.
+        prompt = make_guest_prompt(sampler=make_sampler("ListingSampler", model=["lora", 0]))
+        self.assertEqual(self.comfyui.run(prompt, distorch_run_on=OTHER_PC).local_steps, STEPS)
+        self.assertIn(f"optionalsettings/settings/config.json, which {OTHER_PC} lacks", self.comfyui.read_log())
+        self.comfyui.request("/distorch/retry", {})
 
     def test_a_guest_runs_a_node_whose_class_lists_a_folder(self):
         prompt = make_guest_prompt(sampler=make_sampler("ListingSampler", model=["lora", 0]))
