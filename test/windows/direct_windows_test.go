@@ -5,6 +5,7 @@ package windows
 
 import (
 	"bytes"
+	"encoding/json"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -58,6 +59,43 @@ func TestPortableDirectQueue(t *testing.T) {
 	if string(diary) != "sampled" {
 		t.Errorf("SavingSampler wrote %q (%v), want one entry", diary, err)
 	}
+
+	comfy.request(http.MethodPost, "/settings", []byte(`{"distorch.prepareNext": true}`), nil)
+	for _, sampler := range []string{"PathSampler", "NativeSampler"} {
+		comfy.requireFreshRead(sampler, want["KSampler"])
+	}
+}
+
+// requireFreshRead changes the file with a sampler's seed after the child has read it. want has the image of each seed.
+func (c comfyUI) requireFreshRead(sampler string, want [][]byte) {
+	seedFile := filepath.Join(c.dir, "input", "seed.txt")
+	check(c.t, os.WriteFile(seedFile, []byte("1"), 0o600))
+	id := c.queueOn("first/cuda:1", c.directPrompt(sampler, 0))
+	if !bytes.Equal(c.finish(id), want[1]) || !c.isServedDirectly(id) {
+		c.t.Errorf("%s: the child did not make the image of seed 1", sampler)
+	}
+
+	next := c.directPrompt(sampler, 1)
+	c.prepare(next)
+	check(c.t, os.WriteFile(seedFile, []byte("02"), 0o600))
+	if !bytes.Equal(c.run(next), want[2]) {
+		c.t.Errorf("%s: the image does not have the seed of the changed file", sampler)
+	}
+}
+
+// prepare announces the next prompt as the page does, and waits until the child has computed it.
+func (c comfyUI) prepare(p prompt) {
+	body, err := json.Marshal(map[string]any{"prompt": p, "extra_data": struct{}{}})
+	check(c.t, err)
+	c.request(http.MethodPost, "/api/distorch/next", body, nil)
+	await(withDeadline(c.t), c.t, c.process, "the next prompt's job", func() bool {
+		var sidebar struct {
+			Lookahead struct{ Prompts []struct{ State string } }
+		}
+		c.request(http.MethodGet, "/api/distorch/sidebar", nil, &sidebar)
+		prompts := sidebar.Lookahead.Prompts
+		return len(prompts) == 1 && prompts[0].State == "done"
+	})
 }
 
 // directPrompt returns the demo with ComfyUI's own loaders, a LoRA, and a sampler that draws noise in each step.

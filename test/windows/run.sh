@@ -48,6 +48,7 @@ provide_comfyui() {
 		grep -viE '^(comfyui[-_]|comfy-angle|pyopengl)' "$COMFYUI_DIR/requirements.txt"
 		grep -v '^comfy-kitchen' tools/python/requirements.txt
 	)"
+	[ -f "$1/python_embeded/python314.zip" ] || sh "$here/zip-library.sh" "$1/python_embeded"
 	rm -rf "$1/ComfyUI/custom_nodes"
 	mkdir -p "$1/ComfyUI/custom_nodes"
 	find "$1/ComfyUI" ! -type d ! -name '*.pyc' -delete # bytecode is slow to write under Wine

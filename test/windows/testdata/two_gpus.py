@@ -7,8 +7,10 @@ The simulated GPUs of the Linux tests need a CUDA build of PyTorch, which PyPI d
 """
 
 import collections
+import ctypes
 import importlib
 import os
+import pathlib
 import types
 
 import folder_paths
@@ -19,7 +21,11 @@ from aiohttp import web
 
 PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
 GPUS = importlib.import_module(f"{PACKAGE}.lookahead.driver.hardware.gpus")
+OWN_GPUS = importlib.import_module(f"{PACKAGE}.lookahead.driver.hardware.comfyui_gpus").ComfyUIGPUs
 READ_NODES = GPUS.read_nodes
+C_RUNTIME = ctypes.CDLL("ucrtbase")
+
+assert pathlib.Path.read_text.__code__.co_filename.startswith("pathlib"), "the standard library is not in an archive"
 
 counts = collections.Counter()  # Of this process.
 
@@ -39,6 +45,7 @@ def read_properties(_):
 
 GPUS.read_nodes = read_nodes_with_gpus
 torch.cpu.get_device_properties = read_properties
+OWN_GPUS.own = property(OWN_GPUS.own.func)  # A thread of distorch may have cached it before this pack was imported.
 
 
 @server.PromptServer.instance.routes.get("/two_gpus/counts")
@@ -62,4 +69,24 @@ class SavingSampler(nodes.KSampler):
         return super().sample(**inputs)
 
 
-NODE_CLASS_MAPPINGS = {"PackSampler": PackSampler, "SavingSampler": SavingSampler}
+class PathSampler(nodes.KSampler):
+    """Reads its seed through the zipped standard library."""
+
+    def sample(self, seed, **inputs):
+        text = pathlib.Path(folder_paths.get_input_directory(), "seed.txt").read_text()
+        return super().sample(seed=int(text), **inputs)
+
+
+class NativeSampler(nodes.KSampler):
+    """Reads its seed in native code."""
+
+    def sample(self, seed, **inputs):
+        path = os.path.join(folder_paths.get_input_directory(), "seed.txt")
+        descriptor = C_RUNTIME._wopen(path, os.O_RDONLY)
+        text = ctypes.create_string_buffer(8)
+        C_RUNTIME._read(descriptor, text, len(text) - 1)
+        C_RUNTIME._close(descriptor)
+        return super().sample(seed=int(text.value), **inputs)
+
+
+NODE_CLASS_MAPPINGS = {each.__name__: each for each in (PackSampler, SavingSampler, PathSampler, NativeSampler)}
