@@ -125,7 +125,7 @@ class Plan:
     adoptable: frozenset[str] = frozenset()  # The nodes of the job that may turn out to be costly.
     transforming: frozenset[str] = frozenset()  # The nodes of the job that make images or latents from tensors.
     skippable_loaders: frozenset[str] = frozenset()  # In an output_plan: see job_data/sole_copies.py.
-    # It is equal for the prompts that one proof of another ComfyUI's version covers, and empty if none can.
+    # It names the proof that another version of ComfyUI needs, and is empty if there can be none. See version_keys.py.
     version_key: str = ""
     missing_files: tuple[MissingFile, ...] = ()  # Only a guest on a PC that has them all can run its output_plan.
     missing_loaders: frozenset[str] = frozenset()  # In an output_plan: the nodes that load those. ComfyUI skips them.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, TypedDict
 
 import torch
@@ -37,19 +37,22 @@ def record(call: Call) -> tuple[Any, FirstSteps]:
     steps: FirstSteps = {"arguments": {}, "tensors": [], "disturbed": []}
     with _ignoring_errors():
         steps["arguments"] = results.read_rounded(call)
-        call = _follow(call, steps["tensors"], ends_early=False)
+        call = _follow(call, steps["tensors"], ends_early=False, on_kept=None)
     return call.run(), steps
 
 
-def try_twice(call: Call) -> tuple[Any, FirstSteps]:
-    """Runs only the first steps, and then again with disturbed inputs. Returns the input latent as the value."""
+def try_twice(call: Call, on_kept: Callable[[], None] | None) -> tuple[Any, FirstSteps]:
+    """Runs only the first steps, and then again with disturbed inputs. Returns the input latent as the value.
+
+    on_kept is called after each report of the first run.
+    """
     steps: FirstSteps = {"arguments": results.read_rounded(call), "tensors": [], "disturbed": []}
     generators = results.read_generators()
-    for factor, tensors in ((1.0, steps["tensors"]), (DISTURBANCE, steps["disturbed"])):
+    for factor, tensors, notify in ((1.0, steps["tensors"], on_kept), (DISTURBANCE, steps["disturbed"], None)):
         for name, module in results.list_generators().items():
             module.set_rng_state(generators[name])
         with contextlib.suppress(_Recorded):
-            _follow(_scale_inputs(call, factor), tensors, ends_early=True).run()
+            _follow(_scale_inputs(call, factor), tensors, ends_early=True, on_kept=notify).run()
     return keys.bind(call).arguments["latent_image"], steps
 
 
@@ -61,7 +64,7 @@ def _scale_inputs(call: Call, factor: float) -> Call:
     return call._replace(args=bound.args, kwargs=bound.kwargs)
 
 
-def _follow(call: Call, tensors: list[torch.Tensor], ends_early: bool) -> Call:
+def _follow(call: Call, tensors: list[torch.Tensor], ends_early: bool, on_kept: Callable[[], None] | None) -> Call:
     bound = keys.bind(call)
     callback = bound.arguments["callback"]
     count = 0
@@ -74,6 +77,8 @@ def _follow(call: Call, tensors: list[torch.Tensor], ends_early: bool) -> Call:
             with _ignoring_errors():
                 parts = (*keys.list_parts(step[2]), *(results.convert_step(call, step) or keys.list_parts(step[1])))
                 tensors.extend(part.to("cpu", copy=True) for part in parts)
+            if on_kept is not None:
+                on_kept()
         if count == REPORT_COUNT and ends_early:
             raise _Recorded
         return returned

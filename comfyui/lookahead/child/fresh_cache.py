@@ -34,6 +34,7 @@ class Entry:
     stored_name: str = ""  # If ComfyUI has that result under this name, a later job does not send it again.
     is_lost: bool = False  # ComfyUI may have discarded what the node has sent.
     is_shortened: bool = False  # Its sampling has ended after the first steps.
+    executed: bytes = b""  # See ExecutedLines.encode.
     data: str = ""  # It describes the outputs that are data, into which a later node may write.
 
     def is_outdated(self, outputs: Outputs, digest: Digest) -> bool:

@@ -112,6 +112,7 @@ class Gate:
             "serves_rows": job["serves_rows"],
             "warms_up": job["warms_up"],
             "tries_steps": job["tries_steps"],
+            "source_files": job["source_files"],
             "adoptable": job["adoptable"],
             "code": job["code"],
             "exported": job["exported"],

@@ -37,6 +37,7 @@ from ..variables import usage
 from ..variables.watch import Observation, VariableWatch
 from . import result_parts, row_server
 from .direct_calls import DirectCalls, TiledFallback, check_finite, describe_traced_options
+from .executed_lines import ExecutedLines
 from .forward_watch import Compute, ForwardWatch, MustStay
 from .fresh_cache import Entry, FreshCache, describe_objects, describe_outputs
 from .fresh_models import FreshModels, WeightSamples
@@ -59,6 +60,7 @@ class _Run:
     is_own: bool  # Its class has only code of ComfyUI or of this pack.
     is_patch: bool  # It comes before the samplers, and may return one of ComfyUI's models.
     is_forced: bool  # It is adopted even if it is cheap. See _follows_proxy and _is_in_loaders_group.
+    lines: ExecutedLines
     conditions: results.Conditions | None = None  # It is None if ComfyUI runs the node in any case.
     activity: Activity = dataclasses.field(default_factory=Activity)
     variables: Observation = dataclasses.field(default_factory=Observation)
@@ -133,6 +135,8 @@ class OutputRecorder:
         results.seed_generators()
         cached = self.entries.begin_job(job["prompt"], cache, job["adoptable"] or ())
         for node, entry in cached.items():
+            self._send_executed(node, entry.executed)
+        for node, entry in cached.items():
             if entry.conditions is not None and entry.result is not None and job["adoptable"]:
                 self._send_conditions(node, entry.conditions)
                 self._send_result(node, entry.result, entry.stored_name)
@@ -172,6 +176,7 @@ class OutputRecorder:
             is_own=tracer.has_only_own_code(cls),
             is_patch=node not in self._job["sampled"] and not WEIGHT_TYPES.isdisjoint(map(str, cls.RETURN_TYPES)),
             is_forced=self._is_in_loaders_group(node) or self._follows_proxy(node, cls) or cls is TestKernels,
+            lines=ExecutedLines(self._job["source_files"]),
         )
         is_adoptable = node in (self._job["adoptable"] or ())
         if is_adoptable or run.is_forced:
@@ -198,9 +203,12 @@ class OutputRecorder:
         suspected = run.activity.unsupplied or self.watch.unverified
         if unverified := suspected if run.has_pack_code else run.activity.unverified:
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
+        executed = run.lines.encode()
+        self._send_executed(node, executed)
         if name and not any(returned[2:]):
             entry = self.entries.add(node, returned[0], run.activity.read, has_model, run.has_changed_model)
             entry.is_adoptable = is_adoptable
+            entry.executed = executed
             entry.is_shortened = run.first_steps is not None
             for made in (listed.lineage for listed in returned[0] if isinstance(listed, Traced)):
                 made.has_used_gpu = run.activity.has_used_gpu
@@ -294,7 +302,7 @@ class OutputRecorder:
         try:
             with watching as run.activity, guard:
                 handling = call_cache.handling(lambda call: self._run_call(run, call))
-                with native_calls, handling, self._watch_variables(run) as run.variables:
+                with run.lines.recording(), native_calls, handling, self._watch_variables(run) as run.variables:
                     returned = await compute()
                 run.activity.has_used_gpu |= self.forwards.last_request is not None
                 return returned
@@ -324,7 +332,7 @@ class OutputRecorder:
             calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
             if is_sampling and job["tries_steps"]:
-                value, steps = first_steps.try_twice(call)
+                value, steps = first_steps.try_twice(call, None if run.first_steps else run.lines.note_compared)
                 run.first_steps = run.first_steps or steps
                 return value
             if run.calls is not None:
@@ -527,6 +535,10 @@ class OutputRecorder:
         report = self._find_defer(node) or self._report
         for each in self.entries.list_equal(node):
             report({"type": "node", "id": self._job["id"], "node": each, "result": name}, b"")
+
+    def _send_executed(self, node: str, executed: bytes) -> None:
+        if executed:
+            self._report({"type": "executed", "id": self._job["id"], "node": node}, executed)
 
     def _send_conditions(self, node: str, conditions: results.Conditions) -> None:
         job_id = self._job["id"]

@@ -9,6 +9,7 @@ import json
 import logging
 import os
 import threading
+from collections.abc import Container
 
 import folder_paths
 
@@ -24,8 +25,8 @@ MAX_STORED_BYTES = 1 << 20
 class Store:
     """Any thread may use it.
 
-    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key. For the smoke test, they identify
-    ComfyUI's executor with its adapter, and a step.
+    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key or lists proven lines. For the smoke
+    test, they identify ComfyUI's executor with its adapter, and a step.
     """
 
     def __init__(self) -> None:
@@ -38,11 +39,20 @@ class Store:
 
     def add(self, pair: str, key: str) -> None:
         with self._lock:
-            self._proofs = [*self._load(), (pair, key)][-MAX_PROOFS:]
-            try:
-                private_file.write(_find_path(), json.dumps(self._proofs))
-            except OSError as error:
-                log.warning("distorch: cannot write %s (%s); make its folder writable", _find_path(), error)
+            self._write([*self._load(), (pair, key)][-MAX_PROOFS:])
+
+    def remove(self, pairs: Container[str], keys: Container[str]) -> None:
+        with self._lock:
+            self._write([(pair, key) for pair, key in self._load() if pair not in pairs or key not in keys])
+
+    def _write(self, proofs: list[tuple[str, str]]) -> None:
+        while len(text := json.dumps(proofs)) > MAX_STORED_BYTES:
+            proofs = proofs[1 + len(proofs) // 8 :]
+        self._proofs = proofs
+        try:
+            private_file.write(_find_path(), text)
+        except OSError as error:
+            log.warning("distorch: cannot write %s (%s); make its folder writable", _find_path(), error)
 
     def _load(self) -> list[tuple[str, str]]:
         """A missing or damaged file counts as empty."""

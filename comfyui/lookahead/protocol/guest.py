@@ -17,7 +17,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
@@ -40,6 +40,7 @@ REPORTS: dict[str, dict[str, type]] = {
     "progress": {"node": str, "value": float, "total": float},
     "step": {"node": str},
     "node": {"node": str, "result": str},
+    "executed": {"node": str},
     "part": {"name": str, "size": int, "number": int, "is_last": bool, "is_reusable": bool},
     "rows": {"call": int},
     "discarded": {"reason": str},
@@ -110,7 +111,7 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
     _read(job, "code", str)
     for field in ("has_fp16_accumulation", "serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)
-    for digest in _read_names(job, "inputs", MAX_INPUTS):
+    for digest in (*_read_names(job, "inputs", MAX_INPUTS), *_read(job, "source_files", dict).values()):
         _check_digest(digest)
     fields = ("targets", "sampled", "final", "skipped_loaders")
     named = [node for field in fields for node in _read_names(job, field, MAX_NODES)]

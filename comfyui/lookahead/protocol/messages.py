@@ -75,6 +75,7 @@ class JobRequest(TypedDict):
     serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
     tries_steps: bool  # It sends the first steps of each node's first sampling. See calls/first_steps.py.
+    source_files: dict[str, str]  # The digests of the sender's ComfyUI, for a guest with another version.
     adoptable: list[str] | None  # It sends the results of the costly ones. With None, it observes no node.
     code: str  # A digest of the functions that ComfyUI's packs have replaced. See ReplacedCode.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
@@ -122,6 +123,7 @@ class GuestJob(TypedDict):
     serves_rows: bool
     warms_up: bool
     tries_steps: bool
+    source_files: dict[str, str]
     adoptable: list[str] | None
     code: str
     exported: dict[str, list[int]]
@@ -341,6 +343,14 @@ class CheckResult(TypedDict):
     other_cause: str
 
 
+class CodeExecuted(TypedDict):
+    """It precedes a node's result, also if that is cached. Its payload is a JSON list of functions.Executed."""
+
+    type: Literal["executed"]
+    id: int
+    node: str
+
+
 class KernelFault(TypedDict):
     layer: str  # With its type, such as "the decoder's norm in float16".
     error: float | None  # It is the relative L2 error, or None if the result is not finite.
@@ -377,7 +387,6 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-AboutJob = (
-    Active | Progress | Step | Memory | NodeState | ResultPart | ReplayNeeded | Discarded | CheckResult | Computed | End
-)
+AboutNode = Active | Progress | Step | NodeState | ResultPart | CodeExecuted
+AboutJob = AboutNode | Memory | ReplayNeeded | Discarded | CheckResult | Computed | End
 FromChild = Importing | Ready | StartFailed | Unloaded | Abort | Draw | RowsAnswer | Request | KernelsChecked | AboutJob

@@ -52,6 +52,7 @@ JOB = {
     "code": "cd",
     "serves_rows": False,
     "tries_steps": False,
+    "source_files": {"nodes.py": "ab"},
     "warms_up": False,
     "adoptable": ["sampler"],
     "exported": {"sampler": [0]},
@@ -591,7 +592,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (5, "f12142085092"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (6, "ef0e4cb948ea"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

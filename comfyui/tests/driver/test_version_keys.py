@@ -15,8 +15,11 @@ import execution
 import nodes
 
 from comfyui.lookahead.child import guest_defaults
+from comfyui.lookahead.core.retries.versions import omit_numbers
 from comfyui.lookahead.driver import stored_proofs
-from comfyui.lookahead.driver.planning import version_keys
+from comfyui.lookahead.driver.planning import functions, version_keys
+from comfyui.lookahead.driver.processes import guest_versions
+from comfyui.lookahead.protocol import guest
 from comfyui.prompts.plan import NodeClass, Plan
 
 
@@ -28,7 +31,7 @@ class Sample(nodes.Node):
         pass
 
 
-def make_key(word: str = "a", is_pure: bool = True, sent: tuple[str, ...] = ("pick",), **changes: Any) -> str:
+def make_key(word: Any = "a", is_pure: bool = True, sent: tuple[str, ...] = ("pick",), **changes: Any) -> str:
     inputs = {"seed": 1, "text": "a fox", "mode": "a", "bits": 8, "is_tiled": False, "row": {"on": True, "weight": 1.0}}
     prompt = {"1": {"class_type": "Sample", "inputs": {**inputs, **changes}}}
     prompt["pick"] = {"class_type": "Pick", "inputs": {"text": ["word", 0]}}
@@ -42,8 +45,17 @@ def make_key(word: str = "a", is_pure: bool = True, sent: tuple[str, ...] = ("pi
 
 
 class Keys(unittest.TestCase):
-    def test_numbers_and_texts_are_free(self) -> None:
-        self.assertEqual(make_key(seed=2, text="a hen", row={"on": True, "weight": 0.5}), make_key())
+    def test_seeds_and_texts_are_free(self) -> None:
+        self.assertEqual(make_key(seed=2, text="a hen", row={"on": True, "weight": 1}), make_key())
+
+    def test_other_numbers_change_only_the_second_part(self) -> None:
+        keys = [make_key(), make_key(row={"on": True, "weight": 0.5})]
+        self.assertEqual((len(set(keys)), len(set(map(omit_numbers, keys)))), (2, 1))
+
+    def test_a_linked_number_counts_unless_it_is_a_seed(self) -> None:
+        for name, count in (("seed", 1), ("text", 2)):
+            link: dict[str, Any] = {name: ["pick", 0]}
+            self.assertEqual(len({make_key(word, **link) for word in (1, 2)}), count)
 
     def test_menus_booleans_and_further_inputs_count(self) -> None:
         changes: list[dict[str, Any]] = [{}, {"mode": "b"}, {"bits": 16}, {"is_tiled": True}, {"mask": ["mask", 0]}]
@@ -79,3 +91,47 @@ class Store(unittest.TestCase):
         stored_proofs.Store().add("pair", "key")
         restarted = stored_proofs.Store()
         self.assertEqual((restarted.list_keys("pair"), restarted.list_keys("other")), ({"key"}, set()))
+
+    def test_long_keys_evict_the_oldest_ones_and_keep_the_file_readable(self) -> None:
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
+        store = stored_proofs.Store()
+        for letter in "abc":
+            store.add("pair", letter * (stored_proofs.MAX_STORED_BYTES // 3))
+        self.assertEqual({key[0] for key in stored_proofs.Store().list_keys("pair")}, {"b", "c"})
+
+
+class Functions(unittest.TestCase):
+    SOURCE = b"""from math import sin
+GAIN = 2
+OTHER = 3
+class Model:
+    @staticmethod
+    def scale(x):
+        return [GAIN * sin(each) for each in x]
+def shift(x):
+    return x + 1
+"""
+
+    def list_changed(self, old: bytes, new: bytes) -> list[str]:
+        known = {each.digest for each in functions.split(self.SOURCE)}
+        changed = (each for each in functions.split(self.SOURCE.replace(old, new)) if each.digest not in known)
+        return [each.name for each in changed if "statement" not in each.name]
+
+    def test_a_digest_covers_the_text_and_the_constants_and_imports_that_it_names(self) -> None:
+        for old, new in (
+            (b"each in x", b"each in x[1:]"),
+            (b"staticmethod", b"classmethod"),
+            (b"GAIN = 2", b"GAIN = 4"),
+            (b"import sin", b"import cos as sin"),
+        ):
+            self.assertEqual(self.list_changed(old, new), ["Model.scale"], new)
+
+    def test_other_changes_of_its_file_do_not_count(self) -> None:
+        self.assertEqual(self.list_changed(b"OTHER = 3", b"OTHER = 4\n\n# A comment."), [])
+        self.assertEqual(self.list_changed(b"x + 1", b"x + 2"), ["shift"])
+
+    def test_a_malformed_report_is_refused(self) -> None:
+        for payload in (b"", b"1", b"[[1]]", b'[["a", "b", "c", [Infinity]]]', b"[" * 100_000):
+            with self.assertRaises(guest.Refused):
+                guest_versions.read_differing(payload)

@@ -18,6 +18,7 @@ from .test_guest_queue import UPSCALE, make_guest_prompt
 
 FORMULA = b"image = gain * image"
 SAMPLING = b"guider.cfg = cfg"
+UNPROVEN = "differs in its ComfyUI"
 
 
 def make_upscale(seed: int, **nodes: Any) -> dict[str, Any]:
@@ -37,6 +38,11 @@ class Scene(test_missing_files.Scene):
         self.write_upscaler()
         self.comfyui.request("/distorch/retry", {})
         self.rig.settle()
+
+    def repeat_twice(self, make_prompt: Any) -> None:
+        for seed in (1, 2):
+            self.comfyui.run(make_prompt(seed))
+            self.rig.settle()
 
     def run_chosen(self, prompt: dict[str, Any]) -> Result:
         result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
@@ -80,6 +86,32 @@ class OtherVersion(Scene):
         self.assertIn("(ImageUpscaleWithModel) gives another result in its ComfyUI", self.read_engine())
         self.assertTrue(self.run_chosen(make_upscale(3)).select("upscale"))
 
+    def test_a_line_that_no_repeat_has_executed_is_never_used(self) -> None:
+        # Only the photo with the seed 3 begins with such a dark pixel.
+        self.update_other_pc(FORMULA, FORMULA + b"\n        if image[0, 0, 0, 0] < 0.1:\n            image = image + 1")
+        self.repeat_twice(make_upscale)
+        self.assertEqual(self.run_chosen(make_upscale(4)).select("upscale"), [], self.comfyui.read_log())
+        self.assertTrue(self.run_chosen(make_upscale(3)).select("upscale"))
+        self.assertIn(f"ImageUpscaleWithModel.run in nodes.py {UNPROVEN}", self.read_engine())
+
+    def serve_other_gain(self) -> bool:
+        """Returns whether the guest computes a prompt whose number differs from its repeat's."""
+
+        def amplify(seed: int, gain: float = 1.0) -> dict[str, Any]:
+            return make_upscale(seed, upscale=node("ImageUpscaleWithModel", **UPSCALE["upscale"]["inputs"], gain=gain))
+
+        self.repeat_twice(amplify)
+        self.assertEqual(self.run_chosen(amplify(3)).select("upscale"), [], self.comfyui.read_log())
+        return not self.run_chosen(amplify(4, 3.0)).select("upscale")
+
+    def test_a_function_that_differs_is_used_only_for_the_numbers_of_its_repeat(self) -> None:
+        self.update_other_pc(FORMULA, b"image = min(gain, 2.0) * image")
+        self.assertFalse(self.serve_other_gain())
+
+    def test_equal_functions_are_used_for_all_numbers(self) -> None:
+        self.update_other_pc(SAMPLING, SAMPLING + b" * 1.5")
+        self.assertTrue(self.serve_other_gain(), self.read_engine())
+
     def test_an_update_during_a_queue_changes_no_image(self) -> None:
         self.write_upscaler()
         first, gate = self.rig.hold(make_guest_prompt())
@@ -89,6 +121,7 @@ class OtherVersion(Scene):
         (later,) = self.rig.queue_ahead([prompt])
         self.comfyui.open_gate(gate)
         self.assertIn("execution_success", self.comfyui.wait_for_result(first).messages)
+        self.rig.alone.request("/free", {"free_memory": True})  # It may have an earlier test's upscaler.
         self.assertTrue(self.comfyui.wait_for_result(later).values.equal(self.rig.alone.run(prompt).values))
 
     def test_the_agent_serves_until_the_proof(self) -> None:
@@ -105,21 +138,23 @@ class OtherVersionOnUnequalGPU(Scene):
         with mock.patch.dict(os.environ, RIG_HAS_UNEQUAL_GPU="1"):
             super().setUpClass()
 
-    def repeat_twice(self, make_prompt: Any) -> None:
-        for seed in (1, 2):
-            self.comfyui.run(make_prompt(seed))
-            self.rig.settle()
-
     def test_each_sampler_gets_comfyuis_latent(self) -> None:
         def make_two_samplers(_: int) -> dict[str, Any]:
             second = make_sampler(model=["lora", 0], latent_image=["sampler", 0], denoise=0.5)
             return make_guest_prompt(second=second, save=node("SaveLatent", samples=["second", 0], filename_prefix="a"))
 
-        self.update_other_pc(b"make_latent(samples)},)", b"make_latent(samples * (1 + 1e-7))},)")
+        self.update_other_pc(FORMULA, FORMULA + b"  # A later commit.")
         self.repeat_twice(make_two_samplers)
         self.assertIn("has repeated this workflow within rounding", self.comfyui.read_log())
         samplers = self.comfyui.run(make_two_samplers(3), distorch_run_on=OTHER_PC).history["distorch"]["samplers"]
         self.assertEqual(["comfyui_version" in each for each in samplers.values()], [True, True])
+
+    def test_a_function_that_differs_after_the_first_steps_is_never_used(self) -> None:
+        self.update_other_pc(b"make_latent(samples)},)", b"make_latent(2 * samples)},)")
+        self.repeat_twice(lambda _: make_guest_prompt())
+        self.assertIn("has repeated this workflow within rounding", self.comfyui.read_log())
+        self.assertTrue(self.run_chosen(make_guest_prompt()).local_steps)
+        self.assertIn(f"KSampler.run in nodes.py {UNPROVEN}", self.read_engine())
 
     def test_another_formula_of_a_sampler_is_named(self) -> None:
         self.update_other_pc(SAMPLING, SAMPLING + b" * 1.5")

@@ -14,11 +14,19 @@ if TYPE_CHECKING:
 
 class GuestVersion(NamedTuple):
     number: str  # Such as "0.29.0". It may equal ComfyUI's, because the sources decide.
-    proven: frozenset[str]  # Each Plan.version_key that it has repeated exactly.
+    proven: frozenset[str]  # Each Plan.version_key that it has repeated exactly, with or without its numbers.
     proven_within_rounding: frozenset[str]  # The same for repeats on GPUs that differ from ComfyUI's.
 
     def has_proven(self, key: str, has_equal_gpu: bool) -> bool:
+        return any(self.has_proven_key(each, has_equal_gpu) for each in (key, omit_numbers(key)))
+
+    def has_proven_key(self, key: str, has_equal_gpu: bool) -> bool:
         return key in self.proven or not has_equal_gpu and key in self.proven_within_rounding
+
+
+def omit_numbers(key: str) -> str:
+    """Returns the part of a Plan.version_key that is equal for all numbers."""
+    return key.partition(" ")[0]
 
 
 class Reference(NamedTuple):

@@ -52,6 +52,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "serves_rows": job.purpose is Purpose.ROWS,
         "warms_up": job.pace.change is not Change.NONE,
         "tries_steps": job.tries_steps,
+        "source_files": {},
         "adoptable": [] if is_observed else None,
         "code": "",
         "exported": {},

@@ -11,6 +11,7 @@ import os
 import sys
 import time
 from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
 
 import comfy.model_management
 import folder_paths
@@ -27,16 +28,30 @@ UPDATED = "updated"  # It takes the place of a digest if a file is newer than th
 SKIPPED_FOLDERS = ("__pycache__", "node_modules", "tests")
 
 
+class Tree(NamedTuple):
+    digest: str
+    python_files: dict[str, bytes]  # By their relative paths, with slashes.
+
+
+def find_root() -> str:
+    return os.path.dirname(os.path.abspath(folder_paths.__file__))
+
+
+@functools.cache
+def read_comfyui() -> Tree:
+    """Keeps some megabytes, because an update may replace the files of the code that this process runs."""
+    return _read(find_root(), COMFYUI_PATHS, (".py", ".json"))
+
+
 @functools.cache
 def describe(follows_rule: bool, allows_all_nodes: bool) -> messages.Sources:
     """Reads some megabytes. The result is kept, because this process keeps running the code that it has imported."""
-    root = os.path.dirname(os.path.abspath(folder_paths.__file__))
     accepted = sorted(catalog.list_guest_classes(follows_rule, allows_all_nodes))
     packs = {name: catalog.find_class_pack(nodes.NODE_CLASS_MAPPINGS[name]) for name in accepted}
     paths = {catalog.name_pack(path): path for path in catalog.list_packs()}
-    digests = {pack: _digest(paths[pack], [""], (".py",)) for pack in paths.keys() & packs.values()}
+    digests = {pack: _read(paths[pack], [""], (".py",)).digest for pack in paths.keys() & packs.values()}
     return {
-        "comfyui": _digest(root, COMFYUI_PATHS, (".py", ".json")),
+        "comfyui": read_comfyui().digest,
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
         "distorch": f"protocol {guest.PROTOCOL_VERSION}",
         "device": comfy.model_management.get_torch_device().type,
@@ -75,16 +90,20 @@ def _name_pack(class_name: str) -> str:
     return f"the node pack {pack}" if pack else "that node pack"
 
 
-def _digest(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> str:
+def _read(root: str, paths: Iterable[str], endings: tuple[str, ...]) -> Tree:
     """Git on Windows changes the line ends, so they do not count."""
     files = (file for path in paths for file in _list_files(os.path.normpath(os.path.join(root, path)), endings))
     digest = hashlib.sha256()
+    python_files = {}
     for name, path in sorted((os.path.relpath(file, root).replace(os.sep, "/"), file) for file in files):
         with open(path, "rb") as file:
             if START_TIME < os.fstat(file.fileno()).st_mtime < time.time():
-                return UPDATED
-            digest.update(name.encode() + hashlib.sha256(file.read().replace(b"\r\n", b"\n")).digest())
-    return digest.hexdigest()
+                return Tree(UPDATED, {})
+            text = file.read().replace(b"\r\n", b"\n")
+        digest.update(name.encode() + hashlib.sha256(text).digest())
+        if name.endswith(".py"):
+            python_files[name] = text
+    return Tree(digest.hexdigest(), python_files)
 
 
 def _list_files(path: str, endings: tuple[str, ...]) -> Iterator[str]:

@@ -19,14 +19,14 @@ from ....prompts.missing_files import NAME_TYPES
 from ....prompts.plan import INPUT_NODE, Plan
 from . import catalog, files
 
-FREE_TYPES = ("INT", "FLOAT", "STRING")  # A proof holds for all values of such an input.
+FREE_TYPES = ("INT", "FLOAT", "STRING")  # The first part of a key omits the values of such an input.
 SCALAR_TYPES = (bool, int, float, str)
 
 
 def make_key(plan: Plan) -> str:
-    """Returns a digest of an output plan's classes, wiring, model files, menus and booleans.
+    """Returns two digests of an output plan: of its classes, wiring, files, menus and booleans, and of its numbers.
 
-    It returns "" if no proof can cover the plan, because an impure node chooses one of those values.
+    It returns "" if no proof can cover the plan, because an impure node chooses a menu's value or a boolean.
     """
     described: dict[str, str] = {}
     for node in graph.ancestors(plan.child_prompt, plan.targets, plan.guest_inputs.__contains__):
@@ -45,7 +45,30 @@ def make_key(plan: Plan) -> str:
             else:
                 return ""
         described[node] = graph.digest([value["class_type"], inputs, files.identify(value)])
-    return graph.digest(sorted(set(described.values())))
+    numbers = {digest for node, digest in digest_numbers(plan).items() if node in described}
+    return f"{graph.digest(sorted(set(described.values())))} {graph.digest(sorted(numbers))}"
+
+
+def digest_numbers(plan: Plan) -> dict[str, str]:
+    """Returns a digest of the numbers that reach each node, without the seeds. It is "" if there are none."""
+    digests: dict[str, str] = {}
+    for node in graph.ancestors(plan.child_prompt, plan.targets):
+        value = plan.child_prompt[node]
+        inputs = {name: given for name, given in value["inputs"].items() if "seed" not in name.lower()}
+        found = {
+            name: digests[given[0]] if graph.is_link(given) else list(_list_numbers(given))
+            for name, given in inputs.items()
+        }
+        digests[node] = graph.digest([value["class_type"], found]) if any(found.values()) else ""
+    return digests
+
+
+def _list_numbers(value: Any) -> Iterator[float]:
+    if isinstance(value, dict | list):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _list_numbers(inner)
+    elif type(value) in (int, float):
+        yield float(value)
 
 
 @functools.lru_cache(1 << 12)

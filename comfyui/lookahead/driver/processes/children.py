@@ -181,7 +181,7 @@ class Children:
             self._post(events.JobMemoryRaised(message["id"], message["gpu_bytes"]))
         elif message["type"] == "repeated":
             self._note_check_result(message)
-        else:
+        elif message["type"] == "end":
             cause = failures.parse_failure(message["failure"]) if message["failure"] else None
             self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
 

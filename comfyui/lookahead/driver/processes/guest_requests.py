@@ -137,4 +137,5 @@ def make_job(
         "files": describe(""),
         "embeddings": describe(files.EMBEDDING_FOLDER),
         "defaults": defaults,
+        "source_files": {},
     }

@@ -1,29 +1,36 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Decides which jobs a guest with another version of ComfyUI gets, and judges its repeats."""
+"""Decides which jobs a guest with another version of ComfyUI gets, and which of their results count."""
 
 from __future__ import annotations
 
+import json
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 
 from ....prompts import graph
 from ...core import events
 from ...core.retries import failures
-from ...core.retries.versions import GuestVersion
+from ...core.retries.versions import GuestVersion, omit_numbers
 from ...core.workers.job import Job, Purpose
+from ...protocol import guest
 from ...protocol.messages import JobFailure, Sources
 from .. import stored_proofs
 from ..job_data.node_results import NodeResults
 from ..planning import sources, version_keys
+from ..planning.functions import Executed
 from . import version_repeats
 
 log = logging.getLogger("distorch")
 
 NUMBER = re.compile(r"[0-9A-Za-z.+-]{1,32}")
 WITHOUT_RESULTS = (Purpose.READINESS, Purpose.CHECK, Purpose.PRELOAD, Purpose.VERSION)  # No prompt uses theirs.
+LINES_SUFFIX = " lines"  # Of a pair whose keys list proven lines.
+MAX_NAME_CHARACTERS = 100
+
+Differing = Mapping[str, list[Executed]]  # By node: the executed functions that are not as in this ComfyUI.
 
 
 class GuestVersions:
@@ -42,12 +49,34 @@ class GuestVersions:
         version = self._report(job.gpu, own, other)
         if version is None:
             return False
-        if job.purpose in WITHOUT_RESULTS or job.plan.missing_files:  # ComfyUI then has no image to compare with.
+        if not _needs_proof(job):
             return True
         # The plan's key may be outdated, because a file may be new.
         return job.has_output_plan and version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
 
-    def judge(self, job: Job, sent: NodeResults, own: Sources, other: Sources) -> JobFailure | None:
+    def find_unproven(self, job: Job, differing: Differing, own: Sources, other: Sources) -> JobFailure | None:
+        """Returns why a job's results are void, if it has run other code in a way that no repeat has."""
+        if not _needs_proof(job) or not any(differing.values()):
+            return None
+        has_same_numbers = self._load(own, other).has_proven_key(job.plan.version_key, job.has_equal_gpu)
+        suspects = [] if has_same_numbers else _list_numbered(job, differing)
+        proven = self._list_lines(own, other, job.has_equal_gpu)
+        suspects += (each for listed in differing.values() for each in listed if not _name_lines([each]) <= proven)
+        if not suspects:
+            return None
+        name, file = (text[:MAX_NAME_CHARACTERS] for text in (suspects[-1].name, suspects[-1].file))
+        version = _read_number(other)
+        return _refuse(f"{name} in {file} differs in its ComfyUI ({version}), and no test covers this use. Update both")
+
+    def revoke(self, job: Job, own: Sources, other: Sources) -> None:
+        """Makes a guest repeat a job's workflow again. The proven lines stay."""
+        key = job.plan.version_key
+        self._store.remove([_name_pair(own, other, each) for each in (True, False)], (key, omit_numbers(key)))
+        self._report(job.gpu, own, other)
+
+    def judge(
+        self, job: Job, sent: NodeResults, differing: Differing, own: Sources, other: Sources
+    ) -> JobFailure | None:
         """Stores the proof of a finished repeat, or returns why there is none."""
         if node := version_repeats.find_difference(job, sent):
             name = graph.describe_node(job.item.prompt, node)
@@ -56,22 +85,67 @@ class GuestVersions:
         elif version_keys.make_key(job.own_plan) != job.plan.version_key:
             summary = "a model file was replaced during the test of its ComfyUI"
         else:
-            self._store.add(_name_pair(own, other, job.has_equal_gpu), job.plan.version_key)
+            self._keep_proof(job, differing, own, other)
             self._report(job.gpu, own, other)
             how = "exactly" if job.has_equal_gpu else "within rounding"
             log.info("distorch: %s's ComfyUI (%s) has repeated this workflow %s", job.gpu, _read_number(other), how)
             return None
-        return {"stage": failures.PREPARE, "summary": summary, "error": "", "traceback": "", "is_private": True}
+        return _refuse(summary)
+
+    def _keep_proof(self, job: Job, differing: Differing, own: Sources, other: Sources) -> None:
+        """Other code may branch on a number in either version, so it is proven only for the repeat's numbers."""
+        pair = _name_pair(own, other, job.has_equal_gpu)
+        lines = _name_lines(each for listed in differing.values() for each in listed)
+        if added := lines - self._list_lines(own, other, job.has_equal_gpu):
+            self._store.add(pair + LINES_SUFFIX, " ".join(sorted(added)))
+        key = job.plan.version_key
+        self._store.add(pair, key if _list_numbered(job, differing) else omit_numbers(key))
+
+    def _list_lines(self, own: Sources, other: Sources, has_equal_gpu: bool) -> set[str]:
+        pairs = {_name_pair(own, other, each) + LINES_SUFFIX for each in (True, has_equal_gpu)}
+        return {line for pair in pairs for key in self._store.list_keys(pair) for line in key.split()}
+
+    def _load(self, own: Sources, other: Sources) -> GuestVersion:
+        exact, rounded = (self._store.list_keys(_name_pair(own, other, each)) for each in (True, False))
+        return GuestVersion(_read_number(other), exact, rounded)
 
     def _report(self, gpu: str, own: Sources, other: Sources) -> GuestVersion | None:
         """Returns None for equal sources, and for those that have changed since their process began."""
         version = None
         if own["comfyui"] != other["comfyui"] and sources.UPDATED not in (own["comfyui"], other["comfyui"]):
-            exact, rounded = (self._store.list_keys(_name_pair(own, other, each)) for each in (True, False))
-            version = GuestVersion(_read_number(other), exact, rounded)
+            version = self._load(own, other)
         self._differs[gpu] = version is not None
         self._post(events.GuestVersionRead(gpu, version))
         return version
+
+
+def read_differing(payload: bytes) -> list[Executed]:
+    """Returns the functions in a messages.CodeExecuted that are not as in this ComfyUI. Raises guest.Refused."""
+    try:
+        listed = [Executed(str(a), str(b), str(c), list(map(int, lines))) for a, b, c, lines in json.loads(payload)]
+    except (OverflowError, RecursionError, TypeError, ValueError):
+        raise guest.Refused("a list of executed functions is malformed") from None
+    return [each for each in listed if not each.is_as_here()]
+
+
+def _needs_proof(job: Job) -> bool:
+    """Without a model's file, ComfyUI has no image to compare with."""
+    return job.purpose not in WITHOUT_RESULTS and not job.plan.missing_files
+
+
+def _list_numbered(job: Job, differing: Differing) -> list[Executed]:
+    """Returns the functions of the nodes that a number reaches."""
+    numbers = version_keys.digest_numbers(job.own_plan)
+    return [each for node, listed in differing.items() if numbers.get(node, True) for each in listed]
+
+
+def _name_lines(executed: Iterable[Executed]) -> set[str]:
+    by_file = ((graph.digest(each.file)[:8], each.lines) for each in executed)
+    return {f"{file}:{line}" for file, lines in by_file for line in lines}
+
+
+def _refuse(summary: str) -> JobFailure:
+    return {"stage": failures.PREPARE, "summary": summary, "error": "", "traceback": "", "is_private": True}
 
 
 def _name_pair(own: Sources, other: Sources, is_exact: bool) -> str:

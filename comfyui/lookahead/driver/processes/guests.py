@@ -33,12 +33,11 @@ from ..hardware import claims
 from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
-from ..planning import offers, sources, version_keys
-from . import guest_requests, version_repeats
+from ..planning import functions, offers, sources, version_keys
+from . import guest_requests, guest_versions, version_repeats
 from .children import Children
 from .conversions import Conversions
 from .guest_link import LOST, LOW_RAM, Link
-from .guest_versions import GuestVersions
 from .relay import is_outage
 
 log = logging.getLogger("distorch")
@@ -67,6 +66,8 @@ class _Run:
     payloads: Payloads
     is_cancelled: threading.Event = dataclasses.field(default_factory=threading.Event)
     link: Link | None = None  # It is set when the guest has the job.
+    differing: dict[str, list[functions.Executed]] = dataclasses.field(default_factory=dict)  # See guest_versions.py.
+    refusal: messages.JobFailure | None = None  # It is set if the guest has run code that is not proven.
 
 
 def open_stream(gpu: str, device: str, wait: Callable[[float], None]) -> guest_routes.Stream:
@@ -81,6 +82,12 @@ def open_stream(gpu: str, device: str, wait: Callable[[float], None]) -> guest_r
                 raise
         wait(BUSY_POLL_SECONDS)
     return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
+
+
+def _read_sources(link: Link) -> tuple[messages.Sources, messages.Sources]:
+    """Returns this PC's sources, and those of a guest that is ready."""
+    assert link.sources is not None
+    return sources.describe(True, link.sources["allows_all_nodes"]), link.sources
 
 
 class Guests:
@@ -98,7 +105,7 @@ class Guests:
         self._post = post
         self._children = children
         self._conversions = Conversions()
-        self._versions = GuestVersions(post, proofs)
+        self._versions = guest_versions.GuestVersions(post, proofs)
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
         self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
@@ -239,13 +246,16 @@ class Guests:
         inputs.update(converted.values())
         guest.check_inputs(list(map(len, inputs.values())))
         offered = offers.identify(job.own_plan, find_node(job.gpu))
-        defaults = version_keys.list_defaults(prompt) if self._versions.differs(job.gpu) and not offered else {}
+        differs = self._versions.differs(job.gpu)
+        defaults = version_keys.list_defaults(prompt) if differs and not offered else {}
+        request = guest_requests.make_job(run.request, prompt, listed, digests, offered, defaults)
+        request["source_files"] = functions.digest_files() if differs else {}
         with self._lock:
             if run.is_cancelled.is_set() or link.failure is not None:
                 raise _Ended(link.failure)
             run.link = link
             link.is_on_standby = False
-            link.send_job(guest_requests.make_job(run.request, prompt, listed, digests, offered, defaults), inputs)
+            link.send_job(request, inputs)
         run.payloads = {}
 
     def _wait(self, run: _Run, seconds: float) -> None:
@@ -361,19 +371,36 @@ class Guests:
         if message["type"] == "rows":
             self._children.note_rows(message, body, link.send)
             return
-        if message["type"] == "end" and message["failure"] is None:
-            message["failure"] = self._judge_repeat(link, self._runs.get(message["id"]))
-        self._children.note_job_message(message, body)
-        if message["type"] == "end":
-            with self._lock:
-                self._runs.pop(message["id"], None)
+        run = self._runs.get(message["id"])
+        if message["type"] == "executed":
+            self._check_code(link, run, message["node"], body)
+        elif run is not None and message["type"] == "end":
+            self._conclude(link, run, message)
+        elif run is None or run.refusal is None or message["type"] == "part":  # A later job may refer to a part.
+            self._children.note_job_message(message, body)
 
-    def _judge_repeat(self, link: Link, run: _Run | None) -> messages.JobFailure | None:
-        if run is None or run.action.job.purpose is not Purpose.VERSION or run.is_cancelled.is_set():
-            return None
-        assert link.sources is not None and run.data.results is not None
-        own = sources.describe(True, link.sources["allows_all_nodes"])
-        return self._versions.judge(run.action.job, run.data.results, own, link.sources)
+    def _check_code(self, link: Link, run: _Run | None, node: str, body: bytes) -> None:
+        """Refuses a job before the result of a node with unproven code arrives."""
+        if run is None or run.refusal is not None:
+            return
+        job = run.action.job
+        run.differing[node] = guest_versions.read_differing(body)
+        run.refusal = self._versions.find_unproven(job, {node: run.differing[node]}, *_read_sources(link))
+        if run.refusal is not None:
+            link.send({"type": "cancel", "id": job.id})
+
+    def _conclude(self, link: Link, run: _Run, end: messages.End) -> None:
+        job = run.action.job
+        if run.refusal is not None:
+            end = {**end, "failure": run.refusal, "failed_node": "", "finished": []}
+        elif end["failure"] is None and job.purpose is Purpose.VERSION and not run.is_cancelled.is_set():
+            assert run.data.results is not None
+            end["failure"] = self._versions.judge(job, run.data.results, run.differing, *_read_sources(link))
+        self._children.note_job_message(end, b"")
+        with self._lock:
+            self._runs.pop(job.id, None)
+        if run.refusal is not None:  # Before the failure, this would withdraw the job without a backoff.
+            self._versions.revoke(job, *_read_sources(link))
 
     def _note_close(self, gpu: str, link: Link) -> None:
         with self._lock:
