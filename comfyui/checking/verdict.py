@@ -13,8 +13,7 @@ import torch
 
 from . import rounding
 
-MAX_ERROR = 0.5  # relative L2. An output of zeros has 1, and an unrelated one about 1.4.
-MAX_GUIDANCE_ERROR = 0.9  # that another rounding of the guidance value can explain
+MAX_GUIDANCE_ERROR = 0.9  # Another rounding of the guidance value can explain it. An output of zeros has 1.
 
 
 class Verdict(enum.Enum):
@@ -58,17 +57,17 @@ def is_measurable(x: torch.Tensor, denoised: torch.Tensor) -> bool:
     return bool(denoised.isfinite().all() and denoised.any() and (x != denoised).any())
 
 
-def find_equal_limit(blocks: int, arithmetic: rounding.Arithmetic) -> float:
-    """Returns the limit for ComfyUI's own code on an equal GPU.
+def find_limit(blocks: int, own: rounding.Arithmetic, is_direct: bool) -> float:
+    """Returns the largest error of a repeated forward that rounding explains. own is ComfyUI's arithmetic.
 
-    Its error is usually 0, but free memory decides how ComfyUI batches conditions and applies LoRAs. The limit assumes
-    bf16 for every type, because a UNet nests many more blocks than it counts.
+    Another GPU may choose another type, and a UNet nests many more blocks than it counts, so both sides count as bf16.
+    A direct child has ComfyUI's attention kernel, but an agent's configuration may choose a quantised one.
     """
-    side = arithmetic._replace(is_bf16=True)
-    return min(rounding.find_limit(blocks, side, side), MAX_ERROR)
+    here = own._replace(is_bf16=True)
+    return rounding.find_limit(blocks, here, here if is_direct else here._replace(quantises_attention=True))
 
 
-def judge(error: float | None, has_other_cause: bool, limit: float = MAX_ERROR) -> Verdict:
+def judge(error: float | None, has_other_cause: bool, limit: float) -> Verdict:
     """Agreement always counts. A difference counts only if nothing but the PC can have caused it."""
     if error is not None and error <= limit:
         return Verdict.PASSED

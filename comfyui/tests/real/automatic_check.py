@@ -29,8 +29,8 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from world import DEMO, FLAGS, MODEL
 
-LIMIT = 0.5  # the documented one
-ROUNDING = LIMIT / 5  # a correct PC must stay well below the limit
+LIMIT = 0.25  # the highest one that rounding can give
+ROUNDING = 0.1  # a correct PC must stay below this, whatever its model's limit is
 # With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has. unet is a recorded model.
 FAMILIES = (
     "chroma",

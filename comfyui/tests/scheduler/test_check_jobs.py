@@ -17,6 +17,7 @@ from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.job_data.preparation import JobData, Preparer
 from comfyui.lookahead.driver.planning import files
+from comfyui.lookahead.view import health
 
 
 class WithChecker(Script):
@@ -119,6 +120,13 @@ class Checks(WithChecker):
             self.assertEqual((self.offer(str(count)), self.read()), (False, ("unchecked", count)))
             self.assertIn(f"but {here}{there}{code} may be", self.describe()["lines"][0])
 
+    def test_an_agents_limit_follows_from_rounding(self):
+        for revision, (error, state) in enumerate(((0.06, "checked"), (0.07, "excluded"))):
+            self.stamp.return_value = {"path": (1, revision)}
+            self.offer()
+            self.answer(error)
+            self.assertEqual(self.read()[0], state)
+
     def test_rounded_guidance_explains_only_a_moderate_error(self):
         for error, state in ((0.6, "unchecked"), (1.0, "excluded")):
             self.offer(str(error), has_rounded_guidance=True)
@@ -190,3 +198,24 @@ class EqualGPU(WithChecker):
             self.assertFalse(self.send_result_after_check({"layer": "a layer", "error": None}))
         self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.QUEUED))
         self.assertIn("a layer has NaN", self.describe()["lines"][0])
+
+
+class UnequalGPU(WithChecker):
+    SETTINGS = SWITCH_ON
+    GPU = dataclasses.replace(EqualGPU.GPU, equals_own=False)
+
+    def setUp(self):
+        self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
+        super().setUp()
+
+    def test_an_error_of_5_percent_fails(self):
+        self.offer()
+        self.send_answer(0.05)
+        self.assertEqual(self.read(), ("excluded", 1))
+
+    def test_an_agent_that_has_failed_the_built_in_check_is_named_during_setup(self):
+        cause = "open cuda:1: the GPU has failed the built-in check: a norm in float32 is not finite"
+        lost = dataclasses.replace(self.GPU, absence="it cannot be opened", lost_cause=cause)
+        self.household = Household((lost,), nodes=("den",))
+        self.tick()
+        self.assertEqual(health.describe_readiness(self.state)["text"], "den/cuda:1 has failed a check.")

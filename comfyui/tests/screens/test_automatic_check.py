@@ -49,10 +49,10 @@ class Verdicts(unittest.TestCase):
             self.assertIsNone(verdict.measure_error(x, [good, good], [good, bad]))
             self.assertEqual([verdict.is_measurable(x, output) for output in (good, bad, x)], [True, False, False])
 
-    def test_only_a_gross_error_without_another_cause_fails(self) -> None:
+    def test_only_an_error_above_the_limit_without_another_cause_fails(self) -> None:
         for has_other_cause, gross in ((False, "FAILED"), (True, "INCONCLUSIVE")):
             self.assertEqual(
-                [verdict.judge(error, has_other_cause).name for error in (0.0, 0.5, 0.51, None)],
+                [verdict.judge(error, has_other_cause, 0.1).name for error in (0.0, 0.1, 0.11, None)],
                 ["PASSED", "PASSED", gross, gross],
             )
 

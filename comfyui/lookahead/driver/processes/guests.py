@@ -371,6 +371,8 @@ class Guests:
         if message["type"] == "rows":
             self._children.note_rows(message, body, link.send)
             return
+        if message["type"] == "repeated" and self._versions.differs(gpu):  # Another formula is no fault of the GPU.
+            message["other_cause"] = message["other_cause"] or "its version of ComfyUI"
         run = self._runs.get(message["id"])
         if message["type"] == "executed":
             self._check_code(link, run, message["node"], body)
