@@ -31,7 +31,7 @@ class Scene(test_missing_files.Scene):
     def update_other_pc(self, old: bytes, new: bytes) -> None:
         self.rig.alone.request("/history")  # It must start with the original source.
         source: pathlib.Path = self.rig.root / "nodes.py"
-        original = source.read_bytes()
+        original = source.read_bytes().replace(b"\r\n", b"\n")
         self.assertIn(old, original)
         self.addCleanup(self.restart_with, source, original.replace(b"\n", b"\r\n"))  # As Git writes it on Windows.
         self.restart_with(source, original.replace(old, new))
