@@ -185,11 +185,15 @@ class Checker:
                 "distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome)
             )
 
-    def conclude_built_in(self, gpu: str, fault: KernelFault | None) -> tuple[str, ...]:
+    def find_checked_code(self, gpu: str) -> str:
+        listed = self._household.find(gpu)
+        return "" if listed is None else self._built_in.find_checked_code(listed)
+
+    def conclude_built_in(self, gpu: str, code: str, fault: KernelFault | None) -> tuple[str, ...]:
         """A faulty GPU that is no longer listed has no identity to store. Its next job repeats the check."""
         household = self._household
         if (listed := household.find(gpu)) is not None:
-            self._built_in.conclude(listed, fault)
+            self._built_in.conclude(listed, code, fault)
         return () if fault is None else (*self.list_excluded(household.gpus), *(() if listed else (gpu,)))
 
     def note_failure(self, subject: object, note: str) -> None:

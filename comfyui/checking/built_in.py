@@ -26,19 +26,26 @@ MAX_NAMED_IMAGES = 20
 
 
 class BuiltInChecks:
-    """Any thread may use it. Passes are not stored, because each job begins with a new check."""
+    """Any thread may use it. The store has one outcome for each GPU, whose revision is the child's code."""
 
     def __init__(self) -> None:
         self._pass_times: dict[str, float] = {}  # By GPU, in seconds since 1970.
 
-    def conclude(self, gpu: GPU, fault: KernelFault | None) -> None:
-        """Keeps only a GPU's first fault, so that "Use it anyway" lasts, and another PC cannot fill the store."""
-        if any(outcome.source == "built-in" for outcome in open_store().list_outcomes(gpu.identity)):
+    def find_checked_code(self, gpu: GPU) -> str:
+        stored = _find_outcome(gpu)
+        return stored.revision if stored is not None and stored.has_passed else ""
+
+    def conclude(self, gpu: GPU, code: str, fault: KernelFault | None) -> None:
+        """Keeps a GPU's first fault, so that "Use it anyway" lasts."""
+        stored = _find_outcome(gpu)
+        if stored is not None and not stored.has_passed:
             return
         if fault is None:
             self._pass_times[gpu.name] = time.time()
+            if stored is None or stored.revision != code:
+                open_store().record(Outcome(gpu.identity, "", code, "built-in", True, 0.0, time.time()))
             return
-        outcome = Outcome(gpu.identity, fault["layer"], "", "built-in", False, fault["error"], time.time())
+        outcome = Outcome(gpu.identity, fault["layer"], code, "built-in", False, fault["error"], time.time())
         open_store().record(outcome)
         log.warning("distorch: %s is excluded (see the distorch tab): %s", gpu.name, status.describe_outcome(outcome))
         for line in self.describe_images(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.
@@ -57,6 +64,10 @@ class BuiltInChecks:
             return []
         rest = f" and {len(names) - MAX_NAMED_IMAGES} more" if len(names) > MAX_NAMED_IMAGES else ""
         return [f"Look at its results since its last pass: {', '.join(names[:MAX_NAMED_IMAGES])}{rest}."]
+
+
+def _find_outcome(gpu: GPU) -> Outcome | None:
+    return next((each for each in open_store().list_outcomes(gpu.identity) if each.source == "built-in"), None)
 
 
 def _read_history() -> list[Mapping[str, Any]]:

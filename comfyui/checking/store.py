@@ -41,7 +41,9 @@ class Outcome:
 
     @property
     def key(self) -> tuple[Identity, str, str, str]:
-        return self.pc, self.model, self.revision, self.source
+        """A GPU has one outcome of the built-in check, so that another PC cannot fill the store."""
+        subject = ("", "") if self.source == "built-in" else (self.model, self.revision)
+        return self.pc, *subject, self.source
 
     def to_json(self) -> dict[str, Any]:
         return {**vars(self), "pc": self.pc._asdict()}
@@ -100,10 +102,15 @@ class Store:
             )
 
     def forget_failures(self, pc: Identity) -> None:
-        """Also forgets the other check's pass with the same file, which would make the PC seem checked."""
+        """Also forgets the other check's pass with the same file, and the built-in check's.
+
+        Those would make the PC seem checked.
+        """
         with self._lock:
-            failed = {o.model for o in self.list_outcomes(pc) if not o.has_passed}
-            self._write([o for o in self.list_outcomes() if o.pc != pc or o.model not in failed])
+            own = self.list_outcomes(pc)
+            failed = {o.model for o in own if not o.has_passed}
+            outdated = [o for o in own if o.model in failed or o.source == "built-in"]
+            self._write([o for o in self.list_outcomes() if o not in outdated])
 
     def _read_stamp(self) -> tuple[int, int, int] | None:
         try:

@@ -113,6 +113,7 @@ class Gate:
             "warms_up": job["warms_up"],
             "tries_steps": job["tries_steps"],
             "source_files": job["source_files"],
+            "checked_code": job["checked_code"],
             "adoptable": job["adoptable"],
             "code": job["code"],
             "exported": job["exported"],

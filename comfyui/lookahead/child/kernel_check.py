@@ -13,6 +13,7 @@ import contextlib
 import functools
 import math
 import queue
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -22,10 +23,11 @@ import numpy
 import torch
 
 from ...host import provenance
+from ...prompts import graph
 from ..outputs import replaced_code
 from ..protocol import messages
 
-IDLE_SECONDS = 1.0  # A job that follows sooner begins with the check anyway.
+IDLE_SECONDS = 1.0  # Without a job for so long, the queue has ended.
 # These two are multiples of a type's machine epsilon. Rounding averages out in the scale, but truncation does not.
 MAX_ERROR = 8
 MAX_SCALE_ERROR = 2
@@ -114,6 +116,12 @@ class Kernels:
         self._device = device
         self._samples: dict[str, Sample] = {}  # By the names of the layers.
 
+    def identify_code(self) -> str:
+        """Returns a digest of all that chooses the kernels, apart from the GPU and its driver."""
+        comfyui = getattr(sys.modules.get("comfyui_version"), "__version__", "")
+        attention = getattr(comfy.ldm.modules.attention.optimized_attention, "__name__", "")
+        return graph.digest(list(map(str, (torch.__version__, comfyui, attention, *list_types(self._device)))))
+
     def find_fault(self) -> messages.KernelFault | None:
         """Returns the first layer whose error rounding does not explain."""
         for layer, dtype, epsilon in self._list_trials():
@@ -155,7 +163,7 @@ def _make_sample(layer: Layer, narrowest: torch.dtype) -> Sample:
 
 
 class KernelCheck:
-    """Checks the GPU before each job, and after the last job of a queue. ComfyUI decides what follows from a fault."""
+    """Checks the GPU before its first job, and after each queue. ComfyUI decides what follows from a fault."""
 
     def __init__(self, report: Callable[[messages.KernelsChecked], None], has_own_gpu: bool) -> None:
         # ComfyUI-MultiGPU's nodes change ComfyUI's device later.
@@ -163,10 +171,11 @@ class KernelCheck:
         self._report = report
         self._job_id = 0  # It is 0 if no job has begun since the latest check.
 
-    def begin_job(self, job_id: int) -> None:
-        """Call it on the thread that executes nodes."""
+    def begin_job(self, job_id: int, checked_code: str) -> None:
+        """Call it on the thread that executes nodes. checked_code is that of the GPU's stored pass, or ""."""
         self._job_id = job_id
-        self._check()
+        if self._kernels is not None and checked_code != self._kernels.identify_code():
+            self._check()
 
     def take_next(self, jobs: queue.SimpleQueue[Any], call: Callable[[Callable[[], None]], None]) -> Any:
         """Returns the entry that follows a job at once, or None. Checks the GPU first, unless that entry is a job.
@@ -184,4 +193,5 @@ class KernelCheck:
 
     def _check(self) -> None:
         if self._kernels is not None:
-            self._report({"type": "checked", "id": self._job_id, "fault": self._kernels.find_fault()})
+            fault = self._kernels.find_fault()
+            self._report({"type": "checked", "id": self._job_id, "code": self._kernels.identify_code(), "fault": fault})

@@ -249,7 +249,7 @@ class Worker:
         has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
         if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
             self._unload()
-        self._kernel_check.begin_job(job["id"])
+        self._kernel_check.begin_job(job["id"], job["checked_code"])
         self._pinned_limit.share(job["direct_children"])
         self._copy_limit.set_growth(job["copy_growth_bytes"])
         self._job = job

@@ -54,7 +54,10 @@ class Checks(Protocol):
 
     def conclude(self, subject: object, result: CheckResult) -> None: ...
 
-    def conclude_built_in(self, gpu: str, fault: KernelFault | None) -> tuple[str, ...]:
+    def find_checked_code(self, gpu: str) -> str:
+        """Returns KernelsChecked.code of a GPU's stored pass of the built-in check, or ""."""
+
+    def conclude_built_in(self, gpu: str, code: str, fault: KernelFault | None) -> tuple[str, ...]:
         """Records an outcome of the built-in check. After a fault, it returns the names of all excluded GPUs."""
 
     def note_failure(self, subject: object, note: str) -> None:

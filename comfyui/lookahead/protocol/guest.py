@@ -107,8 +107,8 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         raise Refused(f"a job has more than {MAX_NODES} nodes")
     for node in prompt.values():
         _check_node(node, prompt, classes)
-    _read(job, "epoch", str)
-    _read(job, "code", str)
+    for field in ("epoch", "code", "checked_code"):
+        _read(job, field, str)
     for field in ("has_fp16_accumulation", "serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)
     for digest in (*_read_names(job, "inputs", MAX_INPUTS), *_read(job, "source_files", dict).values()):

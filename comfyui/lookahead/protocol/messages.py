@@ -76,6 +76,7 @@ class JobRequest(TypedDict):
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
     tries_steps: bool  # It sends the first steps of each node's first sampling. See calls/first_steps.py.
     source_files: dict[str, str]  # The digests of the sender's ComfyUI, for a guest with another version.
+    checked_code: str  # KernelsChecked.code of its GPU's stored pass. A child with other code first checks that GPU.
     adoptable: list[str] | None  # It sends the results of the costly ones. With None, it observes no node.
     code: str  # A digest of the functions that ComfyUI's packs have replaced. See ReplacedCode.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
@@ -124,6 +125,7 @@ class GuestJob(TypedDict):
     warms_up: bool
     tries_steps: bool
     source_files: dict[str, str]
+    checked_code: str
     adoptable: list[str] | None
     code: str
     exported: dict[str, list[int]]
@@ -357,10 +359,11 @@ class KernelFault(TypedDict):
 
 
 class KernelsChecked(TypedDict):
-    """The outcome of child/kernel_check.py. It precedes all results of its job, and may be repeated after its End."""
+    """The outcome of child/kernel_check.py. It precedes all results of its job, or follows its End."""
 
     type: Literal["checked"]
     id: int
+    code: str  # It identifies the child's software.
     fault: KernelFault | None
 
 

@@ -52,6 +52,7 @@ JOB = {
     "code": "cd",
     "serves_rows": False,
     "tries_steps": False,
+    "checked_code": "",
     "source_files": {"nodes.py": "ab"},
     "warms_up": False,
     "adoptable": ["sampler"],
@@ -528,7 +529,7 @@ class Reports(unittest.TestCase):
         self.assertEqual(self.receive(self.END, {"type": "heartbeat"}), ([self.END], guest_link.LOST))
 
     def test_a_check_may_follow_its_job_and_has_bounded_fields(self):
-        checked = {"type": "checked", "id": 1, "fault": None}
+        checked = {"type": "checked", "id": 1, "code": "ab", "fault": None}
         given, kept = ({**checked, "fault": {"layer": "x" * size, "error": None}} for size in (2000, 100))
         self.assertEqual(self.receive(self.END, checked, given), ([self.END, checked, kept], guest_link.LOST))
         for fault in ("text", {}, {"layer": "", "error": "text"}):
@@ -592,7 +593,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (6, "ef0e4cb948ea"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (6, "091d06e91342"), advice)
 
     def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}

@@ -165,13 +165,13 @@ class Types(unittest.TestCase):
 
 
 class Moments(unittest.TestCase):
-    def list_reports(self, following, has_own_gpu=True):
+    def list_reports(self, following, has_own_gpu=True, checked_code=""):
         """Returns the job ids of the reports, if some messages follow job 7."""
         self.enterContext(mock.patch.object(kernel_check, "IDLE_SECONDS", 0))
         reports = []
         check = kernel_check.KernelCheck(reports.append, has_own_gpu)
         jobs = queue.SimpleQueue()
-        check.begin_job(7)
+        check.begin_job(7, checked_code)
         for kind in following:
             entry = ({"type": kind}, {})
             if kind:
@@ -180,9 +180,15 @@ class Moments(unittest.TestCase):
             self.assertEqual(taken or (jobs.get_nowait() if kind else entry), entry)
         return [report["id"] for report in reports]
 
-    def test_one_check_precedes_each_job_and_one_follows_the_last(self):
+    def test_one_check_precedes_the_first_job_and_one_follows_the_last(self):
         for following, expected in ((["job"], [7]), (["", ""], [7, 7]), (["standby", ""], [7, 7])):
             self.assertEqual(self.list_reports(following), expected, following)
+
+    def test_no_job_waits_after_a_pass_with_the_same_code(self):
+        code = kernel_check.Kernels(CPU).identify_code()
+        self.assertEqual([self.list_reports([kind], checked_code=code) for kind in ("job", "")], [[], [7]])
+        with mock.patch.object(torch, "__version__", "1"):
+            self.assertEqual(self.list_reports(["job"], checked_code=code), [7])
 
     def test_a_child_on_comfyuis_gpu_makes_no_check(self):
         self.assertEqual(self.list_reports([""], has_own_gpu=False), [])

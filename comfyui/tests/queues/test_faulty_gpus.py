@@ -43,7 +43,7 @@ class FaultyGPU:
         return [gpu for sampler in result.history["distorch"]["samplers"].values() for gpu in sampler["gpus"]]
 
     def test_a_queue_stays_in_comfyui_until_the_user_overrides_that(self):
-        self.fault.write_text("1.01 before a job")
+        self.fault.write_text("1.01 after an update")
         for result in self.rig.run_queue([make_prompt() for _ in range(3)]):
             self.assertEqual((result.local_steps, result.cluster_steps), (STEPS, 0), self.comfyui.read_log())
         text = self.read_exclusion()
@@ -55,6 +55,7 @@ class FaultyGPU:
 
     def test_a_fault_during_the_last_job_names_only_that_image(self):
         earlier = self.comfyui.run(make_prompt(), distorch_run_on=self.rig.helper)
+        self.fault.write_text("1 after an update")  # The last pass must not depend on an idle moment.
         prompt = make_prompt()
         gate = self.comfyui.close_gate("child", find_seed(prompt), 1)
         prompt_id = self.comfyui.submit(prompt, distorch_run_on=self.rig.helper)
@@ -68,13 +69,22 @@ class FaultyGPU:
         self.assertEqual([self.list_gpus(each) for each in (earlier, suspect)], [[self.rig.helper]] * 2)
         self.assertIn(f"Look at its results since its last pass: {suspect.files[0]['filename']}.", text)
 
+    def test_no_job_begins_with_the_check_after_a_pass(self):
+        self.comfyui.run(make_prompt(), distorch_run_on=self.rig.helper)
+        self.fault.write_text("-1 before a job")
+        served = self.comfyui.run(make_prompt(), distorch_run_on=self.rig.helper)
+        self.assertEqual(self.list_gpus(served), [self.rig.helper], self.comfyui.read_log())
+        self.fault.write_text("-1")
+        self.comfyui.run(make_prompt(), distorch_run_on=self.rig.helper)
+        self.read_exclusion()
+
     def test_it_shares_no_step(self):
         self.rig.write_settings(NEW_SETUP)
         self.comfyui.request("/probe/share-single-images", {"is_on": False})
         self.comfyui.request("/probe/share-steps", {"is_equal": False})
         self.addCleanup(self.comfyui.request, "/probe/share-steps", {"is_equal": None})
         self.rig.settle()
-        self.fault.write_text("1.01 before a job")
+        self.fault.write_text("1.01 after an update")
         prompt = make_prompt(sampler=make_sampler(cfg=3.0, negative=["bad", 0]), bad=node("Text", text="a square"))
         self.assertEqual(self.list_gpus(self.comfyui.run(prompt)), ["this GPU"])
         self.read_exclusion()

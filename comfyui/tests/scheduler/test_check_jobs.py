@@ -185,13 +185,30 @@ class EqualGPU(WithChecker):
         job = self.job
         data = self.effects.jobs[job.id] = JobData(job, results=mock.Mock())
         child = mock.Mock(gpu=job.gpu)
-        for message in ({"type": "checked", "fault": fault}, {"type": "node"}):
+        for message in ({"type": "checked", "code": "a", "fault": fault}, {"type": "node"}):
             self.effects.children._receive(self.child, child, {**message, "id": job.id}, b"")
         return data.results.note_node.called
 
     def test_a_result_counts_after_a_passed_built_in_check(self):
         self.assertTrue(self.send_result_after_check(None))
         self.assertEqual(self.list_cancelled(), [])
+
+    def test_a_pass_outlasts_a_restart_until_the_code_or_the_driver_changes_or_a_fault_occurs(self):
+        def restart(gpu=self.GPU):
+            checker = automatic.Checker()
+            checker.list_due(Household((gpu,)), frozenset(), ())
+            return checker.find_checked_code(gpu.name)
+
+        self.assertEqual(restart(), "")
+        for code in ("a", "b"):
+            self.checker.conclude_built_in(self.GPU.name, code, None)
+            self.assertEqual((restart(), len(automatic.open_store().list_outcomes())), (code, 1))
+        self.assertEqual(restart(dataclasses.replace(self.GPU, identity=self.GPU.identity._replace(driver="1"))), "")
+        with self.assertLogs("distorch", "WARNING"):
+            self.checker.conclude_built_in(self.GPU.name, "b", {"layer": "a layer", "error": 1.0})
+        self.assertEqual(restart(), "")
+        self.checker.act(self.GPU.name, status.AGAIN)
+        self.assertEqual(restart(), "")
 
     def test_no_result_overtakes_the_cancellation_after_a_fault(self):
         with self.assertLogs("distorch", "WARNING"):

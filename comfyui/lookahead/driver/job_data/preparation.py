@@ -162,6 +162,7 @@ class Preparer:
         # so the child must not keep them for others.
         revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
         request["epoch"] = " ".join([str(action.epoch), *revisions])
+        request["checked_code"] = self._checks.find_checked_code(job.gpu)
         data.request = request
         return events.JobPrepared(job.id)
 

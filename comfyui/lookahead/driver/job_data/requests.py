@@ -53,6 +53,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "warms_up": job.pace.change is not Change.NONE,
         "tries_steps": job.tries_steps,
         "source_files": {},
+        "checked_code": "",
         "adoptable": [] if is_observed else None,
         "code": "",
         "exported": {},

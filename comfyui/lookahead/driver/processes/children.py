@@ -145,7 +145,7 @@ class Children:
 
         No image depends on a readiness job, and the smoke test would take its missing result for a fault of ComfyUI.
         """
-        if gpu in (excluded := self._checks.conclude_built_in(gpu, message["fault"])):
+        if gpu in (excluded := self._checks.conclude_built_in(gpu, message["code"], message["fault"])):
             if (data := self._jobs.get(message["id"])) and data.job.gpu == gpu:
                 data.is_void = data.job.purpose is not Purpose.READINESS
             self._post(events.ExclusionsRead(excluded))

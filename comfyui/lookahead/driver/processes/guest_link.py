@@ -34,6 +34,7 @@ INTERRUPTIONS = {
     "stalled": LOST,
 }
 MAX_LAYER_CHARACTERS = 100
+MAX_CODE_CHARACTERS = 64
 DELIVERY_REPORTS = ("part", "node", "end")  # Only these may follow a job's "computed".
 
 
@@ -193,7 +194,7 @@ def _parse_check(fields: Mapping[str, Any]) -> messages.KernelsChecked:
         is_finite = given["error"] is not None and math.isfinite(given["error"])
         layer = str(given["layer"])[:MAX_LAYER_CHARACTERS]
         fault = {"layer": layer, "error": float(given["error"]) if is_finite else None}
-    return {"type": "checked", "id": int(fields["id"]), "fault": fault}
+    return {"type": "checked", "id": int(fields["id"]), "code": str(fields["code"])[:MAX_CODE_CHARACTERS], "fault": fault}
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:

@@ -138,4 +138,5 @@ def make_job(
         "embeddings": describe(files.EMBEDDING_FOLDER),
         "defaults": defaults,
         "source_files": {},
+        "checked_code": request["checked_code"],
     }

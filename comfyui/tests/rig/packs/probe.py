@@ -134,15 +134,16 @@ def add_gpus():
 def add_fault():
     """Lets the gate "fault" hold the built-in check, or scale its results by a factor.
 
-    A factor with the suffix " before a job" spares the check that follows the previous job.
+    A factor with the suffix " before a job" spares the check that follows the previous job. So does the suffix
+    " after an update", with which the stored pass no longer counts.
     """
     check = load("lookahead.child.kernel_check")
     measure_errors, begin_job = check.measure_errors, check.KernelCheck.begin_job
     beginning = threading.Event()
 
-    def begin_and_note(self, job_id):
+    def begin_and_note(self, job_id, checked_code):
         beginning.set()
-        begin_job(self, job_id)
+        begin_job(self, job_id, "outdated" if script.read_gate("fault").endswith("update") else checked_code)
         beginning.clear()
 
     def measure_scaled(expected, found):
