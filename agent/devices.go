@@ -139,7 +139,7 @@ func (a *Agent) openDevices(ctx context.Context) error {
 func (a *Agent) addDevice(ctx context.Context, u *localDevice, named bool) error {
 	s, err := a.cfg.Engine.Open(ctx, u.info.ID)
 	switch {
-	case errors.Is(err, engine.ErrFull):
+	case isPostponed(err):
 		a.postponeDevice(u, err)
 	case err != nil && !u.info.Unified && !named && ctx.Err() == nil:
 		a.log.Warn("device not used: it cannot be opened", "device", string(u.info.ID), "reason", err)
@@ -156,9 +156,18 @@ func (a *Agent) addDevice(ctx context.Context, u *localDevice, named bool) error
 	return nil
 }
 
-// postponeDevice marks a full GPU as lost until it has free memory.
+// isPostponed reports whether a GPU stays listed after an error, so that its owner sees the reason.
+func isPostponed(err error) bool {
+	return errors.Is(err, engine.ErrFull) || errors.Is(err, engine.ErrWrongResults)
+}
+
+// postponeDevice marks a GPU as lost until it has free memory and passes its check.
 func (a *Agent) postponeDevice(u *localDevice, err error) {
-	a.log.Warn("device not used yet: other programs have filled it", "device", string(u.info.ID), "reason", err)
+	if errors.Is(err, engine.ErrWrongResults) {
+		a.log.Warn("device not used: it computes wrongly", "device", string(u.info.ID), "reason", err)
+	} else {
+		a.log.Warn("device not used yet: other programs have filled it", "device", string(u.info.ID), "reason", err)
+	}
 	u.setLost(err)
 	a.recheckStages()
 }
@@ -272,10 +281,10 @@ func (a *Agent) closeDevices() error {
 	return errors.Join(errs...)
 }
 
-// dropDevice stops using a device that could not be calibrated: for good, or while it is full.
+// dropDevice stops using a device that could not be calibrated: for good, or while it is full or wrong.
 func (a *Agent) dropDevice(id engine.DeviceID, reason error) {
 	i := a.deviceIndex(string(id))
-	if errors.Is(reason, engine.ErrFull) {
+	if isPostponed(reason) {
 		if a.devices[i].session != nil {
 			a.postponeDevice(a.devices[i], reason)
 		}

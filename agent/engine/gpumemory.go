@@ -5,6 +5,7 @@ package engine
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/distorch/distorch/model/tensor"
@@ -13,6 +14,10 @@ import (
 // ErrFull is in the chain of an error about a GPU that other programs have filled. Unlike other
 // errors, it passes when they free their memory.
 var ErrFull = fmt.Errorf("%w: the GPU is full", ErrNoMemory)
+
+// ErrWrongResults is in the chain of Open's error if a GPU's results differ from the exact ones by more than rounding.
+// The node pack recognises its text.
+var ErrWrongResults = errors.New("the GPU has failed the built-in check")
 
 // DeviceMemory is a GPU's memory at one moment. A Capacity of 0 means that it is not known.
 type DeviceMemory struct {

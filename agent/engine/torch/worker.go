@@ -64,6 +64,7 @@ func embedded() ([]Module, error) {
 		"convolution",
 		"recorded_kernels",
 		"recorded",
+		"selfcheck",
 		"worker",
 	} {
 		text, err := sources.ReadFile("worker/" + name + ".py")
@@ -178,7 +179,7 @@ type answer struct {
 	Event   uint64 `json:"e"`
 	Micros  int64  `json:"us"`
 	Root    uint64 `json:"root"` // the event at whose fault this one failed
-	Kind    string `json:"kind"` // of an error: error, memory, lost, refused, unavailable
+	Kind    string `json:"kind"` // of an error: error, memory, lost, refused, unavailable, wrong
 	Err     string `json:"err"`
 
 	Traceback string // of the exception behind Err; empty for work that only followed the failed work
@@ -206,6 +207,8 @@ func (a *answer) failure() error {
 		return nil
 	case a.Kind == "refused":
 		return fmt.Errorf("%w: %s", engine.ErrRefused, a.Err)
+	case a.Kind == "wrong":
+		return fmt.Errorf("%w: %s", engine.ErrWrongResults, a.Err)
 	case a.Kind == "memory":
 		return fmt.Errorf("%w: %s; if other programs use that memory, close them or unload their models", engine.ErrNoMemory, a.Err)
 	}

@@ -47,8 +47,10 @@ func (m *Meter) CalibrateLate(ctx context.Context, name string, s engine.Session
 	return nil
 }
 
-// isFull reports whether a calibration step failed only because other programs fill the GPU.
-func isFull(u *device, err error) bool { return errors.Is(err, engine.ErrFull) && !u.info.InRAM() }
+// isPostponed reports whether a calibration step failed only because the GPU is full or has failed its check.
+func isPostponed(u *device, err error) bool {
+	return errors.Is(err, engine.ErrFull) && !u.info.InRAM() || errors.Is(err, engine.ErrWrongResults)
+}
 
 // checkContention returns ErrFull if other programs have filled the session's GPU. A measurement
 // would then time the driver's paging, or leave out its larger sizes.

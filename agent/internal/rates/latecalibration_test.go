@@ -42,3 +42,12 @@ func TestLateCalibrationStartsOnlyOnAFreeGPU(t *testing.T) {
 		}
 	}
 }
+
+func TestGPUThatFailsItsCheckAwaitsLateCalibration(t *testing.T) {
+	session := func(string) (engine.Session, error) { return nil, engine.ErrWrongResults }
+	m := New(Config{Engine: closedEngine{}, Session: session, Log: slog.New(slog.DiscardHandler)}, []engine.Device{{ID: "cuda:0"}})
+	err := m.Calibrate(t.Context(), func(engine.DeviceID, error) {})
+	if u := m.find("cuda:0"); err != nil || u == nil || u.isCalibrated() {
+		t.Errorf("the device is %+v, and the error is %v; want it listed without rates", u, err)
+	}
+}

@@ -97,8 +97,8 @@ func New(cfg Config, devices []engine.Device) *Meter {
 }
 
 // Calibrate measures every device in turn. If that fails on a GPU, it calls drop and continues,
-// so that the node serves with the remaining devices. A full GPU (engine.ErrFull) is left to
-// CalibrateLate.
+// so that the node serves with the remaining devices. A GPU that is full (engine.ErrFull) or has
+// failed its check is left to CalibrateLate.
 func (m *Meter) Calibrate(ctx context.Context, drop func(engine.DeviceID, error)) error {
 	full := map[*device]bool{}
 	for _, step := range m.calibrationSteps() {
@@ -114,7 +114,7 @@ func (m *Meter) Calibrate(ctx context.Context, drop func(engine.DeviceID, error)
 			if err != nil && !full[u] {
 				drop(u.info.ID, err)
 			}
-			if full[u] = isFull(u, err); err != nil && !full[u] {
+			if full[u] = isPostponed(u, err); err != nil && !full[u] {
 				m.log.Warn("device not used: its rates cannot be measured", "device", string(u.info.ID), "reason", err)
 				continue
 			}

@@ -23,6 +23,7 @@ READY = "ready"
 WAITING = "waiting"
 FAILED = "failed"
 OFF = "off"
+AGENTS_CHECK = "has failed the built-in check"  # It is in the text of the agent's engine.ErrWrongResults.
 
 REPORT = 'If that does not help, press "Save a report" and report a bug.'
 UPDATE = f"Update distorch, or use a version of ComfyUI that it has run in. {REPORT}"
@@ -109,6 +110,7 @@ def describe_readiness(state: State) -> dict[str, Any]:
     if not gpus and not state.household.nodes:
         return {"state": WAITING, "text": "Waiting for the list of GPUs.", "pcs": gpus, "is_starting": True}
     excluded = [gpu.name for gpu in state.household.gpus if gpu.name in state.household.excluded and not gpu.absence]
+    excluded += (gpu.name for gpu in state.household.gpus if AGENTS_CHECK in gpu.lost_cause)
     if not gpus and excluded:
         return {"state": FAILED, "text": f"{excluded[0]} has failed a check.", "pcs": gpus}
     if not gpus:

@@ -101,7 +101,7 @@ const (
 // people have; it ends with the test.
 func Cards(t testing.TB, cfg torch.Config) *torch.Engine {
 	t.Helper()
-	cfg.More = []torch.Module{{Name: "streams", Text: streams}, {Name: "cards", Text: cards}}
+	cfg.More = append([]torch.Module{{Name: "streams", Text: streams}, {Name: "cards", Text: cards}}, cfg.More...)
 	return Engine(t, cfg)
 }
 

@@ -44,6 +44,7 @@ import kernels  # noqa: E402
 import markers  # noqa: E402
 import program  # noqa: E402
 import recorded  # noqa: E402
+import selfcheck  # noqa: E402
 import stored  # noqa: E402
 
 
@@ -436,7 +437,7 @@ class Session:
                 owed = False
 
     def warm(self):
-        """Makes the libraries take what they keep, and tells how much that is."""
+        """Makes the libraries allocate what they keep, checks the device, and reports the size of that memory."""
         try:
             before = self.m.memory_allocated(self.device.torch)
             self.m.set_stream(self.stream[1])  # rotated weights are expanded there
@@ -449,12 +450,22 @@ class Session:
                 torch.nn.functional.scaled_dot_product_attention(h, h, h)
             attention.pin(self.device.pinned)  # again: the first use may set PyTorch's own order
             del x, h
+            selfcheck.verify(self.device)
             self.m.synchronize(self.device.torch)
             fixed = self.m.memory_allocated(self.device.torch) - before
             self.m.reset_peak_memory_stats(self.device.torch)
             self.worker.send({"op": "reply", "q": self.opened["q"], "fixed": max(0, fixed)})
         except Exception as err:  # noqa: BLE001: the agent is told
             self.worker.send({"op": "reply", "q": self.opened["q"], **failure(err)})
+
+    def check_on_lane(self):
+        """Answers the request that has opened a device with a lane."""
+        try:
+            selfcheck.verify(self.device)
+            answer = {"fixed": 0}
+        except Exception as err:  # noqa: BLE001: the agent reports it
+            answer = failure(err)
+        self.worker.send({"op": "reply", "q": self.opened["q"], **answer})
 
     def close(self, done):
         """Ends the queues after what is running, then calls done."""
@@ -478,6 +489,8 @@ def failure(err):
     """Returns the fields of a reply that reports an exception."""
     if isinstance(err, calls.RefusedError):
         return {"kind": "refused", "err": str(err)[:2000], "traceback": format_traceback(err)}
+    if isinstance(err, selfcheck.WrongResultsError):
+        return {"kind": "wrong", "err": str(err)}
     if driver.is_out_of_memory(err):
         return {"kind": "memory", "err": brief(err)}
     if isinstance(err, kernels.UnavailableError):
@@ -596,7 +609,9 @@ class Worker:
         self.apply_limit(device, opening=True)
         s = Session(self, msg["s"], device, msg)
         self.sessions[msg["s"]] = s
-        return None if s.m else {"fixed": 0}
+        if device.lane:
+            device.lane.inbox.put(s.check_on_lane)
+        return None if s.m or device.lane else {"fixed": 0}
 
     def ask_memory(self, msg):
         return self.sessions[msg["s"]].device.memory(msg["listed_free"])
