@@ -16,11 +16,11 @@ import (
 // wrongProducts makes every product 1 % too large, except the references in float64.
 const wrongProducts = `
 import torch
-import worker
+import cards
 
 real = torch.addmm
 torch.addmm = lambda *args, **kwargs: real(*args, **kwargs).mul_(1 if args[0].dtype == torch.float64 else 1.01)
-main = worker.main
+main = cards.main
 `
 
 func TestGPUWithWrongProductsDoesNotOpen(t *testing.T) {
