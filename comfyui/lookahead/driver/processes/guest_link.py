@@ -194,7 +194,8 @@ def _parse_check(fields: Mapping[str, Any]) -> messages.KernelsChecked:
         is_finite = given["error"] is not None and math.isfinite(given["error"])
         layer = str(given["layer"])[:MAX_LAYER_CHARACTERS]
         fault = {"layer": layer, "error": float(given["error"]) if is_finite else None}
-    return {"type": "checked", "id": int(fields["id"]), "code": str(fields["code"])[:MAX_CODE_CHARACTERS], "fault": fault}
+    code = str(fields["code"])[:MAX_CODE_CHARACTERS]
+    return {"type": "checked", "id": int(fields["id"]), "code": code, "fault": fault}
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:
