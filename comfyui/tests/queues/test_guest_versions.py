@@ -11,10 +11,11 @@ from unittest import mock
 import torch
 from rig import OTHER_PC
 from rig.comfyui import Result
+from rig.scene import measure_error
 from rig.workflows import make_sampler, node, write_file
 
 from . import test_missing_files
-from .test_guest_queue import UPSCALE, make_guest_prompt
+from .test_guest_queue import MAX_ROUNDING, UPSCALE, make_guest_prompt
 
 FORMULA = b"image = gain * image"
 SAMPLING = b"guider.cfg = cfg"
@@ -153,7 +154,9 @@ class OtherVersionOnUnequalGPU(Scene):
         self.update_other_pc(b"make_latent(samples)},)", b"make_latent(2 * samples)},)")
         self.repeat_twice(lambda _: make_guest_prompt())
         self.assertIn("has repeated this workflow within rounding", self.comfyui.read_log())
-        self.assertTrue(self.run_chosen(make_guest_prompt()).local_steps)
+        prompt = make_guest_prompt()
+        served = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)  # The agent takes over, and rounds differently.
+        self.assertLess(measure_error(served.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertIn(f"KSampler.run in nodes.py {UNPROVEN}", self.read_engine())
 
     def test_another_formula_of_a_sampler_is_named(self) -> None:

@@ -56,7 +56,7 @@ def digest_numbers(plan: Plan) -> dict[str, str]:
         value = plan.child_prompt[node]
         inputs = {name: given for name, given in value["inputs"].items() if "seed" not in name.lower()}
         found = {
-            name: digests[given[0]] if graph.is_link(given) else list(_list_numbers(given))
+            name: digests.get(given[0]) if graph.is_link(given) else list(_list_numbers(given))
             for name, given in inputs.items()
         }
         digests[node] = graph.digest([value["class_type"], found]) if any(found.values()) else ""
