@@ -55,10 +55,6 @@ class Check:
     has_result: bool = False
 
     @property
-    def is_direct(self) -> bool:
-        return self.file.revision.endswith(DIRECT_SUFFIX)
-
-    @property
     def attempt(self) -> Attempt:
         return Attempt(self.gpu, self.file, self.reference.setup)
 
@@ -140,7 +136,7 @@ class Checker:
 
     def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
         check = _find_check(job.subject)
-        if not self._is_due(check.attempt) or job.is_direct != check.is_direct:
+        if not self._is_due(check.attempt) or job.is_direct != check.file.revision.endswith(DIRECT_SUFFIX):
             return None
         reference = check.reference
         check.other_cause = _find_other_cause(reference)
@@ -162,7 +158,7 @@ class Checker:
         error = result["relative_error"]
         other_cause = check.other_cause or result["other_cause"]
         reference = check.reference
-        limit = verdict.find_limit(reference.blocks, reference.arithmetic, check.is_direct)
+        limit = verdict.find_limit(reference.blocks, reference.arithmetic, check.is_equal)
         may_round_guidance = reference.has_rounded_guidance and not check.is_equal
         if not other_cause and may_round_guidance and verdict.is_within_guidance_rounding(error):
             other_cause = "the rounding of the guidance value"

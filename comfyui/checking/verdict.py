@@ -57,14 +57,14 @@ def is_measurable(x: torch.Tensor, denoised: torch.Tensor) -> bool:
     return bool(denoised.isfinite().all() and denoised.any() and (x != denoised).any())
 
 
-def find_limit(blocks: int, own: rounding.Arithmetic, is_direct: bool) -> float:
+def find_limit(blocks: int, own: rounding.Arithmetic, is_equal: bool) -> float:
     """Returns the largest error of a repeated forward that rounding explains. own is ComfyUI's arithmetic.
 
     Another GPU may choose another type, and a UNet nests many more blocks than it counts, so both sides count as bf16.
-    A direct child has ComfyUI's attention kernel, but an agent's configuration may choose a quantised one.
+    Only an equal GPU in ComfyUI's PC has the same attention kernel. Any other one counts as quantised.
     """
     here = own._replace(is_bf16=True)
-    return rounding.find_limit(blocks, here, here if is_direct else here._replace(quantises_attention=True))
+    return rounding.find_limit(blocks, here, here if is_equal else here._replace(quantises_attention=True))
 
 
 def judge(error: float | None, has_other_cause: bool, limit: float) -> Verdict:

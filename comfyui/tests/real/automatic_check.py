@@ -333,13 +333,8 @@ class AutomaticCheck(Base):
                 str(LIMIT),
             )
         self.reset()
-        state, text = self.check(self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5))
-        self.assertEqual(state, "checked", text)
-        report.row(
-            "automatic check: flux2 in fp8 with guidance 3.5, which only bf16 rounds",
-            f"{self.read_error():.3f}",
-            str(LIMIT),
-        )
+        rounded = self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5)  # Only bf16 rounds it.
+        self.assert_inconclusive(rounded, "the rounding of the guidance value")
 
 
 def name_file(family: str, dtype: str) -> str:

@@ -225,9 +225,9 @@ class UnequalGPU(WithChecker):
         self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
         super().setUp()
 
-    def test_an_error_of_5_percent_fails(self):
+    def test_an_error_of_7_percent_fails(self):
         self.offer()
-        self.send_answer(0.05)
+        self.send_answer(0.07)
         self.assertEqual(self.read(), ("excluded", 1))
 
     def test_an_agent_that_has_failed_the_built_in_check_is_named_during_setup(self):

@@ -47,12 +47,12 @@ def predict(name, blocks, parts=1, factor=1.0):
 
 
 def measure(own, blocks, **other):
-    """Returns the error of another GPU, and a direct child's limit. An agent's limit is higher."""
+    """Returns the error of another GPU, and its limit."""
     expected = predict(own, blocks)
     found = predict(**{"name": own, **other}, blocks=blocks)
     arithmetic = rounding.Arithmetic(is_bf16=own != "f16", rounds_to_8_bits=TYPES[own][1])
     error = verdict.measure_error(torch.zeros_like(expected), [expected], [found])
-    return error, verdict.find_limit(blocks, arithmetic, is_direct=True)
+    return error, verdict.find_limit(blocks, arithmetic, is_equal=False)
 
 
 class Limits(unittest.TestCase):
@@ -65,5 +65,5 @@ class Limits(unittest.TestCase):
 
     def test_wrong_products_far_below_50_percent_fail(self):
         for own in ("f16", "bf16"):
-            error, limit = measure(own, 30, factor=1.1)
+            error, limit = measure(own, 30, factor=1.15)
             self.assertTrue(limit < error < 0.5, (own, error, limit))
