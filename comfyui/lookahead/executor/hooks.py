@@ -245,6 +245,7 @@ class Hooks:
         if excluded := {gpu for gpu in self._helpers if find_node(gpu) in excluded_pcs}:
             log.info("distorch: the results of %s are evicted from ComfyUI's cache", ", ".join(sorted(excluded)))
             self._evict(executor, map(Helper, excluded))
+            self._tracer.variables.assignments.undo(excluded)
             self._helpers -= excluded
 
     def _begin(self, call: Execution) -> RunningPrompt:

@@ -171,7 +171,7 @@ class OutputAdoption(JobReader):
         if self._plan.missing_files:  # The guest may have a kind of GPU that this PC lacks.
             states = {name: states[name] for name in states.keys() & results.read_generators().keys()}
         results.set_generators(states)
-        self._tracer.variables.assign(result["variables"], instance)
+        self._tracer.variables.assign(result["variables"], instance, self._job.gpu)
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
             self._report_sampling(node, result["report"])

@@ -13,6 +13,7 @@ import torch
 
 from ...host import values
 from . import content, labels
+from .assignments import Assignments
 
 SEED = "torch:initial_seed()"  # The label of the seed of PyTorch's global generator.
 IMAGE_MODES = ("L", "RGB", "RGBA")  # Pillow finds these from an array's shape.
@@ -74,6 +75,7 @@ class OwnVariables:
     """ComfyUI's variables. Only the thread that executes nodes uses it."""
 
     def __init__(self) -> None:
+        self.assignments = Assignments()
         self._known_modules: labels.Modules | None = None
 
     @property
@@ -109,17 +111,14 @@ class OwnVariables:
                 return label
         return ""
 
-    def assign(self, usage: Usage, instance: Any) -> None:
+    def assign(self, usage: Usage, instance: Any, gpu: str) -> None:
         """Repeats the assignments of a node that ComfyUI skips. Call find_unassignable first."""
         unpacked = {label: _unpack_assignment(assignment) for label, assignment in usage["assigned"].items()}
         for label, value in unpacked.items():
             owner = self._modules.find_owner(label, instance)
             if label in usage["filled"] and labels.read(owner, _name_variable(label)) is not None:
                 continue
-            if isinstance(owner, type):
-                setattr(owner, _name_variable(label), value)
-            else:
-                (owner if type(owner) is dict else vars(owner))[_name_variable(label)] = value
+            self.assignments.assign(owner, _name_variable(label), value, gpu)
 
     def _is_of_own_pack(self, label: str, instance: Any) -> bool:
         """A node's attributes in upper case, such as INPUT_IS_LIST, belong to ComfyUI's executor."""

@@ -62,7 +62,7 @@ class Variables(unittest.TestCase):
             return f"changed {labels.show(label)}"
         if label := self.variables.find_difference(used, self.own_node, self.is_guest):
             return f"other {labels.show(label)}"
-        self.variables.assign(used, self.own_node)
+        self.variables.assign(used, self.own_node, "attic")
         return ""
 
     def test_each_kind_of_change_is_found_and_a_second_one_keeps_the_node_in_comfyui(self):
@@ -263,6 +263,22 @@ class Variables(unittest.TestCase):
         self.own.last = torch.zeros(7)
         self.assertEqual([self.serve("a"), self.serve("bb")], ["", ""])
         self.assertEqual((self.own.last.tolist(), self.own_node.text), ([1, 1], "bb"))
+
+    def test_an_excluded_gpus_assignments_are_undone_unless_comfyui_has_replaced_them(self):
+        self.load("""
+            first = second = None
+            def run(self, text):
+                global first, second
+                first = second = self.text = type(self).kind = text
+        """)
+        self.own.first = self.own.second = "own"
+        self.assertEqual([self.serve("a"), self.serve("b")], ["", ""])
+        self.own.second = "later"
+        self.variables.assignments.undo({"cellar"})
+        self.assertEqual((self.own.first, self.own_node.text, self.own.Node.kind), ("b", "b", "b"))
+        self.variables.assignments.undo({"attic"})
+        self.assertEqual((self.own.first, self.own.second, vars(self.own_node)), ("own", "later", {}))
+        self.assertFalse(hasattr(self.own.Node, "kind"))
 
     def test_a_guest_assigns_only_within_the_nodes_own_pack(self):
         self.load("last = None\ndef run(self, text): pass", is_guest=True)
