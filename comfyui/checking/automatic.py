@@ -158,10 +158,9 @@ class Checker:
         error = result["relative_error"]
         other_cause = check.other_cause or result["other_cause"]
         reference = check.reference
-        limit = verdict.MAX_ERROR
-        if check.is_equal:
-            limit = verdict.find_equal_limit(reference.blocks, reference.arithmetic)
-        elif not other_cause and reference.has_rounded_guidance and verdict.is_within_guidance_rounding(error):
+        limit = verdict.find_limit(reference.blocks, reference.arithmetic, check.is_equal)
+        may_round_guidance = reference.has_rounded_guidance and not check.is_equal
+        if not other_cause and may_round_guidance and verdict.is_within_guidance_rounding(error):
             other_cause = "the rounding of the guidance value"
         judgement = verdict.judge(error, bool(other_cause), limit)
         if judgement is Verdict.INCONCLUSIVE:
@@ -182,11 +181,15 @@ class Checker:
                 "distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome)
             )
 
-    def conclude_built_in(self, gpu: str, fault: KernelFault | None) -> tuple[str, ...]:
+    def find_checked_code(self, gpu: str) -> str:
+        listed = self._household.find(gpu)
+        return "" if listed is None else self._built_in.find_checked_code(listed)
+
+    def conclude_built_in(self, gpu: str, code: str, fault: KernelFault | None) -> tuple[str, ...]:
         """A faulty GPU that is no longer listed has no identity to store. Its next job repeats the check."""
         household = self._household
         if (listed := household.find(gpu)) is not None:
-            self._built_in.conclude(listed, fault)
+            self._built_in.conclude(listed, code, fault)
         return () if fault is None else (*self.list_excluded(household.gpus), *(() if listed else (gpu,)))
 
     def note_failure(self, subject: object, note: str) -> None:

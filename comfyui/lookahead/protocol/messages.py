@@ -75,6 +75,8 @@ class JobRequest(TypedDict):
     serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
     tries_steps: bool  # It sends the first steps of each node's first sampling. See calls/first_steps.py.
+    source_files: dict[str, str]  # The digests of the sender's ComfyUI, for a guest with another version.
+    checked_code: str  # KernelsChecked.code of its GPU's stored pass. A child with other code first checks that GPU.
     adoptable: list[str] | None  # It sends the results of the costly ones. With None, it observes no node.
     code: str  # A digest of the functions that ComfyUI's packs have replaced. See ReplacedCode.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
@@ -122,6 +124,8 @@ class GuestJob(TypedDict):
     serves_rows: bool
     warms_up: bool
     tries_steps: bool
+    source_files: dict[str, str]
+    checked_code: str
     adoptable: list[str] | None
     code: str
     exported: dict[str, list[int]]
@@ -341,16 +345,25 @@ class CheckResult(TypedDict):
     other_cause: str
 
 
+class CodeExecuted(TypedDict):
+    """It precedes a node's result, also if that is cached. Its payload is a JSON list of functions.Executed."""
+
+    type: Literal["executed"]
+    id: int
+    node: str
+
+
 class KernelFault(TypedDict):
     layer: str  # With its type, such as "the decoder's norm in float16".
     error: float | None  # It is the relative L2 error, or None if the result is not finite.
 
 
 class KernelsChecked(TypedDict):
-    """The outcome of child/kernel_check.py. It precedes all results of its job, and may be repeated after its End."""
+    """The outcome of child/kernel_check.py. It precedes all results of its job, or follows its End."""
 
     type: Literal["checked"]
     id: int
+    code: str  # It identifies the child's software.
     fault: KernelFault | None
 
 
@@ -377,7 +390,6 @@ class End(TypedDict):
     finished: list[str]  # The nodes that had run when it failed.
 
 
-AboutJob = (
-    Active | Progress | Step | Memory | NodeState | ResultPart | ReplayNeeded | Discarded | CheckResult | Computed | End
-)
+AboutNode = Active | Progress | Step | NodeState | ResultPart | CodeExecuted
+AboutJob = AboutNode | Memory | ReplayNeeded | Discarded | CheckResult | Computed | End
 FromChild = Importing | Ready | StartFailed | Unloaded | Abort | Draw | RowsAnswer | Request | KernelsChecked | AboutJob

@@ -29,8 +29,8 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from world import DEMO, FLAGS, MODEL
 
-LIMIT = 0.5  # the documented one
-ROUNDING = LIMIT / 5  # a correct PC must stay well below the limit
+LIMIT = 0.25  # the highest one that rounding can give
+ROUNDING = 0.1  # a correct PC must stay below this, whatever its model's limit is
 # With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has. unet is a recorded model.
 FAMILIES = (
     "chroma",
@@ -333,13 +333,8 @@ class AutomaticCheck(Base):
                 str(LIMIT),
             )
         self.reset()
-        state, text = self.check(self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5))
-        self.assertEqual(state, "checked", text)
-        report.row(
-            "automatic check: flux2 in fp8 with guidance 3.5, which only bf16 rounds",
-            f"{self.read_error():.3f}",
-            str(LIMIT),
-        )
+        rounded = self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5)  # Only bf16 rounds it.
+        self.assert_inconclusive(rounded, "the rounding of the guidance value")
 
 
 def name_file(family: str, dtype: str) -> str:

@@ -137,4 +137,6 @@ def make_job(
         "files": describe(""),
         "embeddings": describe(files.EMBEDDING_FOLDER),
         "defaults": defaults,
+        "source_files": {},
+        "checked_code": request["checked_code"],
     }
