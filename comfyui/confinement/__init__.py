@@ -9,26 +9,22 @@ The child loads this folder as a top-level package before PyTorch, so it imports
 
 from __future__ import annotations
 
-import contextlib
 import ctypes.util
-import glob
 import os
-import shutil
 import sys
 import tempfile
 from collections.abc import Container, Sequence
 
-from . import audit, compilers, linux, selftest, windows
+from . import audit, compilers, linux, selftest, tuning, windows
 from .audit import Denied, ExemptFiles, take_denial
 from .reads import JobThread, ReadLimits
+from .tuning import Tuning
 
-__all__ = ["Denied", "ExemptFiles", "JobThread", "ReadLimits", "confine", "take_denial", "work_folder"]
+__all__ = ["Denied", "ExemptFiles", "JobThread", "ReadLimits", "Tuning", "confine", "take_denial", "work_folder"]
 
-TUNING_VARIABLE = "COMFY_KITCHEN_ADAPTER_TUNE_CACHE"
-DEFAULT_TUNING_FOLDER = "~/.cache/comfy_kitchen/adapters"
 # Each of these variables names a folder that a library writes to, mostly for compiled kernels.
 CACHE_VARIABLES = (
-    TUNING_VARIABLE,
+    tuning.VARIABLE,
     "CUDA_CACHE_PATH",
     "CUPY_CACHE_DIR",
     "MIOPEN_CUSTOM_CACHE_DIR",
@@ -83,14 +79,9 @@ def confine(
 
 def _redirect_writes(work: str) -> None:
     """Points temporary files and caches to the work folder."""
-    tuning_folder = os.path.expanduser(os.environ.get(TUNING_VARIABLE) or DEFAULT_TUNING_FOLDER)
     for variable in CACHE_VARIABLES:
         os.environ[variable] = os.path.join(work, variable.lower())
         os.makedirs(os.environ[variable], exist_ok=True)
-    # comfy-kitchen chooses its LoRA kernels by timing, and they round differently. So ComfyUI's choices apply here too.
-    for table in glob.glob(os.path.join(glob.escape(tuning_folder), "*.json")):
-        with contextlib.suppress(OSError):
-            shutil.copyfile(table, os.path.join(os.environ[TUNING_VARIABLE], os.path.basename(table)))
     os.environ.update(TMPDIR=work, TEMP=work, TMP=work)
     tempfile.tempdir = work
     sys.dont_write_bytecode = True

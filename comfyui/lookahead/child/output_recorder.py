@@ -308,7 +308,8 @@ class OutputRecorder:
         if run.conditions is None or run.calls is not None or self._has_own_files:
             return contextlib.nullcontext(Observation())
         inputs = [each for listed in run.inputs.values() for each in listed]
-        return self._variables.watching(run.instance, inputs, lambda: run.activity.has_seeded, run.is_own)
+        activity = run.activity
+        return self._variables.watching(run.instance, inputs, lambda: activity.has_seeded, run.is_own, activity.read)
 
     def _run_call(self, run: _Run, call: Call) -> Any:
         job = self._job

@@ -179,6 +179,7 @@ def start_worker(
     confinement = load_confinement()
     kernel_cache = setup["kernel_cache"]
     exempt = confinement.ExemptFiles()
+    tuning = confinement.Tuning()
     gaps = confinement.confine(setup["scratch"], setup["secret_files"], setup["lowers_integrity"], kernel_cache, exempt)
     job_thread = make_job_thread(setup, exempt) if is_guest else None
     start_threads()  # a thread that started before the confinement would stay free
@@ -207,7 +208,7 @@ def start_worker(
     if job_thread is not None:
         job_thread.allow_models([])
         job_thread.is_confined &= not gaps
-    worker = module.Worker(sender, setup, confinement.take_denial, job_thread)
+    worker = module.Worker(sender, setup, confinement.take_denial, job_thread, tuning)
     return worker, {
         "type": "ready",
         "ram_bytes": 0,  # The worker measures it.

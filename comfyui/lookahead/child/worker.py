@@ -36,6 +36,7 @@ from ..driver.job_data import readiness_job, weight_copies
 from ..driver.planning import files, remote_loras, sources
 from ..driver.processes import job_errors
 from ..executor import adapter, user_prompt
+from ..outputs import file_stamps
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
 from ..variables.watch import VariableWatch
@@ -53,7 +54,7 @@ from .result_parts import send_in_parts
 from .start_ups import StartUps
 
 if TYPE_CHECKING:
-    from ...confinement import JobThread
+    from ...confinement import JobThread, Tuning
     from .sender import Sender
 
 OUTPUT_FOLDER = "output"  # in the scratch folder
@@ -70,12 +71,14 @@ class Worker:
         setup: messages.Setup,
         take_denial: Callable[[], str],
         job_thread: JobThread | None,
+        tuning: Tuning,
     ) -> None:
         """Only a guest has a job_thread.
 
         take_denial returns and forgets the latest action that the confinement denied to the calling thread.
         """
         self._job_thread = job_thread
+        self._tuning = tuning
         self._is_direct = setup["is_direct"]
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
@@ -124,7 +127,7 @@ class Worker:
         tracer.install()
         is_supplied = self._gate.is_supplied if self._gate else None
         watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
-        variables = VariableWatch(setup["packs"].values(), is_guest=self._gate is not None)
+        variables = VariableWatch(setup["packs"].values(), self._gate is not None, file_stamps.find_changed)
         self._recorder = OutputRecorder(tracer, watch, variables, direct, self.report, defer, self._exchange_rows)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
         forwards_state.forward_cache.handler = naming = Naming(self._recorder.forwards.note_forward)
@@ -231,6 +234,7 @@ class Worker:
                     self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
                 continue
             if (admitted := self._admit(job, inputs)) is not None:
+                self._tuning.refresh()  # A guest's job thread cannot read those tables.
                 self._call(functools.partial(self._serve_job, admitted, inputs))
 
     def _call(self, function: Callable[[], None]) -> None:

@@ -23,7 +23,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..outputs import absent, description, file_stamps, lineage, replaced_code, results, tracer
-from ..variables import labels, usage
+from ..variables import labels, model_caches, usage
 from . import local
 from .call_answers import CallAnswers
 from .fallback import Call
@@ -147,7 +147,7 @@ class OutputAdoption(JobReader):
             self._compare_code(conditions)
             raise Miss(f"its job on {self._job.gpu} has no result for {self._name(node)}")
         self._compare_variables(node, instance, result["variables"])
-        self._compare_result(result)
+        self._compare_result(node, result)
         if callback and result["last_step"]:
             previews.show_last(callback, result["last_step"])
         elif node in self._job.plan.loaders:
@@ -243,19 +243,23 @@ class OutputAdoption(JobReader):
         if label := used["changed"] or own.find_unassignable(used, instance, is_guest):
             raise Miss(f"{self._name(node)} changes the variable {labels.show(label)}")
         if label := own.find_difference(used, instance, is_guest):
+            if label == model_caches.LABEL:
+                raise Miss(f"{self._name(node)} has used a cache for which ComfyUI lacks the RAM")
             if label in used["filled"]:
                 raise Miss(f"{self._name(node)} has yet to fill its cache {labels.show(label)} in ComfyUI")
             cause = f"{labels.show(label)}, which had another value for {self._name(node)} on {self._job.gpu}"
             raise Difference(cause, has_other_data=True, is_stale=usage.needs_restart(label))
 
-    def _compare_result(self, result: results.Result) -> None:
+    def _compare_result(self, node: str, result: results.Result) -> None:
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.
         if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
-            raise Difference(f"{os.path.basename(path)}, which has changed on the disk", has_other_data=True)
+            cause = f"{os.path.basename(path)}, which has changed on the disk and affects {self._name(node)}"
+            raise Difference(cause, has_other_data=True)
         states = results.read_generators()
         expected = {} if self._plan.missing_files else result["generators_before"]
         if any(states.get(name) != state for name, state in expected.items()):
-            raise Difference(f"a node that had other random numbers on {self._job.gpu}", has_other_data=True)
+            cause = f"{self._name(node)}, which had other random numbers on {self._job.gpu}"
+            raise Difference(cause, has_other_data=True)
 
 
 def reclaim_ram(dispatcher: Dispatcher, instance: Any, inputs: Inputs) -> None:

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from . import bytecode, content, labels
+from . import bytecode, content, labels, model_caches
 
 MAX_VISITS = 8  # Of code whose variables depend on its arguments, as those of an inherited method do.
 TORCH_FOLDER = os.path.join(os.path.dirname(torch.__file__), "")
@@ -94,6 +94,7 @@ class Accesses:
         """instance is None for one of ComfyUI's own nodes. has_seeded tells whether the node has seeded PyTorch."""
         self.variables: dict[str, Variable] = {}  # By label.
         self.seed = ""  # That of PyTorch's generator, if the node has read it before setting it.
+        self.cache_bytes = 0  # The largest result of model_caches.read_request.
         self.has_drawn = False  # A pack's line may have drawn from that generator before the node has seeded it.
         self.obstacle = ""  # Completes a sentence about the node.
         self._program = program
@@ -135,7 +136,11 @@ class Accesses:
             return False
         names = set(code.co_names)
         line = bytecode.Line(set(code.co_varnames[:1]), names, names)
-        return self._note(frame, functools.partial(self._visit_frame, line=line))
+        is_needed = self._note(frame, functools.partial(self._visit_frame, line=line))
+        if code.co_name == model_caches.FUNCTION:  # Each condition has another size.
+            self.cache_bytes = max(self.cache_bytes, model_caches.read_request(frame))
+            return True
+        return is_needed
 
     def note_line(self, frame: types.FrameType) -> bool:
         line = self._program.find_line(frame.f_code, frame.f_lineno)
@@ -252,7 +257,8 @@ class Accesses:
             is_counted = content.is_constant(value) if labels.is_of_comfyui(label) else not is_module
             if is_counted and not (name.startswith("__") and name.endswith("__")):
                 variable = self._note_variable(labels.join(label, name), owner, name, name in loaded)
-                variable.is_keyed &= name not in loaded or line.keyed.get(name, False) and not line.always_sets_entry
+                is_keyed = line.keyed.get(name, False) and not line.always_sets_entry
+                variable.is_keyed &= name not in loaded or is_keyed or content.is_memo(value, self._program.modules)
                 variable.is_lazy &= name not in stored or line.may_initialise
                 variable.blocks.update([stored[name]] if name in stored else ())
                 is_data = value is not labels.MISSING and not hasattr(type(value), "__get__")

@@ -26,9 +26,10 @@ import folder_paths
 import numpy as np
 import torch
 
+from ...host import provenance
 from ..calls import model_state
 from ..calls.digests import digest_tensor
-from . import labels
+from . import labels, memos
 
 MAX_ITEMS = 200_000  # A list or a set of scalars counts as one.
 MAX_DEPTH = 32
@@ -40,6 +41,7 @@ SEQUENCES = (list, tuple, collections.deque)
 CONTAINER_MODULES = frozenset(
     "abc argparse builtins collections collections.abc configparser queue types typing".split()
 )
+FIELD_TABLES = ("__dataclass_fields__", "__pydantic_fields__")
 DEVICE = re.compile(r"'(cuda|xpu|npu|mlu):\d+'")
 ABSOLUTE_PATH = re.compile(r"'(?:/[^/'\\]+/|[A-Za-z]:(?:\\\\|/))[^']*'")  # It matches the repr of a string.
 
@@ -68,6 +70,12 @@ def is_key(value: Any) -> bool:
     return all(type(part) in kinds or isinstance(part, os.PathLike) for part in parts)
 
 
+def is_memo(value: Any, modules: labels.Modules) -> bool:
+    """Returns whether a value is a pack's function behind functools.lru_cache. It counts as a dictionary."""
+    function = value.__func__ if type(value) in (staticmethod, classmethod) else value
+    return type(function) is memos.WRAPPER and modules.is_pack_file(provenance.find_file(function.__wrapped__))
+
+
 class Content:
     """The content of one value at one time. Its constructor raises Incomparable."""
 
@@ -82,7 +90,7 @@ class Content:
         self._tensor_bytes = 0
         self.entries: frozenset[str] | None = None  # For a dictionary: the digest of each of its entries.
         self.tensor_entries: set[str] = set()  # Those among them that hold only tensors.
-        if issubclass(type(value), dict):
+        if issubclass(type(value), dict) or is_memo(value, modules):
             self._enclosing.add(id(value))
             described = {self._digest(text): each for text, each in self._describe_entries(value).items()}
             self.entries = frozenset(described)
@@ -118,7 +126,7 @@ class Content:
 
     def _describe_composite(self, value: Any) -> str:
         kind = type(value)
-        if issubclass(kind, dict):
+        if issubclass(kind, dict) or is_memo(value, self._modules):
             return _enclose(sorted(self._describe_entries(value)))
         if issubclass(kind, (set, frozenset)):
             return _enclose(sorted(map(self._describe, list(value))))
@@ -143,10 +151,11 @@ class Content:
         self.objects.add(id(value))
         return ""
 
-    def _describe_entries(self, mapping: dict[Any, Any]) -> dict[str, Any]:
-        """Returns the values that have content, by the text of their entries."""
-        self._add_items(len(mapping))
-        items = list(dict.items(mapping))
+    def _describe_entries(self, mapping: Any) -> dict[str, Any]:
+        """Returns the values that have content, by the text of their entries. mapping is a dictionary or a memo."""
+        is_dict = issubclass(type(mapping), dict)
+        items = list(dict.items(mapping)) if is_dict else memos.list_entries(getattr(mapping, "__func__", mapping))
+        self._add_items(len(items))
         if len(items) >= MIN_WEIGHTS and all(
             type(key) is str and issubclass(type(value), torch.Tensor) and "." in key for key, value in items
         ):
@@ -185,7 +194,7 @@ class Content:
             raise Incomparable("is too large to compare")
 
     def _list_members(self, value: Any) -> list[Any] | None:
-        """Returns None for a model, and for an object of ComfyUI or of a library."""
+        """Returns None for a model, and for an object of ComfyUI or of a library that declares no fields."""
         kind = type(value)
         if kind in (staticmethod, classmethod):
             return [value.__func__]
@@ -197,8 +206,14 @@ class Content:
             is_of_pack = self._modules.is_pack_file(value.__code__.co_filename)
             return _list_function(value) if is_of_pack else [vars(value).get("__wrapped__")]
         bases = (base for base in kind.__mro__ if base.__module__ not in CONTAINER_MODULES)
-        is_open = all(map(self._modules.is_pack_class, bases))
+        is_open = all(map(self._modules.is_pack_class, bases)) or _declares_fields(kind)
         return [_read_attributes(value)] if is_open and kind.__module__ != "builtins" else None
+
+
+def _declares_fields(cls: type) -> bool:
+    """Returns whether a class is a dataclass or one of Pydantic's models. Those hold data, also in a library."""
+    has_fields = any(labels.read(cls, name) is not labels.MISSING for name in FIELD_TABLES)
+    return has_fields and not issubclass(cls, torch.nn.Module)
 
 
 def _has_only_tensors(value: Any) -> bool:

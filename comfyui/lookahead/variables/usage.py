@@ -12,9 +12,10 @@ import numpy as np
 import torch
 
 from ...host import values
-from . import content, labels
+from . import content, labels, model_caches
 
 SEED = "torch:initial_seed()"  # The label of the seed of PyTorch's global generator.
+OUTDATED = "outdated"  # The digest of a variable with a model whose file has changed. No value has it.
 IMAGE_MODES = ("L", "RGB", "RGBA")  # Pillow finds these from an array's shape.
 
 
@@ -40,7 +41,8 @@ def make_empty() -> Usage:
 
 def needs_restart(label: str) -> bool:
     """Returns whether a child keeps a variable after a miss. It makes its nodes' objects again, and seeds each job."""
-    return label != SEED and (not label.startswith(f"{labels.NODE}:") or label.startswith(labels.NODE_CLASS))
+    is_variable = label not in (SEED, model_caches.LABEL)
+    return is_variable and (not label.startswith(f"{labels.NODE}:") or label.startswith(labels.NODE_CLASS))
 
 
 def has_only_pixels(value: Any) -> bool:
@@ -140,6 +142,8 @@ class OwnVariables:
     def _is_equal(self, label: str, usage: Usage, instance: Any, is_guest: bool) -> bool:
         if label == SEED:
             return usage["read"][label] == str(torch.initial_seed())
+        if label == model_caches.LABEL:
+            return model_caches.has_ram(int(usage["read"][label]))
         owner = self._modules.find_owner(label, instance)
         value = labels.MISSING if owner is None else labels.read(owner, _name_variable(label))
         if labels.is_of_comfyui(label) and value is labels.MISSING:  # A guest may have another version of ComfyUI.

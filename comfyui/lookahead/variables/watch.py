@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from ...host import provenance
-from . import content, labels, tracing, usage
+from . import content, labels, model_caches, tracing, usage
 from .accesses import Accesses, Program, Variable, explain_failure
+from .loaded_models import LoadedModels, Stamps
 
 ENTRY_METHOD = "execute"  # Of a node with a schema.
 
@@ -38,7 +39,7 @@ class _Name(NamedTuple):
 class VariableWatch:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, packs: Iterable[str], is_guest: bool) -> None:
+    def __init__(self, packs: Iterable[str], is_guest: bool, find_changed_file: Callable[[Stamps], str]) -> None:
         """packs has the paths of the node packs. The threads that run now belong to no node."""
         self._program = Program(labels.Modules(packs), has_paths=not is_guest)
         self._is_guest = is_guest
@@ -47,6 +48,7 @@ class VariableWatch:
         self._growing: set[_Name] = set()  # The dictionaries to which a class has only added entries.
         self._altered: set[str] = set()  # The labels of all variables that nodes have changed.
         self._changed: dict[type, set[str]] = {}  # By node class: those that its latest run has changed.
+        self._models = LoadedModels(find_changed_file)
 
     @contextlib.contextmanager
     def watching(
@@ -55,10 +57,12 @@ class VariableWatch:
         inputs: Iterable[Any],
         has_seeded: Callable[[], bool] = lambda: False,
         is_own: bool = False,
+        files: Stamps | None = None,
     ) -> Iterator[Observation]:
         """Surrounds a node. instance is its object, and inputs are all its values.
 
-        is_own means that the node has only ComfyUI's code, so that its object has no variables.
+        is_own means that the node has only ComfyUI's code, so that its object has no variables. The caller adds to
+        files those that the node reads.
         """
         cls = type(instance)
         instance = None if is_own else instance
@@ -78,7 +82,7 @@ class VariableWatch:
                 yield observation
         finally:  # A cancelled node may have changed variables too.
             accesses.finish()
-            self._conclude(observation, accesses, cls, list(inputs))
+            self._conclude(observation, accesses, cls, list(inputs), files or {})
         if any(map(self._runs_pack_code, set(threading.enumerate()) - threads)):
             observation.obstacle = "leaves a thread running, which may change variables"
 
@@ -89,11 +93,15 @@ class VariableWatch:
         layers = (layer for function in functions for layer in provenance.unwrap(function))
         return any(self._program.modules.is_pack_file(provenance.find_file(layer)) for layer in layers)
 
-    def _conclude(self, observation: Observation, accesses: Accesses, cls: type, inputs: list[Any]) -> None:
+    def _conclude(
+        self, observation: Observation, accesses: Accesses, cls: type, inputs: list[Any], files: Stamps
+    ) -> None:
         observation.has_drawn = accesses.has_drawn
         observation.obstacle = observation.obstacle or accesses.obstacle
         if accesses.seed:
             observation.usage["read"][usage.SEED] = accesses.seed
+        if accesses.cache_bytes:
+            observation.usage["read"][model_caches.LABEL] = str(accesses.cache_bytes)
         after = {}
         for label, variable in accesses.variables.items():
             try:
@@ -112,6 +120,10 @@ class VariableWatch:
             elif not self._add(observation.usage, name, variable, after[label], has_loaded=bool(loads)):
                 observation.usage["changed"] = label
                 changed.update([] if name in self._growing else [label])
+            has_kept = variable.before is not None and not variable.before.objects.isdisjoint(after[label].objects)
+            holder = name if label.startswith(f"{labels.NODE}:") else label
+            if self._models.is_outdated(holder, any(each is variable for each in loads), has_kept, files):
+                _report_outdated(observation.usage, label)
         if repeated := changed & self._changed.get(cls, set()):  # A lazy initialisation changes a variable only once.
             observation.obstacle = observation.obstacle or f"changes the variable {labels.show(min(repeated))}"
         self._changed[cls] = changed
@@ -166,6 +178,14 @@ class VariableWatch:
         else:
             return False
         return True
+
+
+def _report_outdated(used: usage.Usage, label: str) -> None:
+    """Makes ComfyUI find a difference, also if it has not imported that module."""
+    used["caches"].pop(label, None)
+    used["filled"] = [each for each in used["filled"] if each != label]
+    used["read"][label] = usage.OUTDATED
+    used["altered"].append(label)
 
 
 def _is_initialised(variable: Variable, after: content.Content) -> bool:

@@ -249,11 +249,23 @@ class HarmlessActions(Case):
         ]
         self.assert_works(actions)
 
-    def test_comfy_kitchen_extends_a_copy_of_comfyuis_tuning(self):
+    def test_comfy_kitchen_extends_a_copy_of_comfyuis_latest_tuning(self):
         (self.outside / "sm_89.json").write_text("tuned")
         table = "pathlib.Path(os.environ['COMFY_KITCHEN_ADAPTER_TUNE_CACHE'], 'sm_89.json')"
-        actions = [f"assert {table}.read_text() == 'tuned'", f"{table}.write_text('extended')"]
-        self.assert_works(actions, "os.environ['COMFY_KITCHEN_ADAPTER_TUNE_CACHE'] = outside")
+        before = (
+            "import types; resets = []; os.environ['COMFY_KITCHEN_ADAPTER_TUNE_CACHE'] = outside\n"
+            "tuner = types.SimpleNamespace(reset=lambda: resets.append(1))\n"
+            "sys.modules['comfy_kitchen.backends.triton.adapters.tuning'] = types.SimpleNamespace(tuner=tuner)\n"
+            "tuning = confinement.Tuning(); comfyuis = open(os.path.join(outside, 'sm_89.json'), 'ab', buffering=0)"
+        )
+        actions = [
+            f"tuning.refresh(); assert {table}.read_text() == 'tuned'",
+            f"{table}.write_text('extended')",
+            f"tuning.refresh(); assert ({table}.read_text(), len(resets)) == ('extended', 1)",
+            "comfyuis.write(b' later')",
+            f"tuning.refresh(); assert ({table}.read_text(), len(resets)) == ('tuned later', 2)",
+        ]
+        self.assertEqual(self.run_confined(actions, before)[1], dict.fromkeys(actions, ["", ""]))
 
     def test_probes_of_the_standard_library_end_no_job(self):
         actions = [

@@ -4,6 +4,7 @@
 """The variables of a node, with one copy of a pack for the child and another for ComfyUI."""
 
 import concurrent.futures
+import dataclasses
 import importlib.util
 import pathlib
 import sys
@@ -14,16 +15,22 @@ import types
 import unittest
 from unittest import mock
 
-import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
+import comfy.cli_args
+import comfy.model_management
 import nodes
 import torch
 
 from comfyui.lookahead.executor import shared_steps
+from comfyui.lookahead.outputs import file_stamps
 from comfyui.lookahead.protocol import payload
-from comfyui.lookahead.variables import labels, tracing, usage
+from comfyui.lookahead.variables import labels, model_caches, tracing, usage
 from comfyui.lookahead.variables.watch import VariableWatch
 
 HEADER = "import collections, functools, itertools, logging, random, threading, torch\n"
+
+
+def stamp(*paths):
+    return {str(path): file_stamps.stamp(str(path)) for path in paths}
 
 
 class Variables(unittest.TestCase):
@@ -38,7 +45,7 @@ class Variables(unittest.TestCase):
         self.child, self.own = self.import_pack(), self.import_pack()
         self.childs_node, self.own_node = self.child.Node(), self.own.Node()
         self.is_guest = is_guest
-        self.watch = VariableWatch([str(self.folder)], is_guest)
+        self.watch = VariableWatch([str(self.folder)], is_guest, file_stamps.find_changed)
         self.variables = usage.OwnVariables()
         self.enterContext(mock.patch.object(labels, "list_installed_packs", lambda: [str(self.folder)]))
         self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Node=self.own.Node))
@@ -51,9 +58,9 @@ class Variables(unittest.TestCase):
         module.Node.FUNCTION = "run"
         return module
 
-    def serve(self, text="a"):
+    def serve(self, text="a", files=None):
         """Runs the node in the child. Returns "" if ComfyUI adopts it, and otherwise the cause."""
-        with self.watch.watching(self.childs_node, [text]) as observation:
+        with self.watch.watching(self.childs_node, [text], files=files) as observation:
             self.childs_node.run(text)
         used = payload.decode(payload.encode(observation.usage, "usage"))
         if observation.obstacle:
@@ -174,6 +181,82 @@ class Variables(unittest.TestCase):
             self.own_node.run(f"only in ComfyUI {text}")
             self.assertEqual(self.serve(text), "")
         self.assertEqual(self.serve("only in ComfyUI a"), "")
+
+    def test_the_results_that_lru_cache_keeps_count_as_a_cache(self):
+        for decorator in ("functools.cache", "functools.lru_cache(4)"):
+            with self.subTest(decorator):
+                self.load(f"""
+                    disk = logging.Logger("a file")
+                    disk.words = "old"
+                    @{decorator}
+                    def read(name, *, suffix): return [name + disk.words]
+                    def run(self, text): read(text, suffix=1)
+                """)
+                self.assertEqual(self.serve(), "changed my_code.read")
+                self.own_node.run("b")
+                self.own_node.run("a")
+                self.assertEqual(self.serve(), "")
+                self.own.read.cache_clear()  # The user has edited the file, and pressed Refresh.
+                self.own.disk.words = "new"
+                self.own_node.run("a")
+                self.assertEqual(self.serve(), "other my_code.read")
+
+    def test_a_change_of_a_result_that_lru_cache_keeps_is_found(self):
+        self.load("""
+            class Node:
+                @staticmethod
+                @functools.lru_cache(1)
+                def find_history(): return []
+                def run(self, text): self.find_history().append(text)
+        """)
+        name = "my_code.Node.find_history"
+        causes = [self.serve() for _ in range(3)]
+        self.assertEqual(causes, [f"changed {name}", f"changed {name}", f"changes the variable {name}"])
+
+    def test_a_model_behind_lru_cache_is_no_state(self):
+        self.load("@functools.lru_cache(1)\ndef load(name): return torch.nn.Identity()\ndef run(s, text): load(text)")
+        self.own_node.run("c")
+        self.assertEqual([self.serve(text) for text in "aab"], [""] * 3)
+
+    def test_the_fields_of_a_librarys_dataclass_count(self):
+        self.load("OPTIONS = None\ndef run(self, text): return OPTIONS")
+        options = dataclasses.make_dataclass("Options", ["gain"])
+        self.child.OPTIONS, self.own.OPTIONS = options(1), options(1)
+        self.assertEqual(self.serve(), "")
+        self.own.OPTIONS.gain = 2
+        self.assertEqual(self.serve(), "other my_code.OPTIONS")
+
+    def test_a_kept_model_is_outdated_once_its_file_has_changed(self):
+        for name, source in (
+            ("my_code.M", "M = {}\ndef run(self, text):\n if text not in M: M[text] = torch.nn.Identity()"),
+            ("my_code.get", "get = functools.cache(lambda _: torch.nn.Identity())\ndef run(self, text): get(text)"),
+            ("self.model", "def run(self, text):\n if not hasattr(self, 'model'): self.model = torch.nn.Identity()"),
+        ):
+            with self.subTest(name):
+                self.load(source)
+                weights, words = self.folder / "weights", self.folder / "words"
+                weights.write_bytes(b"old")
+                self.assertEqual(self.serve(files=stamp(weights, words)), "")
+                words.write_bytes(b"The node reads this file in each run.")
+                self.assertEqual(self.serve(files=stamp(words)), "")
+                weights.write_bytes(b"newer")
+                self.assertEqual(self.serve(files=stamp(words)), f"other {name}")
+
+    def test_comfyui_needs_the_ram_for_the_cache_that_the_childs_model_has_used(self):
+        model = {"__name__": "comfy.ldm.model", "__file__": "model.py"}
+        exec("def select_prefix_cache(self, key, cache_bytes, device, options): pass", model)
+        self.load("def run(self, text): text()")
+
+        def serve(free_bytes, **options):
+            def has_ram(size, evict_active):
+                return size <= free_bytes
+
+            with mock.patch.object(comfy.model_management, "ensure_pin_budget", has_ram, create=True):
+                return self.serve(lambda: [model["select_prefix_cache"](0, 0, size, 0, options) for size in (10, 50)])
+
+        lacking = f"other {labels.show(model_caches.LABEL)}"
+        self.assertEqual([serve(100), serve(99), serve(0, device="off")], ["", lacking, ""])
+        self.assertFalse(usage.needs_restart(model_caches.LABEL))
 
     def test_settings_that_are_loaded_at_their_first_use_must_equal_comfyuis(self):
         source = """

@@ -5,6 +5,7 @@
 
 import os
 import pathlib
+import re
 import unittest
 from unittest import mock
 
@@ -33,6 +34,12 @@ class Worker:
     def read_log(self):
         return self.comfyui.read_log()[self.log_start :]
 
+    def assert_tab_shows(self, pattern):
+        def is_shown():
+            return re.search(pattern, str(self.comfyui.request("/distorch/sidebar")["view"]))
+
+        self.comfyui.wait_until(f"the tab shows {pattern}", is_shown)
+
     def configure(self, **fields):
         for comfyui in (self.comfyui, self.rig.alone):
             comfyui.request("/remembering", fields)
@@ -53,7 +60,7 @@ class Worker:
         self.addCleanup(self.configure, boost=1.0)
         self.configure(boost=2.0)
         self.assertFalse(self.send("BoostedSampler"))
-        self.assertIn("remembering.SETTINGS, which had another value", self.read_log())
+        self.assert_tab_shows(r"remembering.SETTINGS, which had another value for node \S+ \(BoostedSampler\)")
 
     def test_an_outdated_worker_restarts_and_serves_again(self):
         self.assertTrue(self.send("RefreshedSampler"), self.read_log())
@@ -79,6 +86,16 @@ class DirectChild(Worker, unittest.TestCase):
     def test_a_history_has_all_messages(self):
         self.assertEqual([self.send("ChatSampler") for _ in range(3)], [False] * 3)
         self.assertRegex(self.read_log(), "ComfyUI runs ChatSampler itself.*changes the variable remembering.HISTORY")
+        self.assert_tab_shows(r"ChatSampler[^']*changes the variable remembering.HISTORY")
+
+    def test_the_tab_names_a_node_that_cannot_be_compared(self):
+        for sampler, cause in (
+            ("WordSampler", "uses the variable remembering.WORDS, which is too large"),
+            ("ThreadSampler", "leaves a thread running"),
+        ):
+            with self.subTest(sampler):
+                self.assertFalse(self.send(sampler))
+                self.assert_tab_shows(f"{sampler}[^']*{cause}")
 
     def test_a_changed_constant_of_comfyui_gives_comfyuis_image(self):
         self.addCleanup(self.configure, axes=[16, 56, 56])
@@ -92,5 +109,5 @@ class DirectChild(Worker, unittest.TestCase):
                 self.configure(seed=5)
                 self.assertFalse(self.send(sampler))
 
-    def test_a_cached_model_a_logger_and_a_lock_keep_the_gain(self):
+    def test_a_cached_model_a_logger_a_progress_bar_and_a_lock_keep_the_gain(self):
         self.assertEqual([self.send("CachingSampler") for _ in range(2)], [True] * 2, self.read_log())

@@ -25,7 +25,7 @@ with zipfile.ZipFile(path, "w") as archive:
 """
 
 PACK = """
-import ctypes, os, pathlib
+import ctypes, mmap, os, pathlib
 
 import folder_paths, nodes
 
@@ -44,6 +44,7 @@ def make_sampler(name, act):
 ACTIONS = {
     "PathReader": lambda path: path.read_text(),
     "SizeReader": lambda path: path.stat().st_size,
+    "MapReader": lambda path: mmap.mmap(os.open(path, os.O_RDONLY), 0, access=mmap.ACCESS_READ)[0],
     "NativeReader": lambda path: libc.close(libc.open(os.fsencode(path), os.O_RDONLY)),
     "NativeWriter": lambda path: libc.close(libc.creat(os.fsencode(path), 0o600)),
 }
@@ -71,7 +72,7 @@ class PortablePython(unittest.TestCase):
         self.comfyui.request("/distorch/retry", {})
 
     def test_an_output_is_void_after_a_change_of_a_file_that_its_node_has_seen(self):
-        for name in ("PathReader", "SizeReader", "NativeReader"):
+        for name in ("PathReader", "SizeReader", "MapReader", "NativeReader"):
             with self.subTest(name):
                 file = self.comfyui.output / f"{name}.txt"
                 file.write_text("a")
@@ -84,7 +85,8 @@ class PortablePython(unittest.TestCase):
                 file.write_text("abc")
                 self.comfyui.open_gate(gate)
                 self.assertEqual(self.comfyui.wait_for_result(prompt_id).local_steps, STEPS)
-                self.assertIn(f"{file.name}, which has changed", self.rig.read_status()["note"])
+                note = self.rig.read_status()["note"]
+                self.assertRegex(note, rf"{file.name}, which has changed on the disk and affects node \S+ \({name}\)")
             self.restore()
 
     def test_comfyui_runs_a_node_that_ignores_a_denied_native_write(self):

@@ -9,6 +9,7 @@ import random
 import threading
 
 import comfy.local_flux
+import comfy.utils
 import nodes
 import server
 import torch
@@ -18,6 +19,8 @@ SHIFT_FILE = pathlib.Path(__file__).with_name("shift.txt")
 HISTORY = []
 SETTINGS = {"boost": 1.0}
 FILTERS = {}
+WORDS = dict.fromkeys(range(1_000_000), 1.0)
+progress = comfy.utils.ProgressBar(1)
 log = logging.getLogger("remembering")
 lock = threading.Lock()
 shift = float(SHIFT_FILE.read_text(encoding="utf-8")) if SHIFT_FILE.exists() else 0.0
@@ -78,7 +81,20 @@ class CachingSampler(OffsetSampler):
             if "filter" not in FILTERS:
                 log.info("loading the filter")
                 FILTERS["filter"] = torch.nn.Identity()
+        progress.total += 1
+        progress.update_absolute(1)
         return FILTERS["filter"](1.0)
+
+
+class WordSampler(OffsetSampler):
+    def find_offset(self):
+        return WORDS[654_321]
+
+
+class ThreadSampler(OffsetSampler):
+    def find_offset(self):
+        threading.Thread(target=lambda: threading.Event().wait(), daemon=True).start()
+        return 1.0
 
 
 class StoringSampler(nodes.KSampler):
