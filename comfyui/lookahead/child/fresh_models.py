@@ -126,7 +126,7 @@ class _Place(NamedTuple):
 
 
 class WeightSamples:
-    """The first values of some weights of ComfyUI's models, before a node runs."""
+    """The first values of each weight of ComfyUI's models, before a node runs."""
 
     def __init__(self, patchers: Iterable[Any]) -> None:
         self._patchers = list(filter(model_changes.is_watched, patchers))
@@ -141,8 +141,7 @@ class WeightSamples:
     def _read(self) -> dict[_Place, str]:
         samples = {}
         for number, patcher in enumerate(self._patchers):
-            weights = sorted(patcher.model.named_parameters(), key=lambda pair: pair[0])
-            for name, weight in weights[:: len(weights) // model_state.MAX_SAMPLED_WEIGHTS + 1]:
+            for name, weight in patcher.model.named_parameters():
                 forms = [patcher.backup[name].weight, weight] if name in patcher.backup else [weight]
                 for index, form in enumerate(forms):
                     if model_state.is_readable(form) and form.is_contiguous():

@@ -23,7 +23,7 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from ...host import provenance
 
@@ -36,6 +36,7 @@ FILE_NAME = re.compile(r"[^\n\0]{1,1024}\.[A-Za-z]\w{0,11}")
 ARRAY_LIBRARIES = ("numpy", "torch")  # Their operations are too many to inspect, and they raise errors for files.
 MAX_REPEATS = 64  # After so many calls without a new path, a call site is not inspected for the rest of the node.
 TOOL_IDS = (2, 1, 4, 3)  # Of sys.monitoring. The first one that is free is used.
+ERRNO_FUNCTIONS = {"linux": (None, "__errno_location"), "win32": ("ucrtbase", "_errno")}  # With their libraries.
 PATH_TYPES = (str, bytes, pathlib.PurePath, os.DirEntry)
 LIBRARY_CALLERS = (provenance.PACK, provenance.LIBRARY)
 
@@ -57,13 +58,15 @@ class Listener(Protocol):
     def note_native_write(self, frame: types.FrameType, path: str) -> None:
         """May raise an error, which prevents the call."""
 
-    def note_native_denial(self, frame: types.FrameType, function: str) -> None: ...
+    def note_native_denial(self, frame: types.FrameType, function: str, path: str) -> None:
+        """path is "" if the function's first argument is no path."""
 
 
 class _ThreadState(threading.local):
     def __init__(self) -> None:
         self.joined = (0, "")  # The latest result of os.path.join, after the id of the frame that has received it.
         self.pending = ""  # The name of the running native function, if errno was cleared for it.
+        self.pending_path = ""  # Its first argument, if that is a path.
         self.errno = _locate_errno()
 
 
@@ -169,6 +172,7 @@ class NativeCalls:
                     self._note_access(frame, kind, name, path, is_argument=False)
             if self._thread.errno is not None:
                 self._thread.pending = name or "a function"
+                self._thread.pending_path = os.path.abspath(given) if has_path else ""
                 self._thread.errno.value = 0
 
     def _is_new(self, name: str, path: str, site: tuple[int, int]) -> bool:
@@ -187,24 +191,23 @@ class NativeCalls:
             self._listener.note_native_read(frame, os.path.abspath(path))
 
     def _list_texts(self, frame: types.FrameType) -> list[str]:
-        """Returns the texts and paths in a frame's variables and constants, and in the attributes that it names."""
+        """Returns the texts and paths in a frame's variables and constants, and in the members that it names."""
         code = frame.f_code
         variables = dict(frame.f_locals) if frame.f_locals is not frame.f_globals else {}
         values = [*variables.values(), *code.co_consts, *map(frame.f_globals.get, code.co_names)]
-        if "self" in variables:
-            with contextlib.suppress(AttributeError, TypeError):
-                values += map(object.__getattribute__(variables["self"], "__dict__").get, code.co_names)
+        names = [*code.co_names, *(each for each in code.co_consts if type(each) is str)]
+        values += [dict.get(members, name) for members in map(_read_members, values) for name in names]
         receiver, joined = self._thread.joined
         return list(filter(None, map(_decode, [*values, joined] if receiver == id(frame) else values)))
 
     def _check_errno(self, frame: types.FrameType) -> None:
-        """Landlock's denial leaves EACCES in errno, even if the library ignores it, and whatever the path was."""
+        """The system's denial leaves EACCES in errno, even if the library ignores it, and whatever the path was."""
         thread = self._thread
         is_denied = thread.errno is not None and thread.errno.value == errno.EACCES
         name = thread.pending
         thread.pending = ""
         if is_denied:
-            self._listener.note_native_denial(frame, name)
+            self._listener.note_native_denial(frame, name, thread.pending_path)
 
 
 def classify(callee: Any) -> tuple[Callee, str]:
@@ -267,6 +270,18 @@ def _decode(value: Any) -> str:
     return ""
 
 
+def _read_members(value: Any) -> dict[Any, Any]:
+    """Returns the entries of a dictionary, or the attributes that an object, a class or a module stores itself."""
+    if issubclass(type(value), dict):
+        return cast("dict[Any, Any]", value)
+    if issubclass(type(value), type):
+        return dict(vars(value))
+    with contextlib.suppress(AttributeError, TypeError):
+        members = object.__getattribute__(value, "__dict__")
+        return members if type(members) is dict else {}
+    return {}
+
+
 def _is_path_argument(kind: Callee, name: str, text: str) -> bool:
     """Most texts that a function gets are no paths, so its name or the file's existence must suggest one."""
     if kind is not Callee.NATIVE:
@@ -284,8 +299,12 @@ def _may_be_local_file(text: str) -> bool:
 
 
 def _locate_errno() -> ctypes.c_int | None:
-    """Returns the calling thread's errno on Linux. Other systems deny nothing, or keep the error only briefly."""
-    if sys.platform != "linux":
+    """Returns the calling thread's errno on Linux and Windows. Other systems deny nothing.
+
+    On Windows, Python shares it with the libraries that load the Universal C Runtime as a DLL.
+    """
+    if sys.platform not in ERRNO_FUNCTIONS:
         return None
-    locate: Callable[[], int] = ctypes.CFUNCTYPE(ctypes.c_void_p)(("__errno_location", ctypes.CDLL(None)))
+    library, name = ERRNO_FUNCTIONS[sys.platform]
+    locate: Callable[[], int] = ctypes.CFUNCTYPE(ctypes.c_void_p)((name, ctypes.CDLL(library)))
     return ctypes.c_int.from_address(locate())

@@ -140,9 +140,9 @@ class NodeWatch:
                 raise
             self._note_write(activity, path)
 
-    def note_native_denial(self, frame: types.FrameType, function: str) -> None:
+    def note_native_denial(self, frame: types.FrameType, function: str, path: str) -> None:
         if (activity := self._node_activity) and self._is_called_by_pack(frame):
-            activity.denied = f"tried to access a file through the native function {function}"
+            activity.denied = f"tried to access {path or 'a file'} through the native function {function}"
 
     def note_message(self, event: Any, data: Any) -> None:
         """Previews and the texts of a progress bar have numbers instead of names."""

@@ -18,7 +18,7 @@ from PIL import ImageFont
 
 # It runs each action as a function of a pack, and prints the paths that it has read and the denial.
 CHILD = """
-import ctypes, json, os, sys
+import ctypes, json, os, sys, types
 globals().update(json.load(sys.stdin))
 sys.path[:] = path
 from comfyui import confinement
@@ -48,6 +48,8 @@ names = {
     "resize": make_builtin(b"resize", lambda array: array),
 }
 folder_paths.folder_names_and_paths["notes"] = [names["folder"]], set()
+names["settings"] = {"path": os.path.join(names["folder"], "old.png")}
+names["config"] = types.SimpleNamespace(**names["settings"])
 pack = os.path.join(root, "pack")
 exec("import concurrent.futures, folder_paths, glob, mmap, os, pathlib, sqlite3; from PIL import ImageFont", names)
 watch = node_watch.NodeWatch([pack], [os.path.join(root, "scratch")])
@@ -68,6 +70,8 @@ READS = (
     "imread(os.path.join(folder, 'old.png'))",
     "path = f'{folder}/old.png'; imread(path)",
     "for each in [resize, imread]: each(os.path.join(folder, 'old.png') if each is imread else 1)",
+    "imread(settings['path'])",
+    "imread(config.path)",
     "os.path.exists(folder + '/old.png')",
     "os.path.getsize(folder + '/old.png')",
     "os.stat(os.path.join(folder, 'old.png'))",
@@ -93,6 +97,7 @@ HARMLESS = (
 MONITORED_READS = (
     "imread(f'{folder}/old.png')",
     "libc.open(os.fsencode(folder + '/old.png'), 0)",
+    "libc.openat(-100, os.fsencode(settings['path']), 0)",
     "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imread(folder + '/old.png'))",
 )
 MONITORED_WRITES = (
@@ -101,6 +106,7 @@ MONITORED_WRITES = (
     "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imwrite(folder + '/old.png'))",
 )
 HIDDEN_WRITE = "libc.openat(-100, os.fsencode(folder + '/old.png'), os.O_WRONLY)"  # Only errno reveals it.
+NAMED_WRITE = "libc.open(os.fsencode(folder + '/old.png'), os.O_WRONLY)"
 
 
 class WithProfiler(unittest.TestCase):
@@ -117,7 +123,7 @@ class WithProfiler(unittest.TestCase):
         cls.folder.mkdir()
         (cls.folder / "old.png").write_bytes(ImageFont.load_default(9).font_bytes)
         shutil.copy(folder_paths.__file__, root)  # The double counts as distorch's own code in its usual place.
-        actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE]
+        actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE, NAMED_WRITE]
         setup = {
             "root": str(root),
             "path": [str(root), *sys.path],
@@ -157,3 +163,7 @@ class WithMonitoring(WithProfiler):
 
     def test_a_denial_by_the_system_is_noticed_without_its_path(self):
         self.assertEqual(self.results[HIDDEN_WRITE][1], "tried to access a file through the native function openat")
+
+    def test_a_denial_by_the_system_names_the_first_argument(self):
+        expected = f"tried to access {self.folder / 'old.png'} through the native function open"
+        self.assertEqual(self.results[NAMED_WRITE][1], expected)

@@ -38,3 +38,10 @@ class Writes(unittest.TestCase):
     def test_an_unpatched_weight_always_counts(self):
         self.model.bias += 1
         self.assertEqual(self.list_changes(), [True, True])
+
+    def test_a_write_into_any_one_of_many_weights_counts(self):
+        model = torch.nn.ParameterList(torch.zeros(1) for _ in range(600)).requires_grad_(False)
+        for weight in list(model)[:4]:
+            samples = WeightSamples([types.SimpleNamespace(model=model, backup={})])
+            weight += 1
+            self.assertTrue(samples.have_changed(includes_patched=False))
