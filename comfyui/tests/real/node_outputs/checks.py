@@ -4,8 +4,9 @@
 """The checks of adopted node outputs. They share one ComfyUI."""
 
 import numpy
+from processes import wait_for
 
-from . import workflows
+from . import hidden_state, workflows
 from .pc import Case
 from .workflows import BY_PROCESS
 
@@ -335,6 +336,36 @@ class NodeOutputs(Case):
                 total += len(results)
                 served += sum(result.engine == "comfyui" for result in results.values())
         print(f"{served} of {total} prompts of {len(self.options.seeds)} seeds were adopted")
+
+    def test_seeds_with_hidden_state(self):
+        """Variables, generators, native file accesses and a replaced model give the results of ComfyUI alone."""
+        upscalers = hidden_state.Upscalers(self.pc)
+        file = self.pc.base / "input/number.bin"
+        local = total = 0
+        for sequence in self.options.seeds:
+            with self.subTest(seed=sequence):
+                steps = hidden_state.draw_steps(sequence)
+                oracle = hidden_state.Oracle(steps[0].seed)
+                file.write_bytes(b"\0")
+                for step in steps:
+                    pixel = upscalers.replace() if step.kind == "model file" else []
+                    start = self.pc.comfy.process.log.stat().st_size
+                    result = self.serve(step, step.seed)
+                    message = f"{step} of {steps}\n{result.log}"
+                    expected = [*oracle.predict(step), *pixel]
+                    self.assertEqual(result.values.tolist()[: len(expected)], expected, message)
+                    self.assertEqual(file.read_bytes(), bytes([oracle.numbers["file"]]), message)
+                    self.wait_for_log(step.cause, start)
+                    self.assertNotIn("internal error", result.log, message)
+                    self.assertFalse(step.must_be_adopted and result.products, message)
+                    total += 1
+                    local += bool(result.products)
+        print(f"{total - local} of {total} prompts of {len(self.options.seeds)} seeds were adopted")
+
+    def wait_for_log(self, text, start):
+        """The line about a miss may follow its prompt's end. start is an offset in ComfyUI's log."""
+        log = self.pc.comfy.process.log
+        wait_for(f"{text} in ComfyUI's log", 60, lambda: text.encode() in log.read_bytes()[start:], 0.01)
 
     def check_edit(self, edit, seed, result, earlier_patches):
         result.log += f"\n{edit} after {earlier_patches}"
