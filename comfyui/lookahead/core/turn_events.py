@@ -172,8 +172,9 @@ def hold_outputs(state: State, running: Running, event: events.OutputsHeld) -> N
 def begin_sampling(state: State, running: Running, event: events.SamplingBegan) -> None:
     """Has a model that is not placed yet planned for the whole queue, instead of again for the second prompt."""
     binding.update(state, is_between_samplings=True)
-    if state.latest is not None and state.latest.plan.mode is not Mode.OTHER_PCS:
-        demand = state.describe_demand(state.latest.plan.models)
+    plan = state.latest.plan if state.latest else None  # It becomes empty if its only costly node stays in ComfyUI.
+    if plan is not None and plan.mode is not Mode.OTHER_PCS and plan.models in state.workflows.known:
+        demand = state.describe_demand(plan.models)
         has_queue = demand.prompts > 1
         state.outbox.add(ExpectQueue(demand if has_queue and not state.candidates.home else None, has_queue))
     state.outbox.add(ComputeInputs(inputs.list_needed_soon(state)))

@@ -3,6 +3,8 @@
 
 """Which queued prompts get a job with Use my other GPUs, and how a GPU is warmed up and measured again."""
 
+import dataclasses
+
 from prompts import node, sampler
 from scripted import NO_RAM, SWITCH_ON, WITH_AGENTS, Script, make_household, node_error
 
@@ -11,6 +13,7 @@ from comfyui.lookahead.core.options import Imports
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.workers.job import ClusterFault, Purpose
 from comfyui.lookahead.view.activities import Copy
+from comfyui.prompts.plan import Plan
 
 
 class WarmUps(Script):
@@ -22,6 +25,13 @@ class WarmUps(Script):
         self.step(here=False, there=True)
         self.end_job()
         self.assertEqual((self.read_tab()["warm_pcs"], self.state.jobs), (["attic"], {}))
+
+    def test_a_prompt_whose_plan_has_become_empty_begins_to_sample(self):
+        self.start(self.prompts(1))
+        replanned = dataclasses.replace(self.state.latest, plan=Plan())
+        self.post(events.QueueRead(self.state.revision, [], 0, taken=1, latest=replanned))
+        self.assertIs(self.state.latest, replanned)
+        self.assertFalse(self.ask(events.SamplingBegan(), actions.ComputeInputs).items)
 
     def test_cold_gpu_gets_the_last_prompt_and_keeps_loading_without_it(self):
         self.start(self.prompts(3))
