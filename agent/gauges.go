@@ -4,14 +4,14 @@
 package agent
 
 import (
+	"cmp"
 	"context"
-	"maps"
 	"sync"
 	"time"
 
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/model/tensor"
-	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
 )
 
@@ -42,7 +42,7 @@ func (a *Agent) Levels() Levels {
 		d.Used, d.Peak, d.Limit = s.Account()
 		l.Devices = append(l.Devices, d)
 	}
-	l.Names = a.peerNames.resolve(l.Traffic, a.otherNodes)
+	l.Names = a.peerNames.resolve(l.Traffic, a.readNodeName)
 	return l
 }
 
@@ -51,38 +51,41 @@ const (
 	namesTimeout         = time.Second
 )
 
-// peerNames caches node names by id. A peer without a name is a coordinator or has left.
+// peerNames caches node names by id. A peer without a name is a coordinator, has left, or has not registered yet.
 type peerNames struct {
 	mu     sync.Mutex
 	known  map[string]string
 	looked time.Time
 }
 
-func (p *peerNames) resolve(all []transport.Traffic, members func(context.Context) ([]*pb.NodeRecord, error)) map[string]string {
+// resolve returns the names of the peers by id. At most once in namesRefreshInterval, it reads the records of
+// the peers without a name.
+func (p *peerNames) resolve(all []transport.Traffic, readName func(ctx context.Context, id string) string) map[string]string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	ctx, cancel := context.WithTimeout(context.Background(), namesTimeout)
+	defer cancel()
+	mayRead := time.Since(p.looked) >= namesRefreshInterval
+	known, out := map[string]string{}, map[string]string{}
 	for _, t := range all {
-		if p.known[string(t.Peer)] != "" || time.Since(p.looked) < namesRefreshInterval {
+		id := string(t.Peer)
+		if _, isDone := known[id]; isDone {
 			continue
 		}
-		p.looked = time.Now()
-		ctx, cancel := context.WithTimeout(context.Background(), namesTimeout)
-		if all, err := members(ctx); err == nil {
-			p.known = map[string]string{}
-			for _, m := range all {
-				p.known[m.Id] = m.Name
-			}
+		if known[id] = p.known[id]; known[id] == "" && mayRead {
+			known[id], p.looked = readName(ctx, id), time.Now()
 		}
-		cancel()
+		out[id] = cmp.Or(known[id], "coordinator")
 	}
-	out := maps.Clone(p.known)
-	if out == nil {
-		out = map[string]string{}
-	}
-	for _, t := range all {
-		if out[string(t.Peer)] == "" {
-			out[string(t.Peer)] = "coordinator"
-		}
-	}
+	p.known = known
 	return out
+}
+
+// readNodeName returns the name of a registered node, or "".
+func (a *Agent) readNodeName(ctx context.Context, id string) string {
+	e, err := store.Get(ctx, a.cfg.Store, store.NodeKey(id))
+	if err != nil {
+		return ""
+	}
+	return e.Value.GetName()
 }

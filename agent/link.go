@@ -32,8 +32,18 @@ type links struct {
 	sameHost map[string]bool // peers that are reached through shared memory
 }
 
-// measureAtStart probes the registered nodes. Without any, it measures gRPC over this node's own
-// address.
+// choosePeers returns up to maxPeers of the other nodes, which are sorted by id. In a larger cluster they are
+// the successors of self on a ring of ids, so that no node is the peer of all others.
+func choosePeers(others []*pb.NodeRecord, self string) []*pb.NodeRecord {
+	if len(others) <= maxPeers {
+		return others
+	}
+	next, _ := slices.BinarySearchFunc(others, self, func(r *pb.NodeRecord, id string) int { return cmp.Compare(r.GetId(), id) })
+	return slices.Concat(others[next:], others[:next])[:maxPeers]
+}
+
+// measureAtStart probes some of the registered nodes. Without any, it measures gRPC over this node's
+// own address.
 func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -48,10 +58,7 @@ func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 			return a.fixedLink(id), nil
 		}
 	}
-	for i, m := range members {
-		if i == maxPeers {
-			break
-		}
+	for _, m := range choosePeers(members, a.ID()) {
 		p, err := probe(ctx, m.Id, m.Address, transport.Best)
 		if err != nil {
 			a.log.Warn("cannot measure the link to a node", "peer", m.Name, "address", m.Address, "error", err)

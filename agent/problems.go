@@ -129,7 +129,7 @@ func (a *Agent) testInbound(ctx context.Context) {
 	a.replaceProblems(ctx, tester.Self.GetAddress(), problems.IsUnreachable, found)
 }
 
-// testOutbound records which of the first maxPeers peers this node cannot connect to. It returns the
+// testOutbound records which of its chosen peers this node cannot connect to. It returns the
 // number of all peers, or 0 if that is unknown.
 func (a *Agent) testOutbound(ctx context.Context) int {
 	if a.cfg.ProbeNode == nil {
@@ -140,7 +140,7 @@ func (a *Agent) testOutbound(ctx context.Context) int {
 		return 0
 	}
 	tester := a.portTester()
-	a.replaceProblems(ctx, tester.Self.GetAddress(), isOutboundProblem, tester.Outbound(ctx, peers[:min(len(peers), maxPeers)]))
+	a.replaceProblems(ctx, tester.Self.GetAddress(), isOutboundProblem, tester.Outbound(ctx, choosePeers(peers, a.ID())))
 	return len(peers)
 }
 

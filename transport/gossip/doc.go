@@ -9,5 +9,6 @@
 // Config provides the listener and the dial function.
 //
 // SWIM does not heal a network partition by itself. Run therefore rejoins the seeds, which the caller reads
-// from the store, whenever one of them is missing.
+// from the store, whenever one of them is missing. A join exchanges state with at most three seeds, whatever
+// the cluster's size.
 package gossip

@@ -5,7 +5,6 @@ package gossip
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,8 +19,15 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+)
 
-	"github.com/distorch/distorch/internal/base/backoff"
+const (
+	// fanout is the number of random members that receive pending broadcasts in each gossip round.
+	fanout = 3
+	// maxMeshSize is the number of members up to which the probes, one a second, keep a stream to each open
+	// (see streamIdle). In a larger cluster nearly every packet costs a TLS handshake, so broadcasts travel
+	// only on probes and their replies, as in plain SWIM. They then take seconds to reach all members.
+	maxMeshSize = 48
 )
 
 // Config configures a Gossip.
@@ -36,8 +42,8 @@ type Config struct {
 	// Dial opens an authenticated connection. It must refuse a peer whose id is not node. An empty node means
 	// any member.
 	Dial func(ctx context.Context, addr, node string) (net.Conn, error)
-	// Seeds returns the members that the store knows. Run calls it at the start and every RejoinEvery, and
-	// joins the seeds that are not alive in its own view.
+	// Seeds returns the members that the store knows. Run calls it at the start, and again when the
+	// result may have changed. It joins a few of the seeds that are not alive in its own view.
 	Seeds func(ctx context.Context) ([]Seed, error)
 	// SecretKey encrypts gossip in addition to the streams' TLS. It has 16, 24 or 32 bytes, or is nil.
 	SecretKey []byte
@@ -109,6 +115,8 @@ type Gossip struct {
 	seedAddrs   map[string]string
 
 	hasMoved atomic.Bool // Config.Advertise is out of date
+	// areSeedsStale is set when a dial or a member fails, or this machine moves. The store may then have a new address.
+	areSeedsStale atomic.Bool
 
 	probes  *probeTracker
 	joining sync.WaitGroup // joins of seeds in progress
@@ -137,7 +145,15 @@ func New(cfg Config) (*Gossip, error) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	return &Gossip{cfg: cfg, log: log, meta: cfg.Meta, members: map[string]Member{}, gone: map[string]EventKind{}, events: newEventQueue(), probes: newProbeTracker()}, nil
+	g := &Gossip{cfg: cfg, log: log, meta: cfg.Meta, members: map[string]Member{}, gone: map[string]EventKind{}, events: newEventQueue(), probes: newProbeTracker()}
+	g.cfg.Dial = func(ctx context.Context, addr, node string) (net.Conn, error) {
+		conn, err := cfg.Dial(ctx, addr, node)
+		if err != nil {
+			g.areSeedsStale.Store(true)
+		}
+		return conn, err
+	}
+	return g, nil
 }
 
 // Run takes part in gossip until ctx ends. It then announces its departure and closes all its connections and
@@ -192,7 +208,8 @@ func (g *Gossip) config(t memberlist.Transport) *memberlist.Config {
 	c.RequireNodeNames = false // a seed may be known by address only
 	c.SecretKey = g.cfg.SecretKey
 	c.Delegate = metaDelegate{g}
-	c.Events = eventDelegate{g}
+	c.Events = &eventDelegate{g: g, config: c}
+	c.GossipNodes = fanout
 	c.Alive = aliveDelegate{g}
 	c.LogOutput = logWriter{g.log}
 	c.DeadNodeReclaimTime = 5 * time.Second // a node may come back at another address
@@ -202,121 +219,16 @@ func (g *Gossip) config(t memberlist.Transport) *memberlist.Config {
 	return c
 }
 
-// keepJoined joins the missing seeds, at once and then every RejoinEvery. It retries three times as often
-// while a join fails or this is the only member.
-func (g *Gossip) keepJoined(ctx context.Context, list *memberlist.Memberlist) {
-	for wasFailing := false; ; {
-		err := g.join(ctx, list)
-		if ctx.Err() != nil {
-			return
-		}
-		pause, level := g.cfg.RejoinEvery, slog.LevelDebug
-		if err != nil || len(g.Members()) < 2 { // a seed is missing, or there is no other member yet
-			pause /= 3
-		}
-		if err != nil {
-			if !wasFailing { // warn once per outage
-				level = slog.LevelWarn
-			}
-			g.log.Log(ctx, level, "gossip seeds not joined", "error", err)
-		} else if wasFailing {
-			g.log.Info("all gossip seeds are joined")
-		}
-		wasFailing = err != nil
-		if !backoff.Sleep(ctx, pause) {
-			return
-		}
-	}
-}
-
-func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) error {
-	if g.cfg.Seeds == nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, g.cfg.RejoinEvery)
-	defer cancel()
-	seeds, err := g.cfg.Seeds(ctx)
-	if err != nil {
-		return fmt.Errorf("list seeds: %w", err)
-	}
-	seeded := map[string]string{}
-	for _, s := range seeds {
-		seeded[s.Node] = s.Addr
-	}
-	g.seedAddrsMu.Lock()
-	g.seedAddrs = seeded
-	g.seedAddrsMu.Unlock()
-	alive := map[string]bool{g.cfg.Meta.ID: true}
-	for _, m := range g.Members() {
-		alive[m.Meta.ID] = true
-		alive[cmp.Or(seeded[m.Meta.ID], m.Addr.String())] = true
-	}
-	alive[g.cfg.Advertise.String()] = !g.hasMoved.Load() // another member may have this one's former address
-	missing := slices.DeleteFunc(seeds, func(s Seed) bool { return s.Node != "" && alive[s.Node] || alive[s.Addr] })
-	errs := make(chan error, len(missing))
-	for _, s := range missing {
-		g.joining.Go(func() { errs <- g.joinOne(ctx, list, s, alive) })
-	}
-	var all []error
-	for range missing {
-		select {
-		case err := <-errs:
-			all = append(all, err)
-		case <-ctx.Done(): // memberlist continues until its own timeout, or until Run ends
-			return errors.Join(append(all, context.Cause(ctx))...)
-		}
-	}
-	return errors.Join(all...)
-}
-
-func (g *Gossip) joinOne(ctx context.Context, list *memberlist.Memberlist, s Seed, alive map[string]bool) error {
-	addr, err := resolve(ctx, s.Addr)
-	if err != nil || alive[addr] {
-		return err
-	}
-	if s.Node != "" {
-		addr = s.Node + "/" + addr
-	}
-	_, err = list.Join([]string{addr})
-	return err
-}
-
 // Moved closes all packet streams, so that they are opened again. Call it when this machine's address has changed.
 func (g *Gossip) Moved() {
 	g.hasMoved.Store(true)
+	g.areSeedsStale.Store(true)
 	g.mu.Lock()
 	s := g.transport
 	g.mu.Unlock()
 	if s != nil {
 		s.closeConnections()
 	}
-}
-
-// addressOf returns a member's address: its seed's if there is one, and otherwise the one that it advertised.
-func (g *Gossip) addressOf(a memberlist.Address) string {
-	g.seedAddrsMu.Lock()
-	defer g.seedAddrsMu.Unlock()
-	if seeded := g.seedAddrs[a.Name]; a.Name != "" && seeded != "" {
-		return seeded
-	}
-	return a.Addr
-}
-
-// resolve resolves the host name in an address with the system's resolver. memberlist would query a DNS
-// server directly.
-func resolve(ctx context.Context, addr string) (string, error) {
-	if _, err := netip.ParseAddrPort(addr); err == nil {
-		return addr, nil
-	}
-	host, port, err := net.SplitHostPort(addr)
-	if err != nil {
-		return "", fmt.Errorf("gossip seed %q: %w", addr, err)
-	}
-	ips, err := net.DefaultResolver.LookupHost(ctx, host)
-	if err != nil || len(ips) == 0 {
-		return "", fmt.Errorf("gossip seed %q: %w", addr, err)
-	}
-	return net.JoinHostPort(ips[0], port), nil
 }
 
 // Members returns the live members, including this one, sorted by id.
@@ -398,13 +310,17 @@ func (d aliveDelegate) NotifyAlive(n *memberlist.Node) error {
 }
 
 // eventDelegate is called with memberlist's lock held.
-type eventDelegate struct{ g *Gossip }
+type eventDelegate struct {
+	g         *Gossip
+	config    *memberlist.Config
+	isLeaving bool // this member has announced its departure
+}
 
-func (d eventDelegate) NotifyJoin(n *memberlist.Node)   { d.notify(Joined, n) }
-func (d eventDelegate) NotifyUpdate(n *memberlist.Node) { d.notify(Updated, n) }
+func (d *eventDelegate) NotifyJoin(n *memberlist.Node)   { d.notify(Joined, n) }
+func (d *eventDelegate) NotifyUpdate(n *memberlist.Node) { d.notify(Updated, n) }
 
 // NotifyLeave tells a departure from a failure by Meta.Leaving, because memberlist never sets the node's State field.
-func (d eventDelegate) NotifyLeave(n *memberlist.Node) {
+func (d *eventDelegate) NotifyLeave(n *memberlist.Node) {
 	if m, err := parseMeta(n.Meta); err == nil && m.Leaving {
 		d.notify(Left, n)
 		return
@@ -412,7 +328,7 @@ func (d eventDelegate) NotifyLeave(n *memberlist.Node) {
 	d.notify(Failed, n)
 }
 
-func (d eventDelegate) notify(k EventKind, n *memberlist.Node) {
+func (d *eventDelegate) notify(k EventKind, n *memberlist.Node) {
 	m, err := memberOf(n)
 	if err != nil {
 		return // aliveDelegate has refused it
@@ -425,11 +341,30 @@ func (d eventDelegate) notify(k EventKind, n *memberlist.Node) {
 		d.g.members[n.Name] = m
 		delete(d.g.gone, n.Name)
 	}
+	size := len(d.g.members)
 	d.g.membersMu.Unlock()
+	if k == Failed {
+		d.g.areSeedsStale.Store(true)
+	}
+	d.isLeaving = d.isLeaving || n.Name == d.g.cfg.Meta.ID && m.Meta.Leaving
+	d.adjustFanout(size, d.isLeaving || m.Meta.Leaving)
 	if n.Name == d.g.cfg.Meta.ID || k == Updated && m.Meta.Leaving { // a Left event follows that update
 		return
 	}
 	d.g.events.push(Event{Kind: k, Member: m})
+}
+
+// adjustFanout turns the gossip rounds off above maxMeshSize members. A departure needs them, because its
+// metadata must reach the members before its leave message does. memberlist reads GossipNodes under the lock that
+// it holds during events.
+func (d *eventDelegate) adjustFanout(members int, isDeparture bool) {
+	nodes := fanout
+	if members > maxMeshSize && !isDeparture {
+		nodes = 0
+	}
+	if d.config.GossipNodes != nodes { // memberlist.Create reads it once without the lock
+		d.config.GossipNodes = nodes
+	}
 }
 
 // eventQueue is an unbounded queue, so that a slow Events callback does not block memberlist.

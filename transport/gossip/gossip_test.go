@@ -30,6 +30,7 @@ type cluster struct {
 	net   *network
 	mu    sync.Mutex
 	seeds []Seed
+	lists int // calls of Config.Seeds
 }
 
 // member is a running Gossip with the events that it has reported.
@@ -68,6 +69,7 @@ func (c *cluster) start(id string, number byte, edit func(*Config)) *member {
 		Seeds: func(context.Context) ([]Seed, error) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
+			c.lists++
 			return slices.Clone(c.seeds), nil
 		},
 		Events: func(e Event) {

@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 )
 
 // network connects members in memory. A partitioned pair behaves like an unplugged cable: connections fail
@@ -19,6 +20,7 @@ type network struct {
 	listeners map[string]*memoryListener
 	cut       map[[2]string]bool
 	conns     map[*memoryConn]struct{}
+	dials     atomic.Int64
 }
 
 func newNetwork() *network {
@@ -48,6 +50,7 @@ func (n *network) separate(a, b string, cut bool) {
 
 func (n *network) dialer(from string) func(context.Context, string, string) (net.Conn, error) {
 	return func(ctx context.Context, addr, node string) (net.Conn, error) {
+		n.dials.Add(1)
 		n.mu.Lock()
 		l := n.listeners[addr]
 		cut := l != nil && n.cut[[2]string{from, l.node}]
