@@ -324,7 +324,7 @@
 // contributes k devices. It is NIC/g if the plan has several pipelines, because they use the NIC at the same time.
 //
 // Nodes are not split with pins, with a manual allocation, in islands, or if neither groups nor several pipelines
-// are allowed. They are also not split for a queue if that would give more than 128 nodes.
+// are allowed. At most 1024 devices become nodes, or 128 for a queue. The other nodes stay whole.
 //
 // # Members with remote donors
 //

@@ -3,43 +3,46 @@
 
 package placement
 
-import "slices"
+import (
+	"cmp"
+	"maps"
+	"slices"
+)
 
 // The search treats a node as one host, whose devices form one stage or several consecutive stages. Devices of
 // one node can also form a sequence-parallel group or run separate pipelines. To find those plans, the search
 // runs again with each device as a node of its own that has a share of the machine's resources.
 
-// mostCards bounds how many places that may make, and mostQueued of pipelines for a queue: there, every one is searched.
-const mostCards, mostQueued = 1024, 128
+// maxSplitDevices is the number of devices that may become nodes of their own. A queue has a lower limit,
+// because each of its nodes is searched as a pipeline. The nodes of further devices stay whole.
+const maxSplitDevices, maxQueueSplitDevices = 1024, 128
 
-// perDevice returns the problem with every device as a node of its own, or false if that cannot help. barred
-// has the exclusion reason of each of its sorted nodes.
-func (p Problem) perDevice(nodes []Node, barred []Reason) (Problem, bool) {
+// perDevice returns the problem with devices as nodes of their own, or false if that cannot help.
+func (f *searchSpace) perDevice(p Problem) (Problem, bool) {
 	c := p.Constraints
 	several := p.Objective.kind() != ObjectiveLatency && c.MaxPipelines != 1
 	if !(c.allowsSeqParallel() || several) || c.requiresTensorParallel() || c.Allocation != nil || len(c.Pins) > 0 {
 		return p, false
 	}
-	out, taken, places := p, false, map[NodeID][]NodeID{}
+	split := f.chooseSplitNodes()
+	if len(split) == 0 {
+		return p, false
+	}
+	out, places := p, map[NodeID][]NodeID{}
 	out.Nodes, out.Constraints.Exclude = nil, nil // who is excluded is rejected
-	for i, n := range nodes {
-		n.Rejected = barred[i]
-		if barred[i].Kind == ReasonMemory {
+	for i, n := range f.nodes {
+		if n.Rejected = f.barred[i]; n.Rejected.Kind == ReasonMemory {
 			n.Rejected = Reason{}
 		}
-		devices := n.computing(p.Model)
-		if !n.Cards || n.Rejected.Kind != "" || len(devices) < 2 {
+		if !split[i] {
 			out.Nodes, places[n.ID] = append(out.Nodes, n), []NodeID{n.ID}
 			continue
 		}
-		taken = true
+		devices := n.computing(p.Model)
 		for _, d := range devices {
 			one := n.deviceAsNode(d, len(devices))
 			out.Nodes, places[n.ID] = append(out.Nodes, one), append(places[n.ID], one.ID)
 		}
-	}
-	if !taken || len(out.Nodes) > mostCards || len(out.Nodes) > mostQueued && p.Objective.kind() == ObjectiveThroughput {
-		return p, false
 	}
 	out.Links, out.Groups = nil, nil
 	for _, l := range p.Links {
@@ -62,6 +65,43 @@ func (p Problem) perDevice(nodes []Node, barred []Reason) (Problem, bool) {
 		out.Groups = append(out.Groups, g)
 	}
 	return out, true
+}
+
+// chooseSplitNodes returns the indices of the nodes whose devices become nodes of their own. If they have too many
+// devices, it takes one node of each kind in turn, so that many equal nodes never displace a different one.
+// Within a turn, the nodes with the highest total speed come first.
+func (f *searchSpace) chooseSplitNodes() map[int]bool {
+	type rank struct {
+		turn, devices int
+		speed         float64 // mean blocks per second of all devices
+	}
+	ranks, turns := map[int]rank{}, map[string]int{}
+	for i := range f.nodes {
+		devices := f.nodes[i].computing(f.model)
+		if reason := f.barred[i].Kind; !f.nodes[i].Cards || reason != "" && reason != ReasonMemory || len(devices) < 2 {
+			continue
+		}
+		kind := f.equivalenceKey(i)
+		r := rank{turn: turns[kind], devices: len(devices)}
+		for _, d := range devices {
+			rate, _ := d.rate(f.model.ComputeDType, f.model.Tokens)
+			r.speed += 1 / f.mean(d, rate).compute
+		}
+		ranks[i] = r
+		turns[kind]++
+	}
+	left, split := maxSplitDevices, map[int]bool{}
+	if f.problem.Objective.kind() == ObjectiveThroughput {
+		left = maxQueueSplitDevices
+	}
+	for _, i := range slices.SortedFunc(maps.Keys(ranks), func(a, b int) int {
+		return cmp.Or(cmp.Compare(ranks[a].turn, ranks[b].turn), cmp.Compare(ranks[b].speed, ranks[a].speed), cmp.Compare(a, b))
+	}) {
+		if ranks[i].devices <= left {
+			split[i], left = true, left-ranks[i].devices
+		}
+	}
+	return split
 }
 
 // deviceAsNode returns one of a node's g devices as a node of its own.

@@ -49,7 +49,7 @@ type solver struct {
 
 func newSolver(p Problem) *solver {
 	s := newWhole(p)
-	if apart, ok := p.perDevice(s.nodes, s.space.barred); ok {
+	if apart, ok := s.space.perDevice(p); ok {
 		s.perDevice = newWhole(apart)
 	}
 	return s

@@ -64,7 +64,7 @@ func (f *searchSpace) memberKinds() [][]int {
 }
 
 // findGroups lists the candidate groups. With few kinds of nodes it lists every composition. With many, it
-// lists the groups of one kind and those of the fastest nodes.
+// lists those within each pool of [searchSpace.listKindPools].
 func (f *searchSpace) findGroups() groupCandidates {
 	out, forced := groupCandidates{exhaustive: true}, f.problem.Constraints.Split == SplitTokens
 	if !f.model.divisible() {
@@ -76,9 +76,13 @@ func (f *searchSpace) findGroups() groupCandidates {
 	if limit := f.problem.Constraints.MaxNodes; limit > 0 {
 		most = min(most, limit)
 	}
-	var choose func(of []int)
-	choose = func(of []int) {
-		if len(of) >= leastTeam {
+	tried := map[[maxGroupSize + 1]int]bool{} // by size and kinds
+	var choose func(of, pool []int)
+	choose = func(of, pool []int) {
+		key := [maxGroupSize + 1]int{len(of)}
+		copy(key[1:], of)
+		if len(of) >= leastTeam && !tried[key] {
+			tried[key] = true
 			if t := f.cachedGroup(out.nodes(of, nil)); t != nil && t.worthy() && (forced || !f.leaderSuffices(t)) {
 				t.of = slices.Clone(of)
 				out.groups = append(out.groups, t)
@@ -87,22 +91,53 @@ func (f *searchSpace) findGroups() groupCandidates {
 		if len(of) == most {
 			return
 		}
-		from, to := 0, len(out.kinds)
-		if len(of) > 0 {
-			from = of[len(of)-1]
-			if to = min(to, fewKinds); of[0] == from {
-				to = max(to, from+1)
-			}
-		}
-		for k := from; k < to; k++ {
+		for at, k := range pool {
 			if next := append(slices.Clone(of), k); out.nodes(next, nil) != nil {
-				choose(next)
+				choose(next, pool[at:])
 			}
 		}
 	}
-	choose(nil)
+	for _, pool := range f.listKindPools(out.kinds) {
+		choose(nil, pool)
+	}
 	slices.SortStableFunc(out.groups, func(a, b *seqGroup) int { return cmp.Compare(a.seconds, b.seconds) })
 	return out
+}
+
+// listKindPools returns the sets of kinds that may form groups, as sorted indices. With many kinds, these are the
+// fastest kinds, the fastest ones including their exchange, and the fastest ones of each machine. Further fast nodes
+// on slow links therefore displace no group that has a fast link.
+func (f *searchSpace) listKindPools(kinds [][]int) [][]int {
+	all := make([]int, len(kinds))
+	for k := range all {
+		all[k] = k
+	}
+	if len(kinds) <= fewKinds {
+		return [][]int{all}
+	}
+	seconds, exchanged := make([]float64, len(kinds)), f.model.meanTraffic().kv
+	var machines [][]int
+	index := map[NodeID]int{}
+	for k, kind := range kinds {
+		n := &f.nodes[kind[0]]
+		seconds[k] = math.Inf(1)
+		if d, rate := f.memberDevice(kind[0], 1); d != nil {
+			seconds[k] = f.mean(d, rate).compute + exchanged/n.Link.BytesPerSecond
+		}
+		at, ok := index[n.machine()]
+		if !ok {
+			at = len(machines)
+			index[n.machine()], machines = at, append(machines, nil)
+		}
+		if len(machines[at]) == maxGroupSize { // it can still form a group with nodes of its own kind
+			machines = append(machines, []int{k})
+			continue
+		}
+		machines[at] = append(machines[at], k)
+	}
+	connected := slices.SortedStableFunc(slices.Values(all), func(a, b int) int { return cmp.Compare(seconds[a], seconds[b]) })[:fewKinds]
+	slices.Sort(connected)
+	return slices.Concat([][]int{all[:fewKinds]}, machines, [][]int{connected})
 }
 
 // leaderSuffices reports whether a group's leader is as fast without the other members.
