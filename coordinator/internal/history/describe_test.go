@@ -4,6 +4,7 @@
 package history
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -28,5 +29,26 @@ func TestAdviceFollowsTheCause(t *testing.T) {
 		if len(entries) != len(events) || !strings.Contains(entries[0].Cause+entries[0].Fix, want) {
 			t.Errorf("want %q in the newest of %d entries: %+v", want, len(events), entries)
 		}
+	}
+}
+
+func TestDifferentObjectsAreNotFolded(t *testing.T) {
+	var events []event.Event
+	for i := range 2 * foldAfter {
+		events = append(events, event.PromptQueued{Prompt: fmt.Sprint("p", i)})
+	}
+	for range foldAfter {
+		events = append(events, TokenChanged{Role: "agent"})
+	}
+	events = append(events, TokenChanged{Role: "agent", Revoked: true}, TokenChanged{Role: "coordinator"})
+	if entries := logOf(t, events...).Entries(); len(entries) != len(events) {
+		t.Errorf("%d events have %d entries:\n%s", len(events), len(entries), strings.Join(summarise(entries), "\n"))
+	}
+}
+
+func TestCauseHasNoRPCPrefix(t *testing.T) {
+	failed := event.ForwardDone{Deployment: "flux", Outcome: event.OutcomeFailed, Why: "rpc error: code = NotFound desc = there is no deployment flux"}
+	if got, want := logOf(t, failed).Entries()[0].Cause, "There is no deployment flux."; got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

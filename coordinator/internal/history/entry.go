@@ -6,6 +6,7 @@ package history
 import (
 	"fmt"
 	"log/slog"
+	"regexp"
 	"strings"
 	"time"
 
@@ -121,6 +122,20 @@ func sentence(reason string) string {
 		return ""
 	}
 	return strings.TrimSuffix(capitalise(reason), ".") + "."
+}
+
+var rpcPrefix = regexp.MustCompile(`[Rr]pc error: code = \w+ desc = `)
+
+// withoutRPCPrefix removes the text that gRPC puts before an error's message. An entry's events keep it.
+func withoutRPCPrefix(text string) string {
+	first := rpcPrefix.FindStringIndex(text)
+	if first == nil {
+		return text
+	}
+	if text = rpcPrefix.ReplaceAllString(text, ""); first[0] == 0 {
+		return errorSentence(text)
+	}
+	return text
 }
 
 // errorSentence is sentence for a reason that never begins with a name.

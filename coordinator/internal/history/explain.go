@@ -68,6 +68,7 @@ func explain(records []*record) []Entry {
 	entries := make([]Entry, len(x.entries))
 	for i, e := range x.entries {
 		entries[i] = *e
+		entries[i].Title, entries[i].Cause = withoutRPCPrefix(e.Title), withoutRPCPrefix(e.Cause)
 		entries[i].isJoined = e.Category == Machine && slices.ContainsFunc(failovers[e.Machine], func(at time.Time) bool { return at.Sub(e.Time).Abs() < time.Minute })
 	}
 	slices.SortFunc(entries, func(a, b Entry) int { return cmp.Compare(b.ID, a.ID) })

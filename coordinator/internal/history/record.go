@@ -53,6 +53,10 @@ type facts struct {
 	Coordinator     string           `json:"coordinator"`
 	Leads           bool             `json:"leads"`
 	Client          string           `json:"client"`
+	Prompt          string           `json:"prompt"`
+	Role            string           `json:"role"`
+	Revoked         bool             `json:"revoked"`
+	Resumed         bool             `json:"resumed"`
 	Change          event.NodeChange `json:"change"`
 	Cause           event.Cause      `json:"cause"`
 	Trigger         event.Cause      `json:"trigger"`
@@ -136,10 +140,11 @@ func (r *record) class() string {
 	return class
 }
 
-// subject is equal for events that may be folded.
+// subject is equal for events that may be folded: those that report the same change of the same object.
 func (r *record) subject() string {
 	f := &r.facts
-	return strings.Join([]string{r.class(), r.Source, r.Incarnation, f.Deployment, f.Node, f.Peer, f.Device, f.Model, f.Worker, f.Client, string(f.Outcome)}, "\x00")
+	subject := strings.Join([]string{r.class(), r.Source, r.Incarnation, f.Deployment, f.Node, f.Peer, f.Device, f.Model, f.Worker, f.Client, string(f.Outcome)}, "\x00")
+	return fmt.Sprintf("%s %q %q %t %t %t", subject, f.Prompt, f.Role, f.Revoked, f.Resumed, f.Leads)
 }
 
 // recordID returns an id that sorts by time.
