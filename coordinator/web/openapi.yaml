@@ -2571,6 +2571,7 @@ components:
       properties:
         total_bytes: {type: integer}
         free_bytes: {type: integer}
+        allocatable_bytes: {type: integer, description: the part that plans may use}
         owners: {type: array, items: {$ref: "#/components/schemas/MemoryOwner"}}
     MemoryOwner:
       type: object

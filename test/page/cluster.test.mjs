@@ -62,6 +62,27 @@ test("cordons and uncordons a machine by keyboard", async () => {
   await page.getByText("Both machines are ready.").waitFor();
 });
 
+test("a drain that cannot finish gives the reason", async () => {
+  await confirm("Drain");
+  await row("den").getByText("The drain cannot finish, because demo stays on den.").waitFor();
+  await row("den").getByText("it is pinned there").waitFor();
+  assert.deepEqual(await audit(page, "cluster-drain"), []);
+  await confirm("Uncordon");
+  await row("den").getByText("The drain cannot finish").waitFor({ state: "detached" });
+});
+
+test("shows the allocatable memory of `distorch nodes`", async () => {
+  const [, allocatable, total] = /^den .* (\d+) MiB of (\d+) MiB/m.exec(await cluster.command("nodes"));
+  await row("den").getByText(`free of ${total} MiB · ${allocatable} MiB allocatable`).waitFor();
+});
+
+test("a session that only watches has disabled buttons", async (t) => {
+  const watcher = await signIn(browser, cluster, { args: ["--scopes", "watch", "--view", "?machine=den"] });
+  t.after(() => watcher.context().close());
+  await watcher.locator('[data-connection="live"]').waitFor();
+  assert.ok(await watcher.getByRole("button", { name: "Cordon", exact: true }).isDisabled());
+});
+
 slowTest("checks a machine, and forgets it when it is missing", async () => {
   await cluster.command("undeploy", "demo");
   await row("den").getByText("No model is loaded").waitFor();

@@ -10,6 +10,8 @@ import { Cluster } from "./harness/cluster.mjs";
 import { slowTest } from "./harness/selection.mjs";
 
 let browser, cluster, page;
+/** The commands that the empty view Quality offers for the demo model. */
+const offered = [];
 
 before(async () => {
   [browser, cluster] = await Promise.all([launch(), Cluster.start({ machines: 2 })]);
@@ -28,6 +30,7 @@ test("Quality shows its commands, and then a checked run without a reload", asyn
   await show(page, "#/quality");
   await text(/distorch run demo .* --check-every/).waitFor();
   assert.deepEqual(await audit(page, "quality-empty"), []);
+  offered.push(...(await page.locator(".command code", { hasText: "distorch run" }).allTextContents()));
   await cluster.run("demo", "--steps", "6", "--check-every", "2", "--save-steps", "first");
   await text(/demo is bit-identical to .* in all 3 compared steps/).waitFor();
   await settle(page);
@@ -60,6 +63,14 @@ test("Quality shows both renderings, and whether a difference between images is 
   await page.locator(".quality-previews").waitFor({ state: "detached" });
   await text("Worst region").waitFor();
   assert.equal(await page.locator(".quality-chart").count(), 0);
+});
+
+test("the commands that Quality offers run on the demo model", async () => {
+  assert.equal(offered.length, 2);
+  for (const command of offered) {
+    const [, ...args] = command.match(/"[^"]*"|\S+/g).map((word) => word.replaceAll('"', ""));
+    await cluster.command(...args, "--steps", "5");
+  }
 });
 
 test("History follows a failover, and keeps its filter in the address", async () => {

@@ -7,7 +7,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
-import { audit, launch, press, settle, show, signIn } from "./harness/browser.mjs";
+import { audit, copyWith, launch, openPage, press, settle, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
 import { button, chooseFile, demoCheckpoint, enter, field, figures, twoPCs } from "./harness/planner.mjs";
 import { slowTest } from "./harness/selection.mjs";
@@ -42,6 +42,44 @@ test("it starts from a deployment of this cluster, and tries another machine", a
 
   await Promise.all([answered(2), page.goBack()]);
   await field(page, "GPU 1 of pc-3").waitFor({ state: "detached" });
+});
+
+test("an exact deployment does not change the precision of the verdict", async () => {
+  await show(page, "#/planner");
+  assert.equal(await field(page, "Precision").inputValue(), "comfyui");
+});
+
+test("another model keeps the request, and the form accepts the sizes that the model does", async () => {
+  await show(page, `${twoPCs}&width=640&height=480&frames=17`);
+  await field(page, "Model").selectOption("model:flux1-dev");
+  await settle(page);
+  assert.match(page.url(), /&model=flux1-dev&width=640&height=480&steps=4&negative=no$/);
+  await enter(page, "Width", "8192");
+  assert.equal(await page.getByRole("alert").count(), 0);
+  await enter(page, "Width", "8208");
+  assert.match(await page.getByRole("alert").innerText(), /from 16 to 8192/);
+  await enter(page, "Width", "640");
+});
+
+test("a copied question survives its reader's sign-in", async (t) => {
+  await show(page, twoPCs);
+  const command = await copyWith(page, button(page, "Copy as a command"));
+  const [, view] = /^distorch open --view "(planner\?[^"]+)"$/.exec(command);
+  const reader = await signIn(browser, cluster, { args: ["--view", view] });
+  t.after(() => reader.context().close());
+  await field(reader, "GPU 1 of attic").waitFor();
+  assert.equal(await field(reader, "Steps").inputValue(), "4");
+
+  // A tab without a session offers that command too, and keeps its view for a plain link.
+  const link = await cluster.link();
+  const tab = await openPage(browser, link.split("#")[0] + twoPCs);
+  t.after(() => tab.context().close());
+  assert.equal(await tab.locator(".command code").textContent(), command);
+  await show(tab, `#/history?machine=${encodeURIComponent('"$(id)`id`!1')}`);
+  assert.match(await tab.locator(".command code").textContent(), /^distorch open --view "[\w?=%]+"$/);
+  await show(tab, twoPCs);
+  await tab.goto(link);
+  await field(tab, "GPU 1 of attic").waitFor();
 });
 
 test("it preselects the machine from which a ComfyUI has connected", async (t) => {

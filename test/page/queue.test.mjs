@@ -189,6 +189,28 @@ test("each fault that blocks a prompt is marked", async (t) => {
   );
 });
 
+test("the dialog that cancels a prompt stays when the prompt starts", async (t) => {
+  const coordinator = await ScriptedCoordinator.start();
+  t.after(() => coordinator.stop());
+  const queue = { available: true, headline: "", paused: false, waiting: 1, running: 0, troubles: [], shares: [] };
+  coordinator.objects = {
+    queue: { queue },
+    worker: { den: { name: "den", state: "idle" } },
+    prompt: { p1: { id: "p1", state: "waiting" } },
+  };
+  const page = await openPage(browser, coordinator.link("/queue"));
+  t.after(() => page.context().close());
+  await press(page, page.getByRole("button", { name: "Cancel prompt p1" }));
+  const worker = { den: { name: "den", state: "running", prompt: { id: "p1", state: "running" } } };
+  coordinator.change({ queue: { queue: { ...queue, waiting: 0, running: 1 } }, worker }, { prompt: ["p1"] });
+  await page.locator(".queue-running").waitFor();
+  await page.getByRole("dialog").getByRole("button", { name: "Cancel prompt" }).click();
+  await until("the request", () => coordinator.counts["POST v1/prompts/p1/cancel"] === 1);
+
+  await show(page, "#/history");
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+});
+
 test("large, troubled and unavailable queues are readable", async (t) => {
   const coordinator = await ScriptedCoordinator.start();
   t.after(() => coordinator.stop());

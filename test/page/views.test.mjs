@@ -86,4 +86,6 @@ test("an open page follows a killed agent and a restarted coordinator", async (t
   await waitForText(page, /2 of 3 machines/);
   await show(page, addresses.history);
   await waitForText(page, /attic/); // recorded before the restart
+  await show(page, addresses.deployment);
+  await waitForText(page, /No run since the coordinator started/);
 });

@@ -111,6 +111,9 @@ func newMachine(in Input, r *pb.NodeRecord, tenants []tenant) Machine {
 	m.NIC, m.RAM = networkRate(in.State, id), ramMemory(r, tenants, sample)
 	for _, d := range r.GetDevices() {
 		m.Devices = append(m.Devices, newDevice(d, tenants, sample))
+		if isCPU(d) {
+			m.RAM.Allocatable = d.GetMemoryAllocatableBytes()
+		}
 	}
 	for _, d := range r.GetLost() {
 		m.UnusedGPUs = append(m.UnusedGPUs, UnusedGPU{d.GetName(), d.GetReason()})
@@ -152,6 +155,7 @@ func newDevice(d *pb.Device, tenants []tenant, sample Sample) Device {
 	v := Device{Name: d.GetName(), Model: modelName(d), Kind: cmp.Or(d.GetKind(), "cpu"), Simulated: d.GetSimulated(), InRAM: isInRAM(d), Deployments: []string{}}
 	if !v.InRAM {
 		v.Memory = gpuMemory(d, tenants, sample)
+		v.Memory.Allocatable = d.GetMemoryAllocatableBytes()
 	}
 	for _, r := range d.GetRates() {
 		v.FLOPS = max(v.FLOPS, r.GetLinearFlopsPerSecond())

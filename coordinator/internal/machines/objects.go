@@ -108,6 +108,8 @@ type Memory struct {
 	Total  uint64  `json:"total_bytes"`
 	Free   uint64  `json:"free_bytes"`
 	Owners []Owner `json:"owners"`
+	// Allocatable is the part that plans may use, as `distorch nodes` shows it. It is 0 for RAM that no CPU device uses.
+	Allocatable uint64 `json:"allocatable_bytes,omitempty"`
 }
 
 // Owner is a part of a Memory. A deployment owns the larger of its planned and its used memory, as

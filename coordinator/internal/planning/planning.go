@@ -22,7 +22,6 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner"
@@ -218,10 +217,11 @@ func (s *Service) listDeployments(ctx context.Context, name string) ([]*pb.Deplo
 	return nil, status.Errorf(codes.NotFound, "there is no deployment %.80q; `distorch deployments` lists the names", name)
 }
 
-// setRequest gives a question the model and the request of a deployment.
+// setRequest gives a question the model and the request of a deployment. An exact deployment has no precision in its
+// spec. The question then has that of a new loader, as the verdict of `distorch plan` does.
 func setRequest(q *advisor.Question, spec *pb.DeploymentSpec) {
 	dims := spec.GetWorkload().GetDims()
-	q.ClusterModel, q.Format, q.Precision = spec.GetModel(), spec.GetStorage(), cmp.Or(spec.GetPrecision(), string(kernels.Exact))
+	q.ClusterModel, q.Format, q.Precision = spec.GetModel(), spec.GetStorage(), spec.GetPrecision()
 	q.Width, q.Height, q.Frames, q.TextTokens = dims["width"], dims["height"], dims["frames"], dims["text_tokens"]
 	if kind := placement.ObjectiveKind(spec.GetObjective()); kind == placement.ObjectivePair || kind == placement.ObjectiveLatency {
 		q.Guidance = new(kind == placement.ObjectivePair)

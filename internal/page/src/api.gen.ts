@@ -805,6 +805,8 @@ export type Member = (Seat) & ({
 
 /** The owners' bytes and free_bytes add up to total_bytes, which is the memory that the agent manages. */
 export type Memory = {
+  /** the part that plans may use */
+  allocatable_bytes?: number;
   free_bytes: number;
   owners: Array<MemoryOwner>;
   total_bytes: number;

@@ -71,15 +71,27 @@ distorch open --phone`,
 	flags.BoolVar(&c.phone, "phone", false, "print a watch-only link to page.listen as a QR code, and exit")
 	flags.StringVar(&c.connectionFile, "connection-file", "", "`file` with a connection line to use instead of the operator's identity; - reads standard input")
 	flags.BoolVar(&c.isPipe, "pipe", false, "for the node pack: start no browser, and end when standard input closes")
-	help.Advanced(flags, "scopes", "url", "pipe")
+	view := flags.String("view", "", "open this `view`: the part of a dashboard's address after #/, such as history")
+	help.Advanced(flags, "scopes", "url", "pipe", "view")
 	if err := cmd.RegisterFlagCompletionFunc("scopes", cobra.FixedCompletions(linkScopes(), cobra.ShellCompDirectiveNoFileComp)); err != nil {
 		panic(err) // the flag exists and has no other completion
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		c.options.Format = *format
+		c.options.Format, c.options.View = *format, parseView(*view)
 		return c.run(cmd)
 	}
 	return []*cobra.Command{cmd}
+}
+
+// parseView returns the value of Options.View for a view, or for a whole address of the dashboard.
+func parseView(text string) string {
+	if _, fragment, found := strings.Cut(text, "#"); found {
+		text = fragment
+	}
+	if text = strings.TrimPrefix(text, "/"); text == "" {
+		return ""
+	}
+	return "/" + text
 }
 
 func (c *openCommand) run(cmd *cobra.Command) error {
@@ -108,7 +120,7 @@ func (c *openCommand) run(cmd *cobra.Command) error {
 	if err != nil {
 		return cmdutil.UsageError(err)
 	}
-	link := newLink(base, code)
+	link := newLink(base, code, c.options.View)
 	if err := link.print(c.Env, c.options.Format); err != nil || !c.phone || c.options.Format != output.Table {
 		return err
 	}

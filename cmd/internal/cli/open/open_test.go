@@ -186,3 +186,13 @@ func TestPipeEndsWithItsInput(t *testing.T) {
 		t.Errorf("it printed %q and returned %v", stdout.String(), err)
 	}
 }
+
+func TestLinkOpensTheView(t *testing.T) {
+	for view, want := range map[string]string{
+		"": "", "planner?v=1": "/planner?v=1", "/history": "/history", "http://127.0.0.1:4711/#/planner?v=1": "/planner?v=1",
+	} {
+		if got := newLink("https://a.example", &pb.CreateLinkResponse{Code: "code"}, parseView(view)).Link; got != "https://a.example/#code"+want {
+			t.Errorf("--view %q gives %s", view, got)
+		}
+	}
+}

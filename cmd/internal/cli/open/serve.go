@@ -37,9 +37,9 @@ type linkView struct {
 	Expires time.Time `json:"expires"`
 }
 
-func newLink(base string, code *pb.CreateLinkResponse) linkView {
+func newLink(base string, code *pb.CreateLinkResponse, view string) linkView {
 	base = strings.TrimSuffix(base, "/") + "/" // the page's paths are relative to it
-	return linkView{Link: base + "#" + code.Code, URL: base, Scopes: code.Scopes, Expires: time.Unix(code.ExpiresUnix, 0).UTC()}
+	return linkView{Link: base + "#" + code.Code + view, URL: base, Scopes: code.Scopes, Expires: time.Unix(code.ExpiresUnix, 0).UTC()}
 }
 
 func (v linkView) print(env *cmdutil.Env, format output.Format) error {
@@ -69,8 +69,7 @@ func Serve(ctx context.Context, env *cmdutil.Env, cluster *Cluster, options Opti
 		if err != nil {
 			return linkView{}, err
 		}
-		link := newLink("http://"+ln.Addr().String(), code)
-		link.Link += options.View
+		link := newLink("http://"+ln.Addr().String(), code, options.View)
 		return link, link.print(env, options.Format)
 	}
 	link, err := printLink()

@@ -10,7 +10,7 @@ import { connection } from "../state/live";
 import { session } from "../state/session";
 import { pendingSignIn } from "../state/signin";
 import { connectionProblem } from "../state/watch";
-import { Empty, Failure, Loading, PageHead, Permissions } from "../ui";
+import { ActionDialog, Empty, Failure, Loading, PageHead, Permissions } from "../ui";
 import { routes } from "../views/routes";
 import { Header, StaleBanner } from "./Header";
 import { SignIn } from "./SignIn";
@@ -44,6 +44,7 @@ function Main() {
     <main ref={main} id="main" tabIndex={-1}>
       {connection.value === "stale" && <StaleBanner />}
       <ErrorBoundary key={path}>{connection.value === "connecting" ? <Connecting /> : <CurrentView />}</ErrorBoundary>
+      <ActionDialog key={`dialog ${path}`} />
     </main>
   );
 }

@@ -2,6 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import { address } from "../router";
+import { isLoopback, openCommand } from "../state/openCommand";
 import { type SignedOutReason, signedOutReason } from "../state/session";
 import { lastSessionName, pendingSignIn, signIn } from "../state/signin";
 import { Brand, Card, Command, Failure, Loading, PageHead } from "../ui";
@@ -42,8 +43,6 @@ function Pending({ code, error }: { code: string; error?: unknown }) {
 function Instructions() {
   const reason = signedOutReason.value;
   const [title, answer] = SCREENS[reason === "no_link" && !address.value ? "damaged_link" : reason];
-  const isLoopback = ["127.0.0.1", "localhost", "[::1]"].includes(location.hostname);
-  const base = location.origin + location.pathname.replace(/\/[^/]*$/, "");
   return (
     <>
       <PageHead title={title} answer={answer} />
@@ -54,7 +53,7 @@ function Instructions() {
         </>
       )}
       <p>For a new link, run this on the coordinator's machine:</p>
-      <Command command={isLoopback ? "distorch open" : `distorch open --url ${base}`} />
+      <Command command={openCommand(address.value)} />
       {isLoopback && (
         <small>
           Add <code>--print</code> to get the link without starting a browser.

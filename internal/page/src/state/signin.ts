@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import { signal } from "@preact/signals";
-import { readAddress, replaceAddress } from "../router";
+import { address, href, readAddress, replaceAddress } from "../router";
 import { ApiError, request } from "./api";
 import { endSession, type Session, session, setSession, signedOutReason } from "./session";
 
@@ -14,14 +14,18 @@ export const lastSessionName = signal<string | undefined>(undefined);
 
 const TIMEOUT_MS = 15_000;
 
-/** Follows the address bar. A one-time code is removed from it at once, and exchanged for a session. */
+/**
+ * Follows the address bar. A one-time code is removed from it at once, and exchanged for a session.
+ * A link without a view keeps the one that this tab was opened for.
+ */
 export function followAddress(): void {
-  const [, code, view = "/"] = /^#([0-9a-f]{32})(\/.*)?$/is.exec(location.hash) ?? [];
+  const [, code, view] = /^#([0-9a-f]{32})(\/.*)?$/is.exec(location.hash) ?? [];
   if (!code) {
     readAddress();
     return;
   }
-  replaceAddress(`#${view}`);
+  const previous = address.peek();
+  replaceAddress(view ? `#${view}` : href(previous?.path ?? [], previous?.query));
   void signIn(code.toLowerCase());
 }
 

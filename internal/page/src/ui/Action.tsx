@@ -1,6 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
+import { signal } from "@preact/signals";
 import { type ComponentChildren, createContext } from "preact";
 import { useContext, useId, useLayoutEffect, useRef, useState } from "preact/hooks";
 import type { Scope } from "../api.gen";
@@ -28,32 +29,45 @@ interface ActionProps {
   children?: ComponentChildren;
 }
 
+/** The action to confirm. It has the props of the click, so that a live update cannot change what the user confirms. */
+const openedAction = signal<ActionProps | undefined>(undefined);
+
+function closeAction() {
+  openedAction.value = undefined;
+}
+
 /**
- * A button that changes the cluster after a confirmation. It is disabled while the data is stale.
- * Without the scope, the dialog only shows the command.
+ * A button that changes the cluster after a confirmation in ActionDialog. It is disabled while the data is stale.
+ * Without the scope it is marked as disabled too, but its dialog still shows the command and how to get the scope.
  */
 export function Action(props: ActionProps) {
-  const { isLive } = useContext(Permissions);
-  // The dialog keeps the props of the click, so that a live update cannot change what the user confirms.
-  const [opened, setOpened] = useState<ActionProps>();
+  const { isLive, scopes } = useContext(Permissions);
+  const hasScope = scopes.includes(props.scope);
   return (
-    <>
-      <button
-        type="button"
-        class={`${props.primary ? "primary" : ""} ${props.small ? "small" : ""}`}
-        aria-label={props.ariaLabel && visible(props.ariaLabel)}
-        aria-haspopup="dialog"
-        aria-disabled={!isLive}
-        onClick={() => isLive && setOpened(props)}
-      >
-        {props.label}
-      </button>
-      {opened && <Confirmation action={opened} onClose={() => setOpened(undefined)} />}
-    </>
+    <button
+      type="button"
+      class={`${props.primary ? "primary" : ""} ${props.small ? "small" : ""}`}
+      title={hasScope ? undefined : `This session lacks the scope ${props.scope}.`}
+      aria-label={props.ariaLabel && visible(props.ariaLabel)}
+      aria-haspopup="dialog"
+      aria-disabled={!isLive || !hasScope}
+      onClick={() => {
+        if (isLive) openedAction.value = props;
+      }}
+    >
+      {props.label}
+    </button>
   );
 }
 
-/** Opens a modal dialog on mount. If its opener is removed with it, the focus moves to the view. */
+/** Shows the dialog of the opened action. It outlives the action's button, which a live update may remove. */
+export function ActionDialog() {
+  useLayoutEffect(() => closeAction, []);
+  const action = openedAction.value;
+  return action ? <Confirmation action={action} onClose={closeAction} /> : null;
+}
+
+/** Opens a modal dialog on mount. If its opener is gone when it closes, the focus moves to the view. */
 function useModal() {
   const dialog = useRef<HTMLDialogElement>(null);
   useLayoutEffect(() => {

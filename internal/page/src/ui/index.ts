@@ -6,7 +6,7 @@ import "./tokens.css";
 import "./base.css";
 import "./components.css";
 
-export { Action, Permissions } from "./Action";
+export { Action, ActionDialog, Permissions } from "./Action";
 export { Command } from "./Command";
 export { ownerColour } from "./colours";
 export { Legend, Stat, Status } from "./figures";

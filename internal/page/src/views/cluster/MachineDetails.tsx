@@ -1,12 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-import { useEffect, useRef } from "preact/hooks";
-import type { Machine, MachineDevice } from "../../api.gen";
+import { useEffect, useRef, useState } from "preact/hooks";
+import type { Cordoned, Machine, MachineDevice } from "../../api.gen";
 import { percent } from "../../format";
 import { replaceQuery } from "../../router";
 import { request } from "../../state/api";
-import { Action, Name, visible } from "../../ui";
+import { Action, Name, Troubles, visible } from "../../ui";
+import { labelOf } from "../deployment/common";
 import { Doctor } from "./Doctor";
 import { MemoryTable } from "./Memory";
 
@@ -23,6 +24,7 @@ export function MachineDetails({ machine }: { machine: Machine }) {
   useEffect(() => {
     panel.current?.parentElement?.scrollIntoView({ block: "nearest" });
   }, []);
+  const [remaining, setRemaining] = useState<Cordoned["remaining"]>([]);
   const labels = Object.entries(machine.labels ?? {}).map((pair) => pair.join("="));
   const facts: [string, string | undefined][] = [
     ...machine.devices.map((device): [string, string] => [device.name, describeDevice(device)]),
@@ -58,13 +60,28 @@ export function MachineDetails({ machine }: { machine: Machine }) {
         </dl>
       </div>
       <Doctor key={machine.ram ? "registered" : "absent"} machine={machine.name}>
-        <Actions machine={machine} />
+        <Actions machine={machine} onCordoned={(answer) => setRemaining(answer.remaining)} />
       </Doctor>
+      {machine.state === "draining" && <DrainBlockers machine={machine} remaining={remaining} />}
     </div>
   );
 }
 
-function Actions({ machine }: { machine: Machine }) {
+/** Lists the deployments that cannot leave a drained machine, each with the coordinator's reason. */
+function DrainBlockers({ machine, remaining }: { machine: Machine; remaining: Cordoned["remaining"] }) {
+  const blockers = remaining.filter(({ deployment, reason }) => reason && machine.deployments.includes(deployment));
+  return (
+    <Troubles
+      troubles={blockers.map(({ deployment, reason = "" }) => ({
+        level: "warning",
+        what: `The drain cannot finish, because ${labelOf(deployment)} stays on ${machine.name}.`,
+        fix: reason,
+      }))}
+    />
+  );
+}
+
+function Actions({ machine, onCordoned }: { machine: Machine; onCordoned: (answer: Cordoned) => void }) {
   const { name, state } = machine;
   const path = `/v1/machines/${encodeURIComponent(name)}`;
   const action = (label: string, consequence: string) => (
@@ -73,7 +90,7 @@ function Actions({ machine }: { machine: Machine }) {
       label={label}
       title={`${label} ${visible(name)}?`}
       command={`distorch ${label.toLowerCase()} ${name}`}
-      run={() => request("POST", `${path}/${label.toLowerCase()}`)}
+      run={() => request<Cordoned>("POST", `${path}/${label.toLowerCase()}`).then(onCordoned)}
       small
     >
       <p>{consequence}</p>
@@ -100,10 +117,10 @@ function Actions({ machine }: { machine: Machine }) {
       {state === "cordoned" || state === "draining"
         ? action("Uncordon", "The machine can get work again.")
         : action("Cordon", "The machine gets no new work. Models that are loaded on it stay.")}
-      {state !== "draining" &&
+      {(state !== "draining" || machine.deployments.length > 0) &&
         action(
           "Drain",
-          "The machine gets no new work, and its models move to other machines. A model that fits nowhere else stays.",
+          "The machine gets no new work, and its models move to other machines. A model that fits nowhere else stays, and this page shows why.",
         )}
       <small>Cordon keeps new work away. Drain also moves loaded models off.</small>
     </>

@@ -128,6 +128,7 @@ function Usage({ memory, device, largest, isCompact, isRAM }: UsageProps) {
         {device && <Name name={`${device.name} · `} />}
         {memory.free_bytes > 0 ? gib(memory.free_bytes) : "None"} free of {gib(memory.total_bytes)}
         {isRAM && " of RAM"}
+        {memory.allocatable_bytes !== undefined && ` · ${gib(memory.allocatable_bytes)} allocatable`}
         {foreign}
       </small>
     </div>

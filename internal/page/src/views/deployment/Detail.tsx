@@ -186,7 +186,7 @@ function RunFigure({ activity }: { activity: Activity | undefined }) {
   if (activity && (!last || Date.parse(last.ended) < Date.parse(activity.began))) {
     return <Stat label="Last run" value={activity.progress} note={<Name name={activity.label} />} />;
   }
-  if (!last) return <Stat label="Last run" value="None yet" note="Measurements appear with the first step" />;
+  if (!last) return <Stat label="Last run" value="Not measured" note="No run since the coordinator started" />;
   return (
     <Stat
       label="Last run"

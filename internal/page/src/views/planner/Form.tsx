@@ -35,9 +35,23 @@ function findModel({ catalogue, cluster }: Backend, id?: string) {
   return [...catalogue.models, ...(cluster?.models ?? [])].find((model) => model.id === id);
 }
 
-/** Returns the question without its model and without the settings whose defaults depend on the model. */
-export function withoutModel({ live, machines, comfyui, network, precision }: PlannerQuestion): PlannerQuestion {
-  return { live, machines, comfyui, network, precision };
+/**
+ * Returns the question for another model, or for a checkpoint if choice is empty. It keeps the inputs that apply to
+ * that model. An input that was never set takes the model's default.
+ */
+export function withModel(
+  question: PlannerQuestion,
+  backend: Backend,
+  choice: Pick<PlannerQuestion, "model" | "cluster_model">,
+): PlannerQuestion {
+  const { live, machines, comfyui, network, precision, width, height, frames, steps, guidance, sink, window } =
+    question;
+  const model = findModel(backend, choice.model ?? choice.cluster_model);
+  const stream = model?.causal;
+  const kept = { live, machines, comfyui, network, precision, width, height, stream, ...choice };
+  // Frames, steps and guidance have another meaning in a stream.
+  if (Boolean(stream) !== Boolean(question.stream)) return kept;
+  return { ...kept, frames: model?.video ? frames : undefined, steps, guidance, sink, window };
 }
 
 function StartSelect({ backend: { catalogue, cluster }, onChange }: Pick<Props, "backend" | "onChange">) {
@@ -130,10 +144,9 @@ function ModelFields({ state, resolved, backend, files, onChange, onCheckpoint }
   const own = file ? `file:${file}` : question.cluster_model ? `cluster_model:${question.cluster_model}` : undefined;
   const chooseModel = (value: string) => {
     const [, kind = "", id] = /^(\w+):(.*)$/s.exec(value) ?? [];
-    const rest = withoutModel(question);
+    const changed = withModel(question, backend, kind === "file" ? {} : { [kind]: id });
     const format = kind === "model" && !own ? question.format : undefined;
-    const stream = findModel(backend, id)?.causal;
-    onChange(kind === "file" ? { question: rest, file: id } : { question: { ...rest, format, stream, [kind]: id } });
+    onChange({ question: { ...changed, format }, file: kind === "file" ? id : undefined });
   };
   const change = (changed: PlannerQuestion) => onChange({ ...state, question: { ...question, ...changed } });
   const precision = question.precision ?? resolved.precision ?? "";

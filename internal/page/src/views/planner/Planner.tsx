@@ -10,7 +10,7 @@ import { decode, encode, type State } from "./address";
 import { type Part, useAnswers } from "./answers";
 import type { Backend } from "./backend";
 import { Networks, Upgrades } from "./Changes";
-import { Form, withoutModel } from "./Form";
+import { Form, withModel } from "./Form";
 import { Memory, Result } from "./Result";
 import { Section, stateLabel } from "./Section";
 import { frameRate, StreamResult } from "./StreamResult";
@@ -55,7 +55,7 @@ function saveClusterFile(text: string) {
   setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
 }
 
-function Actions({ plan, link }: { plan: Part; link: string }) {
+function Actions({ plan, link, isCommand }: { plan: Part; link: string; isCommand: boolean }) {
   const [copied, setCopied] = useState<string>();
   useEffect(() => {
     if (!copied) return undefined;
@@ -68,7 +68,7 @@ function Actions({ plan, link }: { plan: Part; link: string }) {
       setCopied(link);
     } catch {
       // Pages served over plain HTTP have no clipboard.
-      prompt("Copy this link:", link);
+      prompt("Copy this:", link);
     }
   };
   const text = plan.old ? undefined : plan.answer?.cluster_file;
@@ -78,7 +78,7 @@ function Actions({ plan, link }: { plan: Part; link: string }) {
         Save as a cluster file
       </button>
       <button type="button" class="planner-copy" aria-live="polite" onClick={copy}>
-        {copied === link ? "Copied" : "Copy link"}
+        {copied === link ? "Copied" : isCommand ? "Copy as a command" : "Copy link"}
       </button>
     </>
   );
@@ -127,10 +127,10 @@ function usePlanner(backend: Backend, query: URLSearchParams) {
     checkpoints.set(added.name, added);
     // The address stays the same if it already names this file.
     retry();
-    if (decoded.file !== added.name) change({ question: withoutModel(state.question), file: added.name });
+    if (decoded.file !== added.name) change({ question: withModel(state.question, backend, {}), file: added.name });
   };
   const troubles = addressTroubles(decoded.ignored, checkpoint ? undefined : decoded.file);
-  return { state, parts, troubles, link: new URL(address(state), location.href).href, change, addCheckpoint, retry };
+  return { state, parts, troubles, fragment: address(state), change, addCheckpoint, retry };
 }
 
 interface Props {
@@ -138,11 +138,14 @@ interface Props {
   query: URLSearchParams;
   /** Troubles of the surrounding page, shown before the Planner's own. */
   notices?: Trouble[];
+  /** Returns a command that opens an address such as "#/planner?v=1". It replaces a link that others cannot open. */
+  commandFor?: (fragment: string) => string;
 }
 
 /** Planner is the view of the dashboard and the whole of the hardware guide. Its state is in the address. */
-export function Planner({ backend, query, notices = [] }: Props) {
-  const { state, parts, troubles, link, change, addCheckpoint, retry } = usePlanner(backend, query);
+export function Planner({ backend, query, notices = [], commandFor }: Props) {
+  const { state, parts, troubles, fragment, change, addCheckpoint, retry } = usePlanner(backend, query);
+  const link = commandFor?.(fragment) ?? new URL(fragment, location.href).href;
   const { plan } = parts;
   const { answer } = plan;
   const results = useRef<HTMLDivElement>(null);
@@ -161,7 +164,11 @@ export function Planner({ backend, query, notices = [] }: Props) {
     : (answer?.headline ?? "Computing the forecast…");
   return (
     <div class={`planner stack ${plan.old ? "outdated" : ""}`}>
-      <PageHead title={title} answer={headline} actions={<Actions plan={plan} link={link} />} />
+      <PageHead
+        title={title}
+        answer={headline}
+        actions={<Actions plan={plan} link={link} isCommand={commandFor !== undefined} />}
+      />
       <p class="sr-only" role="status">
         {answer && !plan.old && visible(answer.headline)}
       </p>
@@ -210,7 +217,15 @@ function Answers({ parts: { plan, splits, networks, upgrades }, onNetwork, onTry
       )}
       {answer?.forecast && <Memory plan={plan} forecast={answer.forecast} />}
       {answer?.command && (
-        <Section part={plan} title="The same on the command line" aside="Save the cluster file first">
+        <Section
+          part={plan}
+          title="The same on the command line"
+          aside={
+            answer.question.model
+              ? "Save the cluster file first"
+              : "Save the cluster file beside the model's file, and run it there"
+          }
+        >
           <Command command={answer.command} />
         </Section>
       )}

@@ -17,8 +17,8 @@ export const maxNameLength = 64;
 
 /** The smallest and largest numbers that the form and the address accept. Memory is in GiB, bandwidth in GB/s. */
 export const limits = {
-  width: [16, 16384],
-  height: [16, 16384],
+  width: [16, 8192],
+  height: [16, 8192],
   frames: [1, 4096],
   steps: [1, 10000],
   text_tokens: [1, 65536],

@@ -3,14 +3,17 @@
 
 import { useEffect, useState } from "preact/hooks";
 import type { PlannerAnswer, PlannerCatalogue, PlannerCluster, Trouble } from "../../api.gen";
-import type { ViewProps } from "../../router";
+import { parseAddress, type ViewProps } from "../../router";
 import { request } from "../../state/api";
 import { objects } from "../../state/live";
+import { isLoopback, openCommand } from "../../state/openCommand";
 import { errorMessage, Failure, Loading, PageHead } from "../../ui";
 import type { Ask, Backend } from "./backend";
 import { Planner, title } from "./Planner";
 
 const ask: Ask = (question, signal) => request<PlannerAnswer>("POST", "/v1/what-if", question, signal);
+
+const commandFor = isLoopback ? (fragment: string) => openCommand(parseAddress(fragment)) : undefined;
 
 interface Loaded {
   backend: Backend;
@@ -49,7 +52,8 @@ export default function PlannerView({ query }: ViewProps) {
     return () => controller.abort();
   }, [deployment, machines, attempt]);
 
-  if (loaded) return <Planner backend={loaded.backend} query={query} notices={loaded.notices} />;
+  if (loaded)
+    return <Planner backend={loaded.backend} query={query} notices={loaded.notices} commandFor={commandFor} />;
   return (
     <>
       <PageHead title={title} answer="Try GPUs and networks before you buy them." />

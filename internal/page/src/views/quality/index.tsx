@@ -34,30 +34,31 @@ export default function Quality({ path, query }: ViewProps) {
 }
 
 function HowToMeasure() {
-  const deployment = [...objects.deployment.value.keys()][0] ?? "NAME";
+  const [deployment] = objects.deployment.value.values();
+  // The demo model encodes its own few words. Other models need a ComfyUI for their text encoder.
+  const isDemo = deployment && /\bdistorch_demo\b/.test(`${deployment.title} ${deployment.description}`);
+  const prompt = isDemo ? '"large red circle on blue"' : '"a red fox" --comfy http://127.0.0.1:8188';
+  const run = `distorch run ${deployment?.name ?? "NAME"} --prompt ${prompt}`;
   return (
     <div class="cols">
       <Card title="Does splitting change the image?" class="quality-how">
         <p class="soft">
           This computes every fifth step again on a single GPU, and compares it with the cluster's result.
         </p>
-        <Command command={`distorch run ${deployment} --prompt "a red fox" --check-every 5`} label="run command" />
+        <Command command={`${run} --check-every 5`} label="run command" />
       </Card>
       <Card title="How far apart are two results?" class="quality-how">
         <p class="soft">
           This compares two images, latents, or folders that <code>distorch run --save-steps</code> wrote.
         </p>
-        <Command command="distorch compare new-steps old-steps --tolerance 0.01" label="compare command" />
+        <Command command="distorch compare NEW OLD --tolerance 0.01" label="compare command" />
       </Card>
       <Card title="What does a faster method change?" class="quality-how">
         <p class="soft">
           This renders a prompt exactly and with the method. <i>State bits</i> compress the data between PCs to so many
           bits per value. In ComfyUI, choose <i>Compare with the exact image</i>.
         </p>
-        <Command
-          command={`distorch run ${deployment} --prompt "a red fox" --comfy http://127.0.0.1:8188 --compare --state-bits 3`}
-          label="rendering command"
-        />
+        <Command command={`${run} --compare --state-bits 3`} label="rendering command" />
       </Card>
     </div>
   );
