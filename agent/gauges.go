@@ -58,24 +58,28 @@ type peerNames struct {
 	looked time.Time
 }
 
-// resolve returns the names of the peers by id. At most once in namesRefreshInterval, it reads the records of
-// the peers without a name.
+// resolve returns the names of the peers by id. It reads the record of a new peer at once, and those of the
+// peers without a name again after namesRefreshInterval.
 func (p *peerNames) resolve(all []transport.Traffic, readName func(ctx context.Context, id string) string) map[string]string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	ctx, cancel := context.WithTimeout(context.Background(), namesTimeout)
 	defer cancel()
-	mayRead := time.Since(p.looked) >= namesRefreshInterval
+	isDue := time.Since(p.looked) >= namesRefreshInterval
+	if isDue {
+		p.looked = time.Now()
+	}
 	known, out := map[string]string{}, map[string]string{}
 	for _, t := range all {
 		id := string(t.Peer)
 		if _, isDone := known[id]; isDone {
 			continue
 		}
-		if known[id] = p.known[id]; known[id] == "" && mayRead {
-			known[id], p.looked = readName(ctx, id), time.Now()
+		name, wasRead := p.known[id]
+		if !wasRead || name == "" && isDue {
+			name = readName(ctx, id)
 		}
-		out[id] = cmp.Or(known[id], "coordinator")
+		known[id], out[id] = name, cmp.Or(name, "coordinator")
 	}
 	p.known = known
 	return out
