@@ -24,10 +24,10 @@ import (
 const (
 	// fanout is the number of random members that receive pending broadcasts in each gossip round.
 	fanout = 3
-	// maxMeshSize is the number of members up to which the probes, one a second, keep a stream to each open
-	// (see streamIdle). In a larger cluster nearly every packet costs a TLS handshake, so broadcasts travel
-	// only on probes and their replies, as in plain SWIM. They then take seconds to reach all members.
-	maxMeshSize = 48
+	// maxMeshSize is the number of members up to which gossip rounds run. A packet to a member without an open
+	// stream costs a TLS handshake, so the rounds of one join open streams in proportion to the members. In a larger
+	// cluster, broadcasts travel only on probes and their replies, as in plain SWIM, and take seconds to reach all.
+	maxMeshSize = 16
 )
 
 // Config configures a Gossip.

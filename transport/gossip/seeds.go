@@ -23,9 +23,12 @@ import (
 // success is enough. The others cover seeds that are down or are starting too.
 const maxJoins = 3
 
+// seedsPerInterval is the number of seeds that adds one Config.RejoinEvery to the pause between checks.
+const seedsPerInterval = 48
+
 // keepJoined checks for missing seeds, at once and then every RejoinEvery. It checks three times as often
-// while a seed is missing or this is the only member. The pause grows with the number of seeds above
-// maxMeshSize, which bounds a member's load on the store.
+// while a seed is missing or this is the only member. The pause grows with the number of seeds,
+// which bounds a member's load on the store.
 //
 // A member that has found all seeds lists them again only after a sign of change: see Gossip.areSeedsStale.
 // The member with the first id always does, so that a partition heals without such a sign.
@@ -42,7 +45,7 @@ func (g *Gossip) keepJoined(ctx context.Context, list *memberlist.Memberlist) {
 			g.logJoin(previous, err)
 		}
 		g.seedAddrsMu.Lock()
-		pause := g.cfg.RejoinEvery * time.Duration(1+len(g.seedAddrs)/maxMeshSize)
+		pause := g.cfg.RejoinEvery * time.Duration(1+len(g.seedAddrs)/seedsPerInterval)
 		g.seedAddrsMu.Unlock()
 		if isComplete = isComplete && len(g.Members()) > 1; !isComplete {
 			pause /= 3

@@ -67,7 +67,7 @@ func TestOnlyOneIdleMemberListsSeeds(t *testing.T) {
 func TestLargeClusterOpensFewConnections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const size = 2 * maxMeshSize
+		const size = 4 * maxMeshSize
 		c := &cluster{t: t, net: newNetwork()}
 		var all []*member
 		defer func() {
