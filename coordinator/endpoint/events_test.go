@@ -5,6 +5,8 @@ package endpoint
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"strings"
 	"sync"
 	"testing"
@@ -64,6 +66,37 @@ func TestEventsOfALoss(t *testing.T) {
 			defer mu.Unlock()
 			if len(told) != 2 || !strings.Contains(told[0], "lost stage 1 on node b") || !strings.Contains(told[1], "step 8 is repeated: ") {
 				t.Errorf("told: %q", told)
+			}
+		})
+	}
+}
+
+func TestStoppedForwardIsCancelled(t *testing.T) {
+	for cause, want := range map[error]event.Outcome{
+		errors.New("stopped on request"):                     event.OutcomeCancelled,
+		status.Error(codes.Canceled, "context canceled"):     event.OutcomeCancelled,
+		fmt.Errorf("%w: too late", context.DeadlineExceeded): event.OutcomeFailed,
+	} {
+		runVirtual(t, cause.Error(), func(t *testing.T) {
+			outcomes := make(chan event.Outcome, 1)
+			s, w := newStages(t, func(c *Config) {
+				c.Events = func(e event.Event) {
+					if done, ok := e.(event.ForwardDone); ok {
+						outcomes <- done.Outcome
+					}
+				}
+			})
+			ctx, cancel := context.WithCancelCause(t.Context())
+			defer cancel(nil)
+			w.onWrite = func(int) error {
+				cancel(cause)
+				return errNothing
+			}
+			if _, err := s.Ask(ctx, w.forward(s, "r", 0)); err == nil {
+				t.Fatal("the forward has an answer")
+			}
+			if got := <-outcomes; got != want {
+				t.Errorf("the outcome is %s, want %s", got, want)
 			}
 		})
 	}

@@ -135,7 +135,7 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (result *Answer, _ error) 
 	} else if err == nil {
 		err = checkRecordedOverflow(answer, f.Recording.Graph)
 	}
-	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(err), Seconds: time.Since(began).Seconds()}
+	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(ctx, err), Seconds: time.Since(began).Seconds()}
 	if err != nil {
 		answer.Close()
 		done.Why = err.Error()
@@ -203,13 +203,15 @@ func (s *Server) Open() map[string]int {
 	return maps.Clone(s.pending)
 }
 
-func outcomeOf(err error) event.Outcome {
+// outcomeOf classifies the result of a forward. A caller that cancels ctx may give any cause, and a relay reports it
+// as a gRPC status. So every error after that is a cancellation, unless the cause is a timeout.
+func outcomeOf(ctx context.Context, err error) event.Outcome {
 	var input *InputError
 	var missing *MissingError
 	switch {
 	case err == nil:
 		return event.OutcomeDone
-	case errors.Is(err, context.Canceled), errors.Is(err, errEnded):
+	case errors.Is(err, context.Canceled), errors.Is(err, errEnded), errors.Is(ctx.Err(), context.Canceled) && !errors.Is(context.Cause(ctx), context.DeadlineExceeded):
 		return event.OutcomeCancelled
 	case errors.As(err, &input), errors.As(err, &missing), errors.Is(err, causal.ErrMissingState):
 		return event.OutcomeRefused
