@@ -35,7 +35,7 @@ var notRun = regexp.MustCompile(strings.Join([]string{
 	`^distorch (up|agent|coordinator|open)\b| --(watch|follow)\b| -[wf]$`, // run until interrupted
 	`^distorch (quickstart|bench)\b|^distorch calibrate($| --[^c])`,       // compute for a long time
 	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
-	`^distorch comfy (submit|batches|queue)\b`,                            // need a ComfyUI worker
+	`^distorch comfy (submit|batches|queue|routes)\b`,                     // need a ComfyUI worker
 	`^distorch stream\b`,                 // TestStreamScripts runs these on a real cluster
 	`^distorch models convert\b`,         // needs PyTorch
 	`^distorch doctor($| -[^-]| --[^c])`, // probes this machine's ports

@@ -45,6 +45,9 @@ type Backend interface {
 	// Get forwards a GET to a worker. The path of an API route has the prefix /api. If several
 	// workers return lists, such as of models, the response is their union.
 	Get(ctx context.Context, path string, query url.Values) (*http.Response, error)
+	// Forward sends a request to the worker that it concerns. The caller closes the body. The error is a
+	// *NoWorkerError if that worker is not connected.
+	Forward(ctx context.Context, f *Forwarded) (*http.Response, error)
 	// Free is POST /free to every worker; body is a JSON object.
 	Free(ctx context.Context, body json.RawMessage) error
 	// Stats is what GET /system_stats answers.
@@ -84,6 +87,8 @@ type Message struct {
 	Data json.RawMessage `json:"data"`
 	// IsContinued marks an "executed" message of a prompt that a node has queued. It adds to the node's earlier output.
 	IsContinued bool `json:"-"`
+	// Worker is the sender of a node pack's own message. It is empty in ComfyUI's messages about a prompt.
+	Worker string `json:"-"`
 	// OnDiscard may be nil. See Discard.
 	OnDiscard func() `json:"-"`
 }

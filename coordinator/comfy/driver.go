@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/base/panics"
@@ -25,6 +26,7 @@ type driver struct {
 	history *historyStore
 	batches *batches
 	demands demands
+	routes  routeAllowance
 	notify  func(format string, args ...any) // adds a line to the log that clients see
 	onEnd   func(e *entry, outcome error)    // is called without mu once an outcome is durable
 
@@ -49,6 +51,7 @@ func newDriver(cfg Config, h *hub) *driver {
 		term: context.Background(), wake: make(chan struct{}, 1), queue: newQueue(cfg),
 		demands: demands{byKey: map[string]*demand{}, pinned: map[FileRef]int{}},
 	}
+	d.routes.refused = map[string]time.Time{}
 	d.withdrawalEnded.L = &d.mu
 	return d
 }

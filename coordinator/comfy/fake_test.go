@@ -177,6 +177,10 @@ func (b *fakeBackend) Get(_ context.Context, at string, _ url.Values) (*http.Res
 	return r, nil
 }
 
+func (b *fakeBackend) Forward(context.Context, *Forwarded) (*http.Response, error) {
+	return nil, &NoWorkerError{}
+}
+
 func (b *fakeBackend) Free(_ context.Context, body json.RawMessage) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -199,7 +199,7 @@ func TestRoutesOfAWorker(t *testing.T) {
 	b.answers = map[string][]byte{"/api/models/vae": []byte(`["x"]`), "/internal/files/input": []byte(`["y"]`), "/assets/a.js": []byte("js"), "/manager/reboot": []byte("no"), "/api/x.json": []byte("no"), "/api/workflow_templates/pack/a b.json": []byte("{}")}
 	_, base := serve(t, Config{Backend: b})
 	for at, want := range map[string]string{
-		"/api/models/vae": `200 ["x"]`, "/models/vae": `200 ["x"]`, "/api/internal/files/input": `200 ["y"]`, "/assets/a.js": "200 js", "/manager/reboot": "404 ", "/manager/version": "404 ", "/api/x.json": "404 ", "/api/workflow_templates/pack/a%20b.json": "200 {}", "/api/workflow_templates/pack/run": "404 ",
+		"/api/models/vae": `200 ["x"]`, "/models/vae": `200 ["x"]`, "/api/internal/files/input": `200 ["y"]`, "/assets/a.js": "200 js", "/manager/reboot": "404 ", "/manager/version": "404 ", "/api/v2/x.json": "404 ", "/api/workflow_templates/pack/a%20b.json": "200 {}", "/api/workflow_templates/pack/run": "404 ",
 		"/models": "200 []", "/api/i18n": "200 {}", "/models/loras": "404 ", "/assets/b.js": "404 ", "/global_subgraphs/x": "200 null",
 		"/object_info/Primitive%20boolean%20%5BCrystools%5D": "200 {}", "/users": `200 {"storage":"server","migrated":true}`,
 	} {
@@ -235,7 +235,7 @@ func TestAPIV2RefusalNamesTheProxy(t *testing.T) {
 			t.Errorf("%s: %s (%v)", path, body, err)
 		}
 	}
-	if got := string(post(t, base+"/api/other", nil, http.StatusMethodNotAllowed)); got != "405: Method Not Allowed" {
+	if got := string(post(t, base+"/api/view", nil, http.StatusMethodNotAllowed)); got != "405: Method Not Allowed" {
 		t.Errorf("another path must get ComfyUI's text, but gets %q", got)
 	}
 }

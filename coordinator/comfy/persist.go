@@ -23,6 +23,7 @@ const (
 	historyPrefix = "history/" // also in the blob store
 	statePrefix   = "state/"
 	numberKey     = statePrefix + "number" // of the next prompt
+	routesKey     = statePrefix + "routes" // the allowed prefixes of node packs' routes
 	pausedKey     = statePrefix + "paused" // exists while the queue is paused
 	sweepKey      = statePrefix + "sweep"  // written only to test the fence
 

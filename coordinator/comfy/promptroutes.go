@@ -26,6 +26,8 @@ func (s *Server) addPromptRoutes(mux *http.ServeMux) {
 	mux.HandleFunc("GET /v1/queue", func(w http.ResponseWriter, _ *http.Request) { farmJSON(w, http.StatusOK, s.monitor.describeQueue()) })
 	mux.HandleFunc("POST /v1/queue/pause", s.switchQueue(true))
 	mux.HandleFunc("POST /v1/queue/resume", s.switchQueue(false))
+	mux.HandleFunc("GET /v1/queue/routes", func(w http.ResponseWriter, _ *http.Request) { farmJSON(w, http.StatusOK, s.routes.describe()) })
+	mux.HandleFunc("POST /v1/queue/routes", s.changeRoutes)
 	mux.HandleFunc("GET /v1/prompts", s.listPrompts)
 	mux.HandleFunc("GET /v1/prompts/{id}", s.showPrompt)
 	mux.HandleFunc("GET /v1/prompts/{id}/preview", s.showPreview)

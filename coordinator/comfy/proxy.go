@@ -54,6 +54,10 @@ func (s *Server) passOn(without func(http.ResponseWriter)) http.HandlerFunc {
 
 // proxy relays a worker's response for the path at. It calls without if no worker answers.
 func (s *Server) proxy(w http.ResponseWriter, r *http.Request, at string, without func(http.ResponseWriter)) {
+	if !isPlainPath(at) {
+		empty(w, http.StatusNotFound)
+		return
+	}
 	resp, err := s.cfg.Backend.Get(r.Context(), at, query(r))
 	if err != nil {
 		s.log.Debug("cannot proxy the request to a worker", "path", at, "err", err)

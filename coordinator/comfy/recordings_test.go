@@ -23,6 +23,7 @@ import (
 
 // deviations are the recorded items that are compared but for one part, with why.
 var deviations = map[string]string{
+	"http-reading/not_found":      "the body names the command that allows a node pack's route",
 	"prompt-errors/unknown_class": "error.details goes on with the worker to add",
 	"http-reading/features":       "flags of routes that are not served are left out",
 }
@@ -179,6 +180,12 @@ func replayReading(t *testing.T, l ledger) {
 	}
 	_, base := serve(t, Config{Backend: b})
 	l.each(t, "http-reading", func(t *testing.T, item recorded) {
+		if item.Name == "not_found" { // the path may be a node pack's
+			if status, _, body := asked(t, item.Request.Method, base+item.Request.Path, "", nil); status != item.Response.Status || !strings.Contains(body, allowCommand) {
+				t.Errorf("%d %s", status, body)
+			}
+			return
+		}
 		if item.Name == "features" {
 			item.Response.Body = withoutUnservedFlags(item.Response.Body)
 		}

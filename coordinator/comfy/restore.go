@@ -116,6 +116,10 @@ func (d *driver) restoreState(ctx context.Context) error {
 		switch key {
 		case pausedKey:
 			d.paused = true
+		case routesKey:
+			if err := d.routes.restore(value); err != nil {
+				d.log.Error("the record of allowed routes is damaged; allow them again with `distorch comfy routes allow`", "error", err)
+			}
 		case numberKey:
 			d.number, err = strconv.ParseInt(string(value), 10, 64)
 		}

@@ -17,9 +17,8 @@ import (
 // handler is Handler behind the server's own guard.
 func (s *Server) handler() http.Handler { return Guard(s.cfg.Allow, s.cfg.Origins, s.Handler()) }
 
-// Handler serves every route, and the same under /api. Requests must have passed Guard.
-func (s *Server) Handler() http.Handler {
-	mux := http.NewServeMux()
+// listRoutes returns the handlers of ComfyUI's own routes, apart from passedOn, by pattern.
+func (s *Server) listRoutes() map[string]http.HandlerFunc {
 	routes := map[string]http.HandlerFunc{
 		"GET /ws":      s.serveSocket,
 		"GET /prompt":  s.queueLength,
@@ -34,7 +33,30 @@ func (s *Server) Handler() http.Handler {
 		"GET /jobs": s.listJobs, "GET /jobs/{id}": s.oneJob, "POST /jobs/{id}/cancel": s.cancelJob, "POST /jobs/cancel": s.cancelJobs,
 	}
 	maps.Copy(routes, s.user.Routes())
-	for pattern, h := range routes {
+	for _, pattern := range chatRoutes() {
+		routes[pattern] = s.serveChat
+	}
+	return routes
+}
+
+// listOwnSegments returns the first path segments of ComfyUI's own routes. A worker would answer those with its own
+// queue, files or settings.
+func (s *Server) listOwnSegments() map[string]bool {
+	own := map[string]bool{"/agent": true, "/assets": true, "/deploy": true, "/tags": true, "/tasks": true, "/workflows": true} // not served here
+	for pattern := range s.listRoutes() {
+		_, at, _ := strings.Cut(pattern, " ")
+		own[firstSegment(at)] = true
+	}
+	for at := range passedOn() {
+		own[firstSegment(at)] = true
+	}
+	return own
+}
+
+// Handler serves every route, and the same under /api. Requests must have passed Guard.
+func (s *Server) Handler() http.Handler {
+	mux := http.NewServeMux()
+	for pattern, h := range s.listRoutes() {
 		method, at, _ := strings.Cut(pattern, " ")
 		if !strings.HasPrefix(at, "/jobs") {
 			mux.HandleFunc(pattern, h)
@@ -219,29 +241,26 @@ func (s *Server) oneObjectInfo(w http.ResponseWriter, r *http.Request) {
 	answer(w, http.StatusOK, s.cat.Info(r.PathValue("class")))
 }
 
-// elsewhere answers what no route does: files of the web frontend, of a worker.
+// elsewhere answers the requests for a worker's web page and for routes of node packs.
 func (s *Server) elsewhere(w http.ResponseWriter, r *http.Request) {
-	switch {
-	case r.Method != http.MethodGet && r.Method != http.MethodHead:
-		refuseMethod(w, r)
-	case r.URL.Path == "/" || frontendFile(r.URL.Path):
-		s.proxy(w, r, r.URL.Path, func(w http.ResponseWriter) {
-			if r.URL.Path == "/" {
-				text := landing
-				if s.cfg.Resting != nil {
-					s.asked.Store(true)
-					text = starting
-				}
-				w.Header().Set("Content-Type", "text/html")
-				w.Header().Set("Cache-Control", "no-cache")
-				_, _ = w.Write([]byte(text))
-				return
-			}
-			empty(w, http.StatusNotFound)
-		})
-	default:
-		empty(w, http.StatusNotFound)
+	if r.Method != http.MethodGet && r.Method != http.MethodHead || r.URL.Path != "/" && !frontendFile(r.URL.Path) {
+		s.servePackRoute(w, r)
+		return
 	}
+	s.proxy(w, r, r.URL.Path, func(w http.ResponseWriter) {
+		if r.URL.Path != "/" {
+			empty(w, http.StatusNotFound)
+			return
+		}
+		text := landing
+		if s.cfg.Resting != nil {
+			s.asked.Store(true)
+			text = starting
+		}
+		w.Header().Set("Content-Type", "text/html")
+		w.Header().Set("Cache-Control", "no-cache")
+		_, _ = w.Write([]byte(text))
+	})
 }
 
 // apiV2Refusal has the error format of Comfy API v2, so that the official SDKs show its message.
@@ -265,10 +284,10 @@ const starting = `<!doctype html><title>distorch</title><meta http-equiv="refres
 // templateFiles are files of node packs under /api: their example workflows and thumbnails.
 const templateFiles = "/api/workflow_templates/"
 
-// frontendFile tells files of a web page from routes of node packs, which are not
-// passed on: a GET of theirs may do something.
+// frontendFile reports whether a path names a file of the web page. Any other path may be a route of a node pack,
+// which needs an allowance, because even its GET may have side effects.
 func frontendFile(at string) bool {
-	if strings.HasPrefix(at, "/api/") && !strings.HasPrefix(at, templateFiles) || strings.HasPrefix(at, "/internal/") {
+	if strings.HasPrefix(at, "/api/") && !strings.HasPrefix(at, templateFiles) || strings.HasPrefix(at, "/internal/") || isAdminRoute(at) {
 		return false
 	}
 	switch strings.ToLower(path.Ext(at)) {

@@ -36,6 +36,9 @@ type run struct {
 	failure  jsontext.Value
 	endFrame jsontext.Value // data of the frame that ended it, held back until the outcome is durable
 
+	questions  []question      // changed under driver.mu
+	isPeriodic map[string]bool // by type of message; see noteQuestion
+
 	cachedMetadata *object // nil until metadata has read it
 
 	preview   []byte // waits for the progress frame of its step
@@ -51,7 +54,7 @@ type nodeState struct {
 func newRun(d *driver, e *entry, b *body) *run {
 	return &run{
 		d: d, e: e, body: b, outputs: &object{}, meta: &object{},
-		nodes: map[string]nodeState{}, seen: map[string]bool{}, isTold: map[string]bool{},
+		nodes: map[string]nodeState{}, seen: map[string]bool{}, isTold: map[string]bool{}, isPeriodic: map[string]bool{},
 	}
 }
 
@@ -95,6 +98,7 @@ func (r *run) Text(m Message) {
 		o = &object{}
 	}
 	r.observeFrame(m.Type, data)
+	r.noteQuestion(m)
 	switch m.Type {
 	case "status":
 		return

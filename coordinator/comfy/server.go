@@ -160,6 +160,7 @@ func New(cfg Config) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("user data of the ComfyUI API: %w", err)
 	}
+	s.routes.own = s.listOwnSegments()
 	return s, nil
 }
 

@@ -169,7 +169,7 @@ func (m *monitor) stallTroubles(f *forecast) []queueview.Trouble {
 // describeTroubles returns the troubles of the queue and of its workers, at most maxTroubles of each
 // kind. m.mu is held.
 func (m *monitor) describeTroubles(workers []WorkerStatus, f *forecast) []queueview.Trouble {
-	troubles := m.findTroubles(f)
+	troubles := append(append(m.findTroubles(f), m.routes.troubles()...), m.questionTroubles()...)
 	for _, w := range workers {
 		if !w.Live && !w.Closing && w.Problem != "" {
 			troubles = append(troubles, queueview.Trouble{
@@ -190,6 +190,11 @@ func (s *Server) Blockages() (sentences []string) {
 	s.monitor.view(func(f *forecast) {
 		for _, t := range s.monitor.findTroubles(f) {
 			if t.Prompts > 0 && len(sentences) < maxTroubles {
+				sentences = append(sentences, t.What+" "+t.Fix)
+			}
+		}
+		for _, t := range s.questionTroubles() {
+			if len(sentences) < maxTroubles {
 				sentences = append(sentences, t.What+" "+t.Fix)
 			}
 		}

@@ -132,7 +132,8 @@ func (a *adoption) Run(ctx context.Context, sink comfy.Sink) error {
 	}
 	a.mu.Unlock()
 	r := newRun(l, sink)
-	r.client, r.mode, r.isAccepted, r.isAdopted = c.Client, c.Replacing, c.IsAccepted, true
+	r.setClient(c.Client)
+	r.mode, r.isAccepted, r.isAdopted = c.Replacing, c.IsAccepted, true
 	r.alias = aliases{added: c.Added, classes: c.Classes, usesPackLoader: c.UsesPackLoader, hasPlacement: c.HasPlacement, hasOwnFiles: c.HasOwnFiles}
 	r.placement, r.continued, r.isRetry = c.Inputs, c.Continued, c.Continued != ""
 	r.restorePlaced()

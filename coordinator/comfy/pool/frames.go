@@ -16,12 +16,8 @@ import (
 	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
-// Binary events.
-const (
-	eventPreview         = 1
-	eventText            = 3
-	eventPreviewMetadata = 4
-)
+// eventPreviewMetadata is the binary event of a preview that names its prompt.
+const eventPreviewMetadata = 4
 
 // relayFrame forwards a frame to the sink if it belongs to this prompt.
 func (r *run) relayFrame(ctx context.Context, f frame) error {
@@ -48,6 +44,9 @@ func (r *run) relayMessage(ctx context.Context, m comfy.Message) error {
 	if m.Type == "status" {
 		r.noteStatus(m.Data)
 		return nil
+	}
+	if !isPromptMessage(m.Type) {
+		return r.relayPackMessage(ctx, m)
 	}
 	data, ok := asObject(m.Data)
 	id := r.promptID()
@@ -173,12 +172,8 @@ func (r *run) rewriteBinary(body []byte) ([]byte, bool) {
 	if len(body) < 8 || !r.started {
 		return nil, false
 	}
-	switch binary.BigEndian.Uint32(body) {
-	case eventPreview, eventText:
+	if binary.BigEndian.Uint32(body) != eventPreviewMetadata {
 		return body, true
-	case eventPreviewMetadata:
-	default:
-		return nil, false
 	}
 	n := binary.BigEndian.Uint32(body[4:])
 	if uint64(n) > uint64(len(body)-8) {

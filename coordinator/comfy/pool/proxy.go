@@ -63,7 +63,7 @@ func (p *Pool) Get(ctx context.Context, path string, q url.Values) (*http.Respon
 		}
 		return nil, &comfy.NoWorkerError{}
 	}
-	resp, err := p.proxyTo(ctx, workers, path, q)
+	resp, err := p.proxyTo(ctx, workers, (&url.URL{Path: path}).EscapedPath(), q) // a decoded "?" must not end the path
 	if err != nil {
 		return nil, err
 	}
@@ -150,7 +150,7 @@ func (p *Pool) firstSuccess(ctx context.Context, workers []*worker, path string,
 	var last *http.Response
 	var failed error
 	for _, w := range workers {
-		resp, err := w.api.request(ctx, http.MethodGet, path, q, "", nil)
+		resp, err := w.api.forward(ctx, &comfy.Forwarded{Method: http.MethodGet, Path: path, Query: q})
 		if err != nil {
 			failed = err
 			continue

@@ -196,6 +196,9 @@ type lease struct {
 
 	session int // of the worker's connection when the prompt was submitted
 
+	// client is the client id under which the prompt was submitted. Only the run changes it, under the pool's lock.
+	client string
+
 	// avoidsCollisions is true while the run has tagged all its file names, or waits to start. The pool's lock guards it.
 	avoidsCollisions bool
 }

@@ -28,11 +28,10 @@ const (
 // run is one prompt on one worker. Only the goroutine of Run uses it.
 type run struct {
 	*lease
-	api    api
-	sink   comfy.Sink
-	alias  aliases
-	mode   replaceMode
-	client string // the client id under which the prompt was submitted
+	api   api
+	sink  comfy.Sink
+	alias aliases
+	mode  replaceMode
 
 	journal      comfy.Journal // nil: the run cannot be adopted
 	isAccepted   bool          // the worker is known to have had the prompt
@@ -129,7 +128,8 @@ func (r *run) attempt(ctx context.Context, mode replaceMode) error {
 	if err != nil {
 		return &comfy.PromptError{Type: "invalid_prompt", Message: err.Error()}
 	}
-	r.mode, r.client = mode, r.worker.client
+	r.mode = mode
+	r.setClient(r.worker.client)
 	g, r.alias = r.pool.replaceLoaders(r.worker, g, mode)
 	if err := r.submit(ctx, g.uncached(r.rerun)); err != nil {
 		return err
@@ -185,6 +185,12 @@ func (r *run) withdraw(ctx context.Context) {
 	if err := r.api.withdraw(ctx, r.promptID()); err != nil {
 		r.worker.log.Warn("withdraw prompt", "prompt_id", r.prompt.ID, "error", err)
 	}
+}
+
+func (l *lease) setClient(id string) {
+	l.pool.mu.Lock()
+	defer l.pool.mu.Unlock()
+	l.client = id
 }
 
 func (l *lease) setPromptID(id string) {

@@ -150,3 +150,15 @@ type Queue struct {
 	Workers []Worker  `json:"workers"`
 	Next    []Prompt  `json:"next"` // the first waiting prompts
 }
+
+// Routes lists path prefixes of node packs' routes, without /api.
+type Routes struct {
+	Allowed []string `json:"allowed"`
+	Refused []string `json:"refused"` // within the last 10 minutes
+}
+
+// RouteChange is a request that changes the allowed prefixes. Deny also removes the longer prefixes below each of its own.
+type RouteChange struct {
+	Allow []string `json:"allow,omitempty"`
+	Deny  []string `json:"deny,omitempty"`
+}

@@ -18,6 +18,7 @@
 //     refused it. One transaction writes it and deletes the prompt.
 //   - batches/...: each batch and its progress.
 //   - state/number and state/paused: the next prompt number, and the pause.
+//   - state/routes: the allowed path prefixes of node packs' routes.
 //   - commit: the last transaction's id, by which a retry learns its outcome.
 package records
 

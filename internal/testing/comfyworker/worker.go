@@ -410,3 +410,10 @@ func (w *Worker) Forget() {
 	defer w.mu.Unlock()
 	maps.DeleteFunc(w.files, func(name string, _ []byte) bool { return strings.HasPrefix(name, "input/") })
 }
+
+// Broadcast sends a node pack's message to all clients.
+func (w *Worker) Broadcast(kind string, data any) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.send("", kind, data)
+}

@@ -66,7 +66,7 @@ func (env *Env) ConnectFarm(cmd *cobra.Command) (*Farm, error) {
 		return nil, err
 	}
 	if file == "" {
-		return env.connectFarmAsOperator(cmd)
+		return env.ConnectFarmAsOperator(cmd)
 	}
 	cfg, _, err := env.LoadConfig(cmd)
 	if err != nil {
@@ -84,7 +84,8 @@ func (env *Env) ConnectFarm(cmd *cobra.Command) (*Farm, error) {
 	return &Farm{transport: up, base: "https://" + identity.WebHost, secret: line.Secret, addresses: line.Addresses, Close: up.CloseIdleConnections}, nil
 }
 
-func (env *Env) connectFarmAsOperator(cmd *cobra.Command) (*Farm, error) {
+// ConnectFarmAsOperator connects with the operator's identity. The command needs the flags of AddClientFlags.
+func (env *Env) ConnectFarmAsOperator(cmd *cobra.Command) (*Farm, error) {
 	o, err := env.Connect(cmd)
 	if err != nil {
 		return nil, err
