@@ -16,6 +16,7 @@ from .deferred import loops
 from .deferred import state as deferred_state
 from .endpoint import machine, offered_files, outage, remote_files, revisions
 from .endpoint import state as endpoint_state
+from .farm import routes as farm_routes
 from .forwards import forward_cache, replicas
 from .forwards import state as forwards_state
 from .host import borrowing, console, entries, heap, input_copies, interrupt, running_prompt, stale, versions
@@ -47,6 +48,7 @@ def start() -> None:
     input_copies.install(server)
     interrupt.install()
     page.serve(server)
+    farm_routes.serve(server)
     setup_routes.install(server, lambda: lookahead_state.installation.describe()["readiness"])
     lookahead_state.installation.install(server, checks.create_hooks)
     heap.freeze_startup_objects()

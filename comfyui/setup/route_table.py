@@ -32,6 +32,7 @@ class Route(NamedTuple):
 ROUTES = {
     "GET /distorch/clusters": Route(Access.ANYONE),
     "GET /distorch/comparison": Route(Access.ANYONE),
+    "GET /distorch/node-state": Route(Access.ANYONE),
     "GET /distorch/owner": Route(Access.ANYONE),
     "GET /distorch/report": Route(Access.ANYONE),
     "GET /distorch/setup": Route(Access.OWNER),
@@ -40,6 +41,7 @@ ROUTES = {
     "POST /distorch/check-status": Route(Access.OWNER),
     "POST /distorch/connection": Route(Access.OWNER_IF_PAIRED),
     "POST /distorch/dashboard": Route(Access.LOCAL),
+    "POST /distorch/model-digests": Route(Access.ANYONE),
     "POST /distorch/next": Route(Access.ANYONE, takes_prompt=True),
     "POST /distorch/owner": Route(Access.ANYONE),
     "POST /distorch/presence": Route(Access.ANYONE),

@@ -217,7 +217,7 @@ type NoWorkerError struct {
 	Classes []string // node classes, or class.input=value, that no one worker has
 	// Reason explains why the prompt cannot be split among several workers. It may be empty.
 	Reason string
-	// Ambiguity names a model file of the prompt that differs among the workers. The other fields are then empty.
+	// Ambiguity names a model file or a node's state that differs among the workers. The other fields are then empty.
 	Ambiguity string
 }
 

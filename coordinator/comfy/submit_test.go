@@ -88,13 +88,9 @@ func TestLongCycleIsShortened(t *testing.T) {
 	}
 }
 
-func TestChatIsRefused(t *testing.T) {
+func TestChatIsAccepted(t *testing.T) {
 	_, base := serve(t, Config{Backend: newFake(t, 1, succeed)})
-	const prompt = `{"prompt":{"1":{"class_type":"ChatInput","inputs":{}},"2":{"class_type":"PreviewAny","inputs":{"source":%s}}}}`
-	if body := post(t, base+"/api/prompt", fmt.Appendf(nil, prompt, `["1",0]`), http.StatusBadRequest); !strings.Contains(string(body), "node 1 (ChatInput) would wait forever") {
-		t.Errorf("the refusal is %s", body)
-	}
-	post(t, base+"/api/prompt", fmt.Appendf(nil, prompt, `"unconnected"`), http.StatusOK)
+	post(t, base+"/api/prompt", []byte(`{"prompt":{"1":{"class_type":"ChatInput","inputs":{}},"2":{"class_type":"PreviewAny","inputs":{"source":["1",0]}}}}`), http.StatusOK)
 }
 
 func TestChoiceOfMetadata(t *testing.T) {

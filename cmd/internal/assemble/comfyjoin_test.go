@@ -15,7 +15,7 @@ import (
 
 // unconnectedPack is a ComfyUI whose node pack has no connection line.
 var unconnectedPack = map[string]json.RawMessage{"DistorchLoadDiffusionModel": json.RawMessage(
-	`{"input": {"required": {"model": [["(no cluster)"], {"tooltip": "no cluster is set: put a connection line into a file"}]}}, "output": ["MODEL"]}`)}
+	`{"input": {"required": {"model": [["(no cluster)"], {"distorch_problem": "no_connection"}]}}, "output": ["MODEL"]}`)}
 
 func TestComfyWorkerJoinsWithItsAgent(t *testing.T) { simulate(t, testComfyWorkerJoinsWithItsAgent) }
 

@@ -8,7 +8,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
-	"errors"
 	"io"
 	"maps"
 	"net/http"
@@ -31,9 +30,9 @@ const (
 	packListLifetime = 10 * time.Second
 	nodeDuration     = 730 * time.Millisecond
 
-	// The texts of the last release's node pack, which has no exception type for them.
-	packNoLine      = "no cluster is set"
-	packRefusedLine = "the cluster does not accept the connection line"
+	// The node pack's codes for a line that does not work.
+	packNoLine      = "no_connection"
+	packRefusedLine = "unauthenticated"
 )
 
 // dayWorker is a machine with a fake ComfyUI and an imitation of the node pack. The pack keeps its connection
@@ -75,7 +74,7 @@ func tryToken(ctx context.Context, c identity.Connection) int {
 	return code
 }
 
-// tryLine returns the pack's text for a line that does not work, or "". It waits for an unreachable cluster.
+// tryLine returns the pack's code for a line that does not work, or "". It waits for an unreachable cluster.
 func (w *dayWorker) tryLine(ctx context.Context, line string) (problem string) {
 	c, err := identity.ParseConnection(line)
 	if err != nil {
@@ -102,7 +101,7 @@ func (w *dayWorker) runNode(ctx context.Context, n comfyworker.Node, _ int) erro
 	line := w.line
 	w.mu.Unlock()
 	if problem := w.tryLine(ctx, line); problem != "" {
-		return errors.New(problem)
+		return &comfyworker.Exception{Type: "DistorchNotConnected", Message: problem}
 	}
 	return nil
 }
@@ -111,7 +110,7 @@ func describeLoader(problem string) json.RawMessage {
 	if problem == "" {
 		return json.RawMessage(`{"input": {"required": {"model": [["image.safetensors"], {}]}}, "output": ["MODEL"]}`)
 	}
-	return json.RawMessage(`{"input": {"required": {"model": [["(no cluster)"], {"tooltip": "` + problem + `"}]}}, "output": ["MODEL"]}`)
+	return json.RawMessage(`{"input": {"required": {"model": [["(no cluster)"], {"distorch_problem": "` + problem + `"}]}}, "output": ["MODEL"]}`)
 }
 
 // listModels returns the problem that the pack's menu shows. As in the pack, a stale list is served once more.

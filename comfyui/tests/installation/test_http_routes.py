@@ -24,6 +24,7 @@ CALLERS = {  # Each has its address and its headers.
     "code": ("192.0.2.7", {**HOST, guard.TOKEN_HEADER: "valid"}),
     "wrong code": ("192.0.2.7", {**HOST, guard.TOKEN_HEADER: "expired"}),
     "other PC": ("192.0.2.7", HOST),
+    "farm's client": ("127.0.0.1", {**HOST, "Via": "1.1 distorch"}),
     "other website": ("127.0.0.1", {**HOST, "Origin": "http://example.com"}),
 }
 ANYONE = set(CALLERS)
@@ -32,6 +33,7 @@ OWNER = {"local", "code"}
 ADMITTED = {
     "GET /distorch/clusters": ANYONE,
     "GET /distorch/comparison": ANYONE,
+    "GET /distorch/node-state": ANYONE,
     "GET /distorch/owner": ANYONE,
     "GET /distorch/report": ANYONE,
     "GET /distorch/setup": OWNER,
@@ -40,6 +42,7 @@ ADMITTED = {
     "POST /distorch/check-status": OWNER,
     "POST /distorch/connection": OWNER,
     "POST /distorch/dashboard": {"local"},
+    "POST /distorch/model-digests": ANYONE,
     "POST /distorch/next": ANYONE,
     "POST /distorch/owner": ANYONE,
     "POST /distorch/presence": ANYONE,

@@ -33,7 +33,7 @@ LAYERS = (
     "setup",
     "lookahead",
     "checking",
-    "ui page",
+    "farm ui page",
     "__init__ startup",
 )
 RANKS = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}

@@ -236,6 +236,14 @@ func (p *Pool) saveDescription(ctx context.Context, key string, encoded []byte) 
 // loadDescriptions reads the stored descriptions. It skips damaged ones, which their workers will replace.
 func (p *Pool) loadDescriptions(ctx context.Context) error {
 	return p.cfg.Blobs.List(ctx, blobstore.WorkerPrefix, func(blob blobstore.Info) error {
+		if blob.Key == descriptionKey(homesName) {
+			err := p.loadHomes(ctx)
+			if err != nil && !blobstore.IsOutage(ctx, err) {
+				p.log.Error("cannot read which comfyui workers hold the state of node packs; they are chosen again", "blob", blob.Key, "error", err)
+				return nil
+			}
+			return err
+		}
 		stored, err := p.loadDescription(ctx, blob.Key)
 		if err != nil {
 			if blobstore.IsOutage(ctx, err) {
@@ -256,6 +264,15 @@ func (p *Pool) loadDescriptions(ctx context.Context) error {
 }
 
 func (p *Pool) loadDescription(ctx context.Context, key string) (*worker, error) {
+	encoded, err := p.readCompressed(ctx, key)
+	if err != nil {
+		return nil, err
+	}
+	return p.decodeDescription(encoded)
+}
+
+// readCompressed returns the content of a blob that saveDescription has written.
+func (p *Pool) readCompressed(ctx context.Context, key string) ([]byte, error) {
 	compressed, err := blobstore.GetBytes(ctx, p.cfg.Blobs, key)
 	if err != nil {
 		return nil, err
@@ -264,9 +281,5 @@ func (p *Pool) loadDescription(ctx context.Context, key string) (*worker, error)
 	if err != nil {
 		return nil, err
 	}
-	encoded, err := io.ReadAll(io.LimitReader(z, maxInfoBytes+maxResponseBytes))
-	if err != nil {
-		return nil, err
-	}
-	return p.decodeDescription(encoded)
+	return io.ReadAll(io.LimitReader(z, maxInfoBytes+maxResponseBytes))
 }

@@ -23,20 +23,17 @@ var failureCauses = map[string]failureCause{
 	"DistorchNotConnected":       {needsLine: true},
 }
 
-func failureCauseOf(exceptionType, text string) failureCause {
-	cause, ok := failureCauses[exceptionType]
-	if !ok {
-		cause = releasedFailureCause(text)
-	}
-	cause.needsLine = cause.needsLine || isReleasedConnectionFailure(text)
-	return cause
-}
+// The pack's refusals end in this advice.
+const (
+	localModelAdvice = "use a local MODEL"
+	ownLoaderAdvice  = "load the model with ComfyUI's own loader"
+)
 
 // withWorkerAdvice returns a refusal for a client whose own loader was replaced. The pack's advice
 // to use that loader would not help such a client.
 func withWorkerAdvice(text string, cause failureCause) string {
 	const fix = "copy the model's file to a ComfyUI worker, which then runs it itself"
-	replaced := strings.NewReplacer(releasedRefusal, fix, releasedRecordedRefusal, fix).Replace(text)
+	replaced := strings.NewReplacer(localModelAdvice, fix, ownLoaderAdvice, fix).Replace(text)
 	if replaced == text && !cause.isFirstStep {
 		return strings.TrimSpace(text) + "; " + fix
 	}
@@ -55,5 +52,4 @@ const (
 	problemPending     menuProblem = "pending" // the cluster has not answered yet
 	problemNoLine      menuProblem = "no_connection"
 	problemRefusedLine menuProblem = "unauthenticated"
-	problemUnavailable menuProblem = "unavailable"
 )

@@ -95,20 +95,12 @@ func TestPackRecognisesTheClientID(t *testing.T) {
 
 func TestMenusDecideByCode(t *testing.T) {
 	_, menus := packCauses(t)
-	for cause, c := range map[string]struct {
-		released              string
-		needsLine, hasProblem bool
-	}{
-		"no line":       {"no cluster is set: put a connection line into a file", true, true},
-		"refused line":  {"the cluster does not accept the connection line in a file: its token is unknown", true, true},
-		"cluster down":  {"the cluster of a file does not answer", false, true},
-		"no answer yet": {"the cluster has not answered yet; press R to refresh the list", false, false},
+	for cause, c := range map[string]struct{ needsLine, hasProblem bool }{
+		"no line": {true, true}, "refused line": {true, true}, "cluster down": {false, true}, "no answer yet": {false, false},
 	} {
-		for _, options := range []string{string(menus[cause]), fmt.Sprintf(`{"tooltip": %q}`, c.released)} {
-			loader := fmt.Appendf(nil, `{"input": {"required": {"model": [["(no cluster)"], %s]}}}`, options)
-			if problem := connectionProblem("den", loader); needsLine(loader) != c.needsLine || (problem != "") != c.hasProblem {
-				t.Errorf("%s: needs a line %v, problem %q", options, needsLine(loader), problem)
-			}
+		loader := fmt.Appendf(nil, `{"input": {"required": {"model": [["(no cluster)"], %s]}}}`, menus[cause])
+		if problem := connectionProblem("den", loader); needsLine(loader) != c.needsLine || (problem != "") != c.hasProblem {
+			t.Errorf("%s: needs a line %v, problem %q", cause, needsLine(loader), problem)
 		}
 	}
 }

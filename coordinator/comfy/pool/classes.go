@@ -20,6 +20,7 @@ const maxClasses = 50_000
 type class struct {
 	raw     json.RawMessage
 	inputs  map[string]input // required and optional ones
+	module  string           // its python_module, such as custom_nodes.rgthree-comfy
 	outputs []string         // their types
 	secrets []string         // the keys of comfy.Secrets that its hidden inputs receive
 	// tree has the inputs with their parts. It is nil unless an input is dynamic.
@@ -75,7 +76,7 @@ func parseClasses(raw []byte) (map[string]class, error) {
 			c.inputs[name] = in
 		})
 		c.parseTree(info)
-		c.secrets = declaredSecrets(info)
+		c.secrets, c.module = declaredSecrets(info), info.Text("python_module")
 		types, _ := info.Get("output")
 		list, _ := asList(types)
 		for _, t := range list {

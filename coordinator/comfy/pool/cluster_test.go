@@ -200,7 +200,7 @@ func TestRefusedWhileRunning(t *testing.T) {
 			Classes: map[string]json.RawMessage{"UnknownPatch": json.RawMessage(patcher)},
 			Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 				if n.Class == "KSampler" && strings.Contains(string((*w).Prompts()[len((*w).Prompts())-1]), DefaultLoader) {
-					return errors.New("distorch cannot run this on the cluster: the model patch x; remove the node that adds it, or " + releasedRefusal)
+					return &comfyworker.Exception{Type: "DistorchNeedsLocalModel", Message: "distorch cannot run this on the cluster: the model patch x; remove the node that adds it, or " + localModelAdvice}
 				}
 				return nil
 			},
@@ -222,7 +222,7 @@ func TestRefusedWhileRunning(t *testing.T) {
 	cfg.Files["UNETLoader.unet_name"] = nil
 	lacks = packed(t, cfg, "flux.safetensors")
 	_, _, err = ran(t, clustered(t, models, lacks), prompted(t, "p", patched("UnknownPatch")))
-	if err == nil || strings.Contains(err.Error(), releasedRefusal) || !strings.Contains(err.Error(), "copy the model's file to a ComfyUI worker") {
+	if err == nil || strings.Contains(err.Error(), localModelAdvice) || !strings.Contains(err.Error(), "copy the model's file to a ComfyUI worker") {
 		t.Errorf("without the file: %v", err)
 	}
 }
@@ -235,7 +235,7 @@ func TestAnotherContent(t *testing.T) {
 			Classes: map[string]json.RawMessage{DefaultLoader: json.RawMessage(strings.Replace(ours, `"optional": {`, `"hidden": {"instead_of": ["STRING", {}]}, "optional": {`, 1))},
 			Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 				if n.Class == DefaultLoader && (!same || string(n.Inputs["instead_of"]) != `"diffusion_models/flux.safetensors"`) {
-					return errors.New("flux.safetensors of this ComfyUI has other content than the cluster's; " + releasedRefusal)
+					return &comfyworker.Exception{Type: "DistorchNeedsLocalModel", Message: "flux.safetensors of this ComfyUI has other content than the cluster's; " + localModelAdvice}
 				}
 				return nil
 			},
@@ -256,8 +256,8 @@ func TestRefusalMark(t *testing.T) {
 	}
 	for _, sentence := range []string{"WAY_OUT", "WEIGHTS", "COPY"} {
 		_, rest, found := strings.Cut(string(text), "\n"+sentence+" = ")
-		if line, _, _ := strings.Cut(rest, "\n"); !found || !strings.Contains(line, releasedRefusal) {
-			t.Errorf("comfyui/refuse.py: %s says nothing of %q", sentence, releasedRefusal)
+		if line, _, _ := strings.Cut(rest, "\n"); !found || !strings.Contains(line, localModelAdvice) {
+			t.Errorf("comfyui/refuse.py: %s says nothing of %q", sentence, localModelAdvice)
 		}
 	}
 	for class, want := range map[string]bool{"ModelMergeFlux1": true, "ModelSave": true, "IPAdapterAdvanced": true, "KSampler": false, "LoraLoader": false, "RescaleCFG": false, "ModelSamplingFlux": false} {
@@ -363,7 +363,10 @@ func TestPlacementsThatAreNotHere(t *testing.T) {
 	} {
 		cfg := comfyworker.Config{Files: usual(), Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 			if n.Class == DefaultLoader && (tc.full || string(n.Inputs["allocation"]) != `""`) {
-				return errors.New(first + tc.fault)
+				if strings.HasSuffix(tc.fault, " short") {
+					return &comfyworker.Exception{Type: "DistorchNotPlaced", Message: first + tc.fault}
+				}
+				return &comfyworker.Exception{Type: "DistorchFirstStepFailed", Message: first + tc.fault}
 			}
 			return nil
 		}}

@@ -4,7 +4,6 @@
 package pool
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -33,7 +32,7 @@ func menuProblemOf(loader json.RawMessage) (problem menuProblem) {
 	eachInput(info, func(_, name string, spec json.RawMessage) {
 		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
 			if only, _ := asText(choices[0]); only == noCluster {
-				problem = cmp.Or(menuProblem(options.Text(problemOption)), releasedMenuProblem(options.Text("tooltip")))
+				problem = menuProblem(options.Text(problemOption))
 			}
 		}
 	})

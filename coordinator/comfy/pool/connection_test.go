@@ -13,7 +13,7 @@ import (
 
 func TestUnconnectedWorkers(t *testing.T) {
 	workers := []*comfyworker.Worker{
-		packed(t, comfyworker.Config{}, "flux.safetensors"), packed(t, comfyworker.Config{}, noCluster),
+		packed(t, comfyworker.Config{}, "flux.safetensors"), unconnected(t, "unavailable"),
 		packed(t, comfyworker.Config{}, "foreign.safetensors"), scripted(t, comfyworker.Config{}),
 	}
 	p := clustered(t, []Model{{ID: "1", File: "flux.safetensors"}}, workers...)

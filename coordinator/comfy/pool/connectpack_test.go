@@ -19,9 +19,9 @@ import (
 )
 
 // unconnected returns a worker whose node pack lists no model, for a reason.
-func unconnected(t *testing.T, reason string) *comfyworker.Worker {
+func unconnected(t *testing.T, problem menuProblem) *comfyworker.Worker {
 	t.Helper()
-	loader := fmt.Sprintf(`{"input": {"required": {"model": [[%q], {"tooltip": %q}]}}, "output": ["MODEL"]}`, noCluster, reason)
+	loader := fmt.Sprintf(`{"input": {"required": {"model": [[%q], {"distorch_problem": %q}]}}, "output": ["MODEL"]}`, noCluster, problem)
 	return scripted(t, comfyworker.Config{Classes: map[string]json.RawMessage{DefaultLoader: json.RawMessage(loader)}})
 }
 
@@ -30,9 +30,9 @@ func TestConnectPack(t *testing.T) {
 		worker        *comfyworker.Worker
 		line, problem string
 	}{
-		"no line":                {unconnected(t, releasedNoLine+": put one into a file"), "line", ""},
-		"a revoked token":        {unconnected(t, releasedRefusedLine+" in a file"), "line", ""},
-		"a cluster that is down": {unconnected(t, "no coordinator answers"), "", "not connected to the cluster"},
+		"no line":                {unconnected(t, problemNoLine), "line", ""},
+		"a revoked token":        {unconnected(t, problemRefusedLine), "line", ""},
+		"a cluster that is down": {unconnected(t, "unavailable"), "", "not connected to the cluster"},
 		"a working line":         {packed(t, comfyworker.Config{}, "flux.safetensors"), "", ""},
 		"no pack":                {scripted(t, comfyworker.Config{}), "", "distorch comfy install"},
 	} {
@@ -44,7 +44,7 @@ func TestConnectPack(t *testing.T) {
 }
 
 func TestPackThatHasNotNoticedARevocationIsConnected(t *testing.T) {
-	before, after := packed(t, comfyworker.Config{}, "flux.safetensors"), unconnected(t, releasedRefusedLine)
+	before, after := packed(t, comfyworker.Config{}, "flux.safetensors"), unconnected(t, problemRefusedLine)
 	var requests atomic.Int32
 	server := httptest.NewServer(&httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) {
 		worker := after
@@ -63,7 +63,7 @@ func TestPackThatHasNotNoticedARevocationIsConnected(t *testing.T) {
 
 func TestFailedConnectionIsListed(t *testing.T) {
 	refuse := func(context.Context) (string, error) { return "", errors.New("too many tokens") }
-	p := started(t, Config{Connection: refuse, ConnectRegistered: true}, unconnected(t, releasedNoLine))
+	p := started(t, Config{Connection: refuse, ConnectRegistered: true}, unconnected(t, problemNoLine))
 	if got := p.State()[0]; got.Replaces || !strings.Contains(got.Problem, "cannot connect its node pack to the cluster: too many tokens") {
 		t.Errorf("replaces loaders: %v, problem %q", got.Replaces, got.Problem)
 	}

@@ -26,6 +26,7 @@ type cutLease struct {
 	name      string          // of the first worker
 	stopped   context.Context // ends at an interrupt, or when a part has failed
 	stopParts context.CancelFunc
+	release   sync.Once
 
 	mu   sync.Mutex
 	held *lease // the first worker's before Run, and the last part's after it; may be nil
@@ -38,10 +39,14 @@ func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) (comfy.Lease, error) {
 	if p.awaitsPeer(w, d) {
 		return nil, comfy.ErrBusy
 	}
+	isStateful := len(p.findStatefulNodes(d)) > 0
+	if isStateful && (!p.absent.isLoaded || p.cuts.stateful > 0) {
+		return nil, comfy.ErrBusy
+	}
 	if w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) {
 		return nil, comfy.ErrPassedOn
 	}
-	if len(pr.Assigned) == 0 && len(p.unevenness().models) == 0 && len(p.missing(w, d)) == 0 {
+	if !isStateful && len(pr.Assigned) == 0 && len(p.unevenness().models) == 0 && len(p.missing(w, d)) == 0 {
 		return p.newLease(w, pr), nil
 	}
 	able, plan, _ := p.findStart(pr, p.liveWorkersLocked()) //nolint:errcheck // an error leaves both empty, and Check reports it
@@ -71,6 +76,7 @@ func (p *Pool) leaseCut(w *worker, plan *cutPlan) (comfy.Lease, error) {
 		}
 	}
 	c := &cutLease{plan: plan, name: w.registration.Name, held: p.newLease(w, plan.demandOf(&plan.parts[0]))}
+	p.cuts.stateful += oneIf(len(plan.demand.stateful) > 0)
 	c.stopped, c.stopParts = context.WithCancel(context.Background())
 	return c, nil
 }
@@ -90,6 +96,15 @@ func (c *cutLease) Release() {
 	if l := c.swapHeld(nil); l != nil {
 		l.Release()
 	}
+	c.release.Do(func() {
+		p := c.plan.pool
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if len(c.plan.demand.stateful) > 0 {
+			p.cuts.stateful--
+			p.notify()
+		}
+	})
 }
 
 // swapHeld replaces the held lease and returns the old one.

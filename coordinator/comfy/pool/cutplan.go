@@ -25,7 +25,10 @@ const maxSuspected = 10_000
 
 // cutState is the pool's state for prompts that are split among workers. The pool's lock guards it.
 type cutState struct {
-	waiting   []*waitingPart         // oldest first
+	waiting []*waitingPart // oldest first
+	// stateful counts the running prompts that may have state. Their home is free between two parts, but a later
+	// prompt must not overtake them there.
+	stateful  int
 	suspected map[cut.Signature]bool // values that workers have reported as live objects
 }
 
@@ -49,6 +52,7 @@ func (p *Pool) newPlanner(pr *comfy.Prompt) *planner {
 		pl.choices[c.Node] = append(pl.choices[c.Node], c)
 	}
 	pl.forgetWorkers()
+	p.findStatefulNodes(pl.demand) // for the copies of the demand
 	return pl
 }
 
@@ -74,13 +78,16 @@ func (pl *planner) demandOf(part *cut.Part) *comfy.Prompt {
 }
 
 // assigned returns the worker that the user chose for a node, or "".
-func (pl *planner) assigned(id string) string {
-	if len(pl.demand.Assigned) == 0 {
+func (pl *planner) assigned(id string) string { return pl.pool.findAssignment(pl.demand, id) }
+
+// findAssignment is planner.assigned for any demand. The lock is held.
+func (p *Pool) findAssignment(d *demand, id string) string {
+	if len(d.Assigned) == 0 {
 		return ""
 	}
-	meta, _ := pl.graph.nodes[id].original.Get("_meta")
+	meta, _ := d.parsed().nodes[id].original.Get("_meta")
 	a := cut.ReadAssignment(meta)
-	if a.InTitle && pl.pool.workers[a.Worker] == nil { // an ordinary title, such as "Style by @artist"
+	if a.InTitle && p.workers[a.Worker] == nil { // an ordinary title, such as "Style by @artist"
 		return ""
 	}
 	return a.Worker
@@ -209,9 +216,9 @@ func (p *Pool) planCut(pr *comfy.Prompt, workers []*worker, unsplit error) (*cut
 	return nil, refusal
 }
 
-// findStart returns those of the workers on which a prompt can start, and its plan if it was partitioned.
+// partitionPrompt returns those of the workers on which a prompt can start, and its plan if it was partitioned.
 // The lock is held.
-func (p *Pool) findStart(pr *comfy.Prompt, workers []*worker) ([]*worker, *cutPlan, error) {
+func (p *Pool) partitionPrompt(pr *comfy.Prompt, workers []*worker) ([]*worker, *cutPlan, error) {
 	able, err := p.findWhole(pr, workers)
 	plan, err := p.planCut(pr, workers, err)
 	if err == nil {

@@ -142,6 +142,7 @@ func (r *cutRun) record(part *partRun) {
 	case part.lease == nil && errors.Is(part.err, comfy.ErrInterrupted): // it never started
 		r.pending = append(r.pending, part.Part)
 		return
+	case errors.Is(part.err, errModelsDiffer): // the whole prompt waits in the queue
 	case part.lease != nil && errors.Is(part.err, comfy.ErrWorkerFault):
 		r.pending = append(r.pending, part.Part)
 		return
@@ -250,7 +251,7 @@ func (r *partRun) execute(ctx, stopped context.Context) error {
 	}
 	prompt := r.prompt(files)
 	l.pool.mu.Lock()
-	l.prompt = prompt
+	l.prompt, l.whole = prompt, r.planner.demand.Prompt
 	l.pool.mu.Unlock()
 	l.worker.log.Debug("running a part of a prompt", "prompt_id", prompt.ID, "nodes", r.Nodes)
 	if err := l.Run(ctx, r); err != nil {

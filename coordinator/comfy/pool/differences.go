@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 )
@@ -77,12 +78,19 @@ func (r differenceReport) lackedEmbeddings(w *worker) []string {
 	return slices.Collect(maps.Values(found))
 }
 
-// models compares sizes, because ComfyUI's API gives neither the content of a model file nor a digest.
+// models compares sizes, and the digests of the files that prompts have named.
 func (r differenceReport) models(w *worker, earlier []*worker) (out []string) {
 	for name, size := range r.sizes[w] {
 		i := slices.IndexFunc(earlier, func(o *worker) bool { return r.sizes[o][name] > 0 && r.sizes[o][name] != size })
 		if i >= 0 && size > 0 {
 			out = append(out, fmt.Sprintf("%s has %d bytes, but %d on %s", name, size, r.sizes[earlier[i]][name], earlier[i].registration.Name))
+		}
+	}
+	for name, digests := range w.digests {
+		other := firstName(earlier, func(o *worker) bool { return digests.differsFrom(o.digests[name]) })
+		isListed := slices.ContainsFunc(out, func(sentence string) bool { return strings.Contains(sentence, "/"+name+" has ") })
+		if other != "" && !isListed {
+			out = append(out, fmt.Sprintf("the model file %s has other content than on %s", name, other))
 		}
 	}
 	return out

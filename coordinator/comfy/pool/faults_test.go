@@ -109,17 +109,13 @@ func TestFailureOfOneWorkerGoesToAnother(t *testing.T) {
 
 func TestRefusedTokenIsReplaced(t *testing.T) {
 	exceptions, _ := packCauses(t)
-	for _, refusal := range []comfyworker.Exception{
-		{Type: exceptions["refused line"], Message: "other words"},
-		{Type: exceptions["first step"], Message: releasedRefusedLine + " in a file"},
-	} {
-		w := packed(t, comfyworker.Config{Node: func(context.Context, comfyworker.Node, int) error { return &refusal }}, "flux.safetensors")
-		p := started(t, Config{ConnectRegistered: true, Connection: func(context.Context) (string, error) { return "line", nil }}, w)
-		if _, _, err := ran(t, p, prompted(t, "p", basic)); !errors.Is(err, comfy.ErrWorkerFault) {
-			t.Errorf("%v: %v", refusal, err)
-		}
-		eventually(t, p, "the pack has a new line", func() bool { return w.Connection() == "line" && p.State()[0].Live })
+	refusal := &comfyworker.Exception{Type: exceptions["refused line"], Message: "other words"}
+	w := packed(t, comfyworker.Config{Node: func(context.Context, comfyworker.Node, int) error { return refusal }}, "flux.safetensors")
+	p := started(t, Config{ConnectRegistered: true, Connection: func(context.Context) (string, error) { return "line", nil }}, w)
+	if _, _, err := ran(t, p, prompted(t, "p", basic)); !errors.Is(err, comfy.ErrWorkerFault) {
+		t.Error(err)
 	}
+	eventually(t, p, "the pack has a new line", func() bool { return w.Connection() == "line" && p.State()[0].Live })
 }
 
 func TestOnlyRepeatedCrashesUseAttempts(t *testing.T) {

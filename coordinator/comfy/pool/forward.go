@@ -82,16 +82,17 @@ func (p *Pool) chooseRecipients(f *comfy.Forwarded) ([]*worker, error) {
 	if len(workers) == 0 {
 		return nil, &comfy.NoWorkerError{}
 	}
-	rank := func(w *worker) int {
-		switch {
-		case w.lease != nil && w.lease.prompt.ID == promptID:
-			return 0
-		case w.registration.Name == f.Worker:
-			return 1
-		}
-		return 2
+	if i := slices.IndexFunc(workers, func(w *worker) bool { return promptID != "" && w.lease != nil && w.lease.prompt.ID == promptID }); i >= 0 {
+		return workers[i : i+1], nil
 	}
-	slices.SortStableFunc(workers, func(a, b *worker) int { return cmp.Compare(rank(a), rank(b)) })
+	if f.IsChat {
+		w, err := p.findChatWorker(workers)
+		return []*worker{w}, err
+	}
+	isAsking := func(w *worker) int { return oneIf(w.registration.Name == f.Worker) }
+	slices.SortStableFunc(workers, func(a, b *worker) int { // a pack's routes often read or change its state
+		return cmp.Or(cmp.Compare(isAsking(b), isAsking(a)), cmp.Compare(p.countHomes(b), p.countHomes(a)))
+	})
 	return workers, nil
 }
 

@@ -128,7 +128,7 @@ func (r *run) isDelivered(node string) bool {
 // judgeNodeError returns the data of an execution_error for the client, or an error if the prompt is to run again.
 func (r *run) judgeNodeError(data *object) (*object, error) {
 	text := data.Text("exception_message")
-	cause := failureCauseOf(data.Text("exception_type"), text)
+	cause := failureCauses[data.Text("exception_type")]
 	if err := r.findRetry(cause, text); err != nil {
 		return nil, err
 	}

@@ -23,7 +23,9 @@ type unevenness struct {
 	classes    map[string]bool // whose inputs differ
 	embeddings bool            // the lists of embeddings differ
 
-	models map[string][]string // see findDifferingModels
+	models map[string][]string   // see findDifferingModels
+	state  map[string]classState // see findStatefulClasses
+	packs  map[workerPack]bool
 }
 
 // peers returns the workers that have described their classes, by name. It includes disconnected and remembered ones.
@@ -49,6 +51,7 @@ func (p *Pool) unevenness() *unevenness {
 	}
 	u := unevenness{offer: p.stale, peers: p.peers(), classes: map[string]bool{}}
 	u.models = findDifferingModels(p.liveWorkersLocked())
+	u.state, u.packs = findStatefulClasses(u.peers), listPacks(u.peers)
 	first := map[string]class{}
 	for _, w := range u.peers {
 		u.embeddings = u.embeddings || !maps.Equal(w.inventory.spellings, u.peers[0].inventory.spellings)

@@ -31,10 +31,19 @@ type inventory struct {
 	spellings  map[string]bool  // names by which a text finds an embedding
 	foldsCase  bool             // the worker's file names ignore case, and spellings are in lower case
 	sizes      map[string]int64 // in bytes, by folder/name
+	// namesByText has the names of the files in sizes, by each text that chooses them.
+	namesByText map[string][]string
 }
 
 func newInventory(embeddings []string, os string, sizes map[string]int64) inventory {
 	v := inventory{embeddings: embeddings, spellings: map[string]bool{}, sizes: sizes, foldsCase: os == "nt" || os == "win32" || os == "darwin"}
+	v.namesByText = make(map[string][]string, len(sizes))
+	for key := range sizes {
+		_, name, _ := strings.Cut(key, "/")
+		for _, text := range listSpellings(key) {
+			v.namesByText[text] = append(v.namesByText[text], name)
+		}
+	}
 	for _, name := range embeddings {
 		for hasMore := true; hasMore; _, name, hasMore = strings.Cut(name, "/") { // ComfyUI searches every subfolder
 			v.spellings[v.fold(name)] = true

@@ -4,8 +4,10 @@
 package pool
 
 import (
+	"cmp"
 	"fmt"
 	"iter"
+	"maps"
 	"path"
 	"slices"
 	"strings"
@@ -19,25 +21,39 @@ import (
 // embeddingPrefix distinguishes the name of an embedding in a text from the value of an input.
 const embeddingPrefix = "embedding:"
 
-// findDifferingModels returns the files whose sizes differ among the workers, as folder/name. The keys are the
-// names by which a prompt chooses them. The pool's lock is held.
+// listSpellings returns the texts by which a prompt chooses the file with the key folder/name.
+func listSpellings(key string) []string {
+	folder, name, _ := strings.Cut(key, "/")
+	texts := []string{name}
+	for hasMore := folder == "embeddings"; hasMore; _, name, hasMore = strings.Cut(name, "/") { // ComfyUI searches every subfolder
+		texts = append(texts, embeddingPrefix+name, embeddingPrefix+strings.TrimSuffix(name, path.Ext(name)))
+	}
+	return texts
+}
+
+// findDifferingModels returns the files whose sizes or digests differ among the workers, as sorted folder/name. The
+// keys are the texts by which a prompt chooses them. The pool's lock is held.
 func findDifferingModels(workers []*worker) map[string][]string {
-	first, differing := map[string]int64{}, map[string][]string{}
+	sizes, digests, isDiffering := map[string]int64{}, map[string]string{}, map[string]bool{}
 	for _, w := range workers {
 		for key, size := range w.inventory.sizes {
-			if first[key] == 0 {
-				first[key] = size
+			if sizes[key] = cmp.Or(sizes[key], size); size != 0 && size != sizes[key] {
+				isDiffering[key] = true
 			}
-			folder, name, _ := strings.Cut(key, "/")
-			if size == 0 || size == first[key] || slices.Contains(differing[name], key) {
-				continue
-			}
-			differing[name] = append(differing[name], key)
-			for hasMore := folder == "embeddings"; hasMore; _, name, hasMore = strings.Cut(name, "/") { // ComfyUI searches every subfolder
-				for _, spelling := range []string{name, strings.TrimSuffix(name, path.Ext(name))} {
-					differing[embeddingPrefix+spelling] = append(differing[embeddingPrefix+spelling], key)
+		}
+		for name, folders := range w.digests {
+			for folder, digest := range folders {
+				key := folder + "/" + name
+				if digests[key] = cmp.Or(digests[key], digest); digest != digests[key] {
+					isDiffering[key] = true
 				}
 			}
+		}
+	}
+	differing := map[string][]string{}
+	for _, key := range slices.Sorted(maps.Keys(isDiffering)) {
+		for _, text := range listSpellings(key) {
+			differing[text] = append(differing[text], key)
 		}
 	}
 	return differing
@@ -80,10 +96,9 @@ func (p *Pool) checkModels(pr *comfy.Prompt, able []*worker, plan *cutPlan) erro
 				able = plan.workersOf(in.Node)
 			}
 			mayLoad := func(w *worker) bool { return w.live && w.mayLoad(in, key) }
-			if a, b := findDifferentSizes(able, key); a != nil && slices.ContainsFunc(able, mayLoad) {
+			if difference := describeDifference(able, key); difference != "" && slices.ContainsFunc(able, mayLoad) {
 				return &comfy.NoWorkerError{Ambiguity: fmt.Sprintf(
-					"the model file %s (node %s) has %d bytes on worker %s and %d on %s; make the copies equal, rename one, or assign the node to a worker",
-					key, in.Node, a.inventory.sizes[key], a.registration.Name, b.inventory.sizes[key], b.registration.Name)}
+					"the model file %s (node %s) has %s; make the copies equal, rename one, or assign the node to a worker", key, in.Node, difference)}
 			}
 		}
 	}
@@ -96,7 +111,7 @@ func (p *Pool) checkModels(pr *comfy.Prompt, able []*worker, plan *cutPlan) erro
 func (w *worker) mayLoad(in comfy.Choice, key string) bool {
 	sizes, options := w.inventory.sizes, w.classes[in.Class].inputs[in.Input].options
 	if _, hasFile := sizes[key]; !hasFile || options == nil {
-		return hasFile
+		return hasFile || w.digestOf(key) != ""
 	}
 	isListed := make(map[string]bool, len(options))
 	for option := range options {
@@ -132,14 +147,26 @@ func (plan *cutPlan) workersOf(id string) []*worker {
 	})
 }
 
-// findDifferentSizes returns two connected workers whose files with a key differ in size, or nil.
-func findDifferentSizes(workers []*worker, key string) (a, b *worker) {
+// describeDifference returns how the file with a key differs between two connected workers, or "".
+func describeDifference(workers []*worker, key string) string {
+	if a, b := findDifferent(workers, func(w *worker) int64 { return w.inventory.sizes[key] }); a != nil {
+		return fmt.Sprintf("%d bytes on worker %s and %d on %s", a.inventory.sizes[key], a.registration.Name, b.inventory.sizes[key], b.registration.Name)
+	}
+	if a, b := findDifferent(workers, func(w *worker) string { return w.digestOf(key) }); a != nil {
+		return fmt.Sprintf("the SHA-256 %.12s on worker %s and %.12s on %s", a.digestOf(key), a.registration.Name, b.digestOf(key), b.registration.Name)
+	}
+	return ""
+}
+
+// findDifferent returns two connected workers whose values differ, or nil. A zero value is unknown.
+func findDifferent[V comparable](workers []*worker, valueOf func(*worker) V) (a, b *worker) {
+	var unknown V
 	for _, w := range workers {
-		switch size := w.inventory.sizes[key]; {
-		case !w.live || size == 0:
+		switch value := valueOf(w); {
+		case !w.live || value == unknown:
 		case a == nil:
 			a = w
-		case size != a.inventory.sizes[key]:
+		case value != valueOf(a):
 			return a, w
 		}
 	}

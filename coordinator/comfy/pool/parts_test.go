@@ -111,12 +111,12 @@ func TestRecordingDecidesWhatIsReplaced(t *testing.T) {
 
 func TestRefusedPartIsLoadedByTheWorker(t *testing.T) {
 	source, err := os.ReadFile("../../../comfyui/recording/refusal.py")
-	if err != nil || !strings.Contains(string(source), releasedRecordedRefusal) {
-		t.Errorf("the node pack's refusals lack %q: %v", releasedRecordedRefusal, err)
+	if err != nil || !strings.Contains(string(source), ownLoaderAdvice) {
+		t.Errorf("the node pack's refusals lack %q: %v", ownLoaderAdvice, err)
 	}
 	w := recordingWorker(t, comfyworker.Config{Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 		if n.Class == "DistorchLoadVAE" {
-			return errors.New("distorch cannot run this on the cluster; " + releasedRecordedRefusal)
+			return &comfyworker.Exception{Type: "DistorchNeedsLocalModel", Message: "distorch cannot run this on the cluster; " + ownLoaderAdvice}
 		}
 		return nil
 	}})

@@ -124,7 +124,8 @@ type Pool struct {
 	origins      map[file]origin
 	cuts         cutState
 	absent       absentState
-	uneven       unevenness // see Pool.unevenness
+	homes        map[string]home // by pack; see homeOf
+	uneven       unevenness      // see Pool.unevenness
 	// adoptions counts the unreleased leases of Adopt, by worker.
 	adoptions map[string]int
 
@@ -175,7 +176,7 @@ func New(cfg Config) (*Pool, error) {
 	p := &Pool{
 		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport),
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
-		absent: newAbsentState(),
+		absent: newAbsentState(), homes: map[string]home{},
 	}
 	var err error
 	p.store, err = filestore.New(context.Background(), filestore.Config{
@@ -382,7 +383,7 @@ type WorkerState struct {
 	Lost     int64 // prompts that it lost
 	Replaces bool  // has the node that loads a model of the cluster, and is connected
 	Devices  []comfy.DeviceStats
-	// Differences are sentences that name how it differs from other workers in node inputs and files.
+	// Differences are sentences that name how it differs from other workers in state, node inputs and files.
 	Differences []string
 }
 
@@ -405,7 +406,7 @@ func (p *Pool) State() (out []WorkerState) {
 		out = append(out, WorkerState{
 			Registration: w.registration, Live: w.live, Problem: problem, Version: w.stats.System.ComfyUIVersion,
 			Classes: len(w.classes), Busy: w.lease != nil, Queued: w.foreign, Prompts: w.prompts, Lost: w.lost,
-			Replaces: replaces, Devices: w.stats.Devices, Differences: report.describe(w),
+			Replaces: replaces, Devices: w.stats.Devices, Differences: append(p.describeHomes(w), report.describe(w)...),
 		})
 	}
 	return out

@@ -20,6 +20,9 @@ type demand struct {
 	graph *graph // empty if it cannot be read
 	views map[*worker]*promptView
 	node  string // the one node of the graph that is asked about; empty: all nodes
+
+	stateful     []statefulNode // see findStatefulNodes
+	isStateKnown bool
 }
 
 // parsed returns the graph, and parses it at the first call.

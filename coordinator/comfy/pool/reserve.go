@@ -42,6 +42,7 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 		}
 	}
 	out = append(out, p.lackedByNodes(w, d)...)
+	out = append(out, p.lackedState(w, d)...)
 	return out[:min(len(out), maxMissing)]
 }
 
@@ -102,7 +103,7 @@ func (p *Pool) findWorkers(pr *comfy.Prompt) ([]*worker, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, p.explainAbsence(able, plan)
+	return nil, p.explainAbsentHome(pr, p.explainAbsence(able, plan))
 }
 
 // findWhole lists those of the workers that have all classes and files of a prompt. If there is none, the error lists
@@ -169,7 +170,7 @@ func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {
 	w.used = p.leases
 	w.prompts++
 	w.lease = &lease{
-		pool: p, worker: w, prompt: pr, session: w.session,
+		pool: p, worker: w, prompt: pr, whole: pr, session: w.session,
 		frames: make(chan frame, 4096), dequeued: make(chan struct{}, 1), done: make(chan struct{}), woken: make(chan struct{}, 1), stopping: make(chan struct{}, 1), halted: make(chan struct{}),
 	}
 	return w.lease
@@ -180,6 +181,7 @@ type lease struct {
 	pool   *Pool
 	worker *worker
 	prompt *comfy.Prompt
+	whole  *comfy.Prompt // the client's prompt, of which prompt may be a part
 
 	frames      chan frame
 	queuedBytes atomic.Int64  // bytes in frames

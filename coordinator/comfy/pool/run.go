@@ -131,6 +131,9 @@ func (r *run) attempt(ctx context.Context, mode replaceMode) error {
 	r.mode = mode
 	r.setClient(r.worker.client)
 	g, r.alias = r.pool.replaceLoaders(r.worker, g, mode)
+	if g, err = r.verifyModels(ctx, g); err != nil {
+		return err
+	}
 	if err := r.submit(ctx, g.uncached(r.rerun)); err != nil {
 		return err
 	}

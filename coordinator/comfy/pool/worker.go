@@ -57,21 +57,25 @@ type worker struct {
 	modelFiles     map[modelFile]bool             // model files that its loaders list
 	sizes          map[modelFile]int64            // of these files in bytes, if the worker reports them
 	renamed        map[string][]comfy.Replacement // successors of removed node classes
+	stateReports   map[string]stateReport         // by class; nil unless its node pack has answered
 	inventory      inventory
-	nextListing    time.Time // of its model files, at the earliest
-	own            ownFiles
-	stats          comfy.SystemStats
-	features       json.RawMessage // its feature flags, or nil
-	stuck          string          // id of a cancelled prompt that it still runs, or ""; it gets no other prompt meanwhile
-	foreign        int             // prompts of other clients in its queue
-	recent         []string        // ids of our last prompts on it
-	loaded         []string        // see comfy.WorkerStatus.Models; replaced, never modified
-	unloads        uint64          // see comfy.WorkerStatus.Unloads
-	lease          *lease
-	used           int64 // Pool.leases at its last lease
-	prompts        int64
-	lost           int64
-	orphans        []string // abandoned prompts, which are withdrawn after a reconnection
+	digests        map[string]fileDigests // of the model files that prompts have named, by name; may be nil
+	// hasReplacedModel means that one of those files has changed, so that ComfyUI may have its old content loaded.
+	hasReplacedModel bool
+	nextListing      time.Time // of its model files, at the earliest
+	own              ownFiles
+	stats            comfy.SystemStats
+	features         json.RawMessage // its feature flags, or nil
+	stuck            string          // id of a cancelled prompt that it still runs, or ""; it gets no other prompt meanwhile
+	foreign          int             // prompts of other clients in its queue
+	recent           []string        // ids of our last prompts on it
+	loaded           []string        // see comfy.WorkerStatus.Models; replaced, never modified
+	unloads          uint64          // see comfy.WorkerStatus.Unloads
+	lease            *lease
+	used             int64 // Pool.leases at its last lease
+	prompts          int64
+	lost             int64
+	orphans          []string // abandoned prompts, which are withdrawn after a reconnection
 
 	outputs map[file]storedOutput // its results on this connection, by its own name; may be nil
 	copies  map[file]workerCopy   // files that were sent to it or copied from it; may be nil
@@ -110,7 +114,9 @@ func (w *worker) markDown(err error, final bool) {
 func (w *worker) markDownLocked(err error, final bool) {
 	p := w.pool
 	wasLive, wasConnecting := w.live, w.session == 0 && w.problem == ""
-	w.live = false
+	if w.live = false; !w.refused && w.session > 0 && oserror.Is(err, syscall.ECONNREFUSED) {
+		w.noteEnd()
+	}
 	w.refused = final && p.workers[w.registration.Name] != w || oserror.Is(err, syscall.ECONNREFUSED)
 	if err != nil {
 		w.problem = err.Error()
@@ -257,6 +263,7 @@ func (w *worker) poll(ctx context.Context) error {
 		err := w.fetchStatus(ctx)
 		if err == nil && (again || w.isPackPending() || time.Since(learned) >= w.pool.cfg.Refresh) {
 			err = w.fetchClasses(ctx)
+			w.refreshDigests(ctx)
 			learned = time.Now()
 			if !again { // a line that changes nothing is not sent in a loop
 				w.connectRegistered(ctx)
@@ -333,6 +340,7 @@ func (w *worker) fetchClasses(ctx context.Context) error {
 		return err
 	}
 	if same {
+		w.retryStateReports(ctx)
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.remember(w, raw)
@@ -346,7 +354,9 @@ func (w *worker) fetchClasses(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	reports := w.fetchStateReports(ctx, classes)
 	p.mu.Lock()
+	w.stateReports = reports
 	w.classes, w.digest, w.listed, w.renamed = classes, sha256.Sum256(raw), listedFiles(classes), renamed
 	w.modelFiles = modelFiles(classes)
 	p.remember(w, raw)

@@ -39,7 +39,7 @@ type comfyWorkerView struct {
 	Lost     uint64   `json:"lost"`
 	Replaces bool     `json:"replaces_loaders"` // models of the cluster run on the cluster
 	Devices  []string `json:"devices"`
-	// Differences are sentences that name how it differs from other workers in node inputs and files.
+	// Differences are sentences that name how it differs from other workers in state, node inputs and files.
 	Differences []string `json:"differences,omitempty"`
 }
 
@@ -160,9 +160,9 @@ func newComfyList(env *cmdutil.Env) *cobra.Command {
 its state, its ComfyUI version and its number of node classes. The table also counts
 the prompts that a worker was given, those that were lost with it, and those that
 other clients queued there. MODELS says whether the worker runs the cluster's models
-on the cluster. A second table names how workers differ in node inputs,
-embeddings and the sizes of model files. If prompts cannot advance, the last lines
-give the cause.`,
+on the cluster. A second table names the workers that hold the state of node packs, and
+how workers differ in node inputs, embeddings and model files. If prompts cannot
+advance, the last lines give the cause.`,
 		Example: `# List the workers.
 distorch comfy list
 

@@ -268,14 +268,7 @@ func (v *Validator) judge(outputs []*node) (*Checked, *Refusal, error) {
 	}
 	c := &Checked{Outputs: good, NodeErrors: errors}
 	c.Graph, c.Shown = v.graph()
-	var refused *Refusal
-	v.upstream(good, func(n *node) bool {
-		c.Choices, refused = append(c.Choices, n.choices...), refuseStateful(n)
-		return refused == nil
-	})
-	if refused != nil {
-		return nil, refused, nil
-	}
+	v.upstream(good, func(n *node) bool { c.Choices = append(c.Choices, n.choices...); return true })
 	for _, n := range v.nodes {
 		c.Classes = append(c.Classes, n.class.name)
 	}

@@ -1,0 +1,166 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What a worker tells its farm: which nodes may have state, and the digests of model files."""
+
+import hashlib
+import importlib.util
+import os
+import pathlib
+import sys
+import tempfile
+import threading
+import unittest
+from unittest import mock
+
+import folder_paths
+
+from comfyui.farm import digests, node_state
+
+PACK = """
+import itertools, os, sys
+CACHE, LOGGED, SIZES, STORE = {}, set(), {"small": 1}, {}
+total, numbers = 0, itertools.count()
+
+def remember(key, value): CACHE[key] = value
+def find_store(): return STORE
+def warn_once(text):
+    if text not in LOGGED:
+        LOGGED.add(text)
+        print(text)
+
+class Database:
+    def __init__(self): self.rows = []
+    def write(self, row): self.rows.append(row)
+database = Database()
+
+class Node:
+    FUNCTION = "run"
+class Plain(Node):
+    def __init__(self): self.factor = 2
+    def run(self, sizes):
+        sizes.append(SIZES["small"] * self.factor)
+        warn_once("slow")
+        Database().write(1)
+        os.remove("scratch")
+        sys.path.insert(0, "lib")
+class Saver(Node):
+    OUTPUT_NODE = True
+    def run(self): return {"ui": {}}
+class Writer(Node):
+    def run(self, value): remember("key", value)
+class Reader(Node):
+    def run(self): return CACHE["key"]
+class Heir(Reader):
+    pass
+class Total(Node):
+    def run(self):
+        global total
+        total += 1
+        return total
+class Counter(Node):
+    def run(self): return self.step()
+    def step(self): self.count += 1
+class Aliased(Node):
+    def run(self):
+        store = find_store()
+        store["key"] = 1
+class Iterating(Node):
+    def run(self): return next(numbers)
+class Recorder(Node):
+    def run(self): return database.write(1)
+class Silent(Node):
+    OUTPUT_NODE = True
+    def run(self): return ()
+class Loader(Node):
+    def run(self): return ()
+    @classmethod
+    def IS_CHANGED(cls): return float("nan")
+class Batched(Node):
+    @classmethod
+    def INPUT_TYPES(cls): return {"optional": {"batch": ("BATCH",)}, "hidden": {"prompt": "PROMPT"}}
+    def run(self, batch=None, prompt=None):
+        if batch is not None and batch.is_open: remember("key", batch)
+class Hidden(Batched):
+    def run(self, batch=None, prompt=None):
+        if prompt is not None: remember("key", prompt)
+Generated = type("Generated", (Node,), {})
+"""
+CAUSES = {
+    "Plain": "",
+    "Saver": "",
+    "Writer": "variable CACHE",
+    "Reader": "variable CACHE",
+    "Heir": "variable CACHE",
+    "Total": "variable total",
+    "Counter": "variable count",
+    "Aliased": "variable STORE",
+    "Iterating": "variable numbers",
+    "Recorder": "variable database",
+    "Silent": "reports nothing",
+    "Loader": "IS_CHANGED",
+    "Batched": "variable CACHE",
+    "Hidden": "variable CACHE",
+    "Generated": "cannot be read",
+}
+
+
+class NodeState(unittest.TestCase):
+    def test_each_kind_of_state_is_named(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        path = pathlib.Path(folder, "pack", "__init__.py")
+        path.parent.mkdir()
+        path.write_text(PACK)
+        path.with_name("broken.py").write_text("print 'old'")
+        spec = importlib.util.spec_from_file_location("examined_pack", path)
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        self.enterContext(mock.patch.dict(sys.modules, examined_pack=module))
+        reports = node_state.examine_all({"Core": dict, **{name: getattr(module, name) for name in CAUSES}}, [folder])
+        self.assertEqual(reports.keys(), CAUSES.keys())
+        for name, cause in CAUSES.items():
+            with self.subTest(name):
+                self.assertRegex(reports[name]["cause"], cause or "^$")
+                self.assertEqual(reports[name]["explained_by_file"], name == "Loader")
+                self.assertEqual(reports[name]["only_with"], ["batch"] if name == "Batched" else [])
+
+
+class Digests(unittest.TestCase):
+    def setUp(self):
+        self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.file = self.root / "unet" / "a.gguf"
+        self.file.parent.mkdir()
+        self.file.write_bytes(b"old")
+        folders = {"unet_gguf": ([str(self.file.parent)], {".gguf"})}
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, folders, clear=True))
+        self.enterContext(mock.patch.object(folder_paths, "get_user_directory", return_value=str(self.root)))
+        self.hash_file = self.enterContext(mock.patch.object(digests, "_hash_file", wraps=digests._hash_file))
+
+    def require_digest(self, cache, content):
+        expected = {"a.gguf": {"unet_gguf": hashlib.sha256(content).hexdigest()}}
+        self.assertEqual(cache.describe(["a.gguf"], 120), expected)
+
+    def test_a_file_is_read_once_until_it_is_replaced(self):
+        self.require_digest(digests.DigestCache(), b"old")
+        restarted = digests.DigestCache()
+        self.require_digest(restarted, b"old")
+        self.assertEqual(self.hash_file.call_count, 1)
+        status, copy = self.file.stat(), self.root / "copy"
+        copy.write_bytes(b"new")
+        os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+        copy.replace(self.file)
+        self.require_digest(restarted, b"new")
+
+    def test_a_slow_file_is_pending(self):
+        cache, may_read = digests.DigestCache(), threading.Event()
+        self.hash_file.side_effect = lambda _: may_read.wait() and mock.DEFAULT
+        self.assertIsNone(cache.describe(["a.gguf"], 0))
+        may_read.set()
+        self.require_digest(cache, b"old")
+
+    def test_bad_names_and_a_damaged_cache_are_ignored(self):
+        (self.root / digests.CACHE_NAME).write_text("[")
+        names = ["../" + digests.CACHE_NAME, str(self.file), "missing.gguf", "\0"]
+        cache = digests.DigestCache()
+        self.assertEqual(cache.describe(names, 120), {name: {} for name in names})
+        self.require_digest(cache, b"old")

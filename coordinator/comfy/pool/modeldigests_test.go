@@ -1,0 +1,94 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/testing/comfyworker"
+)
+
+// digestingWorker has a GGUF file, whose size ComfyUI does not report. Version 0 is still being read.
+type digestingWorker struct {
+	*comfyworker.Worker
+	version, requests atomic.Int32
+}
+
+func newDigestingWorker(t *testing.T, version int32) *digestingWorker {
+	w := &digestingWorker{}
+	w.version.Store(version)
+	w.Worker = scripted(t, withPackClasses(map[string]http.HandlerFunc{
+		"/api/distorch/node-state": answering(`{"SavePlain": {}}`),
+		"POST /api/distorch/model-digests": func(rw http.ResponseWriter, _ *http.Request) {
+			if w.requests.Add(1); w.version.Load() == 0 {
+				time.Sleep(time.Second)
+				fmt.Fprint(rw, `{"pending": true}`)
+				return
+			}
+			fmt.Fprintf(rw, `{"digests": {"a.gguf": {"unet_gguf": "v%d"}}}`, w.version.Load())
+		},
+	}))
+	return w
+}
+
+func runOn(t *testing.T, p *Pool, worker string, pr *comfy.Prompt) error {
+	t.Helper()
+	l, err := p.ReserveOn(pr, worker)
+	if err != nil {
+		return err
+	}
+	defer l.Release()
+	return runOf(t, l, &heard{})
+}
+
+func TestReplacedModelIsNotMixed(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		a, b := newDigestingWorker(t, 1), newDigestingWorker(t, 1)
+		p, pr := started(t, Config{Poll: time.Second}, a.Worker, b.Worker), classPrompt(t, "SavePlain", `"value": "a.gguf"`)
+		if err := errors.Join(runOn(t, p, "a", pr), runOn(t, p, "a", pr)); err != nil || b.requests.Load() != 1 {
+			t.Fatalf("with equal files: %v, after %d requests to the other worker", err, b.requests.Load())
+		}
+		b.version.Store(2)
+		if err := runOn(t, p, "b", pr); !errors.Is(err, comfy.ErrWorkerFault) || len(b.Prompts()) > 0 {
+			t.Errorf("with a replaced file: %v, and the worker got %d prompts", err, len(b.Prompts()))
+		}
+		if err := p.Check(pr); err == nil || !strings.Contains(err.Error(), "unet_gguf/a.gguf (node 1) has the SHA-256 v1 on worker a and v2 on b") {
+			t.Errorf("the refusal is %v", err)
+		}
+		requireDifferences(t, p, nil, []string{"the model file a.gguf has other content than on a"})
+		a.version.Store(2)
+		time.Sleep(defaultRefresh + 2*time.Second)
+		if err := runOn(t, p, "a", pr); err != nil || a.Freed() != 1 || !strings.Contains(string(a.Prompts()[2]), rerunInput) {
+			t.Errorf("after the copy, the old model must be unloaded: %v, %d requests to free memory", err, a.Freed())
+		}
+	})
+}
+
+func TestFirstPromptWaitsForAllDigests(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		a, b := newDigestingWorker(t, 1), newDigestingWorker(t, 0)
+		p, pr := started(t, Config{Poll: time.Second}, a.Worker, b.Worker), classPrompt(t, "SavePlain", `"value": "a.gguf"`)
+		l, err := p.ReserveOn(pr, "a")
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.AfterFunc(3*time.Second, l.Interrupt)
+		if err := runOf(t, l, &heard{}); !errors.Is(err, comfy.ErrInterrupted) {
+			t.Errorf("an interrupt during the wait: %v", err)
+		}
+		l.Release()
+		time.AfterFunc(5*time.Second, func() { b.version.Store(2) })
+		if err := runOn(t, p, "a", pr); !errors.Is(err, errModelsDiffer) || len(a.Prompts()) > 0 {
+			t.Errorf("%v, and the worker got %d prompts", err, len(a.Prompts()))
+		}
+		time.Sleep(2 * time.Second) // for the handler of the cancelled request
+	})
+}
