@@ -10,6 +10,7 @@ import functools
 from typing import Any
 
 import folder_paths
+
 import nodes as comfy_nodes
 
 from ..setup.route_table import add_route

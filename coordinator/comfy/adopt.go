@@ -9,25 +9,18 @@ import (
 	"errors"
 )
 
-// Journal is an optional interface of Sink. A lease uses it to make its run adoptable: a later
+// Journal is the Sink of a Server with durable records. A lease uses it to make its run adoptable: a later
 // Server can then continue to follow the prompt on the same worker.
 type Journal interface {
 	// Prompt returns the prompt that runs.
 	Prompt() *Prompt
-	// Checkpoint durably stores the JSON that Adopter.Adopt needs. It fails only when ctx ends.
+	// Checkpoint durably stores the JSON that Backend.Adopt needs. It fails only when ctx ends.
 	// Once it has succeeded, a Run whose context ends must leave the prompt on the worker.
 	Checkpoint(ctx context.Context, state json.RawMessage) error
 	// IsDelivered reports whether an earlier run has delivered the output of a node.
 	IsDelivered(node string) bool
 	// Recall adds a frame from the start of an adopted run to the history. No client receives it.
 	Recall(m Message)
-}
-
-// Adopter is an optional interface of Backend.
-type Adopter interface {
-	// Adopt reserves a worker, which need not be connected yet, for a run that an earlier Server
-	// began. The lease's Run needs a Journal. It follows the prompt instead of submitting it.
-	Adopt(worker string, checkpoint json.RawMessage) Lease
 }
 
 // ErrNotStarted is the error of an adopted run whose prompt never reached the worker. The prompt
@@ -42,6 +35,7 @@ type endedLease struct {
 
 func (l endedLease) Worker() string                  { return l.worker }
 func (l endedLease) Run(context.Context, Sink) error { return l.err }
+func (endedLease) IsCut() bool                       { return false }
 func (endedLease) Interrupt()                        {}
 func (endedLease) Release()                          {}
 

@@ -17,6 +17,10 @@ import (
 // Backend runs whole prompts on ComfyUI workers. All methods may be called at once
 // and, but for those with a context, return without waiting for a worker.
 type Backend interface {
+	Scheduler
+	FileStore
+	FileLocator
+
 	// ObjectInfo is the union over known workers of what GET /object_info lists,
 	// by class, each as its worker gave it; changed is closed when it is no longer
 	// that. The map is not written to by anyone.
@@ -27,10 +31,15 @@ type Backend interface {
 	// Check returns nil if a known worker could run p, even a busy or absent one. Otherwise it
 	// returns a *NoWorkerError.
 	Check(p *Prompt) error
-	// Reserve takes a free worker that can run p, the least busy first. Its error
-	// is ErrBusy when all of those are busy, ErrNoneFree when no worker at all is
-	// free, or a *NoWorkerError. The lease is held until Release.
-	Reserve(p *Prompt) (Lease, error)
+	// Undescribed returns the registered workers that have never answered, and whether the node classes of any
+	// worker are known.
+	Undescribed() (names []string, isAnyKnown bool)
+	// CheckSpace returns an error that matches blobstore.ErrFull while no prompt may start, because there is no
+	// space for its results. Changed reports the end of that state.
+	CheckSpace() error
+	// Adopt reserves a worker, which need not be connected yet, for a run that an earlier Server
+	// began. The lease's Run needs a Journal. It follows the prompt instead of submitting it.
+	Adopt(worker string, checkpoint json.RawMessage) Lease
 	// Changed is closed when a worker comes, goes or gets free after the call.
 	Changed() <-chan struct{}
 	// HasFile says whether View would find the file, as far as is known without
@@ -58,6 +67,8 @@ type Backend interface {
 type Lease interface {
 	// Worker names the worker, for logs and errors.
 	Worker() string
+	// IsCut reports whether the prompt runs in parts on several workers.
+	IsCut() bool
 	// Run gives the worker the prompt and returns when it is done with it. Every
 	// frame that the worker sends for the prompt goes to sink in order, the last
 	// (execution_success, execution_error, execution_interrupted) too; status and
@@ -66,19 +77,22 @@ type Lease interface {
 	// ErrWorkerLost: the worker went, or never took the prompt; it is queued again.
 	Run(ctx context.Context, sink Sink) error
 	// Interrupt asks the worker to stop this prompt, and does not wait. It may be
-	// called at any time between Reserve and Release, more than once, also before Run.
+	// called at any time between ReserveOn and Release, more than once, also before Run.
 	Interrupt()
 	Release()
 }
 
 // Sink gets a run's frames from one goroutine. Node ids and the prompt id in them
-// are the front's. Neither method waits for a client.
+// are the front's. No method waits for a client.
 type Sink interface {
 	Text(m Message)
 	// Binary takes a frame as it is on the socket: event, then its body, of which
 	// events 1 and 4 (previews) are translated to what each client understands.
 	// The sink may keep frame.
 	Binary(frame []byte)
+	// ReportStall takes the error for which the run waits for the blob store, or nil when it continues. It is safe
+	// for concurrent use.
+	ReportStall(err error)
 }
 
 // Message is a text frame, with type first: clients look at the first bytes.
@@ -196,10 +210,8 @@ type DeviceStats struct {
 }
 
 var (
-	// ErrBusy is Reserve's when every worker that could run the prompt is busy.
+	// ErrBusy means that a valid prompt cannot start now.
 	ErrBusy = errors.New("all workers that can run the prompt are busy")
-	// ErrNoneFree is an ErrBusy that holds for any other prompt as well.
-	ErrNoneFree = fmt.Errorf("no worker is free: %w", ErrBusy)
 	// ErrPassedOn is an ErrBusy that holds only for this prompt: it has failed on the worker, and waits for another one.
 	ErrPassedOn = fmt.Errorf("the prompt has failed on this worker: %w", ErrBusy)
 	// ErrInterrupted is Run's when the worker stopped as asked.

@@ -36,7 +36,7 @@ var errDefinitionLost = errors.New("the batch's definition is lost")
 // made from the batch's definition.
 type batches struct {
 	store *batchstore.Store
-	files FileStore // nil if the backend does not identify files by content
+	files FileStore
 	// control is held while a batch is created, changed or fed into the queue. It is taken before driver.mu.
 	control sync.Mutex
 	wake    chan struct{} // holds one
@@ -180,11 +180,11 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 		outcome, output.Error, output.Files = batch.Failed, describeFailure(r.job.failure), nil
 	}
 	b.addDigests(ctx, output.Files, e.fileOwner)
-	err := retryWhenFull(ctx, b.files, maxResultTexts*maxResultTextBytes, func() error { return b.store.End(ctx, e.batch, outcome, output, e.index) })
+	err := b.files.RetryWhenFull(ctx, maxResultTexts*maxResultTextBytes, func() error { return b.store.End(ctx, e.batch, outcome, output, e.index) })
 	if errors.Is(err, batchstore.ErrOutputRefused) { // Waiting for this blob would hold the worker. A failed prompt can be retried.
 		outcome, err = batch.Failed, b.store.EndWithoutOutput(e.batch, batch.Failed, e.index)
 	}
-	if err == nil && outcome == batch.Failed && b.files != nil { // the batch lists no file of a failed prompt
+	if err == nil && outcome == batch.Failed { // the batch lists no file of a failed prompt
 		b.files.AbandonResults(e.id)
 	}
 	return err
@@ -193,9 +193,6 @@ func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
 // addDigests sets the digest and the size of each stored file, so that a client can verify its download.
 // A node can list any name, so the result of a token gets neither for another client's file.
 func (b *batches) addDigests(ctx context.Context, files []batch.File, owner string) {
-	if b.files == nil {
-		return
-	}
 	for i, f := range files {
 		ref, err := NewFileRef(f.Type, f.Subfolder, f.Name)
 		if err != nil {

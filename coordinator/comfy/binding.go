@@ -43,7 +43,7 @@ type Binding struct {
 	Files    []StoredFile `json:"files"`
 }
 
-// FileStore is a Backend that identifies files by content.
+// FileStore is the part of Backend that identifies files by content.
 type FileStore interface {
 	// Bind returns the current content of the stored files that p names, as far as p.Owner may use them.
 	// It considers the nodes that lead to p.Outputs, or all nodes if there are no outputs.
@@ -62,9 +62,6 @@ type FileStore interface {
 
 // bind records the digests of the input files of a prompt that is about to be accepted.
 func (s *Server) bind(ctx context.Context, p *Prompt) (err error) {
-	if s.files == nil {
-		return nil
-	}
 	if p.Bindings, err = s.files.Bind(ctx, p); err != nil {
 		return fmt.Errorf("%w: %w", errCannotBind, err)
 	}

@@ -75,7 +75,7 @@ func mergeOutputs(earlier, later jsontext.Value) jsontext.Value {
 // forgetLostOutputs makes a run deliver the outputs again whose files are no longer stored, as after
 // the restore of a backup without results. The prompt would otherwise succeed without them.
 func (d *driver) forgetLostOutputs(e *entry) {
-	if d.files == nil || len(e.delivered) == 0 {
+	if len(e.delivered) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(d.term, bodyTimeout)

@@ -29,10 +29,8 @@ const (
 // dispatcher chooses the workers of waiting prompts, and tells the driver.
 type dispatcher struct {
 	*driver
-	backend Scheduler
-	// isChoosing is false if the Backend is no Scheduler, and so chooses workers itself.
-	isChoosing bool
-	checkLate  func(context.Context, *entry) (*Prompt, error) // see Server.checkLate
+	backend   Scheduler
+	checkLate func(context.Context, *entry) (*Prompt, error) // see Server.checkLate
 
 	// driver.mu guards the following fields.
 	revision uint64            // of the backend, when the candidates were last invalidated
@@ -42,22 +40,8 @@ type dispatcher struct {
 }
 
 func newDispatcher(owner *driver) *dispatcher {
-	d := &dispatcher{driver: owner}
-	if d.backend, d.isChoosing = owner.cfg.Backend.(Scheduler); !d.isChoosing {
-		d.backend = anyWorker{owner.cfg.Backend}
-	}
-	return d
+	return &dispatcher{driver: owner, backend: owner.cfg.Backend}
 }
-
-// anyWorker adapts a Backend that is no Scheduler. It has one worker that is always free, and
-// ReserveOn takes whichever worker the Backend chooses.
-type anyWorker struct{ Backend }
-
-func (anyWorker) Workers() ([]WorkerStatus, uint64) { return []WorkerStatus{{Live: true}}, 0 }
-
-func (anyWorker) Candidates(*Prompt) ([]Candidate, error) { return []Candidate{{}}, nil }
-
-func (b anyWorker) ReserveOn(p *Prompt, _ string) (Lease, error) { return b.Reserve(p) }
 
 // dispatch starts waiting prompts until ctx ends. It decides again when
 // the queue or a worker changes, and when a busy worker may have become overdue.
@@ -95,15 +79,13 @@ func (d *dispatcher) startDue(ctx context.Context) (isUnfinished bool, recheckAf
 	d.mu.Lock()
 	statuses := d.followWorkers()
 	var decision schedule.Decision
-	if !d.paused && d.outage == nil && d.checkSpace() == nil {
+	if !d.paused && d.outage == nil && d.cfg.Backend.CheckSpace() == nil {
 		decision = d.queue.order.Decide(time.Now(), d.scheduleWorkers(statuses))
 	}
 	d.mu.Unlock()
 	for _, start := range decision.Starts {
 		i := slices.IndexFunc(statuses, func(w WorkerStatus) bool { return w.Name == start.Worker })
-		if err := d.startOn(ctx, start, statuses[i].Foreign > 0); errors.Is(err, ErrNoneFree) {
-			return false, 0
-		}
+		d.startOn(ctx, start, statuses[i].Foreign > 0)
 	}
 	for _, p := range decision.Unresolved {
 		d.resolveDemand(ctx, entryOf(p))
@@ -135,11 +117,8 @@ func (d *dispatcher) followWorkers() []WorkerStatus {
 	return statuses
 }
 
-// knownWorkers returns the workers' states, or nil if the Backend does not report them.
+// knownWorkers returns the workers' states.
 func (d *dispatcher) knownWorkers() []WorkerStatus {
-	if !d.isChoosing {
-		return nil
-	}
 	statuses, _ := d.backend.Workers()
 	return statuses
 }
@@ -149,12 +128,12 @@ func (d *dispatcher) knownWorkers() []WorkerStatus {
 func (d *dispatcher) runningByWorker(statuses []WorkerStatus) map[string]*entry {
 	running := make(map[string]*entry, len(d.queue.running))
 	for _, e := range d.queue.running { // the latest is last
-		if e.active != nil && d.isChoosing {
+		if e.active != nil {
 			running[e.active.worker] = e
 		}
 	}
 	for _, w := range statuses {
-		if e := running[w.Name]; e != nil && !w.Leased && isCut(e.lease) {
+		if e := running[w.Name]; e != nil && !w.Leased && e.lease != nil && e.lease.IsCut() {
 			delete(running, w.Name)
 		}
 	}
@@ -213,49 +192,31 @@ func (d *dispatcher) setCandidates(e *entry, candidates []Candidate, err error) 
 }
 
 // startOn reserves the chosen worker and begins the prompt there. If that fails, the next decision differs.
-func (d *dispatcher) startOn(ctx context.Context, start schedule.Start, isBehindForeign bool) error {
+func (d *dispatcher) startOn(ctx context.Context, start schedule.Start, isBehindForeign bool) {
 	e := entryOf(start.Prompt)
 	p, err := d.readPrompt(ctx, e)
 	if err != nil {
-		return err
+		return
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if e.life.State() != promptcore.Waiting || d.paused || d.queue.held[e.batch] || d.isOvertaken(e) {
-		return nil
+	if e.life.State() != promptcore.Waiting || d.paused || d.queue.held[e.batch] {
+		return
 	}
 	lease, err := d.backend.ReserveOn(p, start.Worker)
 	if err != nil {
 		d.noteRefusal(e, start.Worker, err)
-		return err
+		return
 	}
 	d.queue.order.Start(e.plan)
 	e.lease = lease
-	d.queue.startTiming(e, start.Shared, !isBehindForeign && !isCut(lease))
+	d.queue.startTiming(e, start.Shared, !isBehindForeign && !lease.IsCut())
 	d.step(promptcore.Reserved, e)
-	return nil
-}
-
-// isOvertaken reports whether a chosen prompt is no longer the next one for a Backend that is no
-// Scheduler. A decision cannot see that such a Backend is busy, so a prompt may have been queued ahead
-// of the chosen one before a worker became free. d.mu is held.
-func (d *dispatcher) isOvertaken(e *entry) bool {
-	if d.isChoosing {
-		return false
-	}
-	starts := d.queue.order.Decide(time.Now(), d.scheduleWorkers(d.followWorkers())).Starts
-	return len(starts) == 0 || entryOf(starts[0].Prompt) != e
-}
-
-// isCut reports whether a lease runs its prompt in parts on several workers.
-func isCut(l Lease) bool {
-	cut, ok := l.(interface{ IsCut() bool })
-	return ok && cut.IsCut()
 }
 
 // noteRefusal keeps a demand from a worker until the workers change. d.mu is held.
 func (d *dispatcher) noteRefusal(e *entry, worker string, err error) {
-	if errors.Is(err, ErrNoneFree) || errors.Is(err, ErrPassedOn) && d.queue.separateDemand(e) {
+	if errors.Is(err, ErrPassedOn) && d.queue.separateDemand(e) {
 		return
 	}
 	state := d.queue.demands[e.plan.Demand]

@@ -4,18 +4,15 @@
 package comfy
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
-	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 )
@@ -83,32 +80,6 @@ func TestLostWorkersPromptKeepsItsPlace(t *testing.T) {
 	}
 	if starts != 3 {
 		t.Errorf("%d runs were begun before the client, want 3", starts)
-	}
-}
-
-// TestStaleDecisionStartsNothing queues a prompt at the front between a decision and its reservation.
-func TestStaleDecisionStartsNothing(t *testing.T) {
-	b := newFake(t, 0, succeed)
-	s, err := New(Config{Backend: b, Dir: t.TempDir()}.AcceptingAnyID())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.user.Close()
-	defer s.runs.Wait()
-	queue := func(id, extra string) {
-		s.Handler().ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(t.Context(), "POST", "/prompt", bytes.NewReader(imagePrompt(id, extra))))
-	}
-	queue("chosen", "")
-	s.dispatcher.startDue(t.Context()) // finds the candidates
-	stale := s.queue.order.Decide(time.Now(), s.dispatcher.scheduleWorkers(s.dispatcher.followWorkers())).Starts[0]
-	queue("front", `,"front":true`)
-	b.free++
-	if err := s.dispatcher.startOn(t.Context(), stale, false); err != nil {
-		t.Fatal(err)
-	}
-	s.dispatcher.startDue(t.Context())
-	if d := cmp.Diff([]string{"front"}, b.begun); d != "" {
-		t.Errorf("started prompts (-want +got):\n%s", d)
 	}
 }
 
@@ -329,6 +300,7 @@ func TestWhatAWorkerGets(t *testing.T) {
 		Graph:     json.RawMessage(`{"9":{"class_type":"SaveImage","inputs":{"images":["1",0],"filename_prefix":"5"}},"1":{"class_type":"EmptyImage","_meta":{"title":"t"},"inputs":{"width":8,"height":8,"batch_size":1,"color":0,"seed":18446744073709551615}},"3":{"class_type":"LoadImage","inputs":{"image":"no"}},"4":{"class_type":"PreviewImage","inputs":{"images":["3",0]}}}`),
 		Classes:   []string{"EmptyImage", "LoadImage", "PreviewImage", "SaveImage"},
 		Outputs:   []string{"9"},
+		IsBound:   true,
 		ExtraData: json.RawMessage(`{"api_key_comfy_org":"key","auth_token_comfy_org":"token","mine":1.50,"client_id":"me"}`),
 	}
 	if d := cmp.Diff(want, *p); d != "" {

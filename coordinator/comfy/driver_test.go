@@ -51,20 +51,11 @@ type scriptedBackend struct {
 	server *Server
 }
 
-var _ FileStore = (*scriptedBackend)(nil)
-
-func (b *scriptedBackend) Adopt(string, json.RawMessage) Lease {
-	b.change(func() { b.free-- })
-	return adoptedLease{&fakeLease{b: b.fakeBackend, asked: make(chan struct{})}}
-}
-
 type adoptedLease struct{ *fakeLease }
 
 func (l adoptedLease) Run(ctx context.Context, sink Sink) error {
 	return l.b.play(ctx, sink.(Journal).Prompt(), sink, l.asked)
 }
-
-func (*scriptedBackend) Bind(context.Context, *Prompt) ([]Binding, error) { return nil, nil }
 
 func (b *scriptedBackend) Stat(_ context.Context, f FileRef) (StoredFile, error) {
 	if _, ok := b.farm.results.Load(f); !ok {
@@ -72,8 +63,6 @@ func (b *scriptedBackend) Stat(_ context.Context, f FileRef) (StoredFile, error)
 	}
 	return StoredFile{File: f}, nil
 }
-
-func (*scriptedBackend) HasFolder(context.Context, string, string, string) bool { return false }
 
 // RetryWhenFull evicts every result that is not pinned.
 func (b *scriptedBackend) RetryWhenFull(_ context.Context, _ int64, write func() error) error {

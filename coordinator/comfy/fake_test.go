@@ -39,11 +39,13 @@ type fakeBackend struct {
 
 	mu      sync.Mutex
 	free    int
+	leased  []string             // names of workers
+	size    int                  // see Workers
 	has     func(p *Prompt) bool // nil: every worker can run all
 	changed chan struct{}
 	files   map[FileRef][]byte
 	frees   [][]byte
-	begun   []string // prompt ids in the order of Reserve
+	begun   []string // prompt ids in the order of ReserveOn
 	never   chan struct{}
 }
 
@@ -67,18 +69,64 @@ func (b *fakeBackend) Check(p *Prompt) error {
 	return nil
 }
 
-func (b *fakeBackend) Reserve(p *Prompt) (Lease, error) {
+func fakeName(i int) string { return "fake" + strings.Repeat("+", i) }
+
+// Workers lists as many workers as were ever free or leased at once. The revision is their number.
+func (b *fakeBackend) Workers() (all []WorkerStatus, revision uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	switch {
-	case b.free == 0:
-		return nil, ErrNoneFree
-	case b.has != nil && !b.has(p):
+	b.size = max(b.size, b.free+len(b.leased), 1)
+	free := b.free
+	for i := range b.size {
+		w := WorkerStatus{Name: fakeName(i), Live: true}
+		if w.Leased = free <= 0 || slices.Contains(b.leased, w.Name); !w.Leased {
+			free--
+		}
+		all = append(all, w)
+	}
+	return all, uint64(b.size)
+}
+
+func (b *fakeBackend) Candidates(*Prompt) (all []Candidate, err error) {
+	workers, _ := b.Workers()
+	for _, w := range workers {
+		all = append(all, Candidate{Worker: w.Name})
+	}
+	return all, nil
+}
+
+func (b *fakeBackend) ReserveOn(p *Prompt, worker string) (Lease, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.free <= 0 || slices.Contains(b.leased, worker) || b.has != nil && !b.has(p) {
 		return nil, ErrBusy
 	}
 	b.free--
-	b.begun = append(b.begun, p.ID)
-	return &fakeLease{b: b, p: p, asked: make(chan struct{})}, nil
+	b.begun, b.leased = append(b.begun, p.ID), append(b.leased, worker)
+	return &fakeLease{b: b, p: p, worker: worker, asked: make(chan struct{})}, nil
+}
+
+func (b *fakeBackend) Adopt(worker string, _ json.RawMessage) Lease {
+	b.change(func() { b.free, b.leased = b.free-1, append(b.leased, worker) })
+	return adoptedLease{&fakeLease{b: b, worker: worker, asked: make(chan struct{})}}
+}
+
+// The fake has no store: every result exists, and no input is bound.
+
+func (*fakeBackend) Undescribed() ([]string, bool)                               { return nil, true }
+func (*fakeBackend) CheckSpace() error                                           { return nil }
+func (*fakeBackend) Bind(context.Context, *Prompt) ([]Binding, error)            { return nil, nil }
+func (*fakeBackend) BindWorkerFiles(context.Context, *Prompt) ([]Binding, error) { return nil, nil }
+func (*fakeBackend) HasFolder(context.Context, string, string, string) bool      { return false }
+func (*fakeBackend) LocateFile(context.Context, FileRef) bool                    { return false }
+func (*fakeBackend) AbandonResults(...string)                                    {}
+
+func (*fakeBackend) Stat(_ context.Context, f FileRef) (StoredFile, error) {
+	return StoredFile{File: f}, nil
+}
+
+func (*fakeBackend) RetryWhenFull(_ context.Context, _ int64, write func() error) error {
+	return write()
 }
 
 // change is told by the backend's user, with what is to change.
@@ -191,18 +239,26 @@ func (b *fakeBackend) Free(_ context.Context, body json.RawMessage) error {
 func (b *fakeBackend) Stats() SystemStats { return b.stats }
 
 type fakeLease struct {
-	b     *fakeBackend
-	p     *Prompt
-	once  sync.Once
-	asked chan struct{}
+	b      *fakeBackend
+	p      *Prompt
+	worker string
+	once   sync.Once
+	asked  chan struct{}
 }
 
-func (l *fakeLease) Worker() string { return "fake" }
+func (l *fakeLease) Worker() string { return l.worker }
+func (*fakeLease) IsCut() bool      { return false }
 func (l *fakeLease) Run(ctx context.Context, sink Sink) error {
 	return l.b.play(ctx, l.p, sink, l.asked)
 }
 func (l *fakeLease) Interrupt() { l.once.Do(func() { close(l.asked) }) }
-func (l *fakeLease) Release()   { l.b.change(func() { l.b.free++ }) }
+
+func (l *fakeLease) Release() {
+	l.b.change(func() {
+		i := slices.Index(l.b.leased, l.worker)
+		l.b.free, l.b.leased = l.b.free+1, slices.Delete(l.b.leased, i, i+1)
+	})
+}
 
 // succeed executes every node at once.
 func succeed(_ context.Context, p *Prompt, sink Sink, _ <-chan struct{}) error {

@@ -56,7 +56,6 @@ func TestUploadLimitDoesNotRaiseTheLimitOfBufferedBodies(t *testing.T) {
 // slowLocator finds every file after one second.
 type slowLocator struct {
 	Backend
-	FileLocator
 	asked int
 }
 

@@ -105,7 +105,7 @@ func (m *monitor) computeForecast() *forecast {
 			running[e.active] = e
 		}
 	}
-	if s := cmp.Or(m.queueStall(), newStall(m.checkSpace())); s != nil {
+	if s := cmp.Or(m.queueStall(), newStall(m.cfg.Backend.CheckSpace())); s != nil {
 		f.stall, workers = s, nil
 	}
 	snapshot, isPaused := m.queue.order.Snapshot(time.Now(), workers), m.paused

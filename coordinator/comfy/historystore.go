@@ -187,7 +187,7 @@ func (h *historyStore) delete(all bool, ids []string) error {
 		return err
 	}
 	for _, r := range doomed {
-		if !r.isOfBatch && h.store.files != nil {
+		if !r.isOfBatch {
 			h.store.files.AbandonResults(r.id)
 		}
 	}

@@ -25,9 +25,9 @@ func (d *driver) begin(e *entry) {
 
 // resume takes the lease that continues or ends a restored prompt, and starts its run. d.mu is held.
 func (d *driver) resume(e *entry, action promptcore.Action) {
-	switch adopter, _ := d.cfg.Backend.(Adopter); action {
+	switch action {
 	case promptcore.Adopt:
-		e.lease = adopter.Adopt(e.worker, e.checkpoint)
+		e.lease = d.cfg.Backend.Adopt(e.worker, e.checkpoint)
 	case promptcore.AbortInterrupted:
 		e.lease = endedLease{e.worker, ErrInterrupted}
 	default:

@@ -12,10 +12,10 @@ import (
 // maxLocateTime limits how long one prompt or batch waits for workers' answers about their own files.
 const maxLocateTime = 5 * time.Second
 
-// FileLocator is a Backend that can ask workers for their own files, which their menus may not list.
+// FileLocator is the part of Backend that asks workers for their own files, which their menus may not list.
 type FileLocator interface {
 	// LocateFile asks all connected workers for a file that the farm does not store, and records the answers
-	// for Check and Reserve. It reports false only if no worker can have the file: a worker that has not
+	// for Check and ReserveOn. It reports false only if no worker can have the file: a worker that has not
 	// answered when ctx or a short timeout ends may have it.
 	LocateFile(ctx context.Context, f FileRef) bool
 	// BindWorkerFiles returns the current content of the workers' own files that p names outside p.Bindings.
@@ -57,28 +57,26 @@ func (d *fileFinder) locate(ctx context.Context, f FileRef) bool {
 	if fileOwner(ctx) != "" && f.Type != "input" { // a worker's results may belong to other clients
 		return false
 	}
-	locator, ok := d.backend.(FileLocator)
-	if found, isAsked := d.found[f]; isAsked || !ok {
+	if found, isAsked := d.found[f]; isAsked {
 		return found
 	}
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, d.remaining)
 	defer cancel()
-	d.found[f] = locator.LocateFile(ctx, f)
+	d.found[f] = d.backend.LocateFile(ctx, f)
 	d.remaining -= time.Since(began)
 	return d.found[f]
 }
 
 // bindWorkerFiles adds the workers' own files to the bindings of a prompt.
 func (d *fileFinder) bindWorkerFiles(ctx context.Context, p *Prompt) error {
-	locator, ok := d.backend.(FileLocator)
-	if !ok || !p.IsBound || d.remaining <= 0 {
+	if !p.IsBound || d.remaining <= 0 {
 		return nil
 	}
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, d.remaining)
 	defer cancel()
-	bindings, err := locator.BindWorkerFiles(ctx, p)
+	bindings, err := d.backend.BindWorkerFiles(ctx, p)
 	p.Bindings = append(p.Bindings, bindings...)
 	d.remaining -= time.Since(began)
 	return err

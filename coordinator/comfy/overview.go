@@ -79,7 +79,7 @@ func (m *monitor) problemOf(demand string, f *forecast) string {
 		return ""
 	case d.problem != "":
 		return d.problem
-	case len(d.refused) > 0, m.cfg.Resting != nil, !m.isChoosing, f.stall != nil:
+	case len(d.refused) > 0, m.cfg.Resting != nil, f.stall != nil:
 		return ""
 	}
 	return cmp.Or(f.absence, "no worker with the required node classes and files answers")

@@ -49,7 +49,7 @@ func checkOwnership(p *Prompt) error {
 // mayDownload reports whether the caller may read a file that a result lists. A node can list any name, so
 // owning the result is not enough. A token reads only stored files, because workers do not know owners.
 func (s *Server) mayDownload(ctx context.Context, f FileRef) (bool, error) {
-	if s.files == nil || fileOwner(ctx) == "" {
+	if fileOwner(ctx) == "" {
 		return true, nil
 	}
 	stored, err := s.files.Stat(ctx, f)

@@ -82,7 +82,6 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 
 // restoreEntries gives each entry the state that follows from its record.
 func (d *driver) restoreEntries(entries []*entry, states []promptcore.Record) {
-	_, canAdopt := d.cfg.Backend.(Adopter)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for i, e := range entries {
@@ -94,7 +93,6 @@ func (d *driver) restoreEntries(entries []*entry, states []promptcore.Record) {
 		if e.hasClient && e.batch == "" {
 			d.hub.expect(e.client)
 		}
-		states[i].IsAdoptable = states[i].IsAdoptable && canAdopt
 		var actions []promptcore.Action
 		e.life, actions = promptcore.Restore(states[i])
 		for _, action := range actions {

@@ -3,8 +3,7 @@
 
 package comfy
 
-// Scheduler is the optional part of a Backend that lets the server choose each prompt's worker.
-// Without it, prompts go in their order to the worker that Reserve chooses.
+// Scheduler is the part of Backend with which the server chooses each prompt's worker.
 type Scheduler interface {
 	// Workers returns all registered workers, the longest idle first. The revision changes whenever
 	// an earlier result of Candidates may no longer hold.

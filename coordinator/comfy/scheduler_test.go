@@ -126,6 +126,7 @@ type timedLease struct {
 }
 
 func (l *timedLease) Worker() string { return l.state.Name }
+func (l *timedLease) IsCut() bool    { return false }
 func (l *timedLease) Interrupt()     {}
 func (l *timedLease) Release()       { l.farm.change(func() { l.worker.Leased = false }) }
 

@@ -41,7 +41,7 @@ func (e recordError) Unwrap() error { return e.error }
 type storage struct {
 	records records.Store
 	blobs   blobstore.Store
-	files   FileStore // nil if the backend does not identify files by content
+	files   FileStore
 	log     *slog.Logger
 	// isDurable is false if the records are in memory, so that no later server can adopt a run.
 	isDurable bool
@@ -51,14 +51,13 @@ type storage struct {
 }
 
 func newStorage(cfg Config) *storage {
-	files, _ := cfg.Backend.(FileStore)
 	_, isInMemory := cfg.Records.(*records.Memory)
 	documentBlobs := cfg.Blobs
 	if isInMemory { // A sweep would delete the documents of a durable queue in Config.Blobs.
 		documentBlobs = blobstore.NewMemory()
 	}
 	return &storage{
-		records: cfg.Records, blobs: cfg.Blobs, files: files, log: cfg.Log, isDurable: !isInMemory,
+		records: cfg.Records, blobs: cfg.Blobs, files: cfg.Backend, log: cfg.Log, isDurable: !isInMemory,
 		bodyFolder: documents.NewFolder(documentBlobs, bodiesPrefix), historyFolder: documents.NewFolder(documentBlobs, historyPrefix),
 	}
 }
@@ -82,19 +81,11 @@ func (s *storage) beginTerm(ctx context.Context, stop context.CancelCauseFunc) {
 
 // putDocument stores a document. If the blob store is full, it evicts old files first.
 func (s *storage) putDocument(ctx context.Context, folder *documents.Folder, document []byte) (digest documents.Digest, err error) {
-	err = retryWhenFull(ctx, s.files, int64(len(document)), func() (err error) {
+	err = s.files.RetryWhenFull(ctx, int64(len(document)), func() (err error) {
 		digest, err = folder.Put(ctx, document)
 		return err
 	})
 	return digest, err
-}
-
-// retryWhenFull is FileStore.RetryWhenFull. If files is nil, it calls write once.
-func retryWhenFull(ctx context.Context, files FileStore, size int64, write func() error) error {
-	if files == nil {
-		return write()
-	}
-	return files.RetryWhenFull(ctx, size, write)
 }
 
 // isOutage reports whether a failed read concerns the whole blob store. A service can answer with

@@ -97,7 +97,7 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 
 // checkSubmission validates a submission, and completes p. While no worker is known, it leaves p unchecked.
 func (s *Server) checkSubmission(ctx context.Context, files *fileFinder, sub submission, p *Prompt) (*validate.Checked, *refusal, error) {
-	_, isAnyKnown := s.undescribed()
+	_, isAnyKnown := s.cfg.Backend.Undescribed()
 	c, refused, err := s.validate(ctx, files, sub.prompt, sub.targets)
 	switch {
 	case err != nil || refused != nil && !refused.IsLack():

@@ -19,30 +19,7 @@ import (
 // slowWriteDelay is how long a transaction may remain unconfirmed before the queue reports it.
 const slowWriteDelay = 5 * time.Second
 
-// StallReporter is an optional interface of Sink. A lease uses it while it waits for the blob store, so
-// that the queue can report why the prompt does not end.
-type StallReporter interface {
-	// ReportStall takes the error of the last attempt, or nil when the run continues. It is safe for
-	// concurrent use.
-	ReportStall(err error)
-}
-
-// SpaceChecker is an optional interface of Backend.
-type SpaceChecker interface {
-	// CheckSpace returns an error that matches blobstore.ErrFull while no prompt may start, because there is no
-	// space for its results. It does not wait. Backend.Changed reports the end of that state.
-	CheckSpace() error
-}
-
-// checkSpace is SpaceChecker.CheckSpace for any Backend.
-func (d *driver) checkSpace() error {
-	if checker, ok := d.cfg.Backend.(SpaceChecker); ok {
-		return checker.CheckSpace()
-	}
-	return nil
-}
-
-// ReportStall implements StallReporter.
+// ReportStall implements Sink.
 func (r *run) ReportStall(err error) { r.e.setStall(err) }
 
 // stall is a failure of storage that keeps prompts from starting or from ending. It is immutable.
@@ -157,7 +134,7 @@ func (m *monitor) stallTroubles(f *forecast) []queueview.Trouble {
 			counts[f.stall.code] += n
 		}
 	}
-	if s := newStall(m.checkSpace()); s != nil && m.queue.pending > 0 {
+	if s := newStall(m.cfg.Backend.CheckSpace()); s != nil && m.queue.pending > 0 {
 		first[s.code], counts[s.code] = s, max(counts[s.code], m.queue.pending)
 	}
 	for _, code := range slices.Sorted(maps.Keys(first)) {

@@ -275,7 +275,7 @@ func TestLeaseReportsAStallAndOverridesASuccess(t *testing.T) {
 	stalled, proceed := make(chan struct{}), make(chan struct{})
 	s, base := serve(t, Config{Backend: newFake(t, 1, func(ctx context.Context, p *Prompt, sink Sink, asked <-chan struct{}) error {
 		succeed(ctx, p, sink, asked)
-		sink.(StallReporter).ReportStall(blobstore.ErrFull)
+		sink.ReportStall(blobstore.ErrFull)
 		close(stalled)
 		<-proceed
 		return &PromptError{Type: "storage_full", Message: "no space"}

@@ -16,13 +16,6 @@ import (
 	"github.com/distorch/distorch/internal/farm/batch"
 )
 
-// Describer is the optional part of a Backend that tells whether its node classes are complete.
-type Describer interface {
-	// Undescribed returns the registered workers that have never answered, and whether the node classes of any
-	// worker are known.
-	Undescribed() (names []string, isAnyKnown bool)
-}
-
 // noWorkerYet is the type of the refusal of a prompt that may be valid. Its status is 503.
 const noWorkerYet = batch.CodeNoWorker
 
@@ -32,17 +25,9 @@ const NoClusterChoice = "(no cluster)"
 // errNoWorkerYet is the same refusal for a batch.
 var errNoWorkerYet = errors.New("the batch cannot be checked yet")
 
-// undescribed is Describer.Undescribed for any Backend.
-func (s *Server) undescribed() (names []string, isAnyKnown bool) {
-	if d, ok := s.cfg.Backend.(Describer); ok {
-		return d.Undescribed()
-	}
-	return nil, true
-}
-
 // describeUndescribed returns why node classes may be unknown, or "" if all are known.
 func (s *Server) describeUndescribed() string {
-	switch names, isAnyKnown := s.undescribed(); {
+	switch names, isAnyKnown := s.cfg.Backend.Undescribed(); {
 	case len(names) > 0:
 		return "worker " + plaintext.List(names, 5) + " has never answered; start its ComfyUI, or remove it with `distorch comfy remove`"
 	case !isAnyKnown:
@@ -71,7 +56,7 @@ func describeRefusal(r *refusal) string { return strings.TrimSpace(r.Message + "
 // the prompt must wait for a worker with its classes and files. An invalid prompt fails when its turn comes.
 func (s *Server) checkLate(ctx context.Context, e *entry) (*Prompt, error) {
 	b := *e.body.Load()
-	if _, isAnyKnown := s.undescribed(); !isAnyKnown {
+	if _, isAnyKnown := s.cfg.Backend.Undescribed(); !isAnyKnown {
 		return nil, &NoWorkerError{}
 	}
 	c, refused, err := s.validate(ctx, newFileFinder(s.cfg.Backend), b.prompt.Graph, b.prompt.Targets)

@@ -30,10 +30,7 @@ func newValidator(ctx context.Context, files *fileFinder, classes *validate.Cata
 			ref, err := ParseFileName(name, "input")
 			return err == nil && files.has(ctx, ref)
 		},
-		HasFolder: func(input, name string) bool {
-			store, ok := files.backend.(FileStore)
-			return ok && store.HasFolder(ctx, input, name, fileOwner(ctx))
-		},
+		HasFolder:      func(input, name string) bool { return files.backend.HasFolder(ctx, input, name, fileOwner(ctx)) },
 		ExplainMissing: func(class string) string { return (&NoWorkerError{Classes: []string{class}}).Error() },
 	})
 }

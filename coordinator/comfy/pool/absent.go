@@ -48,9 +48,7 @@ func newAbsentState() absentState {
 	return absentState{workers: map[string]*worker{}, removed: map[string]time.Time{}, unsaved: map[string][]byte{}, wake: make(chan struct{}, 1)}
 }
 
-var _ comfy.Describer = (*Pool)(nil)
-
-// Undescribed implements comfy.Describer.
+// Undescribed implements comfy.Backend.
 func (p *Pool) Undescribed() (names []string, isAnyKnown bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

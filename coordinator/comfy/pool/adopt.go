@@ -15,8 +15,6 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 )
 
-var _ comfy.Adopter = (*Pool)(nil)
-
 // savedRun is the checkpoint with which another pool can follow a prompt on its worker.
 type savedRun struct {
 	ID     string `json:"id"`     // of the prompt on the worker
@@ -65,7 +63,7 @@ type adoption struct {
 	interrupted bool
 }
 
-// Adopt implements comfy.Adopter. The worker gets no other prompt until the lease is released.
+// Adopt implements comfy.Backend. The worker gets no other prompt until the lease is released.
 func (p *Pool) Adopt(worker string, state json.RawMessage) comfy.Lease {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -78,6 +76,9 @@ func (p *Pool) Adopt(worker string, state json.RawMessage) comfy.Lease {
 
 // Worker implements comfy.Lease.
 func (a *adoption) Worker() string { return a.worker }
+
+// IsCut implements comfy.Lease.
+func (*adoption) IsCut() bool { return false }
 
 // Interrupt implements comfy.Lease.
 func (a *adoption) Interrupt() {

@@ -19,8 +19,6 @@ import (
 // parallelBinds is the number of records of one folder that are read at a time.
 const parallelBinds = 16
 
-var _ comfy.FileStore = (*Pool)(nil)
-
 // Stat implements comfy.FileStore.
 func (p *Pool) Stat(ctx context.Context, f comfy.FileRef) (comfy.StoredFile, error) {
 	return p.store.Stat(ctx, f)

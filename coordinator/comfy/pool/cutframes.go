@@ -31,8 +31,8 @@ func newFrameMerger(sink comfy.Sink) *frameMerger {
 	return &frameMerger{sink: sink, started: map[string]bool{}, delivered: map[string]bool{}, finished: []string{}}
 }
 
-// ReportStall implements comfy.StallReporter.
-func (r *partRun) ReportStall(err error) { reportStall(r.frames.sink, err) }
+// ReportStall implements comfy.Sink.
+func (r *partRun) ReportStall(err error) { r.frames.sink.ReportStall(err) }
 
 // Binary implements comfy.Sink. Clients assign a frame by the last "executing" message, so it repeats the part's own.
 func (r *partRun) Binary(frame []byte) {

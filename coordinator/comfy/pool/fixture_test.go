@@ -178,6 +178,8 @@ func (h *heard) Text(m comfy.Message) {
 	}
 }
 
+func (*heard) ReportStall(error) {}
+
 func (h *heard) Binary(f []byte) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

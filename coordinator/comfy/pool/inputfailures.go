@@ -85,7 +85,7 @@ func (c copier) openInput(ctx context.Context, cancel context.CancelCauseFunc, f
 	isSlow := false
 	watch.Go(func() {
 		if isSlow = backoff.Sleep(waiting, slowOpen); isSlow {
-			reportStall(c.sink, fmt.Errorf("%s has not sent the input file %s yet", c.pool.store, filestore.PathOf(f.File)))
+			c.reportStall(fmt.Errorf("%s has not sent the input file %s yet", c.pool.store, filestore.PathOf(f.File)))
 		}
 	})
 	watch.Go(func() {
@@ -102,10 +102,17 @@ func (c copier) openInput(ctx context.Context, cancel context.CancelCauseFunc, f
 	watch.Wait()
 	switch {
 	case err == nil:
-		reportStall(c.sink, nil)
+		c.reportStall(nil)
 		return content, nil
 	case errors.Is(context.Cause(ctx), comfy.ErrInterrupted):
 		return nil, comfy.ErrInterrupted
 	}
 	return nil, failures.record(ctx, f, err, isSlow)
+}
+
+// reportStall passes the reason of a wait for the blob store to the run, if there is one. A nil error ends the wait.
+func (c copier) reportStall(err error) {
+	if c.sink != nil {
+		c.sink.ReportStall(err)
+	}
 }

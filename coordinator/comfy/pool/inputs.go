@@ -237,7 +237,7 @@ func (r *run) recheckInputs(ctx context.Context) error {
 // retryStore repeats op after a storeError that may pass: until the prompt is interrupted while the whole store
 // is unreachable, and otherwise a few times. An outage thus delays a prompt, and does not count as a lost worker.
 func (r *run) retryStore(ctx context.Context, op func() error) error {
-	defer reportStall(r.sink, nil)
+	defer r.sink.ReportStall(nil)
 	for waits, failures := 0, 0; ; waits++ {
 		err := op()
 		_, isStore := errors.AsType[storeError](err)
@@ -251,17 +251,10 @@ func (r *run) retryStore(ctx context.Context, op func() error) error {
 		if waits == 0 {
 			r.worker.log.Warn("a prompt waits for the blob store", "prompt_id", r.prompt.ID, "error", err)
 		}
-		reportStall(r.sink, err)
+		r.sink.ReportStall(err)
 		if err := r.pause(ctx, filestore.RetryInterval); err != nil {
 			return err
 		}
-	}
-}
-
-// reportStall tells a sink why its run waits for the store. A nil error ends the wait.
-func reportStall(sink comfy.Sink, err error) {
-	if reporter, ok := sink.(comfy.StallReporter); ok {
-		reporter.ReportStall(err)
 	}
 }
 

@@ -68,8 +68,6 @@ func newOwnFiles() ownFiles {
 	return ownFiles{entries: map[file]*ownFileEntry{}, probes: make(chan file, maxQueuedProbes)}
 }
 
-var _ comfy.FileLocator = (*Pool)(nil)
-
 // mayBeOwnFile reports whether a name can mean a worker's own file. The farm's names and its copies on workers cannot.
 func (p *Pool) mayBeOwnFile(f file) bool {
 	return f.Check() == nil && !isRelocated(f) && !p.store.IsIssued(f)

@@ -35,7 +35,7 @@ func recordingWorker(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 
 func recordingPool(t *testing.T, records bool, w *comfyworker.Worker) *Pool {
 	t.Helper()
-	p := started(t, Config{Models: func() []Model { return []Model{{File: "flux.safetensors"}} }, Records: func() bool { return records }}, w)
+	p := started(t, Config{Models: func() []Model { return []Model{{File: "flux.safetensors"}} }, RunsRecordedModels: func() bool { return records }}, w)
 	eventually(t, p, "the models are known", func() bool { p.mu.Lock(); defer p.mu.Unlock(); return len(p.models) == 1 })
 	return p
 }

@@ -57,8 +57,6 @@ type Config struct {
 	Models func() []Model
 	// RunsRecordedModels reports whether a device of the cluster runs recorded models; nil: none does.
 	RunsRecordedModels func() bool
-	// Records is the former name of RunsRecordedModels, and is used if that is nil.
-	Records func() bool
 	// Precision is given to the loaders that replace others. Empty means exact.
 	Precision string
 	// Free evicts the cluster's idle models for POST /free; may be nil.
@@ -267,7 +265,7 @@ func (p *Pool) followModels(ctx context.Context) error {
 	for {
 		models := slices.Clone(p.cfg.Models())
 		slices.SortFunc(models, compareModels)
-		runsRecorded := p.cfg.runsRecordedModels()
+		runsRecorded := p.cfg.RunsRecordedModels != nil && p.cfg.RunsRecordedModels()
 		p.mu.Lock()
 		if !slices.EqualFunc(models, p.models, Model.equal) || runsRecorded != p.runsRecorded {
 			p.models, p.runsRecorded = models, runsRecorded
@@ -410,14 +408,6 @@ func (p *Pool) State() (out []WorkerState) {
 		})
 	}
 	return out
-}
-
-// runsRecordedModels calls RunsRecordedModels, or else the field with its former name.
-func (c *Config) runsRecordedModels() bool {
-	if c.RunsRecordedModels != nil {
-		return c.RunsRecordedModels()
-	}
-	return c.Records != nil && c.Records()
 }
 
 // newClientID returns the id under which the farm submits prompts to a worker. Its form must not change,

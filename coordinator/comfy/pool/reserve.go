@@ -4,7 +4,6 @@
 package pool
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -141,26 +140,6 @@ func (w *worker) isFree() bool {
 	return w.live && w.lease == nil && w.stuck == "" && !w.closing && w.pool.adoptions[w.registration.Name] == 0
 }
 
-// Reserve implements comfy.Backend. Among the free workers that can run the prompt, it prefers the one with the
-// fewest prompts of other clients, and then the least recently used.
-func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if all := p.liveWorkersLocked(); len(all) > 0 && !slices.ContainsFunc(all, (*worker).isFree) {
-		return nil, comfy.ErrNoneFree
-	}
-	able, err := p.findWorkers(pr)
-	if err != nil {
-		return nil, err
-	}
-	able = slices.DeleteFunc(able, func(w *worker) bool { return !w.isFree() || w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) })
-	if len(able) == 0 {
-		return nil, comfy.ErrBusy
-	}
-	w := slices.MinFunc(able, func(a, b *worker) int { return cmp.Or(cmp.Compare(a.foreign, b.foreign), cmp.Compare(a.used, b.used)) })
-	return p.leaseFor(w, pr)
-}
-
 // newLease reserves the free worker w. The lock is held.
 func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {
 	if names := modelNames(pr); names != nil {
@@ -207,6 +186,9 @@ type lease struct {
 
 // Worker implements comfy.Lease.
 func (l *lease) Worker() string { return l.worker.registration.Name }
+
+// IsCut implements comfy.Lease.
+func (*lease) IsCut() bool { return false }
 
 // Interrupt implements comfy.Lease.
 func (l *lease) Interrupt() {

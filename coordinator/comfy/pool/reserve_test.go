@@ -7,6 +7,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 
@@ -47,7 +48,7 @@ func TestReserve(t *testing.T) {
 		{name: "class that nobody has", text: strings.ReplaceAll(basic, "VAEDecode", "VAEDream"), missing: "VAEDream"},
 		{name: "file that nobody has", text: strings.ReplaceAll(basic, "vae.safetensors", "x.safetensors"), missing: "VAELoader.vae_name=x.safetensors"},
 		{name: "a preview", text: strings.NewReplacer("SaveImage", "PreviewImage", `, "filename_prefix": "golden/a"`, "").Replace(basic), worker: "c"},
-		{name: "none is free", text: wan, err: comfy.ErrNoneFree},
+		{name: "none is free", text: wan, err: comfy.ErrBusy},
 	} {
 		got, err := reserve(step.text)
 		none, _ := errors.AsType[*comfy.NoWorkerError](err)
@@ -273,4 +274,26 @@ func TestCheckpointThatOnlyTheClusterHas(t *testing.T) {
 	if err := p.Check(prompted(t, "p", alone)); err != nil {
 		t.Errorf("with the MODEL alone: %v", err)
 	}
+}
+
+// Reserve stands in for the dispatcher. Among the free workers that can run the prompt, it prefers the one with the
+// fewest prompts of other clients, and then the least recently used.
+func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if all := p.liveWorkersLocked(); len(all) > 0 && !slices.ContainsFunc(all, (*worker).isFree) {
+		return nil, comfy.ErrBusy
+	}
+	able, err := p.findWorkers(pr)
+	if err != nil {
+		return nil, err
+	}
+	able = slices.DeleteFunc(able, func(w *worker) bool { return !w.isFree() || w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) })
+	if len(able) == 0 {
+		return nil, comfy.ErrBusy
+	}
+	w := slices.MinFunc(able, func(a, b *worker) int {
+		return slices.Compare([]int64{int64(a.foreign), a.used}, []int64{int64(b.foreign), b.used})
+	})
+	return p.leaseFor(w, pr)
 }

@@ -15,8 +15,6 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 )
 
-var _ comfy.Scheduler = (*Pool)(nil)
-
 // maxRecentPrompts is how many of its finished prompts a worker may still list in a queue that was
 // read just before they ended.
 const maxRecentPrompts = 16

@@ -8,14 +8,11 @@ import (
 	"errors"
 	"io"
 
-	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
-var _ comfy.SpaceChecker = (*Pool)(nil)
-
-// CheckSpace implements comfy.SpaceChecker.
+// CheckSpace implements comfy.Backend.
 func (p *Pool) CheckSpace() error { return p.store.CheckSpace() }
 
 // announceSpace wakes the dispatcher when the store has space again.
@@ -28,13 +25,13 @@ func (p *Pool) announceSpace() {
 // retryWhileFull repeats the copy of a result with exponential backoff while the disk or the bucket is full. The
 // result stays on the worker meanwhile.
 func (r *run) retryWhileFull(ctx context.Context, op func() error) error {
-	defer reportStall(r.sink, nil)
+	defer r.sink.ReportStall(nil)
 	for delay := r.pool.cfg.Poll / 4; ; delay = min(2*delay, maxDelay) {
 		err := op()
 		if !errors.Is(err, blobstore.ErrFull) {
 			return err
 		}
-		reportStall(r.sink, err)
+		r.sink.ReportStall(err)
 		if err := r.pause(ctx, delay); err != nil {
 			return err
 		}
