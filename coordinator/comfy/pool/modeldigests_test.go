@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 
@@ -27,9 +28,9 @@ func newDigestingWorker(t *testing.T, version int32) *digestingWorker {
 	w.version.Store(version)
 	w.Worker = scripted(t, withPackClasses(map[string]http.HandlerFunc{
 		"/api/distorch/node-state": answering(`{"SavePlain": {}}`),
-		"POST /api/distorch/model-digests": func(rw http.ResponseWriter, _ *http.Request) {
+		"POST /api/distorch/model-digests": func(rw http.ResponseWriter, r *http.Request) {
 			if w.requests.Add(1); w.version.Load() == 0 {
-				time.Sleep(time.Second)
+				backoff.Sleep(r.Context(), time.Second)
 				fmt.Fprint(rw, `{"pending": true}`)
 				return
 			}
