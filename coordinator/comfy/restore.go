@@ -82,7 +82,6 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 
 // restoreEntries gives each entry the state that follows from its record.
 func (d *driver) restoreEntries(entries []*entry, states []promptcore.Record) {
-	_, canAdopt := d.cfg.Backend.(Adopter)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for i, e := range entries {
@@ -94,7 +93,6 @@ func (d *driver) restoreEntries(entries []*entry, states []promptcore.Record) {
 		if e.hasClient && e.batch == "" {
 			d.hub.expect(e.client)
 		}
-		states[i].IsAdoptable = states[i].IsAdoptable && canAdopt
 		var actions []promptcore.Action
 		e.life, actions = promptcore.Restore(states[i])
 		for _, action := range actions {
@@ -116,6 +114,10 @@ func (d *driver) restoreState(ctx context.Context) error {
 		switch key {
 		case pausedKey:
 			d.paused = true
+		case routesKey:
+			if err := d.routes.restore(value); err != nil {
+				d.log.Error("the record of allowed routes is damaged; allow them again with `distorch comfy routes allow`", "error", err)
+			}
 		case numberKey:
 			d.number, err = strconv.ParseInt(string(value), 10, 64)
 		}

@@ -15,8 +15,6 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 )
 
-var _ comfy.Adopter = (*Pool)(nil)
-
 // savedRun is the checkpoint with which another pool can follow a prompt on its worker.
 type savedRun struct {
 	ID     string `json:"id"`     // of the prompt on the worker
@@ -65,7 +63,7 @@ type adoption struct {
 	interrupted bool
 }
 
-// Adopt implements comfy.Adopter. The worker gets no other prompt until the lease is released.
+// Adopt implements comfy.Backend. The worker gets no other prompt until the lease is released.
 func (p *Pool) Adopt(worker string, state json.RawMessage) comfy.Lease {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -78,6 +76,9 @@ func (p *Pool) Adopt(worker string, state json.RawMessage) comfy.Lease {
 
 // Worker implements comfy.Lease.
 func (a *adoption) Worker() string { return a.worker }
+
+// IsCut implements comfy.Lease.
+func (*adoption) IsCut() bool { return false }
 
 // Interrupt implements comfy.Lease.
 func (a *adoption) Interrupt() {
@@ -132,7 +133,8 @@ func (a *adoption) Run(ctx context.Context, sink comfy.Sink) error {
 	}
 	a.mu.Unlock()
 	r := newRun(l, sink)
-	r.client, r.mode, r.isAccepted, r.isAdopted = c.Client, c.Replacing, c.IsAccepted, true
+	r.setClient(c.Client)
+	r.mode, r.isAccepted, r.isAdopted = c.Replacing, c.IsAccepted, true
 	r.alias = aliases{added: c.Added, classes: c.Classes, usesPackLoader: c.UsesPackLoader, hasPlacement: c.HasPlacement, hasOwnFiles: c.HasOwnFiles}
 	r.placement, r.continued, r.isRetry = c.Inputs, c.Continued, c.Continued != ""
 	r.restorePlaced()

@@ -35,7 +35,7 @@ func recordingWorker(t *testing.T, cfg comfyworker.Config) *comfyworker.Worker {
 
 func recordingPool(t *testing.T, records bool, w *comfyworker.Worker) *Pool {
 	t.Helper()
-	p := started(t, Config{Models: func() []Model { return []Model{{File: "flux.safetensors"}} }, Records: func() bool { return records }}, w)
+	p := started(t, Config{Models: func() []Model { return []Model{{File: "flux.safetensors"}} }, RunsRecordedModels: func() bool { return records }}, w)
 	eventually(t, p, "the models are known", func() bool { p.mu.Lock(); defer p.mu.Unlock(); return len(p.models) == 1 })
 	return p
 }
@@ -111,12 +111,12 @@ func TestRecordingDecidesWhatIsReplaced(t *testing.T) {
 
 func TestRefusedPartIsLoadedByTheWorker(t *testing.T) {
 	source, err := os.ReadFile("../../../comfyui/recording/refusal.py")
-	if err != nil || !strings.Contains(string(source), releasedRecordedRefusal) {
-		t.Errorf("the node pack's refusals lack %q: %v", releasedRecordedRefusal, err)
+	if err != nil || !strings.Contains(string(source), ownLoaderAdvice) {
+		t.Errorf("the node pack's refusals lack %q: %v", ownLoaderAdvice, err)
 	}
 	w := recordingWorker(t, comfyworker.Config{Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 		if n.Class == "DistorchLoadVAE" {
-			return errors.New("distorch cannot run this on the cluster; " + releasedRecordedRefusal)
+			return &comfyworker.Exception{Type: "DistorchNeedsLocalModel", Message: "distorch cannot run this on the cluster; " + ownLoaderAdvice}
 		}
 		return nil
 	}})

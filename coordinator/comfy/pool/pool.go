@@ -57,8 +57,6 @@ type Config struct {
 	Models func() []Model
 	// RunsRecordedModels reports whether a device of the cluster runs recorded models; nil: none does.
 	RunsRecordedModels func() bool
-	// Records is the former name of RunsRecordedModels, and is used if that is nil.
-	Records func() bool
 	// Precision is given to the loaders that replace others. Empty means exact.
 	Precision string
 	// Free evicts the cluster's idle models for POST /free; may be nil.
@@ -124,7 +122,8 @@ type Pool struct {
 	origins      map[file]origin
 	cuts         cutState
 	absent       absentState
-	uneven       unevenness // see Pool.unevenness
+	homes        map[string]home // by pack; see homeOf
+	uneven       unevenness      // see Pool.unevenness
 	// adoptions counts the unreleased leases of Adopt, by worker.
 	adoptions map[string]int
 
@@ -175,7 +174,7 @@ func New(cfg Config) (*Pool, error) {
 	p := &Pool{
 		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport),
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
-		absent: newAbsentState(),
+		absent: newAbsentState(), homes: map[string]home{},
 	}
 	var err error
 	p.store, err = filestore.New(context.Background(), filestore.Config{
@@ -266,7 +265,7 @@ func (p *Pool) followModels(ctx context.Context) error {
 	for {
 		models := slices.Clone(p.cfg.Models())
 		slices.SortFunc(models, compareModels)
-		runsRecorded := p.cfg.runsRecordedModels()
+		runsRecorded := p.cfg.RunsRecordedModels != nil && p.cfg.RunsRecordedModels()
 		p.mu.Lock()
 		if !slices.EqualFunc(models, p.models, Model.equal) || runsRecorded != p.runsRecorded {
 			p.models, p.runsRecorded = models, runsRecorded
@@ -382,7 +381,7 @@ type WorkerState struct {
 	Lost     int64 // prompts that it lost
 	Replaces bool  // has the node that loads a model of the cluster, and is connected
 	Devices  []comfy.DeviceStats
-	// Differences are sentences that name how it differs from other workers in node inputs and files.
+	// Differences are sentences that name how it differs from other workers in state, node inputs and files.
 	Differences []string
 }
 
@@ -405,18 +404,10 @@ func (p *Pool) State() (out []WorkerState) {
 		out = append(out, WorkerState{
 			Registration: w.registration, Live: w.live, Problem: problem, Version: w.stats.System.ComfyUIVersion,
 			Classes: len(w.classes), Busy: w.lease != nil, Queued: w.foreign, Prompts: w.prompts, Lost: w.lost,
-			Replaces: replaces, Devices: w.stats.Devices, Differences: report.describe(w),
+			Replaces: replaces, Devices: w.stats.Devices, Differences: append(p.describeHomes(w), report.describe(w)...),
 		})
 	}
 	return out
-}
-
-// runsRecordedModels calls RunsRecordedModels, or else the field with its former name.
-func (c *Config) runsRecordedModels() bool {
-	if c.RunsRecordedModels != nil {
-		return c.RunsRecordedModels()
-	}
-	return c.Records != nil && c.Records()
 }
 
 // newClientID returns the id under which the farm submits prompts to a worker. Its form must not change,

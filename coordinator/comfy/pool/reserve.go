@@ -4,7 +4,6 @@
 package pool
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -42,6 +41,7 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 		}
 	}
 	out = append(out, p.lackedByNodes(w, d)...)
+	out = append(out, p.lackedState(w, d)...)
 	return out[:min(len(out), maxMissing)]
 }
 
@@ -102,7 +102,7 @@ func (p *Pool) findWorkers(pr *comfy.Prompt) ([]*worker, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, p.explainAbsence(able, plan)
+	return nil, p.explainAbsentHome(pr, p.explainAbsence(able, plan))
 }
 
 // findWhole lists those of the workers that have all classes and files of a prompt. If there is none, the error lists
@@ -140,26 +140,6 @@ func (w *worker) isFree() bool {
 	return w.live && w.lease == nil && w.stuck == "" && !w.closing && w.pool.adoptions[w.registration.Name] == 0
 }
 
-// Reserve implements comfy.Backend. Among the free workers that can run the prompt, it prefers the one with the
-// fewest prompts of other clients, and then the least recently used.
-func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if all := p.liveWorkersLocked(); len(all) > 0 && !slices.ContainsFunc(all, (*worker).isFree) {
-		return nil, comfy.ErrNoneFree
-	}
-	able, err := p.findWorkers(pr)
-	if err != nil {
-		return nil, err
-	}
-	able = slices.DeleteFunc(able, func(w *worker) bool { return !w.isFree() || w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) })
-	if len(able) == 0 {
-		return nil, comfy.ErrBusy
-	}
-	w := slices.MinFunc(able, func(a, b *worker) int { return cmp.Or(cmp.Compare(a.foreign, b.foreign), cmp.Compare(a.used, b.used)) })
-	return p.leaseFor(w, pr)
-}
-
 // newLease reserves the free worker w. The lock is held.
 func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {
 	if names := modelNames(pr); names != nil {
@@ -169,7 +149,7 @@ func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {
 	w.used = p.leases
 	w.prompts++
 	w.lease = &lease{
-		pool: p, worker: w, prompt: pr, session: w.session,
+		pool: p, worker: w, prompt: pr, whole: pr, session: w.session,
 		frames: make(chan frame, 4096), dequeued: make(chan struct{}, 1), done: make(chan struct{}), woken: make(chan struct{}, 1), stopping: make(chan struct{}, 1), halted: make(chan struct{}),
 	}
 	return w.lease
@@ -180,6 +160,7 @@ type lease struct {
 	pool   *Pool
 	worker *worker
 	prompt *comfy.Prompt
+	whole  *comfy.Prompt // the client's prompt, of which prompt may be a part
 
 	frames      chan frame
 	queuedBytes atomic.Int64  // bytes in frames
@@ -196,12 +177,18 @@ type lease struct {
 
 	session int // of the worker's connection when the prompt was submitted
 
+	// client is the client id under which the prompt was submitted. Only the run changes it, under the pool's lock.
+	client string
+
 	// avoidsCollisions is true while the run has tagged all its file names, or waits to start. The pool's lock guards it.
 	avoidsCollisions bool
 }
 
 // Worker implements comfy.Lease.
 func (l *lease) Worker() string { return l.worker.registration.Name }
+
+// IsCut implements comfy.Lease.
+func (*lease) IsCut() bool { return false }
 
 // Interrupt implements comfy.Lease.
 func (l *lease) Interrupt() {

@@ -39,7 +39,7 @@ type comfyWorkerView struct {
 	Lost     uint64   `json:"lost"`
 	Replaces bool     `json:"replaces_loaders"` // models of the cluster run on the cluster
 	Devices  []string `json:"devices"`
-	// Differences are sentences that name how it differs from other workers in node inputs and files.
+	// Differences are sentences that name how it differs from other workers in state, node inputs and files.
 	Differences []string `json:"differences,omitempty"`
 }
 
@@ -70,7 +70,7 @@ distorch comfy add http://192.168.1.20:8188
 # Run a workflow with 100 seeds on the workers.
 distorch comfy submit workflow.json --seeds 1..100 --out images`,
 	})
-	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyQueue(env), newComfyInstall(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
+	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyQueue(env), newComfyRoutes(env), newComfyInstall(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
 	return root
 }
 
@@ -160,9 +160,9 @@ func newComfyList(env *cmdutil.Env) *cobra.Command {
 its state, its ComfyUI version and its number of node classes. The table also counts
 the prompts that a worker was given, those that were lost with it, and those that
 other clients queued there. MODELS says whether the worker runs the cluster's models
-on the cluster. A second table names how workers differ in node inputs,
-embeddings and the sizes of model files. If prompts cannot advance, the last lines
-give the cause.`,
+on the cluster. A second table names the workers that hold the state of node packs, and
+how workers differ in node inputs, embeddings and model files. If prompts cannot
+advance, the last lines give the cause.`,
 		Example: `# List the workers.
 distorch comfy list
 
