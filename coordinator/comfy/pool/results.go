@@ -340,18 +340,28 @@ func (r *run) releaseResults() {
 }
 
 // signature identifies the computation of a node: its class and inputs, and those of all nodes that it depends
-// on. It is empty for an unknown node.
-func (g graph) signature(id string) string {
-	if _, ok := g.nodes[id]; !ok {
-		return ""
+// on. Like the key of ComfyUI's cache, it ignores node ids and the order of inputs. It is empty for an unknown node.
+func (g graph) signature(id string) string { return g.computeSignature(id, map[string]string{}) }
+
+// computeSignature returns the signature of a node, and adds it to known.
+func (g graph) computeSignature(id string, known map[string]string) string {
+	n, exists := g.nodes[id]
+	if signature, isKnown := known[id]; isKnown || !exists {
+		return signature
 	}
-	isUsed, hash := g.upstream([]string{id}), sha256.New()
-	for _, other := range g.ids {
-		if n := g.nodes[other]; isUsed[other] {
-			fmt.Fprintf(hash, "%q %q %s", other, n.class, n.inputs.JSON())
+	known[id] = "" // ends a cycle
+	hash := sha256.New()
+	fmt.Fprintf(hash, "%q", n.class)
+	for _, name := range slices.Sorted(slices.Values(n.inputs.Names())) {
+		value, _ := n.inputs.Get(name)
+		if from, slot, isLink := parseLink(value); isLink {
+			fmt.Fprintf(hash, " %q<%x/%d", name, g.computeSignature(from, known), slot)
+		} else {
+			fmt.Fprintf(hash, " %q=%s", name, value)
 		}
 	}
-	return string(hash.Sum([]byte(id)))
+	known[id] = string(hash.Sum(nil))
+	return known[id]
 }
 
 // uncached returns g with the given nodes changed, so that a worker runs them again.
