@@ -42,6 +42,7 @@ import timing
 import visitor
 import workflow_check
 import workflows
+from comparison.checks import Comparison, ExecutionTests, Sequences
 from graph import DISABLED, Graph
 from node_outputs.checks import NodeOutputs
 from node_outputs.chosen_devices import ChosenDevices
@@ -693,6 +694,8 @@ ORDER = {
     Day: 120,
     farm.Farm: 70,
     differential.Differential: 150,
+    Sequences: 60,
+    ExecutionTests: 500,
     endpoint_page.EndpointPage: 60,
     simulated_gpu.SimulatedGPU: 150,
     OnePC: 180,
@@ -727,7 +730,7 @@ def run(a) -> int:
     signal.signal(signal.SIGTERM, stopped)  # so that what was started is ended
     sys.stdout.reconfigure(line_buffering=True)  # keeps the order with the output of child processes
     Asked.record, EveryClass.options = a.write_nodes, a
-    differential.Differential.options = endpoint_page.EndpointPage.options = a
+    differential.Differential.options = endpoint_page.EndpointPage.options = Comparison.options = a
     visitor.Visitor.options = a
     suite, estimate, left_out = select(a)
     selected = suite.countTestCases()

@@ -17,9 +17,7 @@ import os
 import random
 import re
 import signal
-import subprocess
 import sys
-import tempfile
 import unittest
 import urllib.parse
 from collections.abc import Callable
@@ -27,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import processes
-from comfyui_process import ComfyUIProcess, wait_for_api
+from comparison.rig import start_farm
 from PIL import Image
 
 NAMES = ["a", "two words", "\u732b", "a#b&c", "50%", "a+b", "x:y", "CON", "it's", "a (1)", ".hidden", "A"]
@@ -281,69 +279,6 @@ def exercise_loops(client: Client, rng: random.Random) -> None:
     client.execute(graph)
 
 
-def start_farm(
-    stack: contextlib.ExitStack,
-    comfyui: Path,
-    distorch: Path,
-    workers: int,
-    others: int = 0,
-    frontend: Path | None = None,
-) -> tuple[Client, list[ComfyUIProcess]]:
-    """Returns a client of a farm, and its ComfyUIs followed by the others. The stack stops all processes."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    env = {key: value for key, value in os.environ.items() if not key.startswith("DISTORCH_")}
-    env.update(HOME=str(folder), OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="1")
-
-    servers = []
-    for index in range(workers + others):
-        servers.append(
-            ComfyUIProcess(Path(sys.executable), comfyui, folder / f"comfyui-{index}", env, frontend=frontend)
-        )
-        stack.callback(servers[-1].stop)
-    farm = Client(processes.free_port())
-    at = [f"127.0.0.1:{processes.free_port()}" for _ in range(4)]
-    up = [
-        distorch,
-        "up",
-        "--no-mdns",
-        "--no-agent",
-        "--data-dir",
-        folder / "data",
-        "--comfy-listen",
-        f"127.0.0.1:{farm.port}",
-        "--listen",
-        at[0],
-        "--etcd-listen",
-        at[1],
-        "--etcd-peer-listen",
-        at[2],
-        "--health-listen",
-        at[3],
-    ]
-    coordinator = processes.Process("coordinator", up, folder / "coordinator.log", env, comfyui)
-    stack.callback(coordinator.stop)
-    for server in servers:
-        wait_for_api(server, server.port)
-    wait_for_api(coordinator, farm.port)
-    for index in range(workers):
-        command = [
-            str(distorch),
-            "comfy",
-            "add",
-            f"http://127.0.0.1:{servers[index].port}",
-            "--name",
-            f"worker-{index}",
-        ]
-        subprocess.run(
-            [*command, "--data-dir", str(folder / "data"), "--coordinator", at[0]],
-            env=env,
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
-    wait_for(lambda: len(farm.get("/api/system_stats").get("devices", [])) == workers, "the workers to connect")
-    return farm, servers
-
-
 def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
     """Prints the first difference of each case, and returns the number of cases that differ."""
     cases = [
@@ -353,8 +288,8 @@ def compare(comfyui: Path, distorch: Path, seed: int, rounds: int) -> int:
     ]
     failures, exercises_with_images = 0, set()
     with contextlib.ExitStack() as stack:
-        farm, servers = start_farm(stack, comfyui.resolve(), distorch.resolve(), workers=2, others=1)
-        reference = Client(servers[-1].port)
+        started = start_farm(stack, comfyui, distorch, workers=2, others=1)
+        farm, reference = Client(started.port), Client(started.servers[-1].port)
         for exercise, case_seed in cases:
             earlier_images = reference.image_count
             for client in (reference, farm):

@@ -18,7 +18,8 @@ import unittest
 from importlib.resources import files
 from pathlib import Path
 
-from differential import Client, start_farm
+from comparison.rig import start_farm
+from differential import Client
 
 
 class EndpointPage(unittest.TestCase):
@@ -27,9 +28,8 @@ class EndpointPage(unittest.TestCase):
     def test_page_runs_a_loop_on_a_worker(self) -> None:
         frontend = Path(str(files("comfyui_frontend_package") / "static"))
         with contextlib.ExitStack() as stack:
-            farm, [worker] = start_farm(
-                stack, self.options.comfyui.resolve(), self.options.distorch.resolve(), 1, frontend=frontend
-            )
+            farm = start_farm(stack, self.options.comfyui, self.options.distorch, 1, frontend=frontend)
+            [worker] = farm.servers
             earlier = len(read_log(worker.port))
             settings = {
                 "url": f"http://127.0.0.1:{farm.port}",

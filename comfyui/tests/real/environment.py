@@ -16,7 +16,8 @@ import sys
 # display neither.
 LEFT_OUT = {"torch", "comfyui-workflow-templates", "comfyui-embedded-docs", "comfy-angle", "pyopengl"}
 
-TEST_PACKAGES = ["diffusers"]  # it has the class of the model in classes/published_cases.py
+# diffusers has the class of the model in classes/published_cases.py. ComfyUI's own tests need the others.
+TEST_PACKAGES = ["diffusers", "pytest", "websocket-client"]
 
 TEMPLATES = "comfyui-workflow-templates-json==0.1.169"  # the official templates, without their media
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A WebSocket that only listens, enough for ComfyUI's (RFC 6455; no extensions)."""
+"""A WebSocket client, enough for ComfyUI's (RFC 6455; no extensions)."""
 
 import base64
 import os
@@ -50,6 +50,10 @@ class WebSocket:
             message += payload
             if head[0] & 128:
                 return message.decode() if kind == 1 else message
+
+    def send(self, text: str):
+        """Sends a text of at most 125 bytes."""
+        self._send(1, text.encode())
 
     def _read(self, n: int) -> bytes:
         try:
