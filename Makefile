@@ -336,6 +336,9 @@ UPDATE_CHECKS := Boundary Essentials Equality.test_deployed_by_the_node Farm.tes
 test-comfyui-update: ## COMFYUI_DIR=DIR: a served queue, a shared step, a cancel, a split model and the endpoint, in a few minutes
 	@$(MAKE) --no-print-directory test-comfyui COMFYUIFLAGS='$(COMFYUIFLAGS) $(UPDATE_CHECKS)'
 
+test-comfyui-execution: ## COMFYUI_DIR=DIR: ComfyUI's own tests/execution against the endpoint with two workers
+	@$(MAKE) --no-print-directory test-comfyui COMFYUIFLAGS='$(COMFYUIFLAGS) ExecutionTests'
+
 FUZZTIME ?= 10s
 fuzz: ## each fuzz target for FUZZTIME (10s), and properties with other draws than those of make test
 	RAPID_SEED=$$(date +%s) RAPID_CHECKS=1000 $(GO) test -timeout 60m $$(grep -rl --include='*_test.go' pgregory.net/rapid . | xargs -n1 dirname | sort -u)
