@@ -111,7 +111,7 @@ func TestParseRefuses(t *testing.T) {
 		{"other file", "PK\x03\x04", `1:1: this is a spreadsheet (.xlsx, .ods) or an archive, not a text file; save the table as CSV`},
 		{"old Excel", "\xd0\xcf\x11\xe0\xa1", "1:1: this is an Excel file (.xls)"},
 		{"other file", "GIF89a\x00\x00\x08\x00 \n", "1:7: a zero byte: this is not a text file"},
-		{"legacy code page", "# f\xfcr\noffload_gb,b\xfcro,b\n" + rows, "1:4: the file is in a legacy code page, not in UTF-8 (byte 0xFC, 'ü' in Windows-1252)"},
+		{"legacy code page", "# f\xfcr\noffload_gb,b\xfcro,b\n" + rows, "1:4: the file is in a legacy code page, not in UTF-8 (byte 0xFC)"},
 		{"no links", "offload_gb\n0\n", `1:1: the first column is "offload_gb"; want "offload_gb", and a column for each link`},
 		{"many links", "offload_gb" + strings.Repeat(",a", 2*maxColumns+1), "201 links"},
 		{"no name", "offload_gb,a, \n" + rows, "1:15: this column has no name"},

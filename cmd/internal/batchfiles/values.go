@@ -18,9 +18,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"unicode/utf8"
-
-	"golang.org/x/text/encoding/charmap"
 
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/farm/batch"
@@ -69,19 +66,13 @@ func ParseFile(name string, content []byte, input string) (values []Value, warni
 		return nil, "", errors.New("this is not a list of values; to use the file itself, leave out the @")
 	}
 	text, err := plaintext.Decode(content)
-	if err != nil && isWindows1252(content) {
-		if content, err = charmap.Windows1252.NewDecoder().Bytes(content); err == nil {
-			text, err = plaintext.Decode(content)
-			warning = "the file is not UTF-8 and was read as Windows-1252; if letters are wrong, save it as UTF-8"
-		}
-	}
 	if err != nil {
 		return nil, "", err
 	}
 	switch strings.ToLower(filepath.Ext(name)) {
 	case ".csv", ".tsv":
 		values, err = parseTable(text, input)
-		warning = strings.Trim(strings.Join(append([]string{warning}, findTableWarnings(text, values, input)...), "; "), "; ")
+		warning = strings.Join(findTableWarnings(text, values, input), "; ")
 		values = slices.DeleteFunc(values, isEmpty)
 	default:
 		values = parseLines(text)
@@ -123,23 +114,6 @@ func skipLines(text string, n int) string {
 		_, text, _ = strings.Cut(text, "\n")
 	}
 	return text
-}
-
-// isWindows1252 reports whether content looks like Western text in a legacy code page. Other scripts have
-// long runs of bytes above 127, and a file that is partly UTF-8 has valid multi-byte sequences.
-func isWindows1252(content []byte) bool {
-	const maxRun = 3
-	run := 0
-	for i, b := range content {
-		if run++; b < utf8.RuneSelf {
-			run = 0
-		}
-		_, size := utf8.DecodeRune(content[i:])
-		if b == 0 || run > maxRun || size > 1 || charmap.Windows1252.DecodeByte(b) == utf8.RuneError {
-			return false
-		}
-	}
-	return true
 }
 
 // quotedCell matches a cell that a spreadsheet has quoted and that fills its lines.

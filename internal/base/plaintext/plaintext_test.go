@@ -33,11 +33,7 @@ func TestDecode(t *testing.T) {
 		"mixed line ends":           strings.Replace(text, "\n", "\r\n", 1),
 		"UTF-16, little endian":     encoded(t, unicode.UTF16(unicode.LittleEndian, unicode.UseBOM), text),
 		"UTF-16, big endian":        encoded(t, unicode.UTF16(unicode.BigEndian, unicode.UseBOM), text),
-		"UTF-16 without a mark":     encoded(t, unicode.UTF16(unicode.LittleEndian, unicode.IgnoreBOM), text),
-		"UTF-16 BE without a mark":  encoded(t, unicode.UTF16(unicode.BigEndian, unicode.IgnoreBOM), text),
 		"UTF-16, Windows line ends": encoded(t, unicode.UTF16(unicode.LittleEndian, unicode.UseBOM), strings.ReplaceAll(text, "\n", "\r\n")),
-		"UTF-32, little endian":     encoded(t, utf32.UTF32(utf32.LittleEndian, utf32.UseBOM), text),
-		"UTF-32, big endian":        encoded(t, utf32.UTF32(utf32.BigEndian, utf32.UseBOM), text),
 		"Ctrl-Z at the end":         text + "\x1a",
 		"padded with zeros":         text + "\x00\x00\x00",
 	} {
@@ -56,7 +52,11 @@ func TestDecodeRefuses(t *testing.T) {
 		line, column int
 		want         string
 	}{
-		{"Windows-1252", "a: 1\nname: b\xfcro\n", 2, 8, `legacy code page, not in UTF-8 (byte 0xFC, 'ü' in Windows-1252); save it as UTF-8`},
+		{"Windows-1252", "a: 1\nname: b\xfcro\n", 2, 8, `legacy code page, not in UTF-8 (byte 0xFC); save it as UTF-8 ("CSV UTF-8" in Excel)`},
+		{"Windows-1252 after a mark", "\ufeffa\nb\xfcro", 2, 2, "byte 0xFC"},
+		{"UTF-16 without a mark", encoded(t, unicode.UTF16(unicode.LittleEndian, unicode.IgnoreBOM), "a: 1"), 1, 2, "save it as UTF-8"},
+		{"UTF-32, little endian", encoded(t, utf32.UTF32(utf32.LittleEndian, utf32.UseBOM), "a: 1"), 1, 1, "in UTF-32"},
+		{"UTF-32, big endian", encoded(t, utf32.UTF32(utf32.BigEndian, utf32.UseBOM), "a: 1"), 1, 1, "in UTF-32"},
 		{"a byte that it lacks", "\x81", 1, 1, "(byte 0x81)"},
 		{"after a replacement character", "\ufffd\r\n\xe9", 2, 1, "byte 0xE9"},
 		{"binary", "PK\x03\x04\n\x00\x00\x08\x00z", 2, 1, "zero byte: this is not a text file"},
@@ -74,7 +74,7 @@ func TestDecodeCode(t *testing.T) {
 		"# b\xfcro\r\na: 1 # \xfc\r\n": "# b\ufffdro\na: 1 # \ufffd\n",
 		"a: b#\xfc":                    "line 1",
 		"a: 1\nb: '#\xfc'":             "line 2",
-		"# \xfc\nz\x00z":               "line 1",
+		"# \xfc\nz\x00z":               "line 2",
 		"a: ü":                         "a: ü",
 	} {
 		got, err := DecodeCode([]byte(raw))
