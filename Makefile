@@ -354,11 +354,11 @@ test-golden: $(BIN)/distorch provide-venv ## GOLDEN=DIR: compare with tensors th
 
 test-comfy-clients: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## ComfyUI clients from npm and PyPI, unmodified, against the coordinator's ComfyUI API; comfy-cli on the node pack
 	cd comfyui && $(CACHE)/comfy-clients/venv/bin/python -m comfy_cli --skip-prompt node validate
-	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients
+	$(GO) run ./test/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients
 
 test-comfy-worker: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## COMFYUI_URL=URL[,URL]: running ComfyUIs as workers behind the coordinator's ComfyUI API
 	@test -n "$(COMFYUI_URL)" || { echo 'make test-comfy-worker COMFYUI_URL=URL: URL is that of a ComfyUI, such as http://127.0.0.1:8188' >&2; exit 2; }
-	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
+	$(GO) run ./test/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
 
 # No script of a package runs; Node.js 26 or newer is the machine's own.
 $(CACHE)/comfy-clients/.done:
@@ -408,7 +408,7 @@ lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruf
 list-python = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py' $1))
 CHECKED_PYTHON = $(call list-python)
 # Tests and their helpers need no types. type_mistakes.py tests mypy's own configuration.
-TEST_FOLDERS := bench/comfyclients test */tests */testdata */torchtest
+TEST_FOLDERS := test */tests */testdata */torchtest
 TYPED_PYTHON = $(call list-python,$(TEST_FOLDERS:%=':!%/*')) comfyui/tests/type_mistakes.py
 PYLINT := $(CACHE)/python-lint
 
@@ -444,27 +444,18 @@ cross: ## compile and vet for the systems that are built but not run
 ## Measure
 
 # BENCHFLAGS is not expanded, so that a regular expression keeps its dollar sign.
-bench: $(BIN)/distorch ## run the benchmarks and record their figures in bench/figures.toml
+bench: $(BIN)/distorch ## the CPU engine and the transport against their peers, and a failover; records the figures in bench/figures.toml
 	$(GO) run ./bench -page $(value BENCHFLAGS)
-
-bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB
-	$(GO) run ./bench real -page $(value BENCHFLAGS)
 
 bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one to four PCs (Linux, as root; uses the Python of test-comfyui)
 	venv="$$(readlink -f $(CACHE)/comfyui-venv)"; if [ -d "$$venv/bytecode" ]; then export PYTHONPYCACHEPREFIX="$$venv/bytecode"; fi; \
 		$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python "$$venv/bin/python" $(value BENCHFLAGS)
-
-bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
-	$(GO) run ./bench page -page $(value BENCHFLAGS)
 
 bench-start: $(BIN)/distorch ## three machines from nothing to a cluster, and back after a power cut
 	$(GO) run ./bench start -page $(value BENCHFLAGS)
 
 bench-recovery: $(BIN)/distorch ## what a lost machine costs, and what watching for one does (Linux, as root; half an hour)
 	$(GO) run ./bench recovery -page $(value BENCHFLAGS)
-
-bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, and 100,000 results in a real S3 server (Linux)
-	$(GO) run ./test/s3 -weed '$(WEED)' $(GO) run ./bench storage -page $(value BENCHFLAGS)
 
 bench-quality: $(BIN)/distorch ## errors of the coded state and the step-parallel sampler (downloads models; uses the Python of test-comfyui)
 	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(value BENCHFLAGS)

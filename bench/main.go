@@ -25,7 +25,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
-	"slices"
 	"syscall"
 
 	"github.com/distorch/distorch/agent/device"
@@ -55,19 +54,18 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&o.Threads, "threads", 2, "`threads` of each side")
 	flags.StringVar(&o.Python, "python", filepath.FromSlash(".cache/venv/bin/python"), "Python `program` that has torch and numpy (make bench-venv)")
 	flags.StringVar(&o.Binary, "distorch", filepath.FromSlash("bin/distorch"), "distorch `program` (make build)")
-	flags.StringVar(&o.Baseline, "baseline", "", "the distorch `program` to compare with. spans: one that reports no spans; without it, only the open page is measured. storage: an earlier release")
 	flags.StringVar(&o.Dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+suites[0].joinSectionNames())
 	flags.StringVar(&o.Device, "device", "", "gpu: `device`, the first GPU otherwise")
-	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of recorded recording, sdxl, step, upload; of families a model such as ltx-2; of farm and household a row's name; of household-step CPUs or simulated; of stream memory, bytes, speed, kill, comfyui; of evening a scene, or a model of its section equal")
-	flags.StringVar(&o.ComfyUI, "comfyui", "", "gpu, recorded, household, evening, stream: `folder` of the ComfyUI to compare with; -python must be its Python")
+	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, codec, kernel-ROLE; of household a row's name; of evening a scene, or a model of its section equal")
+	flags.StringVar(&o.ComfyUI, "comfyui", "", "gpu, household, evening: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.StringVar(&o.Images, "images", "", "quality: glob `pattern` of the images for the published transformers, instead of four from the repository")
 	flags.StringVar(&o.Logs, "logs", "", "evening: `folder` in which to keep the logs")
 	flags.StringVar(&o.Packs, "packs", "", "evening: `folder` whose subfolders are installed as node packs in the sections unchanged-* and queue-*; -python must have their requirements")
 	flags.IntVar(&o.PCs, "pcs", 0, "evening: measure only this `number` of PCs, 1 or 2, instead of comparing both")
 	flags.IntVar(&o.Ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.Page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figures.DataFile)
-	flags.BoolVar(&o.Small, "small", false, "gpu, queue, storage: a small model, queue or store, to try the program itself")
+	flags.BoolVar(&o.Small, "small", false, "gpu: a small model, to try the program itself")
 	selected, named := suites[0], suites[1:]
 	for _, s := range named {
 		if len(args) > 0 && args[0] == s.name {
@@ -93,10 +91,6 @@ func run(ctx context.Context, args []string) error {
 	}
 	if o.Rounds < 1 || o.Threads < 1 {
 		return fmt.Errorf("-rounds %d -threads %d: both must be 1 or more", o.Rounds, o.Threads)
-	}
-	usesBaseline := func(s harness.Section) bool { return s.UsesBaseline && o.Only.MatchString(s.Name) }
-	if o.Baseline != "" && !slices.ContainsFunc(selected.sections, usesBaseline) {
-		return errors.New("-baseline: no selected section compares with another program; leave it out, and run the benchmark once for each program with -distorch")
 	}
 	dir, err := os.MkdirTemp(o.Dir, "distorch-bench-")
 	if err != nil {

@@ -95,11 +95,3 @@ func TestPageNamesRealCommands(t *testing.T) {
 		t.Errorf("found only %d benchmark commands in %s", found, figures.DataFile)
 	}
 }
-
-func TestUnusedBaselineIsRefused(t *testing.T) {
-	for _, args := range [][]string{{"evening", "-only", "^$"}, {"-only", "^video-size$"}} {
-		if err := run(t.Context(), append(args, "-baseline", "older")); err == nil || !strings.HasPrefix(err.Error(), "-baseline:") {
-			t.Errorf("%v: %v", args, err)
-		}
-	}
-}

@@ -10,7 +10,7 @@ import (
 	. "github.com/distorch/distorch/placement"
 )
 
-// Of eight hosts there are too many choices of groups to search them all. These clusters are those of `make bench` where
+// Of eight hosts there are too many choices of groups to search them all. These are random clusters where
 // the best choice is hard to find; searched whole, each has the plan that is given here, certified optimal.
 func TestGroupsThatPromiseMost(t *testing.T) {
 	models, err := clusters.Models()

@@ -18,6 +18,8 @@ var arrows = map[string][]string{
 	"cmd":                           {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                         {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
 	"test/chaos":                    {"internal/farm", "internal/testing", "model"},
+	"test/comfyclients":             {"coordinator/comfy", "internal/testing"},
+	"test/footprint":                {"agent", "coordinator/reconcile", "model"},
 	"test":                          {"internal/farm", "internal/testing"},
 	"verify":                        {"agent", "internal/models", "model"},
 	"coordinator":                   {"internal/event", "internal/farm", "internal/models", "internal/planner", "internal/problems", "model", "placement", "proto", "store", "transport"},

@@ -48,7 +48,7 @@ async function addWorkers(t, cluster, names) {
 }
 
 function readWorkflow() {
-  const graph = JSON.parse(readFileSync(join(root, "bench/comfyclients/graph.json"), "utf8"));
+  const graph = JSON.parse(readFileSync(join(root, "test/comfyclients/graph.json"), "utf8"));
   graph[3].inputs.steps = 600;
   graph[4].inputs.unet_name = "model.safetensors";
   graph[5].inputs.clip_name = "text.safetensors";

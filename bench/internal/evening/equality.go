@@ -57,7 +57,7 @@ func (m eveningModel) compareResults(ctx context.Context, o *harness.Options, r 
 		if name == "image" {
 			figure, value, limit = "largest difference in 1/255", largest, 1
 		}
-		r.Row(fmt.Sprintf("%s, %s: %s", m.title, name, figure), fmt.Sprintf("%.2g", value), harness.Verdict(fmt.Sprint("≤ ", limit), value <= limit),
+		r.Row(fmt.Sprintf("%s, %s: %s", m.title, name, figure), fmt.Sprintf("%.2g", value), "",
 			"%d values from %.3g to %.3g", len(want), slices.Min(want), slices.Max(want))
 		if value > limit {
 			err = errors.Join(err, fmt.Errorf("the %s of %s differs from ComfyUI's", name, m.title))

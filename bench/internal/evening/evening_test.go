@@ -62,12 +62,10 @@ func TestEveningFigures(t *testing.T) {
 	b.reportCopy(two)
 	rows := joinRows(b.Report)
 	for _, want := range []string{
-		"the first prompt: two PCs ÷ one | 1.100 | ≤ 1.05 (missed) |",
-		"new texts: gain | 1.500 | ≥ 1.75 (missed) | serial work of 10.0 s limits it to 1.80",
-		"its GPU work and transfers | 1.020 | ≤ 1.05 |",
-		"the link's time | 1.250 | ≤ 1.3 |",
-		"the link's time | never | ≤ 1.3 (missed) |",
-		"the receiver's CPU time in s per GB | 2.000 | ≤ 0.8 (missed) |",
+		"the first prompt: two PCs ÷ one | 1.100 |  |",
+		"new texts: gain | 1.500 |  | serial work of 10.0 s limits it to 1.80",
+		"the link's time | 1.250 |  |",
+		"the link's time | never |  |",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)

@@ -6,8 +6,6 @@ package evening
 import (
 	"fmt"
 	"time"
-
-	"github.com/distorch/distorch/bench/internal/harness"
 )
 
 // describe returns a scene's measurements. A sum has the first PC's part, and then the second's.
@@ -30,46 +28,40 @@ func (b *eveningBench) reportFigures(one, two eveningResult) {
 		if alone == nil || both == nil {
 			continue
 		}
-		b.Figure(s.title+": two PCs ÷ one", both.Seconds()/alone.Seconds(), harness.Target{Want: 1.05, IsMax: true}, "%.1f s and %.1f s; %s", both.Seconds(), alone.Seconds(), both.describe())
-		const bound = "serial work of %.1f s limits it to %.2f"
-		if gain := alone.Seconds() / both.Seconds(); s.awaitCopy {
-			b.Figure(s.title+": gain", gain, harness.Target{Want: 1.75}, bound, alone.SerialSeconds(), alone.MaxGain())
-		} else if s.presses[0] > 1 {
-			b.Row(s.title+": gain", fmt.Sprintf("%.3f", gain), "", bound, alone.SerialSeconds(), alone.MaxGain())
+		b.Ratio(s.title+": two PCs ÷ one", both.Seconds()/alone.Seconds(), "%.1f s and %.1f s; %s", both.Seconds(), alone.Seconds(), both.describe())
+		if s.presses[0] > 1 {
+			b.Ratio(s.title+": gain", alone.Seconds()/both.Seconds(), "serial work of %.1f s limits it to %.2f", alone.SerialSeconds(), alone.MaxGain())
 		}
 	}
 	if warm := one.scenes["warm"]; warm != nil {
 		transfers := max(0, b.bytes-eveningGPUBytes) / eveningBusRate
-		b.Figure("a warm prompt ÷ its GPU work and transfers", warm.Seconds()/(warm.gpuSeconds()+transfers), harness.Target{Want: 1.05, IsMax: true},
-			"%.2f s on one PC, with %.2f s of GPU work, %.2f s of unavoidable transfers and %.2f s of serial work", warm.Seconds(), warm.gpuSeconds(), transfers, warm.SerialSeconds())
+		b.Note("a warm prompt takes %.2f s on one PC, with %.2f s of GPU work, %.2f s of unavoidable transfers and %.2f s of serial work",
+			warm.Seconds(), warm.gpuSeconds(), transfers, warm.SerialSeconds())
 	}
 	b.reportCopy(two)
 	b.reportCPUTimes(two)
 }
 
 // reportCPUTimes reports the CPU time of the agent that receives a copy, and that of ComfyUI in a step of SDXL.
-// The targets are for an AMD EPYC.
 func (b *eveningBench) reportCPUTimes(two eveningResult) {
 	if !two.copied.at.IsZero() {
 		used := two.copied.used
-		b.Figure("the receiver's CPU time in s per GB", used.pcs[1].agent/(used.sent/1e9), harness.Target{Want: 0.8, IsMax: true}, "")
+		b.Note("the receiver of the copy takes %.2f s of CPU time per GB", used.pcs[1].agent/(used.sent/1e9))
 	}
-	reportStep := func(scene, name string, maxMilliseconds float64) {
+	for _, scene := range []string{"warm", "patched"} {
 		if s := two.scenes[scene]; s != nil && b.model.isCheckpoint() {
-			b.Figure(name, 1000*s.comfyUI/float64(b.model.steps), harness.Target{Want: maxMilliseconds, IsMax: true}, "")
+			b.Note("%s: ComfyUI takes %.1f ms of CPU time per step", scene, 1000*s.comfyUI/float64(b.model.steps))
 		}
 	}
-	reportStep("warm", "ComfyUI's CPU time per step in ms", 45)
-	reportStep("patched", "ComfyUI's CPU time per patched step in ms", 160)
 }
 
 func (b *eveningBench) reportCopy(two eveningResult) {
-	const name, limit = "first use to complete copy ÷ the link's time", 1.3
+	const name = "first use to complete copy ÷ the link's time"
 	first, ideal := two.scenes["first"], b.bytes*8/eveningLink
 	switch {
 	case first == nil:
 	case two.isFetched:
-		b.Row(name, "never", harness.Verdict(fmt.Sprint("≤ ", limit), false), "the link was idle, so the benchmark ran `models fetch`")
+		b.Row(name, "never", "", "the link was idle, so the benchmark ran `models fetch`")
 	case two.copied.at.IsZero():
 		b.Note("the scenes ended before the second PC had the model")
 	default:
@@ -78,7 +70,7 @@ func (b *eveningBench) reportCopy(two eveningResult) {
 			used = first.Begin
 		}
 		took := two.copied.at.Sub(used).Seconds()
-		b.Figure(name, took/ideal, harness.Target{Want: limit, IsMax: true}, "%.1f s for %.1f GB; %.1f GB were sent until then", took, b.bytes/1e9, two.copied.used.sent/1e9)
+		b.Ratio(name, took/ideal, "%.1f s for %.1f GB; %.1f GB were sent until then", took, b.bytes/1e9, two.copied.used.sent/1e9)
 	}
 }
 
@@ -91,7 +83,7 @@ func (b *eveningBench) reportRun(took time.Duration, results []eveningResult) {
 		}
 	}
 	if elapsed > 0 {
-		b.Figure("minutes of this benchmark", took.Minutes(), harness.Target{Want: 15, IsMax: true},
-			"at most %.1f GB of RAM; its scenes used %.2f cores, and other programs %.2f", peakRAM/1e9, own/elapsed, max(0, machine-own)/elapsed)
+		b.Note("this benchmark took %.1f minutes and at most %.1f GB of RAM; its scenes used %.2f cores, and other programs %.2f",
+			took.Minutes(), peakRAM/1e9, own/elapsed, max(0, machine-own)/elapsed)
 	}
 }

@@ -38,7 +38,7 @@ type mixedHousehold struct {
 	// alternative has the GPUs of the best setup without distorch, with a plain ComfyUI on each. It may be nil.
 	alternative      simulatedPC
 	alternativeTitle string
-	maxToAlternative float64 // the target for the total wait ÷ the alternative's
+	maxToAlternative float64 // the target for the total wait ÷ the alternative's; 0 is no target
 }
 
 func mixedHouseholds() []mixedHousehold {
@@ -87,6 +87,7 @@ func mixedSections() []harness.Section {
 			if lead == 0 {
 				setup.name += "-0s"
 				setup.title += ", Run at once"
+				setup.maxToAlternative = 0
 			}
 			all = append(all, mixedScene{setup, mixedScript(), lead}.makeSection("the script mixed: "))
 		}

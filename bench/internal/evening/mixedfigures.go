@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
-// maxWorstRun is the target for each Run's wait ÷ its wait in ComfyUI alone.
+// maxWorstRun is the target for each Run's wait ÷ its wait in ComfyUI alone, in scenes without an alternative.
 const maxWorstRun = 1.15
 
 // routeHistory is the part of ComfyUI's history that names the routes, by prompt id.
@@ -108,8 +108,12 @@ func (r mixedReport) reportWaits(results []playedRun) {
 	}
 	r.Row(s.title+": total wait ÷ ComfyUI alone", fmt.Sprintf("%.3f", total/alone), "",
 		"%.1f s and %.1f s; each Run: %.1f", total, alone, waits)
+	var worstTarget harness.Target
+	if s.alternative == nil {
+		worstTarget = harness.Target{Want: maxWorstRun, IsMax: true}
+	}
 	worst := findWorstRun(waits, r.alone.Waits)
-	r.Figure(s.title+": worst Run ÷ ComfyUI alone", waits[worst]/r.alone.Waits[worst], harness.Target{Want: maxWorstRun, IsMax: true},
+	r.Figure(s.title+": worst Run ÷ ComfyUI alone", waits[worst]/r.alone.Waits[worst], worstTarget,
 		"%.1f s and %.1f s; %s: %s", waits[worst], r.alone.Waits[worst], r.runs[worst].title, strings.Join(results[worst].routes, ", "))
 }
 

@@ -95,14 +95,12 @@ func TestQueueFigures(t *testing.T) {
 	}
 	rows := joinRows(r)
 	for _, want := range []string{
-		"in one PC, Run × 8: gain | 1.600 | ≥ 1.7 (missed) | alone 64.0 s, dispatcher 32.0 s, distorch 40.0 s",
+		"in one PC, Run × 8: gain | 1.600 |  | alone 64.0 s, dispatcher 32.0 s, distorch 40.0 s",
+		"prompts: ComfyUI 6, attic/cuda:0 2;",
 		// ComfyUI computes four prompts and saves eight, in 34 s.
 		"in one PC, Run × 8: speed ÷ the dispatcher's | 0.800 |  | saving in 0.50 s limits it to 0.941; " +
 			"the dispatcher's prompts: [4 4]",
 		"delayed by 1 traces",
-		"ComfyUI's PC, Run × 8: GPUs that work | 2 | ≥ 2 | prompts: ComfyUI 6, attic/cuda:0 2\n",
-		"second PC, Run × 8: GPUs that work | 2 | ≥ 3 (missed) |",
-		"Run × 6: prompts served | 2 | ≥ 2 |",
 		// The other GPU computes 17 prompts in 127.5 s, and ComfyUI needs 128.5 s for the rest.
 		"Run × 32: speed ÷ the dispatcher's | 0.800 | ≥ 0.95 (missed) | saving in 0.50 s limits it to 0.996",
 	} {

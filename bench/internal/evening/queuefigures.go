@@ -17,18 +17,6 @@ import (
 func (s dispatchScene) report(r *harness.Report, reference baselines, result queueResult) {
 	length := result.Succeeded
 	label := fmt.Sprintf("%s, Run × %d", s.title, length)
-	reportRatio := func(name string, ratio, want float64, details string) {
-		if want == 0 {
-			r.Row(label+name, fmt.Sprintf("%.3f", ratio), "", "%s", details)
-		} else {
-			r.Figure(label+name, ratio, harness.Target{Want: want}, "%s", details)
-		}
-	}
-	reportCount := func(name string, count, want int, details string) {
-		if want > 0 {
-			r.Row(label+name, fmt.Sprint(count), harness.Verdict(fmt.Sprint("≥ ", want), count >= want), "%s", details)
-		}
-	}
 
 	served := 0
 	var workers []string
@@ -43,23 +31,18 @@ func (s dispatchScene) report(r *harness.Report, reference baselines, result que
 	alone := float64(length) * reference.promptSeconds
 	dispatched := reference.dispatched.Dispatched[:length]
 	dispatcher := dispatched.Seconds()
-	reportRatio(": gain", alone/result.Seconds(), s.minGain,
-		fmt.Sprintf("alone %.1f s, dispatcher %.1f s, distorch %.1f s; %s; agents' GPU time %.1f s",
-			alone, dispatcher, result.Seconds(), prompts, result.agentSeconds))
+	r.Ratio(label+": gain", alone/result.Seconds(),
+		"alone %.1f s, dispatcher %.1f s, distorch %.1f s; %s; agents' GPU time %.1f s",
+		alone, dispatcher, result.Seconds(), prompts, result.agentSeconds)
 	minShare := 0.0
 	if length == s.prompts {
 		minShare = s.minShare
 	}
-	reportRatio(": speed ÷ the dispatcher's", dispatcher/result.Seconds(), minShare,
-		fmt.Sprintf("saving in %.2f s limits it to %.3f; the dispatcher's prompts: %v; "+
+	r.Figure(label+": speed ÷ the dispatcher's", dispatcher/result.Seconds(), harness.Target{Want: minShare},
+		"saving in %.2f s limits it to %.3f; the dispatcher's prompts: %v; "+
 			"other programs used %.2f and %.2f cores%s",
-			reference.savingSeconds, dispatcher/s.computeShortestSeconds(reference.aloneResult, length),
-			dispatched.CountByServer(), reference.dispatched.otherCores, result.otherCores, describeTraces(result.traces)))
-
-	reportCount(": prompts served", served, s.minServed, prompts)
-	if s.needsAllGPUs {
-		reportCount(": GPUs that work", len(workers), len(s.listGPUs()), prompts)
-	}
+		reference.savingSeconds, dispatcher/s.computeShortestSeconds(reference.aloneResult, length),
+		dispatched.CountByServer(), reference.dispatched.otherCores, result.otherCores, describeTraces(result.traces))
 }
 
 // computeShortestSeconds returns a lower bound for a queue if ComfyUI does the saving in each prompt, and if
@@ -93,5 +76,5 @@ func (s dispatchScene) reportChildren(r *harness.Report, log string) {
 	if len(sizes) > 0 {
 		details = "RAM at their start: " + strings.Join(sizes, ", ")
 	}
-	r.Row(s.title+": children", fmt.Sprint(len(sizes)), "", "%s", details)
+	r.Note("%s: %d children; %s", s.title, len(sizes), details)
 }

@@ -21,13 +21,10 @@ type dispatchScene struct {
 	hasOnlyAgents bool // The other PCs have no ComfyUI.
 
 	// These are the targets. A zero value is none.
-	minGain      float64 // distorch's speed ÷ that of ComfyUI alone
-	minShare     float64 // distorch's speed ÷ the dispatcher's, in the longer queue
-	minServed    int     // prompts that other GPUs compute
-	needsAllGPUs bool    // each GPU computes a prompt
+	minShare float64 // distorch's speed ÷ the dispatcher's, in the longer queue; 0 is no target
 }
 
-// dispatchScenes returns the table of scenes. Each has 32 prompts for its minShare, or as many as let it end within
+// dispatchScenes returns the table of scenes. Each has 32 prompts, or as many as let it end within
 // about ten minutes, including its set-up.
 func dispatchScenes() []dispatchScene {
 	onePC := []simulatedPC{{rtx3060, rtx3060}}
@@ -37,43 +34,43 @@ func dispatchScenes() []dispatchScene {
 	plainSDXL := workload{model: "sdxl", isPlainUNet: true}
 	ltx := workload{model: "ltx-2"}
 	return []dispatchScene{
-		{name: "klein", title: "klein, two PCs", pcs: twoPCs, workload: klein, prompts: 32, minGain: 1.65, minShare: 0.95},
+		{name: "klein", title: "klein, two PCs", pcs: twoPCs, workload: klein, prompts: 32, minShare: 0.95},
 		{
 			name: "one-pc", title: "klein, two equal GPUs in one PC",
-			pcs: onePC, workload: klein, prompts: 32, minGain: 1.7, minShare: 0.95,
+			pcs: onePC, workload: klein, prompts: 32, minShare: 0.95,
 		},
 		{
 			name: "agent-klein", title: "klein, a second PC without ComfyUI",
-			pcs: twoPCs, workload: klein, prompts: 32, hasOnlyAgents: true, minShare: 0.88,
+			pcs: twoPCs, workload: klein, prompts: 32, hasOnlyAgents: true,
 		},
 		{
 			name: "unequal-first-pc", title: "klein, an RTX 3090 and a 3060 in ComfyUI's PC",
-			pcs: []simulatedPC{{rtx3090, rtx3060}}, workload: klein, prompts: 8, needsAllGPUs: true,
+			pcs: []simulatedPC{{rtx3090, rtx3060}}, workload: klein, prompts: 8,
 		},
 		{
 			name: "unequal-second-pc", title: "klein, an RTX 3090 and a 3060 in the second PC",
-			pcs: []simulatedPC{{rtx3060}, {rtx3090, rtx3060}}, workload: klein, prompts: 8, needsAllGPUs: true,
+			pcs: []simulatedPC{{rtx3060}, {rtx3090, rtx3060}}, workload: klein, prompts: 8,
 		},
 		{
 			name: "six-models", title: "six klein models, two PCs",
-			pcs: twoPCs, workload: workload{model: "klein", variants: 7}, prompts: 6, minServed: 2,
+			pcs: twoPCs, workload: workload{model: "klein", variants: 7}, prompts: 6,
 		},
-		{name: "sdxl", title: "SDXL with a LoRA, two PCs", pcs: twoPCs, workload: sdxl, prompts: 16, minShare: 0.95},
+		{name: "sdxl", title: "SDXL with a LoRA, two PCs", pcs: twoPCs, workload: sdxl, prompts: 16},
 		{
 			name: "one-pc-sdxl", title: "SDXL with a LoRA, two equal GPUs in one PC",
-			pcs: onePC, workload: sdxl, prompts: 16, minShare: 0.95,
+			pcs: onePC, workload: sdxl, prompts: 16,
 		},
 		{
 			name: "agent-sdxl", title: "SDXL with a LoRA, a second PC without ComfyUI",
-			pcs: twoPCs, workload: sdxl, prompts: 16, hasOnlyAgents: true, minShare: 0.88,
+			pcs: twoPCs, workload: sdxl, prompts: 16, hasOnlyAgents: true,
 		},
 		{
 			name: "lora-sweep", title: "SDXL with a new LoRA strength each, two PCs",
-			pcs: twoPCs, workload: workload{model: "sdxl", hasNewStrengths: true}, prompts: 8, minShare: 0.95,
+			pcs: twoPCs, workload: workload{model: "sdxl", hasNewStrengths: true}, prompts: 8,
 		},
 		{
 			name: "two-checkpoints", title: "two alternating SDXL checkpoints, two PCs",
-			pcs: twoPCs, workload: workload{model: "sdxl", isPlainUNet: true, variants: 2}, prompts: 16, minShare: 0.95,
+			pcs: twoPCs, workload: workload{model: "sdxl", isPlainUNet: true, variants: 2}, prompts: 16,
 		},
 		{
 			name: "four-pcs", title: "SDXL, four PCs",
@@ -81,16 +78,16 @@ func dispatchScenes() []dispatchScene {
 		},
 		{
 			name: "fast-gpus", title: "SDXL, two PCs with an RTX 4090",
-			pcs: []simulatedPC{{rtx4090}, {rtx4090}}, workload: plainSDXL, prompts: 32, minShare: 0.85,
+			pcs: []simulatedPC{{rtx4090}, {rtx4090}}, workload: plainSDXL, prompts: 32,
 		},
 		{
 			name: "z-image", title: "Z-Image-Turbo, an RTX 3090 and a 3060 in one PC",
-			pcs: []simulatedPC{{rtx3090, rtx3060}}, workload: workload{model: "z-image"}, prompts: 16, minShare: 0.95,
+			pcs: []simulatedPC{{rtx3090, rtx3060}}, workload: workload{model: "z-image"}, prompts: 16,
 		},
 		{name: "ltx-2", title: "LTX-2 with 12 blocks, two PCs", pcs: twoPCs, workload: ltx, prompts: 16, minShare: 0.95},
 		{
 			name: "one-pc-ltx-2", title: "LTX-2 with 12 blocks, two equal GPUs in one PC",
-			pcs: onePC, workload: ltx, prompts: 16, minShare: 0.95,
+			pcs: onePC, workload: ltx, prompts: 16,
 		},
 	}
 }

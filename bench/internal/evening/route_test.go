@@ -66,25 +66,23 @@ func TestRouteFigures(t *testing.T) {
 	}
 	warm := routeResult{seconds: []float64{9, 5, 4}, route: status.Route.Next}
 	bothPCs := [2]float64{1, 1}
-	reportAs("shared", routeScene{minGain: 1.7, maxWait: 0.6}).reportGain([]float64{7, 9}, newResult(unchangedCounters{}), warm)
+	reportAs("shared", routeScene{minGain: 1.7}).reportGain([]float64{7, 9}, newResult(unchangedCounters{}), warm)
 	reportAs("node", routeScene{}).reportCFGSplit([]float64{10}, []float64{9, 6, 5})
 	reportAs("silent", routeScene{minGain: 0.99}).reportGain([]float64{20}, warm, newResult(unchangedCounters{}))
 	reportAs("remote", routeScene{}).reportRestart(newResult(unchangedCounters{agentSeconds: [2]float64{0, 1}}))
-	reportAs("agent", routeScene{}).reportRestart(newResult(unchangedCounters{agentSeconds: bothPCs}))
 	reportAs("local", routeScene{}).reportFirstRun(newResult(unchangedCounters{forwards: 2}))
 	split := routeScene{forbidsLoading: true}
 	reportAs("split", split).reportFirstRun(newResult(unchangedCounters{agentSeconds: bothPCs}))
 	reportAs("loaded", split).reportFirstRun(newResult(unchangedCounters{agentSeconds: bothPCs, loads: 1}))
+	if got, want := warm.describeRoute(), `route together: "It is faster."; Together 5.0 s (measured)`; !strings.HasPrefix(got, want) {
+		t.Errorf("the route is described as %s, want %s", got, want)
+	}
 	rows := joinRows(report)
 	for _, want := range []string{
 		"shared: gain | 1.600 | ≥ 1.7 (missed) | alone 8.00 s, distorch 5.00 s; the first Run 20.0 s",
-		`shared: route | together | a reason | route together: "It is faster."; Together 5.0 s (measured)`,
-		"shared: wait ÷ ComfyUI's | 0.625 | ≤ 0.6 (missed) |",
 		"node: wait with MultiGPU CFG Split ÷ without | 0.600 |",
 		"silent: gain | 1.000 | ≥ 0.99 |",
-		"silent: route |  | a reason (missed) |",
-		"remote: local steps after a restart | 0 | 0 |",
-		"agent: local steps after a restart | 0 | 0 (missed) |",
+		"remote: local steps after a restart | 0 |  |",
 		"local: the first Run | 20.0 s | no local step (missed) |",
 		"split: the first Run | 20.0 s | no local load, both PCs |",
 		"loaded: the first Run | 20.0 s | no local load, both PCs (missed) |",

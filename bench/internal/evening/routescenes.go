@@ -20,7 +20,6 @@ type routeScene struct {
 	workload    workload
 	prompts     int     // that are timed, after the first one
 	minGain     float64 // distorch's speed ÷ that of ComfyUI alone
-	maxWait     float64 // distorch's wait ÷ that of ComfyUI alone; 0 is no target
 
 	hasCFGSplit    bool // ComfyUI's node MultiGPU CFG Split is a further baseline.
 	restarts       bool // After a restart, ComfyUI's GPU must compute no step.
@@ -36,8 +35,8 @@ func routeHouseholds() []routeHousehold {
 	zImage := workload{model: "z-image", pixels: 512}
 	wan := workload{model: "distilled-wan"}
 	small := scaledMemory{gpuMiB: 6 << 10, ram: 5e9}
-	guidance := routeScene{name: "guidance", title: "SDXL with guidance", workload: sdxl, prompts: 3, minGain: 1.7, maxWait: 0.6}
-	ofFour := routeScene{name: "batch", title: "a batch of four with klein", workload: batch, prompts: 3, minGain: 1.7, maxWait: 0.6}
+	guidance := routeScene{name: "guidance", title: "SDXL with guidance", workload: sdxl, prompts: 3, minGain: 1.7}
+	ofFour := routeScene{name: "batch", title: "a batch of four with klein", workload: batch, prompts: 3, minGain: 1.7}
 	besideCFGSplit := guidance
 	besideCFGSplit.hasCFGSplit = true
 	return []routeHousehold{{

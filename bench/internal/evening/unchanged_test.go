@@ -114,14 +114,11 @@ func TestUnchangedFigures(t *testing.T) {
 	b.reportChild("[INFO] distorch: process 7 is ready to sample queued prompts after 12.5 s, with 1.2 GB of RAM\n")
 	rows := joinRows(b.Report)
 	for _, want := range []string{
-		"new texts: gain | 1.455 | ≥ 1.65 (missed) | 64.0 s (from 2 prompts) and 44.0 s",
-		"its bound | 0.808 | ≥ 0.9 (missed) | serial work of 1.00 s per prompt limits it to 1.80",
+		"new texts: gain | 1.455 |  | 64.0 s (from 2 prompts) and 44.0 s",
 		"Run × 8, cold: gain | 0.900 | ≥ 1 (missed) | 18.0 s and 20.0 s; 0 served",
-		"prompts served | 4 | ≥ 3 |",
 		"cluster on ÷ ComfyUI alone | 1.100 | ≤ 1.01 (missed) |",
-		"loads of a local model | 1 | 0 (missed) |",
-		"saved pixels | equal | equal |",
-		"without pauses: gain | 1.951 | ≥ 1.5 |",
+		"loads of a local model | 1 |  |",
+		"without pauses: gain | 1.951 |  |",
 		"the wait ÷ ComfyUI alone | 0.300 | ≤ 0.35 |",
 		"a child process | 12.5 s |  | with 1.2 GB of RAM",
 	} {

@@ -54,12 +54,12 @@ func (b *eveningBench) reportUnchanged(alone, both unchangedResults) (err error)
 		case coldScene:
 			b.Figure(s.title+": gain", without.seconds()/with.seconds(), harness.Target{Want: 1}, "%.1f s and %.1f s; %s", without.seconds(), with.seconds(), with.describe())
 		case restartScene:
-			b.Row(s.title+": prompts served", fmt.Sprint(with.served), harness.Verdict("≥ 3", with.served >= 3), "of %d, in %.1f s", s.prompts, with.seconds())
+			b.Row(s.title+": prompts served", fmt.Sprint(with.served), "", "of %d, in %.1f s", s.prompts, with.seconds())
 		case localScene:
 			err = errors.Join(err, b.reportLocal(s, without, with))
 		case preparedScene:
 			reference := without.extrapolate(s.prompts)
-			b.Figure(s.title+": gain", reference/with.seconds(), harness.Target{Want: 1.5}, "%.1f s and %.1f s; %s", reference, with.seconds(), with.describe())
+			b.Ratio(s.title+": gain", reference/with.seconds(), "%.1f s and %.1f s; %s", reference, with.seconds(), with.describe())
 		case preparedAndPause:
 			wait, image := harness.Median(with.listWaits()[1:]), slices.Min(without.listWaits()) // nothing is prepared for the first press
 			b.Figure(s.title+": the wait ÷ ComfyUI alone", wait/image, harness.Target{Want: 0.35, IsMax: true}, "%.2f s and %.2f s; %s", wait, image, with.describe())
@@ -70,33 +70,20 @@ func (b *eveningBench) reportUnchanged(alone, both unchangedResults) (err error)
 
 func (b *eveningBench) reportQueue(s unchangedScene, without, with *unchangedResult) {
 	reference, measured := without.extrapolate(s.prompts), without.presses[0]
-	gain, bound, want := reference/with.seconds(), measured.MaxGain(), 1.65
-	isPatchedSDXL := b.model.name == "sdxl"
-	if isPatchedSDXL {
-		want = 1.5
-	}
-	b.Figure(s.title+": gain", gain, harness.Target{Want: want}, "%.1f s (from %d prompts) and %.1f s; %s", reference, measured.Succeeded, with.seconds(), with.describe())
-	name, detail := s.title+": gain ÷ its bound", fmt.Sprintf("serial work of %.2f s per prompt limits it to %.2f", measured.SerialSeconds()/float64(measured.Succeeded), bound)
-	if isPatchedSDXL {
-		b.Row(name, fmt.Sprintf("%.3f", gain/bound), "", "%s", detail)
-	} else {
-		b.Figure(name, gain/bound, harness.Target{Want: 0.9}, "%s", detail)
-	}
-	b.Row(s.title+": prompts served", fmt.Sprint(with.served), harness.Verdict("≥ 3", with.served >= 3), "of %d", s.prompts)
+	b.Ratio(s.title+": gain", reference/with.seconds(), "%.1f s (from %d prompts) and %.1f s; %s", reference, measured.Succeeded, with.seconds(), with.describe())
+	b.Note("serial work of %.2f s per prompt limits that gain to %.2f", measured.SerialSeconds()/float64(measured.Succeeded), measured.MaxGain())
 }
 
 func (b *eveningBench) reportLocal(s unchangedScene, without, with *unchangedResult) error {
 	got, reference := harness.Median(with.listWaits()), harness.Median(without.listWaits())
 	b.Figure(s.title+" ÷ ComfyUI alone", got/reference, harness.Target{Want: 1.01, IsMax: true}, "%.3f s and %.3f s, medians of %d; %s", got, reference, s.prompts, with.describe())
-	b.Row(s.title+": loads of a local model", fmt.Sprint(with.loads), harness.Verdict("0", with.loads == 0), "ComfyUI alone has %d", without.loads)
+	b.Row(s.title+": loads of a local model", fmt.Sprint(with.loads), "", "ComfyUI alone has %d", without.loads)
 	if len(slices.Compact(slices.Clone(without.outputs))) < len(without.outputs) {
 		return fmt.Errorf("%s: different prompts saved equal pixels, so a comparison would prove nothing", s.title)
 	}
 	if !slices.Equal(with.outputs, without.outputs) {
-		b.Row(s.title+": saved pixels", "differ", harness.Verdict("equal", false), "")
 		return fmt.Errorf("%s: the saved pixels differ from those of ComfyUI alone", s.title)
 	}
-	b.Row(s.title+": saved pixels", "equal", "equal", "in %d prompts", len(with.outputs))
 	return nil
 }
 

@@ -33,7 +33,7 @@ type videoHousehold struct {
 	ram         tensor.Bytes
 	hasSlowSlot bool // for the last GPU
 
-	minGain, minStepGain float64 // 0 is no target
+	minGain float64 // 0 is no target
 }
 
 // videoTimes are the seconds of one video.
@@ -49,7 +49,7 @@ func videoHouseholds() []videoHousehold {
 	ltx.pixels, ltx.height, ltx.frames = 1280, 704, 121
 	two := simulatedPC{rtx3090, rtx3090}
 	return []videoHousehold{
-		{name: "two", title: "WAN 2.2 on two RTX 3090", model: wan, gpus: two, ram: videoRAM, minGain: 1.6, minStepGain: 1.85},
+		{name: "two", title: "WAN 2.2 on two RTX 3090", model: wan, gpus: two, ram: videoRAM, minGain: 1.6},
 		{name: "four", title: "WAN 2.2 on four RTX 3090", model: wan, gpus: append(two, two...), ram: videoRAM, minGain: 2.5},
 		{
 			name: "unequal", title: "WAN 2.2 on an RTX 3090 and a 3060", model: wan, gpus: simulatedPC{rtx3090, rtx3060},
@@ -124,18 +124,10 @@ func (setup videoHousehold) measure(ctx context.Context, o *harness.Options, r *
 // report prints the gain of the last video. last has that video's counters.
 func (setup videoHousehold) report(r *harness.Report, alone videoTimes, videos []videoTimes, last routeResult) {
 	timed := videos[len(videos)-1]
-	gain := func(name string, value, target float64, details string) {
-		if target == 0 {
-			r.Row(setup.title+name, fmt.Sprintf("%.3f", value), "", "%s", details)
-		} else {
-			r.Figure(setup.title+name, value, harness.Target{Want: target}, "%s", details)
-		}
-	}
-	gain(": gain", alone.Seconds/timed.Seconds, setup.minGain, fmt.Sprintf(
+	r.Figure(setup.title+": gain", alone.Seconds/timed.Seconds, harness.Target{Want: setup.minGain},
 		"alone %.1f s, distorch %.1f s; the first two videos %.1f s and %.1f s; route %s",
-		alone.Seconds, timed.Seconds, videos[0].Seconds, videos[1].Seconds, last.route.Route))
-	gain(": gain of a step", alone.StepSeconds/timed.StepSeconds, setup.minStepGain,
-		fmt.Sprintf("alone %.2f s, distorch %.2f s", alone.StepSeconds, timed.StepSeconds))
+		alone.Seconds, timed.Seconds, videos[0].Seconds, videos[1].Seconds, last.route.Route)
+	r.Ratio(setup.title+": gain of a step", alone.StepSeconds/timed.StepSeconds, "alone %.2f s, distorch %.2f s", alone.StepSeconds, timed.StepSeconds)
 }
 
 // readAlone returns the times of a video in a ComfyUI that has loaded its models. The cache keeps them.

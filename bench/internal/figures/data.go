@@ -91,7 +91,7 @@ type Table struct {
 }
 
 // Favourable marks rows that meet their target only by a favourable method. They count as missed
-// whatever their value is. Record keeps the mark, so delete it when the method is corrected.
+// whatever their value is, if they have a target. Record keeps the mark, so delete it when the method is corrected.
 type Favourable struct {
 	Selector
 	Reason string `toml:"reason"`

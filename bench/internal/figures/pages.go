@@ -17,15 +17,16 @@ const detailsHeader = "<!-- Generated. Do not edit. To update it, change " + Dat
 
 # Measurements
 
-This page has every measured figure with its method, and ends with the [missed targets](#missed-targets). [Benchmarks](../docs/reference/benchmarks.md) has the main figures in seconds, and the limits of the simulation.
+This page has the measured figures with their methods. Only figures that users notice have a target, and the other rows explain them. The page ends with the [missed targets](#missed-targets). [Benchmarks](../docs/reference/benchmarks.md) has the main figures in seconds, and the limits of the simulation.
 
 A bold row gives the command, the hardware and the commit of the rows below it. That commit has the measured code, or is the first that recorded the figures. **Later code has not been measured.**
 
-Unless a method says otherwise, two sides run in alternating order after one warm-up round. A run that names no PyTorch version used 2.15 or 2.16. A ratio is the median over nine or more rounds, and a time is one side's median. "Forecast error" is \|forecast/measured − 1\|.
+Unless a method says otherwise, two sides run in alternating order after one warm-up round. A run that names no PyTorch version used 2.15 or 2.16. A ratio is the median over nine or more rounds, and a time is one side's median.
 `
 
 var (
 	onlyFlag    = regexp.MustCompile(`.*-only \^(.*)\$.*`)
+	suitePrefix = regexp.MustCompile(`.*go run \./bench `)
 	notInAnchor = regexp.MustCompile(`[^\pL\pN_\-]`)
 )
 
@@ -47,11 +48,11 @@ func (e *entry) linkMethod(text, page string) string {
 
 // linkBenchmark returns the short name of the entry's command as a link to its section.
 func (e *entry) linkBenchmark(page string) string {
-	name := strings.TrimPrefix(onlyFlag.ReplaceAllString(e.run.Command, "$1"), "go run ./bench ")
+	name := suitePrefix.ReplaceAllString(onlyFlag.ReplaceAllString(e.run.Command, "$1"), "")
 	return e.linkMethod("`"+name+"`", page)
 }
 
-// listEntries returns all rows in order. Rows with a favourable method have a missed target.
+// listEntries returns all rows in order. A favourable method marks a row's target as missed.
 func (d *Data) listEntries() (entries []*entry, err error) {
 	section := ""
 	for _, t := range d.Tables {
@@ -68,7 +69,10 @@ func (d *Data) listEntries() (entries []*entry, err error) {
 				return nil, err
 			}
 			for _, e := range marked {
-				e.Target, e.reason = strings.TrimSuffix(e.Target, MissedSuffix)+MissedSuffix, mark.Reason
+				e.reason = mark.Reason
+				if e.Target != "" {
+					e.Target = strings.TrimSuffix(e.Target, MissedSuffix) + MissedSuffix
+				}
 			}
 		}
 	}
@@ -156,9 +160,10 @@ func renderMisses(entries []*entry) string {
 	var byValue, byMethod []string
 	targets := 0
 	for _, e := range entries {
-		if e.Target != "" {
-			targets++
+		if e.Target == "" {
+			continue
 		}
+		targets++
 		benchmark := e.linkBenchmark("")
 		target := strings.TrimSuffix(e.Target, MissedSuffix)
 		if e.reason != "" {
@@ -167,16 +172,13 @@ func renderMisses(entries []*entry) string {
 			byValue = append(byValue, formatCells(benchmark, e.Name, e.Value, target))
 		}
 	}
-	return fmt.Sprintf(`Of %d figures with a target, %d miss it:
-
-| benchmark | figure | measured | target |
-|---|---|--:|---|
-%s
-Another %d count as missed whatever their value, because their method is favourable:
-
-| benchmark | figure | measured | target | reason |
-|---|---|--:|---|---|
-%s`, targets, len(byValue), strings.Join(byValue, ""), len(byMethod), strings.Join(byMethod, ""))
+	text := fmt.Sprintf("Of %d figures with a target, %d miss it:\n\n| benchmark | figure | measured | target |\n|---|---|--:|---|\n%s",
+		targets, len(byValue), strings.Join(byValue, ""))
+	if len(byMethod) > 0 {
+		text += fmt.Sprintf("\nAnother %d count as missed whatever their value, because their method is favourable:\n\n"+
+			"| benchmark | figure | measured | target | reason |\n|---|---|--:|---|---|\n%s", len(byMethod), strings.Join(byMethod, ""))
+	}
+	return text
 }
 
 // renderDetails returns detailsPage without its missed targets. entries is the result of listEntries.

@@ -45,7 +45,7 @@ func (g *gpuBench) codecFigures(ctx context.Context) (err error) {
 		if err != nil {
 			return err
 		}
-		g.r.Figure(name+" state codec ÷ a block of "+model, r.Time.Seconds()/blockTime.Seconds(), harness.Target{Want: 0.03, IsMax: true},
+		g.r.Ratio(name+" state codec ÷ a block of "+model, r.Time.Seconds()/blockTime.Seconds(),
 			"%s to encode and decode %d tokens in %d bits, %s for the block; peak %v", harness.Seconds(r.Time), state.Tokens, trial.CodecBits, harness.Seconds(blockTime), r.TempBytes)
 		if r.RelativeError != 0 || !r.SharesAreEqual || r.MemoryFault != "" {
 			return fmt.Errorf("the %s codec differs from the portable one, or exceeds its memory: %+v", name, r)

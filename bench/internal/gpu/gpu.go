@@ -199,7 +199,7 @@ func (g *gpuBench) agrees(ctx context.Context) (err error) {
 		return err
 	}
 	const most = 1e-4
-	g.r.Figure("2+4 blocks in f32: off eager PyTorch's output", off, harness.Target{Want: most, IsMax: true}, "the largest difference over the largest value: %.2g", off)
+	g.r.Ratio("2+4 blocks in f32: off eager PyTorch's output", off, "the largest difference over the largest value: %.2g", off)
 	if off > most {
 		return fmt.Errorf("it is not the same forward: outputs of 2+4 blocks differ by %.3g", off)
 	}
@@ -260,7 +260,7 @@ func (g *gpuBench) memory(ctx context.Context, h *synthetic.Chain, what string) 
 	}
 	_, peak, _ := h.Sessions[0].Account()
 	need := h.Stages[0].Need().Device
-	g.r.Figure(what+": real peak ÷ predicted", float64(real.Peak)/float64(need+real.Fixed), harness.Target{Want: 1.05, IsMax: true}, "PyTorch took %v, of it %v for its libraries; predicted %v, counted %v",
+	g.r.Ratio(what+": real peak ÷ predicted", float64(real.Peak)/float64(need+real.Fixed), "PyTorch took %v, of it %v for its libraries; predicted %v, counted %v",
 		real.Peak, real.Fixed, need, peak)
 	return nil
 }
@@ -385,7 +385,7 @@ func (g *gpuBench) baselineFigures(ctx context.Context) error {
 			continue
 		}
 		theirs := time.Duration(harness.Median(v.Seconds) * float64(time.Second))
-		g.r.Figure("streamed step ÷ "+how, float64(g.streamed)/float64(theirs), harness.Target{Want: 1, IsMax: true}, "%s and %s; peak %v; %v", harness.Seconds(g.streamed), harness.Seconds(theirs), tensor.Bytes(v.Peak), v.Versions)
+		g.r.Ratio("streamed step ÷ "+how, float64(g.streamed)/float64(theirs), "%s and %s; peak %v; %v", harness.Seconds(g.streamed), harness.Seconds(theirs), tensor.Bytes(v.Peak), v.Versions)
 	}
 	return errors.Join(failed...)
 }

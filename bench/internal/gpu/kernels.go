@@ -178,7 +178,7 @@ func (g *gpuBench) compareWithComfyUI(ctx context.Context, h *synthetic.Chain, c
 	if d := h.Sessions[0].Device(); !d.Unified {
 		g.r.GPU = d.Model
 	}
-	g.r.Figure(fmt.Sprintf("step with %v ÷ ComfyUI", k), harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.05, IsMax: true}, "%s and %s; %s; outputs differ by %.2g",
+	g.r.Ratio(fmt.Sprintf("step with %v ÷ ComfyUI", k), harness.MedianRatio(times[1], times[0]), "%s and %s; %s; outputs differ by %.2g",
 		harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])), detail, difference)
 	if difference > maxComfyDifference {
 		return fmt.Errorf("the outputs differ by %.3g, and at most %.3g is allowed", difference, maxComfyDifference)

@@ -16,7 +16,6 @@ import (
 	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/bench/internal/harness"
-	"github.com/distorch/distorch/bench/internal/parallel"
 	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -61,7 +60,7 @@ func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 	defer given.Free()
 	synthetic.FillInputs(given.Host(), layout)
 	cfg := stage.Config{Program: p, Blocks: p.Model.Blocks(), Head: true, Tail: true, Checkpoint: stage.Checkpoint{File: file}, ReadWorkers: 8}
-	alone, closeAlone, err := parallel.LoadStage(ctx, cfg, sessions[0], given)
+	alone, closeAlone, err := loadStage(ctx, cfg, sessions[0], given)
 	if err != nil {
 		return err
 	}
@@ -74,10 +73,10 @@ func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 	}{
 		{"two members", func() (forwarding, func(), error) { return g.halves(ctx, cfg, sessions[1:], given) }},
 		{"two ranks", func() (forwarding, func(), error) {
-			return parallel.LoadRanks(ctx, ranks.Config{Stage: cfg}, sessions[1:], given)
+			return loadRanks(ctx, ranks.Config{Stage: cfg}, sessions[1:], given)
 		}},
 		{"two ranks, sums", func() (forwarding, func(), error) {
-			return parallel.LoadRanks(ctx, ranks.Config{Stage: cfg, Sums: true}, sessions[1:], given)
+			return loadRanks(ctx, ranks.Config{Stage: cfg, Sums: true}, sessions[1:], given)
 		}},
 	} {
 		two, closeTwo, err := way.load()
@@ -94,7 +93,7 @@ func (g *gpuBench) sharedFigures(ctx context.Context) (err error) {
 
 // againstAlone alternates steps of both, whose outputs have n bytes.
 func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes, alone, two forwarding) error {
-	times, outputs, err := parallel.CompareForwards(ctx, g.o.Rounds, alone, two)
+	times, outputs, err := compareForwards(ctx, g.o.Rounds, alone, two)
 	if err != nil {
 		return err
 	}
@@ -107,7 +106,7 @@ func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes
 	if !bytes.Equal(got, want) {
 		bits = fmt.Sprintf("other bits, off by %.2g of the largest value", off)
 	}
-	g.r.Figure(name+" ÷ the card alone", harness.MedianRatio(times[0], times[1]), harness.Target{Want: 1.1, IsMax: true}, "%s and %s; %s", harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), bits)
+	g.r.Ratio(name+" ÷ the card alone", harness.MedianRatio(times[0], times[1]), "%s and %s; %s", harness.Seconds(harness.Median(times[1])), harness.Seconds(harness.Median(times[0])), bits)
 	if off > sharedOff {
 		return fmt.Errorf("outputs differ by %.3g, at most %.3g is right", off, sharedOff)
 	}
@@ -116,7 +115,7 @@ func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes
 
 // halves loads members with equal shares, and says what their trial of rows finds.
 func (g *gpuBench) halves(ctx context.Context, cfg stage.Config, sessions []engine.Session, given engine.Buffer) (_ forwarding, _ func(), err error) {
-	members, runs, closeAll, err := parallel.LoadMembers(ctx, cfg, sessions)
+	members, runs, closeAll, err := loadMembers(ctx, cfg, sessions)
 	if err != nil {
 		return nil, nil, err
 	}

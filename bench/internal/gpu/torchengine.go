@@ -8,12 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"path/filepath"
 
 	engine "github.com/distorch/distorch/agent/engine"
-	torchengine "github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -86,66 +83,4 @@ func differ(raw []byte, want []float32) (float64, error) {
 		diff, top = max(diff, d), max(top, math.Abs(float64(w)))
 	}
 	return diff / top, nil
-}
-
-// MeasureTorch compares a whole forward of the torch engine on the CPU with
-// eager PyTorch's.
-func MeasureTorch(ctx context.Context, o *harness.Options, r *harness.Report) error {
-	z := size{synthetic.SmallHidden, synthetic.SmallHeads, 1, 2, synthetic.SmallText, synthetic.SmallWidth, synthetic.SmallHeight}
-	numbers := synthetic.NewBase()
-	if err := errors.Join(unpack(o), synthetic.WriteBase(filepath.Join(o.Dir, "base.bin"), numbers)); err != nil {
-		return err
-	}
-	e, err := torchengine.New(torchengine.Config{Python: o.Python, Threads: o.Threads, Only: "cpu"})
-	if err != nil {
-		return err
-	}
-	defer e.Close()
-	var failed []error
-	for _, compute := range []tensor.DType{tensor.F32, tensor.BF16} {
-		if err := torchFigure(ctx, o, r, e, z, numbers, compute); err != nil {
-			failed = append(failed, fmt.Errorf("%v: %w", compute, err))
-		}
-	}
-	return errors.Join(failed...)
-}
-
-func torchFigure(ctx context.Context, o *harness.Options, r *harness.Report, e *torchengine.Engine, z size, numbers []byte, compute tensor.DType) (err error) {
-	p, err := synthetic.Specialise(z.model(), compute, z.wide, z.high, z.text)
-	if err != nil {
-		return err
-	}
-	f, err := synthetic.NewCheckpoint(p.Model, numbers)
-	if err != nil {
-		return err
-	}
-	h, err := openHost(ctx, e, "cpu", f, p, nil)
-	if err != nil {
-		return err
-	}
-	defer h.Close()
-	eager, err := startEager(ctx, o, z, "cpu", compute)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, eager.Close()) }()
-	if err := eager.shareInputs(h, p); err != nil {
-		return err
-	}
-	times, err := harness.Alternate(ctx, o.Rounds, h.Forward, eager.Forward)
-	if err != nil {
-		return err
-	}
-	off, err := eager.distance(h.Output())
-	if err != nil {
-		return err
-	}
-	tolerance := map[tensor.DType]float64{tensor.F32: 1e-5, tensor.BF16: 4e-2}[compute]
-	r.Figure("torch engine ÷ eager PyTorch, "+compute.String(), harness.MedianRatio(times[1], times[0]), harness.Target{Want: 1.05, IsMax: true},
-		"%s and %s for a forward, PyTorch %s (%s), %d threads each; outputs differ by %.2g", harness.Seconds(harness.Median(times[0])), harness.Seconds(harness.Median(times[1])),
-		eager.Version, h.Sessions[0].Device().Class(compute), o.Threads, off)
-	if off > tolerance {
-		return fmt.Errorf("outputs differ by %.3g, at most %.3g is right", off, tolerance)
-	}
-	return nil
 }

@@ -19,24 +19,23 @@ import (
 
 // Options are the settings of a run. The flags of bench describe them.
 type Options struct {
-	Rounds   int
-	Threads  int
-	Python   string
-	Binary   string
-	Baseline string // the distorch program to compare with
-	Dir      string // for large files
-	Device   string // of bench gpu
-	ComfyUI  string // the folder of the ComfyUI that bench gpu and bench recorded compare with
-	Images   string // a glob pattern, for bench quality
-	Logs     string // the folder in which bench evening keeps its logs
-	Packs    string // the folder of the node packs that bench evening installs
-	PCs      int    // the only household that bench evening measures; 0 is both
-	Ring     int
-	Scripts  embed.FS // has the folder bench/python
-	Parts    *regexp.Regexp
-	Small    bool
-	Only     *regexp.Regexp
-	Page     bool // record the figures
+	Rounds  int
+	Threads int
+	Python  string
+	Binary  string
+	Dir     string // for large files
+	Device  string // of bench gpu
+	ComfyUI string // the folder of the ComfyUI to compare with
+	Images  string // a glob pattern, for bench quality
+	Logs    string // the folder in which bench evening keeps its logs
+	Packs   string // the folder of the node packs that bench evening installs
+	PCs     int    // the only household that bench evening measures; 0 is both
+	Ring    int
+	Scripts embed.FS // has the folder bench/python
+	Parts   *regexp.Regexp
+	Small   bool
+	Only    *regexp.Regexp
+	Page    bool // record the figures
 
 	cleanups []func()
 }
@@ -57,8 +56,6 @@ type Section struct {
 	Name  string
 	Title string
 	Run   func(context.Context, *Options, *Report) error
-	// UsesBaseline says that Run compares with Options.Baseline.
-	UsesBaseline bool
 }
 
 // StartCluster starts a coordinator and its members on loopback or, where

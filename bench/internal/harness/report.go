@@ -31,7 +31,7 @@ func (r *Report) Heading(title string) { fmt.Fprintf(r.w, "\n%s\n", title) }
 // Note prints a line that is not recorded.
 func (r *Report) Note(format string, args ...any) { fmt.Fprintf(r.w, "  "+format+"\n", args...) }
 
-// Target is the limit that a ratio should meet.
+// Target is the limit that a ratio should meet. A Want of 0 is no limit.
 type Target struct {
 	Want  float64
 	IsMax bool // the ratio must not be above Want
@@ -39,11 +39,20 @@ type Target struct {
 
 // Figure prints and collects one ratio with its target and the measurements behind it.
 func (r *Report) Figure(name string, ratio float64, t Target, detail string, args ...any) {
+	if t.Want == 0 {
+		r.Ratio(name, ratio, detail, args...)
+		return
+	}
 	sign, ok := "≥", ratio >= t.Want
 	if t.IsMax {
 		sign, ok = "≤", ratio <= t.Want
 	}
 	r.Row(name, fmt.Sprintf("%.3f", ratio), Verdict(fmt.Sprintf("%s %.4g", sign, t.Want), ok), detail, args...)
+}
+
+// Ratio prints and collects one ratio that has no target.
+func (r *Report) Ratio(name string, ratio float64, detail string, args ...any) {
+	r.Row(name, fmt.Sprintf("%.3f", ratio), "", detail, args...)
 }
 
 // Row prints and collects one figure. goal is "" for a figure without a target.

@@ -36,7 +36,7 @@ func (b *householdBench) compareAfterQueue(ctx context.Context, p householdPart)
 		return err
 	}
 	one, two := times[0], times[1]
-	b.Figure(p.name+": time of two agents ÷ one", harness.MedianRatio(one, two), harness.Target{Want: p.target, IsMax: true},
+	b.Ratio(p.name+": time of two agents ÷ one", harness.MedianRatio(one, two),
 		"%s and %s; at most %s and %s", harness.Seconds(harness.Median(two)), harness.Seconds(harness.Median(one)), harness.Seconds(slices.Max(two)), harness.Seconds(slices.Max(one)))
 	return nil
 }

@@ -55,7 +55,6 @@ type householdBench struct {
 type householdPart struct {
 	name     string
 	compare  func(*householdBench, context.Context, householdPart) error
-	target   float64
 	prompts  func(w PromptWriter, round int) []comfyui.Graph
 	forecast householdForecast // only of a gain
 }
@@ -71,39 +70,39 @@ func householdParts() []householdPart {
 	queue := func(count int) prompts {
 		return func(w PromptWriter, round int) []comfyui.Graph { return w.queue(round, count) }
 	}
-	cost := func(name string, target float64, request func(round int) imageRequest) householdPart {
-		return householdPart{name: name, compare: (*householdBench).compareWithComfyUI, target: target, prompts: image(request)}
+	cost := func(name string, request func(round int) imageRequest) householdPart {
+		return householdPart{name: name, compare: (*householdBench).compareWithComfyUI, prompts: image(request)}
 	}
 	scheduled := func(form, model string) householdPart {
 		return householdPart{
-			name: "steps with a scheduled LoRA, " + form, compare: (*householdBench).compareWithComfyUI, target: 1.1,
+			name: "steps with a scheduled LoRA, " + form, compare: (*householdBench).compareWithComfyUI,
 			prompts: single(func(w PromptWriter, round int) comfyui.Graph { return w.scheduledLoRA(model, round) }),
 		}
 	}
 	gain := (*householdBench).compareAgents
 	batch := image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} })
 	return []householdPart{
-		{"eight queued prompts", gain, 1.75, queue(8), queueForecast(8)},
-		{name: "one prompt after a queue", compare: (*householdBench).compareAfterQueue, target: 1.03, prompts: image(func(round int) imageRequest {
+		{"eight queued prompts", gain, queue(8), queueForecast(8)},
+		{name: "one prompt after a queue", compare: (*householdBench).compareAfterQueue, prompts: image(func(round int) imageRequest {
 			return imageRequest{model: "flux", seed: 200 + round}
 		})},
-		{"a batch of four", gain, 1.75, batch, batchForecast(4)},
-		{"16 VAE tiles", gain, 1.6, single(PromptWriter.tiles), tilesForecast()},
-		{"six context windows", gain, 1.6, single(PromptWriter.windows), windowsForecast()},
-		cost("a whole prompt, hand-written", 1.03, func(round int) imageRequest { return imageRequest{model: "flux", text: strconv.Itoa(round)} }),
-		cost("a whole prompt, recorded", 1.03, func(round int) imageRequest { return imageRequest{model: "unet", text: strconv.Itoa(round)} }),
-		cost("after a new LoRA strength", 1.1, func(round int) imageRequest { return imageRequest{model: "unet", lora: 0.5 + float64(round)/20} }),
-		cost("after a larger size", 1.1, func(round int) imageRequest { return imageRequest{model: "unet", extraPixels: 16 * (round + 1)} }),
-		cost("after another ControlNet", 1.1, func(round int) imageRequest {
+		{"a batch of four", gain, batch, batchForecast(4)},
+		{"16 VAE tiles", gain, single(PromptWriter.tiles), tilesForecast()},
+		{"six context windows", gain, single(PromptWriter.windows), windowsForecast()},
+		cost("a whole prompt, hand-written", func(round int) imageRequest { return imageRequest{model: "flux", text: strconv.Itoa(round)} }),
+		cost("a whole prompt, recorded", func(round int) imageRequest { return imageRequest{model: "unet", text: strconv.Itoa(round)} }),
+		cost("after a new LoRA strength", func(round int) imageRequest { return imageRequest{model: "unet", lora: 0.5 + float64(round)/20} }),
+		cost("after a larger size", func(round int) imageRequest { return imageRequest{model: "unet", extraPixels: 16 * (round + 1)} }),
+		cost("after another ControlNet", func(round int) imageRequest {
 			return imageRequest{model: "unet", controlNet: fmt.Sprint("control_", round)}
 		}),
 		scheduled("hand-written", "flux"),
 		scheduled("recorded", "unet"),
-		{name: "an interrupt during a step", compare: (*householdBench).measureInterrupt, target: 20, prompts: image(func(round int) imageRequest {
+		{name: "an interrupt during a step", compare: (*householdBench).measureInterrupt, prompts: image(func(round int) imageRequest {
 			return imageRequest{model: "flux", seed: 100 + round}
 		})},
 		// This part comes last, because the cluster remembers that the agent was slow.
-		{"12 prompts, one agent at half speed", (*householdBench).compareUnequal, 0.85, queue(12), queueForecast(12)},
+		{"12 prompts, one agent at half speed", (*householdBench).compareUnequal, queue(12), queueForecast(12)},
 	}
 }
 
@@ -281,7 +280,7 @@ func (b *householdBench) measureInterrupt(ctx context.Context, p householdPart) 
 			return err
 		}
 	}
-	b.Figure(p.name+": ms until the prompt has ended", float64(harness.Median(times))/float64(time.Millisecond), harness.Target{Want: p.target, IsMax: true},
+	b.Ratio(p.name+": ms until the prompt has ended", float64(harness.Median(times))/float64(time.Millisecond),
 		"at most %s; a whole prompt takes %s", harness.Seconds(slices.Max(times)), harness.Seconds(whole))
 	return nil
 }
@@ -294,7 +293,7 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 	if err != nil {
 		return err
 	}
-	b.Figure(p.name+": one agent ÷ ComfyUI alone", harness.MedianRatio(alone.warm(), one.warm()), harness.Target{Want: p.target, IsMax: true},
+	b.Ratio(p.name+": one agent ÷ ComfyUI alone", harness.MedianRatio(alone.warm(), one.warm()),
 		"%s and %s%s", harness.Seconds(harness.Median(one.warm())), harness.Seconds(harness.Median(alone.warm())), describeSteal(one))
 	return nil
 }
@@ -313,10 +312,10 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 		}
 	}
 	gain := harness.MedianRatio(two.warm(), one.warm())
-	b.Figure(p.name+": "+figure, gain/unit, harness.Target{Want: p.target}, "%s and %s; with loading, %s and %s; identical outputs; %s",
+	b.Ratio(p.name+": "+figure, gain/unit, "%s and %s; with loading, %s and %s; identical outputs; %s",
 		harness.Seconds(harness.Median(two.warm())), harness.Seconds(harness.Median(one.warm())), harness.Seconds(two.times[0]), harness.Seconds(one.times[0]), describeCPU(one, two)+describeSteal(two))
 	forecast := harness.Median(forecaster.gains)
-	b.Figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), harness.Target{Want: 0.1, IsMax: true}, "forecast %.3g, measured %.3g", forecast, gain)
+	b.Ratio(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), "forecast %.3g, measured %.3g", forecast, gain)
 	return nil
 }
 

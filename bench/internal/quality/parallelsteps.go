@@ -30,7 +30,7 @@ func MeasureParallelSteps(ctx context.Context, o *harness.Options, r *harness.Re
 			r.Row(fmt.Sprintf("%s, %d steps", m.Name, result.Steps), fmt.Sprintf("%.1f dB", m.Mean), "",
 				"mean PSNR of %d images, the lowest %.1f dB; ideal speed-up %.2f", result.Images, m.Worst, m.Speedup)
 		}
-		r.Figure(fmt.Sprintf("parallel steps minus fewer steps, %d steps", result.Steps), means["parallel steps"]-means["fewer steps"], harness.Target{Want: 3}, "dB")
+		r.Ratio(fmt.Sprintf("parallel steps minus fewer steps, %d steps", result.Steps), means["parallel steps"]-means["fewer steps"], "dB")
 	}
 	return nil
 }

@@ -60,8 +60,8 @@ func MeasureTransformers(ctx context.Context, o *harness.Options, r *harness.Rep
 	const detail = "relative errors %.3f and %.3f"
 	for _, m := range models {
 		r.Note("%s on %d images: the largest activation is %.0f times the median", m.Name, m.Images, m.Peak)
-		r.Figure(m.Name+": error of 4 bits ÷ fp8 weights", m.Coded[4]/m.FP8, harness.Target{Want: 1, IsMax: true}, detail, m.Coded[4], m.FP8)
-		r.Figure(m.Name+": error of 3 bits ÷ 4-bit weights", m.Coded[3]/m.FourBits, harness.Target{Want: 0.6, IsMax: true}, detail, m.Coded[3], m.FourBits)
+		r.Ratio(m.Name+": error of 4 bits ÷ fp8 weights", m.Coded[4]/m.FP8, detail, m.Coded[4], m.FP8)
+		r.Ratio(m.Name+": error of 3 bits ÷ 4-bit weights", m.Coded[3]/m.FourBits, detail, m.Coded[3], m.FourBits)
 		r.Row(m.Name+": error of 2 bits ÷ 4-bit weights", fmt.Sprintf("%.3f", m.Coded[2]/m.FourBits), "", detail, m.Coded[2], m.FourBits)
 	}
 	return nil

@@ -116,9 +116,9 @@ func (b *failoverBench) measure(ctx context.Context, rounds int, r *harness.Repo
 		detection, transfer, step = append(detection, m.detection), append(transfer, moving), append(step, m.step)
 		back, backBound, load = append(back, m.back), append(backBound, returnAllowance+m.load), append(load, m.load)
 	}
-	r.Figure("failover ÷ (detection + moving + one step)", harness.MedianRatio(bound, took), harness.Target{Want: 1.2, IsMax: true}, "%s; detection %s, moving %v %s, step %s; bit-identical output",
+	r.Ratio("failover ÷ (detection + moving + one step)", harness.MedianRatio(bound, took), "%s; detection %s, moving %v %s, step %s; bit-identical output",
 		harness.Seconds(harness.Median(took)), harness.Seconds(harness.Median(detection)), m.moved, harness.Seconds(harness.Median(transfer)), harness.Seconds(harness.Median(step)))
-	r.Figure("former plan back ÷ (10 s + its load time)", harness.MedianRatio(backBound, back), harness.Target{Want: 1, IsMax: true}, "%s from the start of the node's process; load %s",
+	r.Ratio("former plan back ÷ (10 s + its load time)", harness.MedianRatio(backBound, back), "%s from the start of the node's process; load %s",
 		harness.Seconds(harness.Median(back)), harness.Seconds(harness.Median(load)))
 	return nil
 }

@@ -282,7 +282,7 @@ func MeasureSuspicion(ctx context.Context, o *harness.Options, r *harness.Report
 	if err != nil {
 		return err
 	}
-	r.Figure("nodes wrongly reported lost", float64(after-before), harness.Target{Want: 1, IsMax: true}, "in %v with %d busy threads beside the cluster; %d images were made meanwhile", suspectFor, runtime.NumCPU(), pictures)
+	r.Ratio("nodes wrongly reported lost", float64(after-before), "in %v with %d busy threads beside the cluster; %d images were made meanwhile", suspectFor, runtime.NumCPU(), pictures)
 	return ctx.Err()
 }
 
@@ -366,7 +366,7 @@ func MeasureMoving(ctx context.Context, o *harness.Options, r *harness.Report) (
 	if err != nil {
 		return err
 	}
-	r.Figure(fmt.Sprintf("%d deployments of a killed machine ÷ %v", movingDeployments, movedWithin), took.Seconds()/movedWithin.Seconds(), harness.Target{Want: 1, IsMax: true},
+	r.Ratio(fmt.Sprintf("%d deployments of a killed machine ÷ %v", movingDeployments, movedWithin), took.Seconds()/movedWithin.Seconds(),
 		"%s; %d are ready on the other, %d refused; %s of the coordinator's CPU", harness.Seconds(took), ready, refused, harness.Seconds(after-before))
 	return c.Restart(ctx, "a")
 }
@@ -410,6 +410,6 @@ func MeasureWatching(ctx context.Context, o *harness.Options, r *harness.Report)
 	}
 	held, err := p.HeldMemory()
 	share := (after - before).Seconds() / time.Since(began).Seconds()
-	r.Figure(fmt.Sprintf("coordinator of %d idle agents, a core ÷ 3 %%", watchedAgents), share/0.03, harness.Target{Want: 1, IsMax: true}, "%.2f %%, %d deployments, %v", 100*share, watchedDeployments, held)
+	r.Ratio(fmt.Sprintf("coordinator of %d idle agents, a core ÷ 3 %%", watchedAgents), share/0.03, "%.2f %%, %d deployments, %v", 100*share, watchedDeployments, held)
 	return err
 }

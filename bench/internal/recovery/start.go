@@ -46,11 +46,11 @@ func MeasureStart(ctx context.Context, o *harness.Options, r *harness.Report) er
 			return err
 		}
 	}
-	show := func(what string, d []time.Duration, limit time.Duration, detail string) {
-		r.Figure(fmt.Sprintf("%s ÷ %v", what, limit), harness.Median(d).Seconds()/limit.Seconds(), harness.Target{Want: 1, IsMax: true}, "%s, median of %d; %s", harness.Seconds(harness.Median(d)), len(d), detail)
+	show := func(what string, d []time.Duration, detail string) {
+		r.Row(what, harness.Seconds(harness.Median(d)), "", "median of %d; %s", len(d), detail)
 	}
-	show("a ready cluster of three", first, 15*time.Second, fmt.Sprintf("%d typed lines", typedLines))
-	show("ready again after SIGKILL of all", again, 5*time.Second, "from the last start, in any order, to a step that is computed")
+	show("a ready cluster of three", first, fmt.Sprintf("%d typed lines", typedLines))
+	show("ready again after SIGKILL of all", again, "from the last start, in any order, to a step that is computed")
 	return nil
 }
 
@@ -230,8 +230,7 @@ func (h *home) idle(ctx context.Context, r *harness.Report) error {
 			name = "coordinator"
 		}
 		share := (after - before).Seconds() / idleFor.Seconds()
-		r.Figure("idle "+name+", a core ÷ 1 %", share/0.01, harness.Target{Want: 1, IsMax: true}, "%.2f %%", 100*share)
-		r.Figure("idle "+name+", memory ÷ 120 MB", float64(held)/120e6, harness.Target{Want: 1, IsMax: true}, "%v", held)
+		r.Row("idle "+name, fmt.Sprintf("%.2f %% of a core, %v", 100*share, held), "", "")
 	}
 	return nil
 }

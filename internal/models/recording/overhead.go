@@ -3,7 +3,7 @@
 
 package recording
 
-// The CPU time of one operation of a graph, views included. `bench recorded` measures both with SDXL.
+// The CPU time of one operation of a graph, views included. Both were measured with SDXL.
 const (
 	recordSecondsPerOperation = 18e-6 // in ComfyUI, including the model's own Python
 	issueSecondsPerOperation  = 8e-6  // in the worker, including PyTorch's dispatcher
