@@ -35,7 +35,7 @@ export GOWORK := off
 export GOFLAGS := -buildvcs=false -trimpath
 
 # The compiler, the linker and the linters are faster with less garbage collection.
-build lint cross dist site check-generated test-windows: export GOGC := 300
+build lint lint-linux cross dist site check-generated test-windows: export GOGC := 300
 
 # $(call read-list,FILES) returns the words of the files, without their comment lines.
 HASH := \#
@@ -151,6 +151,24 @@ test: ## the tests that need only Go; TESTS=all adds the long ones, PKG=./store 
 	$(call testsum,go) -skip PyTorch $(TESTFLAGS) -- $(call packages-except,agent/engine/torch)
 	@$(if $(short),echo 'The tests in the files long_tests.txt did not run. make test TESTS=all runs them too.')
 
+# Lint has no timeouts, so it uses the CPU time that the tests leave. The Go tests keep two cores busy.
+# The pack's tests then run in two processes, without the scenes of queues that need further clusters.
+check: build ## build, lint for Linux, and the short Go and pack tests
+	@nice -n 19 $(MAKE) --no-print-directory --keep-going lint-linux >'$(CHECK_LOG)' 2>&1 & \
+	trap 'kill $$!; exit 130' INT TERM; status=0; \
+	$(MAKE) --no-print-directory test TESTS=short || status=1; \
+	$(MAKE) --no-print-directory --keep-going -j2 check-pack-processes check-pack-others || status=1; \
+	wait $$! && echo 'lint passed' || { cat '$(CHECK_LOG)'; status=1; }; \
+	exit $$status
+
+CHECK_LOG := $(BIN)/check-lint.log
+check-pack-processes:
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='children endpoint models'
+
+check-pack-others:
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='--without children endpoint models queues'
+	@$(MAKE) --no-print-directory test-pack TESTS=all PACK=test_queue.Queue
+
 test-all: ## every test: .ci/full
 	.ci/full
 
@@ -201,8 +219,9 @@ test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA d
 	$(UCX)
 	CGO_ENABLED=1 $(GO) test -tags ucx -count=1 $(TESTFLAGS) ./transport ./transport/ucx
 
-test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short)
+PACK :=
+test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it; PACK=queues selects folders, PACK='--without queues' omits them
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short) $(PACK)
 
 # The pack and the PyTorch worker run in users' own Pythons. These are the ends of ComfyUI's range.
 USER_PYTHONS := 3.10 3.15
@@ -395,8 +414,10 @@ $(PROVIDED):
 # effect than to give each checkout its own entry in the build cache.
 UCX_PER_CHECKOUT = -gcflags=./transport/ucx=-D=$(firstword $(shell pwd | cksum))
 
-lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
+lint-linux: provide-go-lint lint-python lint-page
 	$(LINT) run ./...
+
+lint: lint-linux lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 GOFLAGS='$(GOFLAGS) $(UCX_PER_CHECKOUT)' $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
 	GO='$(GO)' sh tools/lint/othersystems.sh $(LINT) $(CROSS)

@@ -11,7 +11,8 @@ part_cross() { make cross; }
 part_go() { make test TESTS="$TESTS"; }
 part_race() { make test-race TESTS="$TESTS"; }
 part_torch() { make --keep-going -j2 --output-sync test-torch TESTS="$TESTS"; }
-part_pack() { make test-pack TESTS="$TESTS"; }
+part_pack() { make test-pack TESTS="$TESTS" PACK='--without queues'; }
+part_queues() { make test-pack TESTS="$TESTS" PACK=queues; }
 part_pythons() { make test-pythons; }
 part_large() { make test-large; }
 part_uv() { make test-uv; }

@@ -33,7 +33,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        parts: [build generated lint chart, go, race chaos, torch pack, page install pythons, windows cross]
+        parts: [build generated lint chart, go, race chaos, torch pack queues, page install pythons, windows cross]
     steps:
       - uses: actions/checkout@v7
         with:

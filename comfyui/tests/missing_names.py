@@ -33,6 +33,7 @@ NAMES_OF_ROUTES = ("server.PromptServer.instance", "server.PromptServer.routes")
 PROMPT = {"1": {"class_type": "TestImage", "inputs": {}}}
 DEADLINE_SECONDS = 120  # for each wait. Only a failure reaches it.
 POLL_SECONDS = 0.01
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class TestImage:
@@ -116,10 +117,9 @@ def wait_for(read):
 
 def request(port, path, body=None):
     """Returns the JSON answer of the ComfyUI in this process. An HTTP error gives its status under that key."""
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     data = None if body is None else json.dumps(body).encode()
     try:
-        with opener.open(f"http://127.0.0.1:{port}{path}", data, DEADLINE_SECONDS) as answer:
+        with OPENER.open(f"http://127.0.0.1:{port}{path}", data, DEADLINE_SECONDS) as answer:
             return json.loads(answer.read() or "{}")
     except urllib.error.HTTPError as error:
         error.close()

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the node pack's tests: python comfyui/tests/run.py [--short | NAME ...]
+"""Runs the node pack's tests: python comfyui/tests/run.py [--short] [--without] [NAME ...]
 
 ComfyUI is a double here (tests/double), and so is the cluster where an answer is
 wanted that a real one does not give; test_cluster.py has a real coordinator and
@@ -16,6 +16,7 @@ import unittest
 import selection
 
 HERE = os.path.dirname(os.path.abspath(__file__))
+SLOWEST_TESTS = 10  # are listed at the end
 
 
 def main():
@@ -31,7 +32,8 @@ def main():
         torch.set_num_threads(1)
         found = selection.load(sys.argv[1:])
         print(f"node pack: ComfyUI is a double; torch {torch.__version__}, Python {sys.version.split()[0]}", flush=True)
-        result = unittest.TextTestRunner(verbosity=1, warnings="error").run(found)
+        slowest = {"durations": SLOWEST_TESTS} if sys.version_info >= (3, 12) else {}
+        result = unittest.TextTestRunner(verbosity=1, warnings="error", **slowest).run(found)
         for test, why in result.skipped:
             print("skipped", test, why)
     return 0 if result.wasSuccessful() and result.testsRun and not result.skipped else 1

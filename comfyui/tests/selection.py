@@ -3,6 +3,7 @@
 
 """Selects the tests of a run."""
 
+import argparse
 import pathlib
 import unittest
 
@@ -20,22 +21,41 @@ def add_folder(name):
     return f"{files[0].parent.name}.{name}" if len(files) == 1 else name
 
 
-def load(arguments):
-    """Returns the named tests, those of one folder, or all. --short omits the tests of long_tests.txt."""
-    loader = unittest.TestLoader()
-    if len(arguments) == 1 and (LONG_TESTS.parent / arguments[0] / "__init__.py").is_file():
-        return loader.discover(str(LONG_TESTS.parent / arguments[0]), top_level_dir=str(LONG_TESTS.parent))
-    if arguments and arguments != ["--short"]:
-        return loader.loadTestsFromNames(map(add_folder, arguments))
-    suite = loader.discover(str(LONG_TESTS.parent))
-    if not arguments or loader.errors:
-        return suite
-    tests = list(flatten(suite))
+def is_folder(name):
+    return (LONG_TESTS.parent / name / "__init__.py").is_file()
+
+
+def omit_long_tests(tests):
     for name in LONG_TESTS.read_text(encoding="utf-8").splitlines():
         if name and not name.startswith("#"):
             others = [test for test in tests if not f"{test.id()}.".startswith(f"{name}.")]
             if len(others) == len(tests):
                 raise SystemExit(f"{LONG_TESTS} lists {name}, which matches no test: correct or delete the line")
             tests = others
-    print(f"{suite.countTestCases() - len(tests)} long tests do not run. make test-pack runs them too.")
+    return tests
+
+
+def load(arguments):
+    """Returns the tests that a command line selects."""
+    parser = argparse.ArgumentParser(prog="run.py")
+    parser.add_argument("--short", action="store_true", help="omit the tests of long_tests.txt")
+    parser.add_argument("--without", action="store_true", help="run all tests except those of the named folders")
+    parser.add_argument("names", nargs="*", help="either folders, or modules, classes and methods")
+    options = parser.parse_args(arguments)
+    loader = unittest.TestLoader()
+    if others := [name for name in options.names if not is_folder(name)]:
+        if options.short or options.without:
+            parser.error(f"{others[0]} is not a folder of tests, which --short and --without need")
+        return loader.loadTestsFromNames(map(add_folder, options.names))
+    if len(options.names) == 1 and not (options.short or options.without):
+        return loader.discover(str(LONG_TESTS.parent / options.names[0]), top_level_dir=str(LONG_TESTS.parent))
+    suite = loader.discover(str(LONG_TESTS.parent))
+    if loader.errors:
+        return suite
+    tests = list(flatten(suite))
+    if options.short:
+        tests = omit_long_tests(tests)
+        print("The tests in long_tests.txt do not run. make test-pack runs them too.")
+    if options.names:
+        tests = [test for test in tests if (test.id().partition(".")[0] in options.names) != options.without]
     return unittest.TestSuite(tests)

@@ -56,6 +56,7 @@ func TestCIScripts(t *testing.T) {
 		{"FAIL=go bash .ci/run", 1, "ran install", "ran go"},
 		{"FAIL=lint bash .ci/run", 1, "ran chart", "ran lint"},
 		{"FAIL=pack bash .ci/run", 1, "ran chaos", "ran pack"},
+		{"FAIL=queues bash .ci/run", 1, "ran pythons", "ran queues"},
 		{"bash .ci/run pack", 0, "ran pack short", "ran go"},
 		{"FAIL=go bash .ci/run go pack", 1, "ran pack", "ran go"},
 		{"bash .ci/run go typo", 2, "there is no part typo", "ran go"},

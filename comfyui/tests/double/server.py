@@ -58,8 +58,11 @@ class PromptServer:
         await asyncio.to_thread(listener.serve_forever)
 
     async def _read_history(self, request):
+        """The query prompt_id stands for ComfyUI's route /history/{prompt_id}."""
+        wanted = request.query.get("prompt_id")
         with self.prompt_queue.mutex:
-            return web.json_response(self.prompt_queue.history)
+            entries = self.prompt_queue.history.items()
+            return web.json_response({key: entry for key, entry in entries if wanted in (None, key)})
 
     async def _queue_prompt(self, request):
         body = await request.json()

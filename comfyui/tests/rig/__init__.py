@@ -10,6 +10,7 @@ take time, and samplers stop at the gates that a test closes (double/script.py).
 step, the clock stands still, so the other PC is forecast to finish each later prompt in time.
 """
 
+import atexit
 import contextlib
 import functools
 import json
@@ -43,6 +44,21 @@ def replace_text(path, old, new):
     text = path.read_text(encoding="utf-8")
     assert old in text, f"{path} no longer has {old!r}"
     path.write_text(text.replace(old, new), encoding="utf-8")
+
+
+@functools.cache
+def prepare_template():
+    """Returns a folder with the double and the pack, and with bytecode as a user's ComfyUI has it.
+
+    Otherwise each ComfyUI and each child would compile the pack. A copy keeps the files' times, and so valid bytecode.
+    """
+    folder = pathlib.Path(tempfile.mkdtemp(prefix="distorch-template-"))
+    atexit.register(shutil.rmtree, folder)
+    unused = shutil.ignore_patterns("tests", "example_workflows", "__pycache__")
+    shutil.copytree(TESTS / "double", folder / "ComfyUI", ignore=unused)
+    shutil.copytree(TESTS.parent, folder / "ComfyUI" / "custom_nodes" / "distorch", ignore=unused)
+    subprocess.run([PYTHON, "-m", "compileall", "-q", folder], check=True)
+    return folder / "ComfyUI"
 
 
 class Cluster(test_cluster.Cluster):
@@ -141,10 +157,8 @@ class Rig:
         return self._start("alone", ["--disable-all-custom-nodes", "--whitelist-custom-nodes", *self._packs], {})
 
     def _install(self, packs):
-        unused = shutil.ignore_patterns("tests", "example_workflows", "__pycache__")
+        shutil.copytree(prepare_template(), self.root)
         custom_nodes = self.root / "custom_nodes"
-        shutil.copytree(TESTS / "double", self.root, ignore=unused)
-        shutil.copytree(TESTS.parent, custom_nodes / "distorch", ignore=unused)
         for pack in packs:
             (shutil.copytree if pack.is_dir() else shutil.copy)(pack, custom_nodes / pack.name)
         self._packs = [pack.name for pack in packs if pack.name != "probe.py"]

@@ -4,6 +4,7 @@
 """A running double of ComfyUI, and a client of its routes."""
 
 import dataclasses
+import functools
 import json
 import os
 import sys
@@ -16,6 +17,7 @@ from real.processes import Process, free_port
 
 PYTHON = os.environ.get("DISTORCH_TEST_COMFYUI_PYTHON", sys.executable)  # of ComfyUI and its children
 HANG_SECONDS = float(os.environ.get("DISTORCH_TEST_HANG_SECONDS", 120))  # only a hanging test reaches it
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # Building one loads all CA certificates.
 
 
 @dataclasses.dataclass
@@ -61,10 +63,16 @@ class Result:
         return [event for event in self.events if event["kind"] == kind]
 
 
+@functools.cache
+def parse_event(line):
+    """Is cached, because each poll reads the whole growing file. Callers must not change the result."""
+    return json.loads(line)
+
+
 def read_events(path):
     """Omits a line that is still being written."""
     try:
-        return [json.loads(line) for line in path.read_text(encoding="utf-8").split("\n")[:-1]]
+        return [parse_event(line) for line in path.read_text(encoding="utf-8").split("\n")[:-1]]
     except FileNotFoundError:
         return []
 
@@ -106,8 +114,7 @@ class ComfyUI:
         """Sends a GET, or with a body a POST, and returns the JSON of the answer."""
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"http://127.0.0.1:{self.port}{path}", data, dict(headers))
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(request, timeout=HANG_SECONDS) as response:
+        with OPENER.open(request, timeout=HANG_SECONDS) as response:
             return json.load(response)
 
     def submit(self, prompt, **extra_data):
@@ -115,7 +122,8 @@ class ComfyUI:
         return self.request("/prompt", {"prompt": prompt, "extra_data": extra_data})["prompt_id"]
 
     def wait_for_result(self, prompt_id):
-        entry = self.wait_until("a prompt has ended", lambda: self.request("/history").get(prompt_id))
+        query = f"/history?prompt_id={prompt_id}"
+        entry = self.wait_until("a prompt has ended", lambda: self.request(query).get(prompt_id))
         files = []
         for _, output in sorted(entry["outputs"].items()):
             for image in output.get("images", ()):
