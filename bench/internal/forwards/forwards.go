@@ -17,7 +17,6 @@ import (
 
 	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/arch/flux"
-	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -27,8 +26,6 @@ type Request struct {
 	Deployment string
 	given      []safetensors.Data // the conditioning
 	x          safetensors.Data
-	Step       []safetensors.Data // further per-step inputs
-	Dims       string             // JSON of the request parameters that no shape determines, or empty
 }
 
 // NewFluxRequest returns a request for a square image of a FLUX model.
@@ -40,28 +37,9 @@ func NewFluxRequest(deployment string, f flux.Model, pixels, text int64, dtype t
 	}
 }
 
-// NewRequest returns a request with the inputs of a program of any family.
-func NewRequest(deployment string, p *graph.Program) Request {
-	a := Request{Deployment: deployment}
-	for _, v := range graph.ConditioningLayout(p).Values {
-		if v.Bytes > 0 {
-			a.given = append(a.given, Zeros(v.Name, tensor.F32, v.Shape...))
-		}
-	}
-	for _, v := range p.Inputs {
-		if v.Name == "x" {
-			a.x = Zeros(v.Name, tensor.BF16, v.Shape...)
-		}
-	}
-	return a
-}
-
 // Body encodes the per-step inputs.
 func (a Request) Body(metadata map[string]string) ([]byte, error) {
-	if a.Dims != "" {
-		metadata["dims"] = a.Dims
-	}
-	return Encode(metadata, append([]safetensors.Data{a.x, safetensors.FromFloat32s("timestep", tensor.Shape{1}, []float32{0.75})}, a.Step...)...)
+	return Encode(metadata, a.x, safetensors.FromFloat32s("timestep", tensor.Shape{1}, []float32{0.75}))
 }
 
 // Zeros returns a tensor of zeros.

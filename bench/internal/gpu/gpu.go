@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package gpu compares the torch engine with eager PyTorch and ComfyUI, on a GPU or on the CPU.
+// Package gpu compares the torch engine with eager PyTorch and ComfyUI on a GPU.
 //
 // Only the command bench imports it.
 package gpu

@@ -9,54 +9,11 @@ package synthetic
 import (
 	"fmt"
 
-	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/bench/internal/harness"
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
-)
-
-// The model that several agents are measured with: 1024 tokens, 256 of text.
-const (
-	SmallHidden = 1024
-	SmallHeads  = 8
-	SmallDouble = 8
-	SmallSingle = 16
-	SmallText   = 256
-	SmallWidth  = 512
-	SmallHeight = 384
-)
-
-// SmallCompute returns the dtype that this CPU multiplies fastest.
-func SmallCompute() tensor.DType {
-	if harness.BestISA() == isa.AVX512BF16 {
-		return tensor.BF16
-	}
-	return tensor.F32
-}
-
-// SmallModel returns the graph of the small model.
-func SmallModel() *graph.Model {
-	return Flux(SmallHidden, SmallHeads, SmallDouble, SmallSingle).Build(arch.Options{})
-}
-
-// WriteSmall writes a bf16 checkpoint of the small model.
-func WriteSmall(path string) error {
-	return weights.Write(path, weights.Entries(SmallModel(), func(string) tensor.DType { return tensor.BF16 }))
-}
-
-// SmallCuts returns one split point inside each run of the small model's blocks.
-func SmallCuts() []int { return []int{6, 15} }
-
-// FLUX.1's size, and a request of 256 text and 16×16 image tokens.
-const (
-	BlockHidden = 3072
-	BlockHeads  = 24
-	BlockText   = 256
-	BlockPixels = 256
 )
 
 // Flux returns FLUX.1-dev with another width and depth.
@@ -90,6 +47,3 @@ func PublishedGraph(name string) (*graph.Model, error) {
 	}
 	return nil, fmt.Errorf("there is no published model %s", name)
 }
-
-// AmpleMemory is enough for a simulated device to keep all blocks resident.
-const AmpleMemory = tensor.Bytes(8 << 30)

@@ -13,11 +13,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// PeakMemory is the most that the process has held at one time.
-func (p *Process) PeakMemory() (tensor.Bytes, error) { return statusOf(p.PID(), "VmHWM:") }
-
 // HeldMemory is what the process holds.
-func (p *Process) HeldMemory() (tensor.Bytes, error) { return statusOf(p.PID(), "VmRSS:") }
+func (p *Process) HeldMemory() (tensor.Bytes, error) { return readResidentBytes(p.PID()) }
 
 // CPUTime is what the process has used, in ticks of 10 ms.
 func (p *Process) CPUTime() (time.Duration, error) { return CPUTimeOf(p.PID()) }
@@ -41,7 +38,8 @@ func CPUTimeOf(pid int) (time.Duration, error) {
 	return time.Duration(user+system) * 10 * time.Millisecond, err
 }
 
-func statusOf(pid int, field string) (tensor.Bytes, error) {
+func readResidentBytes(pid int) (tensor.Bytes, error) {
+	const field = "VmRSS:"
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {
 		return 0, err

@@ -14,9 +14,6 @@ import (
 
 var errLinux = errors.New("what another process takes is read on Linux alone")
 
-// PeakMemory is read on Linux alone.
-func (*Process) PeakMemory() (tensor.Bytes, error) { return 0, errLinux }
-
 // HeldMemory is read on Linux alone.
 func (*Process) HeldMemory() (tensor.Bytes, error) { return 0, errLinux }
 

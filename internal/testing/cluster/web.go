@@ -53,12 +53,7 @@ func (c *Cluster) Web(ctx context.Context) (*Web, error) { return c.WebAs(ctx, "
 
 // WebAs is Web for a client with the given name.
 func (c *Cluster) WebAs(ctx context.Context, client string) (*Web, error) {
-	return c.newWeb(ctx, "--client", client)
-}
-
-// newWeb returns a client whose token is created with the given flags.
-func (c *Cluster) newWeb(ctx context.Context, flags ...string) (*Web, error) {
-	line, err := c.Command(ctx, append([]string{"token", "create"}, flags...)...)
+	line, err := c.Command(ctx, "token", "create", "--client", client)
 	if err != nil {
 		return nil, err
 	}

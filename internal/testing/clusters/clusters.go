@@ -3,7 +3,7 @@
 
 // Package clusters draws clusters and models to place, the same for the same seed on every machine.
 //
-// bench and the tests of placement import it. Figures of devices are round numbers near what such cards reach; they are
+// The tests of placement import it. Figures of devices are round numbers near what such cards reach; they are
 // drawn to measure a search, not to forecast anything.
 //
 // It also lists the hardware and the models of the manual's table of gains, for the tests of the planner and the
@@ -157,65 +157,6 @@ func leastDevice(m placement.Model) placement.Bytes {
 		weights, scratch = max(weights, r.Block.Weights), max(scratch, r.Block.Scratch)
 	}
 	return 2*weights + max(m.Head.Weights, m.Tail.Weights) + scratch
-}
-
-// Distinct gives every node figures of its own, so that no two are of one class.
-func Distinct(nodes []placement.Node, seed uint64) {
-	r := rand.New(rand.NewPCG(seed, 0x756e))
-	for i := range nodes {
-		nodes[i].Link.BytesPerSecond *= 0.7 + 0.3*r.Float64()
-		for j := range nodes[i].Devices {
-			d := &nodes[i].Devices[j]
-			if j > 0 {
-				first := nodes[i].Devices[0]
-				first.ID = d.ID
-				*d = first
-				continue
-			}
-			factor := 0.85 + 0.15*r.Float64()
-			d.Rates = []placement.Rate{{DType: "bf16", Linear: d.Rates[0].Linear * factor, Attention: d.Rates[0].Attention * factor}}
-		}
-	}
-}
-
-// Grow repeats the nodes, with ids of their own, until there are n: as many classes as before.
-func Grow(nodes []placement.Node, n int) []placement.Node {
-	out := make([]placement.Node, n)
-	for i := range out {
-		out[i] = nodes[i%len(nodes)]
-		out[i].ID = placement.NodeID(fmt.Sprintf("n%04d", i))
-	}
-	return out
-}
-
-// Racks puts the nodes into racks of eight whose uplinks carry a part of what the nodes could send.
-func Racks(nodes []placement.Node, seed uint64) []placement.Group {
-	r := rand.New(rand.NewPCG(seed, 0x72616b))
-	var out []placement.Group
-	for i, n := range nodes {
-		if i%8 == 0 {
-			out = append(out, placement.Group{Name: fmt.Sprintf("rack-%d", i/8), Kind: placement.GroupRack, BytesPerSecond: gigabit * pick(r, 10, 25, 40.0), Latency: 2e-5})
-		}
-		g := &out[len(out)-1]
-		g.Nodes = append(g.Nodes, n.ID)
-	}
-	return out
-}
-
-// Links measures a part of all ordered pairs: each direction between half of the slower network's rate and all of it.
-func Links(nodes []placement.Node, share float64, seed uint64) []placement.PeerLink {
-	r := rand.New(rand.NewPCG(seed, 0x6c6e6b))
-	var out []placement.PeerLink
-	for _, a := range nodes {
-		for _, b := range nodes {
-			if a.ID == b.ID || r.Float64() >= share {
-				continue
-			}
-			rate := min(a.Link.BytesPerSecond, b.Link.BytesPerSecond) * (0.5 + 0.5*r.Float64())
-			out = append(out, placement.PeerLink{From: a.ID, To: b.ID, BytesPerSecond: rate, Latency: max(a.Link.Latency, b.Link.Latency) * (1 + r.Float64())})
-		}
-	}
-	return out
 }
 
 // Model is a model at a workload, with its tables for batches.

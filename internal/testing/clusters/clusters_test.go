@@ -48,32 +48,3 @@ func TestNew(t *testing.T) {
 		}
 	}
 }
-
-func TestOutside(t *testing.T) {
-	nodes := New(Options{Mix: MixEight, Hosts: 64, Seed: 3})
-	Distinct(nodes, 3)
-	seen := map[float64]bool{}
-	for _, n := range nodes {
-		if seen[n.Devices[0].Rates[0].Linear] {
-			t.Error("two hosts are equal")
-		}
-		seen[n.Devices[0].Rates[0].Linear] = true
-		for _, d := range n.Devices[1:] {
-			if d.Rates[0] != n.Devices[0].Rates[0] {
-				t.Errorf("GPUs of %s differ", n.ID)
-			}
-		}
-	}
-	if racks := Racks(nodes, 3); len(racks) != 8 || len(racks[7].Nodes) != 8 {
-		t.Errorf("%+v", racks)
-	}
-	links := Links(nodes, 0.25, 3)
-	if len(links) < 800 || len(links) > 1200 {
-		t.Errorf("%d links of 4032", len(links))
-	}
-	for _, l := range links {
-		if l.From == l.To || l.BytesPerSecond <= 0 {
-			t.Errorf("%+v", l)
-		}
-	}
-}
