@@ -35,7 +35,7 @@ export GOWORK := off
 export GOFLAGS := -buildvcs=false -trimpath
 
 # The compiler, the linker and the linters are faster with less garbage collection.
-build lint cross dist site check-generated test-windows: export GOGC := 300
+build lint lint-linux cross dist site check-generated test-windows: export GOGC := 300
 
 # $(call read-list,FILES) returns the words of the files, without their comment lines.
 HASH := \#
@@ -151,6 +151,24 @@ test: ## the tests that need only Go; TESTS=all adds the long ones, PKG=./store 
 	$(call testsum,go) -skip PyTorch $(TESTFLAGS) -- $(call packages-except,agent/engine/torch)
 	@$(if $(short),echo 'The tests in the files long_tests.txt did not run. make test TESTS=all runs them too.')
 
+# Lint has no timeouts, so it uses the CPU time that the tests leave. The Go tests keep two cores busy.
+# The pack's tests then run in two processes, without the scenes of queues that need further clusters.
+check: build ## build, lint for Linux, and the short Go and pack tests
+	@nice -n 19 $(MAKE) --no-print-directory --keep-going lint-linux >'$(CHECK_LOG)' 2>&1 & \
+	trap 'kill $$!; exit 130' INT TERM; status=0; \
+	$(MAKE) --no-print-directory test TESTS=short || status=1; \
+	$(MAKE) --no-print-directory --keep-going -j2 check-pack-processes check-pack-others || status=1; \
+	wait $$! && echo 'lint passed' || { cat '$(CHECK_LOG)'; status=1; }; \
+	exit $$status
+
+CHECK_LOG := $(BIN)/check-lint.log
+check-pack-processes:
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='children endpoint models'
+
+check-pack-others:
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='--without children endpoint models queues'
+	@$(MAKE) --no-print-directory test-pack TESTS=all PACK=test_queue.Queue
+
 test-all: ## every test: .ci/full
 	.ci/full
 
@@ -201,8 +219,9 @@ test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA d
 	$(UCX)
 	CGO_ENABLED=1 $(GO) test -tags ucx -count=1 $(TESTFLAGS) ./transport ./transport/ucx
 
-test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short)
+PACK :=
+test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it; PACK=queues selects folders, PACK='--without queues' omits them
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py $(if $(short),--short) $(PACK)
 
 # The pack and the PyTorch worker run in users' own Pythons. These are the ends of ComfyUI's range.
 USER_PYTHONS := 3.10 3.15
@@ -357,11 +376,11 @@ test-golden: $(BIN)/distorch provide-venv ## GOLDEN=DIR: compare with tensors th
 
 test-comfy-clients: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## ComfyUI clients from npm and PyPI, unmodified, against the coordinator's ComfyUI API; comfy-cli on the node pack
 	cd comfyui && $(CACHE)/comfy-clients/venv/bin/python -m comfy_cli --skip-prompt node validate
-	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients
+	$(GO) run ./test/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients
 
 test-comfy-worker: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## COMFYUI_URL=URL[,URL]: running ComfyUIs as workers behind the coordinator's ComfyUI API
 	@test -n "$(COMFYUI_URL)" || { echo 'make test-comfy-worker COMFYUI_URL=URL: URL is that of a ComfyUI, such as http://127.0.0.1:8188' >&2; exit 2; }
-	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
+	$(GO) run ./test/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
 
 # No script of a package runs; Node.js 26 or newer is the machine's own.
 $(CACHE)/comfy-clients/.done:
@@ -398,8 +417,10 @@ $(PROVIDED):
 # effect than to give each checkout its own entry in the build cache.
 UCX_PER_CHECKOUT = -gcflags=./transport/ucx=-D=$(firstword $(shell pwd | cksum))
 
-lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
+lint-linux: provide-go-lint lint-python lint-page
 	$(LINT) run ./...
+
+lint: lint-linux lint-workflows ## golangci-lint, ruff, mypy, tsc, Biome, actionlint, and no function that nothing calls; the first time builds it (two minutes)
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 GOFLAGS='$(GOFLAGS) $(UCX_PER_CHECKOUT)' $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
 	GO='$(GO)' sh tools/lint/othersystems.sh $(LINT) $(CROSS)
@@ -411,7 +432,7 @@ lint: provide-go-lint lint-python lint-page lint-workflows ## golangci-lint, ruf
 list-python = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py' $1))
 CHECKED_PYTHON = $(call list-python)
 # Tests and their helpers need no types. type_mistakes.py tests mypy's own configuration.
-TEST_FOLDERS := bench/comfyclients test */tests */testdata */torchtest
+TEST_FOLDERS := test */tests */testdata */torchtest
 TYPED_PYTHON = $(call list-python,$(TEST_FOLDERS:%=':!%/*')) comfyui/tests/type_mistakes.py
 PYLINT := $(CACHE)/python-lint
 
@@ -447,27 +468,18 @@ cross: ## compile and vet for the systems that are built but not run
 ## Measure
 
 # BENCHFLAGS is not expanded, so that a regular expression keeps its dollar sign.
-bench: $(BIN)/distorch ## run the benchmarks and record their figures in bench/figures.toml
+bench: $(BIN)/distorch ## the CPU engine and the transport against their peers, and a failover; records the figures in bench/figures.toml
 	$(GO) run ./bench -page $(value BENCHFLAGS)
-
-bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB
-	$(GO) run ./bench real -page $(value BENCHFLAGS)
 
 bench-evening: $(BIN)/distorch ## COMFYUI_DIR=DIR: models of the published sizes on one to four PCs (Linux, as root; uses the Python of test-comfyui)
 	venv="$$(readlink -f $(CACHE)/comfyui-venv)"; if [ -d "$$venv/bytecode" ]; then export PYTHONPYCACHEPREFIX="$$venv/bytecode"; fi; \
 		$(GO) run ./bench evening -page -comfyui '$(COMFYUI_DIR)' -python "$$venv/bin/python" $(value BENCHFLAGS)
-
-bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
-	$(GO) run ./bench page -page $(value BENCHFLAGS)
 
 bench-start: $(BIN)/distorch ## three machines from nothing to a cluster, and back after a power cut
 	$(GO) run ./bench start -page $(value BENCHFLAGS)
 
 bench-recovery: $(BIN)/distorch ## what a lost machine costs, and what watching for one does (Linux, as root; half an hour)
 	$(GO) run ./bench recovery -page $(value BENCHFLAGS)
-
-bench-storage: $(BIN)/distorch $(WEED) ## the farm's inputs, a result of 2 GB, and 100,000 results in a real S3 server (Linux)
-	$(GO) run ./test/s3 -weed '$(WEED)' $(GO) run ./bench storage -page $(value BENCHFLAGS)
 
 bench-quality: $(BIN)/distorch ## errors of the coded state and the step-parallel sampler (downloads models; uses the Python of test-comfyui)
 	$(GO) run ./bench quality -page -python $(CACHE)/comfyui-venv/bin/python $(value BENCHFLAGS)
