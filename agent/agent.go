@@ -48,8 +48,8 @@ import (
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/longlock"
 	"github.com/distorch/distorch/internal/base/nodename"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -138,6 +138,8 @@ type Config struct {
 	NotReady func()
 	// ProbeNode has a coordinator dial the node with an id. If it is nil, no connection is tested.
 	ProbeNode func(ctx context.Context, id string) (*pb.ProbeNodeResponse, error)
+	// CompareProtocols returns the mismatch with a coordinator that speaks another protocol, or nil. It may be nil.
+	CompareProtocols func(ctx context.Context) (*protocol.Mismatch, error)
 	// Events receives this node's events. It may be nil.
 	Events event.Sink
 	// Journal stores this node's events for coordinators that subscribe. It may be nil.
@@ -195,10 +197,9 @@ type Agent struct {
 	owner  *donor.Owner  // claims RAM from donors
 	claims claims        // RAM that donors have granted
 
-	reported          sync.Map    // the names under which reportState has stored a state
-	hasOldCoordinator atomic.Bool // the coordinator ignores NodeRecord.pause
-	hasLocalClient    atomic.Bool // a client has reported that it runs on this PC
-	isTryingKernels   atomic.Bool
+	reported        sync.Map    // the names under which reportState has stored a state
+	hasLocalClient  atomic.Bool // a client has reported that it runs on this PC
+	isTryingKernels atomic.Bool
 
 	registered atomic.Bool
 	watched    atomic.Bool // a coordinator has asked for the usage since readOtherPrograms
@@ -345,7 +346,7 @@ func (a *Agent) openDonor() (err error) {
 func (a *Agent) hello() *pb.Hello {
 	return &pb.Hello{
 		Node: a.node.ID(), Incarnation: a.node.Incarnation(),
-		ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax, OpSet: graph.OpSet,
+		ProtocolMin: protocol.Version, ProtocolMax: protocol.Version,
 	}
 }
 

@@ -5,7 +5,6 @@ package agent
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -21,8 +20,8 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// upgradeCheckInterval is how often an agent checks whether an old coordinator has been upgraded.
-const upgradeCheckInterval = time.Minute
+// rewatchInterval is the delay before the clients' machines are watched again after an error.
+const rewatchInterval = time.Minute
 
 // comfyDeviceInterval is how long ComfyUI's answer about its GPU is reused.
 const comfyDeviceInterval = time.Minute
@@ -32,11 +31,6 @@ const comfyDeviceInterval = time.Minute
 // only a PC with several GPUs is watched, to mark the GPUs that are in use.
 func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 	a, watch := p.agent, task{run: p.watchOwner}
-	setOld := func(isOld bool) {
-		if a.hasOldCoordinator.Swap(isOld) != isOld {
-			a.publishLost(ctx)
-		}
-	}
 	allow := func(isAllowed bool) {
 		shouldWatch := isAllowed && (!a.isBesideClient() || len(p.gpus) > 1)
 		p.mayPause.Store(isAllowed && !a.isBesideClient())
@@ -53,18 +47,14 @@ func (p *pauser) followClientMachines(ctx context.Context, g *errgroup.Group) {
 					local[e.Key] = true
 				}
 			}
-			setOld(false)
 			a.hasLocalClient.Store(len(local) > 0)
 			allow(a.cfg.Sharing.AutoPause)
 			return nil
 		})
-		if errors.Is(err, store.ErrDenied) { // One release added both pauses and this permission.
-			setOld(true)
-			allow(false)
-		}
-		if !backoff.Sleep(ctx, upgradeCheckInterval) {
+		if !backoff.Sleep(ctx, rewatchInterval) {
 			return
 		}
+		a.log.Debug("watching the machines of the clients again", "error", err)
 	}
 }
 

@@ -80,7 +80,7 @@ func (s *fileService) ReadTensor(req *pb.ReadTensorRequest, stream grpc.ServerSt
 		return err
 	}
 	for chunk := range slices.Chunk(data, chunkBytes) {
-		if err := stream.Send(&pb.ReadTensorResponse{Data: chunk, KnowsRanges: true}); err != nil {
+		if err := stream.Send(&pb.ReadTensorResponse{Data: chunk}); err != nil {
 			return err
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/internal/guest"
+	"github.com/distorch/distorch/internal/problems"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -37,7 +38,7 @@ func (a *Agent) describeDirectJobs() *pb.DirectJobs {
 	hasCommand := len(cfg.Command) > 0
 	return &pb.DirectJobs{
 		HasCommand: hasCommand, Clients: cfg.Clients, ConfinesReads: hasCommand && guest.CanConfineReads(),
-		TakesOpaqueFiles: true, AllowsAllNodes: cfg.AllowsAllNodes,
+		AllowsAllNodes: cfg.AllowsAllNodes,
 	}
 }
 
@@ -62,6 +63,11 @@ func (a *Agent) checkGuestDevice(device string) (uuid string, err error) {
 	node := a.cfg.Credentials.Self().Name
 	if !a.registered.Load() {
 		return "", &guest.Error{Code: guest.Busy, Message: node + " is still starting; try again later"}
+	}
+	for _, f := range a.announced.Load().GetProblems() {
+		if problems.IsAboutProtocol(f) {
+			return "", &guest.Error{Code: guest.Busy, Message: f.GetText() + "; " + f.GetMend()}
+		}
 	}
 	u, err := a.findDevice(device)
 	if err != nil {

@@ -5,7 +5,6 @@ package agent
 
 import (
 	"context"
-	"errors"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -41,9 +40,6 @@ type Sharing struct {
 	// WatchGPUs replaces nvidia-smi, for tests. It may be nil.
 	WatchGPUs func(ctx context.Context, report func(uuid string, percent int, used tensor.Bytes)) error
 }
-
-// errPaused describes a pause to a coordinator that knows only lost devices.
-var errPaused = errors.New("the node is paused; run `distorch resume` on it")
 
 // pauser runs the loader while the node is not paused. It never waits long for the coordinator.
 type pauser struct {

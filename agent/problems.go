@@ -39,6 +39,7 @@ func (a *Agent) reportReady(ctx context.Context) {
 	for _, f := range a.announced.Load().GetProblems() {
 		a.logProblem(f)
 	}
+	a.testProtocol(ctx)
 	a.testInbound(ctx)
 	if ctx.Err() != nil {
 		return
@@ -65,14 +66,35 @@ func (a *Agent) watchPorts(ctx context.Context) error {
 			peers = a.testOutbound(ctx)
 		}
 		interval := portTestInterval
-		if has(isPortProblem) {
+		if has(isPortProblem) || has(problems.IsAboutProtocol) {
 			interval = portRetestInterval
 		}
 		if !backoff.Sleep(ctx, interval) {
 			return nil
 		}
+		if has(problems.IsAboutProtocol) {
+			a.testProtocol(ctx)
+		}
 		a.testInbound(ctx)
 	}
+}
+
+// testProtocol records whether a coordinator speaks another protocol. Every view of the cluster shows that problem.
+func (a *Agent) testProtocol(ctx context.Context) {
+	if a.cfg.CompareProtocols == nil {
+		return
+	}
+	mismatch, err := a.cfg.CompareProtocols(ctx)
+	if err != nil {
+		a.log.Debug("cannot ask the coordinators for their protocol", "error", err)
+		return
+	}
+	var found []diagnose.Finding
+	if mismatch != nil {
+		f := problems.ProtocolMismatch(mismatch)
+		found = append(found, diagnose.Finding{Severity: diagnose.Broken, Check: f.Check, Text: f.Text, Mend: f.Mend})
+	}
+	a.replaceProblems(ctx, a.Address(), problems.IsAboutProtocol, found)
 }
 
 // logFirewall logs the rules that keep other PCs out. On the first PC, no peer can test them yet.
@@ -191,6 +213,7 @@ func (a *Agent) addProblems(ctx context.Context, out *pb.DiagnoseResponse, peers
 			switch {
 			case failedDial >= 0:
 				out.Findings[failedDial].Text, out.Findings[failedDial].Mend = p.Text, p.Mend
+			case problems.IsAboutProtocol(p) && (r != self || !withPeers): // An operator gets it from the coordinator.
 			case r == self && p.Check != problems.CheckGPU: // its GPUs have just been examined
 				out.Findings = append(out.Findings, &pb.Finding{Severity: p.Severity, Check: p.Check, Text: p.Text, Mend: p.Mend})
 			case r != self && withPeers:

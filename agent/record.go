@@ -15,11 +15,11 @@ import (
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/measure"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
-	"github.com/distorch/distorch/transport/node"
 )
 
 // overhead is the memory that the process uses outside the account: the Go runtime, connection
@@ -32,26 +32,12 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 	load := a.rates.LoadRate(ctx, string(a.hostDevice().info.ID), a.files.Listing())
 	r := &pb.NodeRecord{
 		Id: a.ID(), Name: self.Name, Incarnation: a.node.Incarnation(), Address: a.Address(),
-		Labels: a.cfg.Labels, Version: a.cfg.Version, ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
+		Labels: a.cfg.Labels, Version: a.cfg.Version, ProtocolMin: protocol.Version, ProtocolMax: protocol.Version,
 		OpSet: graph.OpSet, Platform: runtime.GOOS + "/" + runtime.GOARCH, Engine: a.cfg.EngineName, Pid: int64(os.Getpid()),
 		LoadBytesPerSecond: load.PerSecond, LoadCold: load.Cold, DonateBytes: uint64(a.cfg.Donate),
 		HostMemoryBytes: uint64(max(0, a.cfg.Memory-overhead)), DiskBytesPerSecond: load.PerSecond,
 		HostBusBytesPerSecond: a.rates.SharedBus(),
-		Turns:                 true,
-		Replicas:              true,
-		EvictsToRam:           true,
-		EvictsPartly:          true,
-		KeepsGroupWeights:     true,
-		Copies:                true,
 		BackgroundCopies:      a.cfg.BackgroundCopies && a.cfg.Copied != nil && a.cfg.Copied.Limit > 0,
-		Beside:                true,
-		Members:               true,
-		Sharing:               6,
-		Pipelines:             true,
-		Ranks:                 true,
-		Kv8:                   true,
-		Islands:               true,
-		AdmitsByCost:          true,
 		DirectJobs:            a.describeDirectJobs(),
 	}
 	a.describeAddress(r)

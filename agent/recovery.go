@@ -223,7 +223,7 @@ func (a *Agent) reopenDevice(ctx context.Context, u *localDevice) error {
 }
 
 // publishLost updates the available and the lost devices in the node's record. A paused GPU is listed as lost, so that
-// coordinators of every version move their plans off it.
+// plans move off it.
 func (a *Agent) publishLost(ctx context.Context) {
 	a.publish(ctx, func(r *pb.NodeRecord) {
 		r.Lost = nil
@@ -234,9 +234,6 @@ func (a *Agent) publishLost(ctx context.Context) {
 			name := string(u.info.ID)
 			at := slices.IndexFunc(r.Devices, func(d *pb.Device) bool { return d.Name == name })
 			_, err := u.open()
-			if err == nil && r.Pause != nil && a.hasOldCoordinator.Load() {
-				err = u.fault(errPaused)
-			}
 			use := u.readOtherUse()
 			if err == nil && !use.isPaused {
 				if at < 0 {

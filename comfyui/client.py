@@ -27,7 +27,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from . import discovery
-from .endpoint import faults, released
+from .endpoint import faults
 from .connection import MANAGED_SOURCE, Connection
 from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, Unreachable
 from .host import terminal_advice
@@ -461,8 +461,6 @@ def _error(status: int, body, source: str) -> ClusterError:
         code, message, details = str(e.get("code") or code), str(e.get("message") or ""), e.get("details") or {}
     except (ValueError, KeyError, TypeError, AttributeError):
         pass
-    if released.is_stopping(code, message):
-        code = "unavailable"
     if not message and code == "unauthenticated":  # an answer to HEAD has no words
         message = f"its token is unknown, revoked or expired; {NEW_LINE}"
     if not message:

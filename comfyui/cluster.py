@@ -18,7 +18,7 @@ import urllib.parse
 
 from . import connection
 from .endpoint import state as endpoint_state
-from .endpoint import causal_loading, coded_state, precision, released
+from .endpoint import causal_loading, coded_state, precision
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -481,24 +481,13 @@ class Target:
             "also": [{**need, **w} for w in others],
         }
 
-        def request(spec: dict) -> dict:
-            client = self.cluster.client()
-            return client.send("POST", "/v1/deployments" + self._build_query(), {**body, "spec": spec}, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
-
+        client, body["spec"] = self.cluster.client(), self._spec({**need, **in_flight}, wanted)
         try:
-            found, knows_precision = precision.send(request, self._spec({**need, **in_flight}, wanted))
+            return client.send("POST", "/v1/deployments" + self._build_query(), body, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
         except ClusterError as e:
-            if coded_state.FIELD in wanted and (lacks_route(e) or released.rejects_field(e, coded_state.FIELD)):
-                raise ClusterError(coded_state.OLD_COORDINATOR, "unsupported") from None
-            if released.rejects_field(e, causal_loading.FIELD):
-                raise ClusterError(causal_loading.OLD_COORDINATOR, "unsupported") from None
             if not lacks_route(e):
                 raise
-            found = self._deploy(grown(in_flight, self.workload, need), call, precision.without_fields(wanted))
-            knows_precision = False
-        if not knows_precision and precision.without_fields(self.wanted) != self.wanted:
-            self.notices.append(precision.OLD_COORDINATOR)
-        return found
+        return self._deploy(grown(in_flight, self.workload, need), call, wanted)
 
     def _deploy(self, workload, call, wanted) -> dict:
         """_acquire for an older coordinator, which shares nothing and bounds each dimension."""
@@ -583,7 +572,7 @@ def list_files(client: Client) -> list[dict]:
 
 def lacks_route(e: ClusterError) -> bool:
     """Whether an error is an older coordinator's answer to a route that it does not have."""
-    return e.code == "not_found" and (e.details.get("unknown_route") is True or released.is_unknown_route(e))
+    return e.code == "not_found" and e.details.get("unknown_route") is True
 
 
 def covers(have: dict, need: dict) -> bool:

@@ -28,7 +28,7 @@ from . import cluster as clusters
 from .endpoint import state as endpoint_state
 from .forwards import state as forwards_state
 from . import inside, late, lora, refuse, wire
-from .endpoint import precision, released
+from .endpoint import precision
 from .forwards import outcome, replicas
 from .handwritten import inputs
 from .host import easycache, interrupt, speed
@@ -571,14 +571,6 @@ class Forward(Request):
         super().__init__(model.target, client, run, run.place(row.cond, row.condition, row.index))
         self.model, self.row, self.loras = model, row, loras
         self.conditioning = ""  # its digest
-
-    def named(self, e: ClusterError) -> ClusterError:
-        if released.cannot_disable_guidance(e):
-            e = ClusterError(
-                f"a PC of the cluster cannot disable guidance ({e}); install this node pack's version of distorch on every PC, or remove Flux Disable Guidance",
-                "unsupported",
-            )
-        return super().named(e)
 
     def _describe(self) -> tuple[list, dict]:
         conditioning = self.model.conditioning(self.row)[0] if self.row.conditions else ""

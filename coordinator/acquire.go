@@ -20,7 +20,6 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
-	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/faults"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
@@ -70,19 +69,18 @@ type acquisition struct {
 
 // acquirer finds, creates and resizes the deployments that clients share.
 type acquirer struct {
-	reader       *stateReader
-	snapshots    *snapshotter
-	statuses     *statusReporter
-	proposer     *proposer
-	deployer     *deployer
-	agents       callbacks
-	graphs       *convert.ModelCache
-	tables       *blocktables.Cache
-	indexer      *modelfiles.Indexer
-	headers      *headerReader
-	cache        *modelcache.Cache
-	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
-	log          *slog.Logger
+	reader    *stateReader
+	snapshots *snapshotter
+	statuses  *statusReporter
+	proposer  *proposer
+	deployer  *deployer
+	agents    callbacks
+	graphs    *convert.ModelCache
+	tables    *blocktables.Cache
+	indexer   *modelfiles.Indexer
+	headers   *headerReader
+	cache     *modelcache.Cache
+	log       *slog.Logger
 }
 
 // acquire implements [Coordinator.Acquire].
@@ -168,10 +166,7 @@ func (ac *acquirer) resolveAcquisition(st *store.State, req AcquireRequest) (*ac
 	}
 	record := st.Models[id].Value
 	a := &acquisition{AcquireRequest: req, st: st, want: want}
-	a.model = sizing.Model{DType: cmp.Or(want.Dtype, record.GetDefaultDtype()), ByCost: true}
-	for node := range st.Nodes {
-		a.model.ByCost = a.model.ByCost && clusterstate.AdmitsByCost(st, node)
-	}
+	a.model = sizing.Model{DType: cmp.Or(want.Dtype, record.GetDefaultDtype())}
 	if a.model.Graph, err = deployedGraph(ac.graphs, st, &pb.Plan{StateBits: want.StateBits, Causal: want.Causal}, id); err != nil {
 		return nil, invalid("%w", err)
 	}

@@ -228,8 +228,7 @@ func (c *Coordinator) Deployment(ctx context.Context, name string) (endpoint.Dep
 	return c.statuses.forEndpoint(ctx, name)
 }
 
-// NodeUsage asks a node's agent for its memory accounts and compute time. It returns nil for an
-// agent that is too old to report them.
+// NodeUsage asks a node's agent for its memory accounts and compute time.
 func (c *Coordinator) NodeUsage(ctx context.Context, n *pb.NodeRecord) (*pb.NodeUsage, error) {
 	res, err := c.agents.Stats(ctx, n.GetAddress(), n.GetId(), &pb.StageStatsRequest{Usage: true})
 	return res.GetUsage(), err

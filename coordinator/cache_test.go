@@ -159,18 +159,6 @@ func TestEvictionLosesToANewClaim(t *testing.T) {
 	}
 }
 
-func TestOldCoordinatorTurnsTheCacheOff(t *testing.T) {
-	t.Parallel()
-	c := newCacheCluster(t, "x")
-	co := c.new("one:1")
-	co.cache.Coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
-	c.start(co)
-	c.until("x is placed without a claim", isAt("x", view.OnGPU))
-	if res, err := co.Free(t.Context(), FreeRequest{FreeMemory: true}); err != nil || len(res.Freed)+len(res.Deferred) > 0 {
-		t.Errorf("%+v, %v", res, err)
-	}
-}
-
 func TestOldestUnloadedEntriesAreRemoved(t *testing.T) {
 	simulate(t, testOldestUnloadedEntriesAreRemoved)
 }

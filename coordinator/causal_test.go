@@ -10,7 +10,6 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/arch/wan"
@@ -72,16 +71,4 @@ func testAcquireCausal(t *testing.T) {
 	check(acquire("c", loraDigest, true, map[string]int64{}), "family flux cannot run as a causal model")
 	busy = errors.New("another run is open")
 	check(acquire("b", chainFile, true, map[string]int64{"sink": 0, "window": 10, "caches": 2}), busy.Error())
-}
-
-func TestOlderCoordinatorsCannotIgnoreCausal(t *testing.T) {
-	const want = "too old for causal models"
-	spec := &pb.DeploymentSpec{Causal: true}
-	pr := &proposer{snapshots: &snapshotter{coordinators: func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Causal: true}, {}} }}}
-	if _, _, err := pr.propose(&store.State{}, spec); err == nil || !strings.Contains(err.Error(), want) {
-		t.Errorf("beside an older coordinator: %v", err)
-	}
-	if ready, message, _ := readiness.Check(&store.State{}, &pb.DeploymentStatus{Spec: spec, Plan: &pb.Plan{}}); ready || !strings.Contains(message, want) {
-		t.Errorf("an older leader's plan: ready %t, %q", ready, message)
-	}
 }

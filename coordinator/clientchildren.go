@@ -59,11 +59,11 @@ func (c *Coordinator) ReportChildren(ctx context.Context, isWorking map[string]b
 
 // sendChildren gives a node's agent the children on its devices, by device name.
 func (c *Coordinator) sendChildren(ctx context.Context, n *pb.NodeRecord, children map[string]*pb.Child) error {
+	if err := checkGuestService(n); err != nil {
+		return err
+	}
 	req := &pb.ReportChildrenRequest{Children: children}
-	switch _, err := callIfSet(ctx, c.cfg.ReportChildren, n.GetAddress(), n.GetId(), req); {
-	case status.Code(err) == codes.Unimplemented:
-		return &GuestError{Code: "old_agent", Message: n.GetName() + " is too old to know about local children; upgrade it"}
-	case err != nil:
+	if _, err := callIfSet(ctx, c.cfg.ReportChildren, n.GetAddress(), n.GetId(), req); err != nil {
 		return describeUnreachable(n, err)
 	}
 	return nil

@@ -23,28 +23,29 @@ import (
 
 // ComfyWorkers is the coordinator's interface to ComfyUI workers.
 type ComfyWorkers interface {
+	authorizer
+	blockageReporter
+	packProber
+
 	// Parse checks the URL of a ComfyUI and returns it in the form that is stored.
 	Parse(url string) (string, error)
 	// Probe asks the ComfyUI at a URL for its version. Its error names the fix.
 	Probe(ctx context.Context, url string) (version string, err error)
-	// States are the workers that this coordinator polls, by name, and where it
-	// serves ComfyUI's API; listen is empty where it does not.
-	States() (workers map[string]*pb.ComfyWorker, listen string)
 }
 
-// packProber is the optional part of ComfyWorkers that says why a worker's node pack cannot use
+// packProber is the part of ComfyWorkers that says why a worker's node pack cannot use
 // the cluster.
 type packProber interface {
 	ProbePack(ctx context.Context, worker, url string) string
 }
 
-// authorizer is the optional part of ComfyWorkers that supports workers behind a proxy with credentials.
+// authorizer is the part of ComfyWorkers that supports workers behind a proxy with credentials.
 type authorizer interface {
 	// Authorize returns a context in which probes send an Authorization header, and that header encrypted for a URL.
 	Authorize(ctx context.Context, url, header string) (_ context.Context, sealed []byte, _ error)
 }
 
-// blockageReporter is the optional part of ComfyWorkers that also says why prompts cannot advance.
+// blockageReporter is the part of ComfyWorkers that also says why prompts cannot advance.
 type blockageReporter interface {
 	StatesAndBlockages() (workers map[string]*pb.ComfyWorker, listen string, blockages []string)
 }
@@ -97,19 +98,15 @@ func (r *comfyRegistry) add(ctx context.Context, req *pb.AddComfyWorkerRequest) 
 	w := &pb.ComfyWorker{Record: &pb.ComfyWorkerRecord{Name: name, Url: address, AddedUnix: time.Now().Unix()}}
 	record := proto.CloneOf(w.Record)
 	if header := req.GetAuthorization(); header != "" {
-		workers, ok := r.workers.(authorizer)
-		if !ok {
-			return nil, toStatus(errNoComfy)
-		}
-		if ctx, record.SealedAuthorization, err = workers.Authorize(ctx, address, header); err != nil {
+		if ctx, record.SealedAuthorization, err = r.workers.Authorize(ctx, address, header); err != nil {
 			return nil, toStatus(&InvalidError{err})
 		}
 	}
 	if !req.GetUnchecked() {
 		pctx, cancel := context.WithTimeout(ctx, probeTimeout)
 		version, err := r.workers.Probe(pctx, address)
-		if packs, ok := r.workers.(packProber); ok && err == nil {
-			w.Problem = packs.ProbePack(pctx, name, address)
+		if err == nil {
+			w.Problem = r.workers.ProbePack(pctx, name, address)
 		}
 		cancel()
 		if err != nil {
@@ -145,10 +142,8 @@ func (r *comfyRegistry) list(ctx context.Context, _ *pb.ListComfyWorkersRequest)
 	}
 	out := &pb.ListComfyWorkersResponse{}
 	var known map[string]*pb.ComfyWorker
-	if reporter, ok := r.workers.(blockageReporter); ok {
-		known, out.Listen, out.Blockages = reporter.StatesAndBlockages()
-	} else if r.workers != nil {
-		known, out.Listen = r.workers.States()
+	if r.workers != nil {
+		known, out.Listen, out.Blockages = r.workers.StatesAndBlockages()
 	}
 	for _, e := range all.Entries {
 		w := known[e.Value.GetName()]
@@ -183,7 +178,7 @@ func (r *comfyRegistry) remove(ctx context.Context, req *pb.RemoveComfyWorkerReq
 	}
 	name := req.GetName()
 	if r.workers != nil && !slices.Contains(names, name) {
-		if known, _ := r.workers.States(); known[name].GetScaled() {
+		if known, _, _ := r.workers.StatesAndBlockages(); known[name].GetScaled() {
 			return nil, toStatus(invalid("ComfyUI worker %s is an autoscaled pod and cannot be removed; comfy.scale.max limits the number of such workers", name))
 		}
 	}

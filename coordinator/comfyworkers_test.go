@@ -38,8 +38,14 @@ func (fakeComfy) Probe(_ context.Context, url string) (string, error) {
 	return "0.3.64", nil
 }
 
-func (fakeComfy) States() (map[string]*pb.ComfyWorker, string) {
-	return map[string]*pb.ComfyWorker{"den": {Record: &pb.ComfyWorkerRecord{Name: "den", Url: "http://den:8188"}, Live: true, Version: "0.3.64"}}, "127.0.0.1:8188"
+func (fakeComfy) ProbePack(context.Context, string, string) string { return "" }
+
+func (fakeComfy) Authorize(ctx context.Context, _, _ string) (context.Context, []byte, error) {
+	return ctx, nil, nil
+}
+
+func (fakeComfy) StatesAndBlockages() (map[string]*pb.ComfyWorker, string, []string) {
+	return map[string]*pb.ComfyWorker{"den": {Record: &pb.ComfyWorkerRecord{Name: "den", Url: "http://den:8188"}, Live: true, Version: "0.3.64"}}, "127.0.0.1:8188", nil
 }
 
 func TestComfyWorkers(t *testing.T) { simulate(t, testComfyWorkers) }

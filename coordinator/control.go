@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/distorch/distorch/internal/base/protocol"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -17,7 +18,7 @@ func (c *Coordinator) Version(ctx context.Context, _ *pb.VersionRequest) (*pb.Ve
 		return nil, toStatus(err)
 	}
 	return &pb.VersionResponse{
-		Version: c.cfg.Version, ProtocolMin: c.cfg.ProtocolMin, ProtocolMax: c.cfg.ProtocolMax, Cluster: c.cfg.Credentials.Self().Cluster,
+		Version: c.cfg.Version, ProtocolMin: protocol.Version, ProtocolMax: protocol.Version, Cluster: c.cfg.Credentials.Self().Cluster,
 	}, nil
 }
 

@@ -344,7 +344,7 @@ func FuzzDeploymentSpec(f *testing.F) {
 		if proto.Unmarshal(raw, &s) != nil {
 			return
 		}
-		co := newOffline(Config{ProtocolMin: 1, ProtocolMax: 1})
+		co := newOffline(Config{})
 		_, p, err := co.proposer.propose(st, &s)
 		if err != nil {
 			return

@@ -35,12 +35,10 @@ type Config struct {
 	Addresses   func() []string // host:port where others reach this one, one at least: for tokens
 	// Caution returns a warning if other machines cannot join, or cannot call the HTTPS endpoint.
 	// It may be nil.
-	Caution     func(joining bool) string
-	Version     string
-	ProtocolMin uint32
-	ProtocolMax uint32
-	LeaseTTL    time.Duration // of the leadership; 0: store's default
-	Log         *slog.Logger
+	Caution  func(joining bool) string
+	Version  string
+	LeaseTTL time.Duration // of the leadership; 0: store's default
+	Log      *slog.Logger
 	// IdleModelTimeout is how long a client's unused model stays on its GPUs. 0 means no limit.
 	IdleModelTimeout time.Duration
 	// Link has the agent at an address measure its link to another node. Nodes are given by id.
@@ -158,8 +156,6 @@ func New(cfg Config) (*Coordinator, error) {
 		return nil, errors.New("coordinator: a store and credentials are both needed")
 	case cfg.Addresses == nil:
 		return nil, errors.New("coordinator: addresses are needed, for join tokens")
-	case cfg.ProtocolMin == 0 || cfg.ProtocolMax < cfg.ProtocolMin:
-		return nil, fmt.Errorf("coordinator: protocol versions %d to %d are not a valid range", cfg.ProtocolMin, cfg.ProtocolMax)
 	}
 	if cfg.Caution == nil {
 		cfg.Caution = func(bool) string { return "" }
@@ -168,7 +164,7 @@ func New(cfg Config) (*Coordinator, error) {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	state, self := clusterstate.NewFollower(), cfg.Credentials.Self().ID
-	cache, err := modelcache.New(modelcache.Config{Store: cfg.Store, State: state, Self: self, Coordinators: cfg.Coordinators, IdleTimeout: cfg.IdleModelTimeout, Log: cfg.Log})
+	cache, err := modelcache.New(modelcache.Config{Store: cfg.Store, State: state, Self: self, IdleTimeout: cfg.IdleModelTimeout, Log: cfg.Log})
 	if err != nil {
 		return nil, fmt.Errorf("coordinator: %w", err)
 	}

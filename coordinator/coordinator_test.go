@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement/report"
@@ -35,7 +36,7 @@ func testDeployUndeployRedeploy(t *testing.T) {
 	co, _ := c.run("one:1")
 	op := c.as(identity.RoleOperator)
 
-	first, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "tiny")})
+	first, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "tiny", byLayers)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +83,7 @@ func testDeployUndeployRedeploy(t *testing.T) {
 		t.Errorf("a request beyond the workload: %v", err)
 	}
 
-	again, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "m1", func(s *pb.DeploymentSpec) {
+	again, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "m1", byLayers, func(s *pb.DeploymentSpec) {
 		s.Pins = []*pb.Pin{{Node: "a", Blocks: 2}, {Node: "n-b", FirstBlock: 2, Blocks: 6}}
 	})})
 	if err != nil || again.Spec.Generation != 2 || again.Spec.Id == first.Spec.Id {
@@ -103,7 +104,7 @@ func testDeployUndeployRedeploy(t *testing.T) {
 	if _, err := co.Undeploy(op, &pb.UndeployRequest{Name: "demo"}); status.Code(err) != codes.NotFound {
 		t.Errorf("undeployed twice: %v", err)
 	}
-	if _, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "tiny.safetensors")}); err != nil {
+	if _, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "tiny.safetensors", byLayers)}); err != nil {
 		t.Fatal(err)
 	}
 	c.until("another first plan", planned("demo", 1))
@@ -258,7 +259,7 @@ func testInfeasible(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r, err := report.Parse(dry.Report); err != nil || !dry.Explained || len(r.Rivals) == 0 || r.Queue == nil || r.Numerics != dry.Plan.Numerics {
+	if r, err := report.Parse(dry.Report); err != nil || dry.Protocol != protocol.Version || len(r.Rivals) == 0 || r.Queue == nil || r.Numerics != dry.Plan.Numerics {
 		t.Errorf("reasons %s, %v", dry.Report, err)
 	}
 	dry, err = co.Plan(op, &pb.PlanRequest{Spec: spec("flux", "flux1-dev", func(s *pb.DeploymentSpec) { s.Name = "" })})

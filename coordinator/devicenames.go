@@ -8,24 +8,15 @@ import (
 	"slices"
 	"strings"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/distorch/distorch/internal/base/devicename"
-	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
-// checkExcludes returns an error unless every exclude names a node or a device, and every coordinator obeys it.
-func (pr *proposer) checkExcludes(st *store.State, excludes []string) error {
-	isSupported := allCoordinators(pr.snapshots.coordinators, (*pb.CoordinatorRecord).GetExcludesDevices)
+// checkExcludes returns an error unless every exclude names a node or a device.
+func checkExcludes(st *store.State, excludes []string) error {
 	for _, name := range excludes {
 		if err := checkDeviceName(st, name); err != nil {
 			return fmt.Errorf("exclude: %w", err)
-		}
-		if _, device := devicename.Split(name); device != "" && !isSupported {
-			return status.Errorf(codes.FailedPrecondition, "a coordinator of the cluster is too old to exclude %s; "+
-				"install this version of distorch on all that `distorch coordinators` lists", name)
 		}
 	}
 	return nil

@@ -6,9 +6,6 @@ package coordinator
 import (
 	"testing"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/distorch/distorch/coordinator/internal/faults"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -21,21 +18,6 @@ func newDenState() *store.State {
 		Lost: []*pb.LostDevice{{Name: "cuda:0", Reason: "the GPU is full"}},
 	}
 	return &store.State{Nodes: map[string]store.Entry[*pb.NodeRecord]{"id": {Value: den}}}
-}
-
-func TestOlderCoordinatorPreventsExcludedDevices(t *testing.T) {
-	records := []*pb.CoordinatorRecord{{ExcludesDevices: true}, {}}
-	pr := &proposer{snapshots: &snapshotter{coordinators: func() []*pb.CoordinatorRecord { return records }}}
-	if err := pr.checkExcludes(newDenState(), []string{"den/cuda:0"}); status.Code(err) != codes.FailedPrecondition {
-		t.Errorf("a device: %v", err)
-	}
-	if err := pr.checkExcludes(newDenState(), []string{"den"}); err != nil {
-		t.Errorf("a node: %v", err)
-	}
-	records = records[:1]
-	if err := pr.checkExcludes(newDenState(), []string{"den/cuda:0"}); err != nil {
-		t.Errorf("a lost device after the upgrade: %v", err)
-	}
 }
 
 func TestExcludedGPUIsNoFault(t *testing.T) {

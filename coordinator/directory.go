@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/base/protocol"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -40,7 +41,7 @@ func (d *Directory) Addresses(ctx context.Context, _ *pb.AddressesRequest) (*pb.
 		return nil, status.Errorf(codes.PermissionDenied, "%s may not read the cluster's addresses: only agents and operators may", p)
 	}
 	c := d.Cluster(ctx)
-	return &pb.AddressesResponse{Coordinators: c.Coordinators, Etcd: c.Etcd}, nil
+	return &pb.AddressesResponse{Coordinators: c.Coordinators, Etcd: c.Etcd, Protocol: protocol.Version}, nil
 }
 
 // callingAgent returns the caller, which must be an agent.

@@ -26,7 +26,7 @@ func displaced(t *testing.T) (c *cluster, co *Coordinator, stop func(), start fu
 	c.rated("a", 1)
 	c.rated("b", 2)
 	co, stop = c.run("one:1")
-	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1")}); err != nil {
+	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1", byLayers)}); err != nil {
 		t.Fatal(err)
 	}
 	c.until("a plan on b", placedOnNode("b"))

@@ -142,9 +142,7 @@ func (s *fileCacheService) listNodes(ctx context.Context, st *store.State, nodes
 			res, err := s.agents.ListCopies(ctx, n.GetAddress(), id, &pb.ListCopiesRequest{})
 			mu.Lock()
 			defer mu.Unlock()
-			if status.Code(err) == codes.Unimplemented {
-				out.Problems = append(out.Problems, n.GetName()+" runs an older version of distorch, which cannot list or delete its copies; upgrade it")
-			} else if err != nil {
+			if err != nil {
 				out.Problems = append(out.Problems, fmt.Sprintf("cannot list the copies on %s: %s", n.GetName(), transport.Reason(err)))
 			}
 			for _, c := range res.GetCopies() {

@@ -68,7 +68,6 @@ func askHolders[Q, A any](ctx context.Context, st *store.State, id string, req Q
 		return nil, unknownFileID(id)
 	}
 	var failures []string
-	code := codes.FailedPrecondition // until a failure may be temporary
 	for _, n := range fileHolders(st, id) {
 		limited, cancel := context.WithTimeout(ctx, holderTimeout)
 		res, err := call(limited, n.GetAddress(), n.GetId(), req)
@@ -80,17 +79,14 @@ func askHolders[Q, A any](ctx context.Context, st *store.State, id string, req Q
 			return nil, status.FromContextError(ctx.Err()).Err()
 		case status.Code(err) == codes.InvalidArgument:
 			return nil, status.Errorf(codes.InvalidArgument, "%s: %s", name, status.Convert(err).Message())
-		case status.Code(err) == codes.Unimplemented:
-			failures = append(failures, n.GetName()+" runs an older version of distorch, so upgrade it")
 		default:
-			code = codes.Unavailable
 			failures = append(failures, fmt.Sprintf("%s: %s", n.GetName(), plaintext.Truncate(transport.Reason(err), clusterstate.MaxMessage, "…")))
 		}
 	}
 	if len(failures) == 0 {
 		return nil, status.Errorf(codes.NotFound, "no running node has %s; start the node that has it, or put the file into a model folder", name)
 	}
-	return nil, status.Errorf(code, "cannot read %s: %s", name, strings.Join(failures, "; "))
+	return nil, status.Errorf(codes.Unavailable, "cannot read %s: %s", name, strings.Join(failures, "; "))
 }
 
 // unknownFileID returns the error for an id that no file has.

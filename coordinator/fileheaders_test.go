@@ -64,7 +64,6 @@ func TestHeaderErrors(t *testing.T) {
 	}{
 		{"x", nil, codes.NotFound, `no file has the id "x"`},
 		{"m", nil, codes.NotFound, "no running node has ae.safetensors"},
-		{"m", map[string]codes.Code{"a": codes.Unimplemented}, codes.FailedPrecondition, "a runs an older version of distorch, so upgrade it"},
 		{"m", map[string]codes.Code{"a": codes.Unimplemented, "b": codes.NotFound}, codes.Unavailable, "b: no disk"},
 		{"m", map[string]codes.Code{"a": codes.InvalidArgument, "b": codes.OK}, codes.InvalidArgument, "ae.safetensors: no disk"},
 	} {

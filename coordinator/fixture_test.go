@@ -22,6 +22,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/testing/memnet"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
@@ -63,7 +64,7 @@ func modelRecord(id, name string, f flux.Model, stored tensor.DType) *pb.ModelRe
 
 func nodeRecord(name string, memory float64) *pb.NodeRecord {
 	return &pb.NodeRecord{
-		Id: "n-" + name, Name: name, Incarnation: name + "1", Address: name + ":7800", ProtocolMin: 1, ProtocolMax: 1, OpSet: graph.OpSet,
+		Id: "n-" + name, Name: name, Incarnation: name + "1", Address: name + ":7800", ProtocolMin: protocol.Version, ProtocolMax: protocol.Version, OpSet: graph.OpSet,
 		LoadBytesPerSecond: 1e9, Devices: []*pb.Device{{
 			Name: "cpu", MemoryAllocatableBytes: uint64(memory), NumericsClasses: []string{"native/1/f32", "native/1/bf16"},
 			Rates: []*pb.Rates{
@@ -169,7 +170,7 @@ func (c *cluster) new(address string) *Coordinator {
 	c.Helper()
 	co, err := New(Config{
 		Store: c.open(), Credentials: c.credentials(), Addresses: func() []string { return []string{address} }, Version: "test",
-		ProtocolMin: 1, ProtocolMax: 1, LeaseTTL: 2 * time.Second,
+		LeaseTTL: 2 * time.Second,
 	})
 	if err != nil {
 		c.Fatal(err)
@@ -274,3 +275,6 @@ func stageNames(p *pb.Plan) []string {
 	slices.Sort(out)
 	return out
 }
+
+// byLayers keeps the nodes of a deployment from sharing tokens.
+func byLayers(s *pb.DeploymentSpec) { s.Split = "layers" }

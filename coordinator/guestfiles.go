@@ -163,9 +163,6 @@ func checkCopy(
 	case state == pb.CheckFilesResponse_DIFFERS || copier.HasDifferentOriginals(st, model):
 		return refuseFile(f, "differs", "another file in the cluster has the same header and other or damaged weights; "+
 			"delete or replace one of them, which `distorch models` names")
-	case st.Models[model].Value.GetIsOpaque() && !n.GetDirectJobs().GetTakesOpaqueFiles():
-		return refuseFile(f, "old_agent", "distorch cannot interpret its layers, and the version on %s takes no such file; "+
-			"upgrade it", n.GetName())
 	case !n.GetBackgroundCopies():
 		return refuseFile(f, "no_copies", "%s takes no copies; put the file there, or set its models.background_copies "+
 			"and models.cache", n.GetName())

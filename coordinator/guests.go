@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/problems"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -34,10 +35,10 @@ type GuestError struct {
 func (e *GuestError) Error() string { return e.Message }
 
 // DirectJobsOf returns whether a node runs a client's direct jobs: accepted, not_allowed or no_comfyui. It returns ""
-// for an agent that is too old.
+// for an agent that speaks another protocol.
 func DirectJobsOf(n *pb.NodeRecord, client string) string {
 	switch jobs := n.GetDirectJobs(); {
-	case jobs == nil:
+	case problems.CompareProtocol(n) != nil:
 		return ""
 	case !jobs.GetHasCommand():
 		return "no_comfyui"
@@ -47,12 +48,12 @@ func DirectJobsOf(n *pb.NodeRecord, client string) string {
 	return "accepted"
 }
 
-// checkGuestService returns a *GuestError for an agent that does not know direct jobs.
+// checkGuestService returns a *GuestError for an agent that speaks another protocol.
 func checkGuestService(n *pb.NodeRecord) error {
-	if n.GetDirectJobs() != nil {
-		return nil
+	if m := problems.CompareProtocol(n); m != nil {
+		return &GuestError{Code: "old_agent", Message: m.Error()}
 	}
-	return &GuestError{Code: "old_agent", Message: n.GetName() + " has a version of distorch without direct jobs; upgrade it"}
+	return nil
 }
 
 // OpenGuest starts a guest child on a node's device for the client of OnBehalf, and returns the stream of its frames.

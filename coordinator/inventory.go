@@ -59,7 +59,7 @@ func WithRanks(c *clusterfile.Cluster, nodes []*pb.NodeStatus, excludes []string
 	var able []*reconcile.Node
 	for i, n := range nodes {
 		r := convert.NodeFromProto(n.GetRecord().GetId(), store.Entry[*pb.NodeRecord]{Value: n.GetRecord()}, n.GetLink())
-		if one := &c.Nodes[i]; r.Ranks && one.Rejected.Kind == "" {
+		if one := &c.Nodes[i]; one.Rejected.Kind == "" {
 			one.Ranks, able = placement.RanksAny, append(able, &r)
 		}
 	}

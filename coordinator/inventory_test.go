@@ -22,7 +22,7 @@ func TestInventory(t *testing.T) {
 		return &pb.Rates{Dtype: dtype, Elements: elements, LinearFlopsPerSecond: linear, AttentionFlopsPerSecond: linear / 2, ExpandBytesPerSecond: 5e9, ElementwiseBytesPerSecond: 2e10}
 	}
 	node := func(name string, link *pb.LinkRecord, rs ...*pb.Rates) *pb.NodeStatus {
-		return &pb.NodeStatus{Link: link, Record: &pb.NodeRecord{Id: "n-" + name, Name: name, LoadBytesPerSecond: 1e9, DonateBytes: 7e9, Kv8: true, Devices: []*pb.Device{{
+		return &pb.NodeStatus{Link: link, Record: &pb.NodeRecord{Id: "n-" + name, Name: name, LoadBytesPerSecond: 1e9, DonateBytes: 7e9, Devices: []*pb.Device{{
 			Name: "cpu", MemoryAllocatableBytes: 8e9, OverheadBytes: 1e9, NumericsClasses: []string{"native/1/f32", "native/1/bf16"}, Rates: rs,
 		}}}}
 	}
@@ -35,7 +35,7 @@ func TestInventory(t *testing.T) {
 		node("c", link, &pb.Rates{Dtype: "bf16"}),
 	})
 	want := placement.Node{
-		ID: "n-a", Name: "a", Load: 1e9, Lend: 7e9, HasModel: true, Link: placement.Link{BytesPerSecond: 1.25e8, Latency: 1e-4, Source: placement.SourceMeasured},
+		ID: "n-a", Name: "a", Load: 1e9, Lend: 7e9, HasModel: true, Member: true, Link: placement.Link{BytesPerSecond: 1.25e8, Latency: 1e-4, Source: placement.SourceMeasured},
 		Devices: []placement.Device{{
 			ID: "cpu", Kind: placement.KindCPU, Allocatable: 7e9, Memory: 2e10, Expansion: 5e9, Class: "native/1", Source: placement.SourceMeasured,
 			Rates: []placement.Rate{
@@ -83,6 +83,7 @@ func TestInventory(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	want.Cards = true // A cluster file's key member sets both.
 	if diff := cmp.Diff(want, back.Nodes[0]); diff != "" {
 		t.Error(diff)
 	}

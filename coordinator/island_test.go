@@ -14,28 +14,6 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// Records say who is of an island, and who is too old for one.
-func TestIslandsInRecords(t *testing.T) {
-	node := func(r *pb.NodeRecord) (string, bool) {
-		n := convert.NodeFromProto("n", store.Entry[*pb.NodeRecord]{Value: r}, nil)
-		return n.Island, n.Islands
-	}
-	if name, knows := node(&pb.NodeRecord{Islands: true, Labels: map[string]string{"island": "left"}}); name != "left" || !knows {
-		t.Errorf("island %q, known: %v", name, knows)
-	}
-	if _, knows := node(&pb.NodeRecord{Ranks: true, Members: true}); knows {
-		t.Error("an older agent knows islands")
-	}
-	for _, knows := range []bool{true, false} {
-		list := func() []*pb.CoordinatorRecord {
-			return []*pb.CoordinatorRecord{{Pipelines: true, Islands: true}, {Pipelines: true, Islands: knows}}
-		}
-		if allCoordinators(list, (*pb.CoordinatorRecord).GetIslands) != knows {
-			t.Errorf("the other one knows islands: %v; all do: %v", knows, allCoordinators(list, (*pb.CoordinatorRecord).GetIslands))
-		}
-	}
-}
-
 // A stage goes on without a member that shares its tokens, and not without a rank.
 func TestNoRankIsDoneWithout(t *testing.T) {
 	for split, want := range map[string]string{"tokens": "node b lost; the others compute its tokens too", store.SplitWeights: ""} {
@@ -49,9 +27,9 @@ func TestNoRankIsDoneWithout(t *testing.T) {
 // Plans that are made from what live nodes say have the islands that a deployment has.
 func TestIslandsOfInventory(t *testing.T) {
 	var nodes []*pb.NodeStatus
-	for _, n := range [][2]string{{"a", "left"}, {"b", "left"}, {"c", ""}, {"d", ""}, {"e", ""}, {"old", ""}, {"unmeasured", ""}} {
+	for _, n := range [][2]string{{"a", "left"}, {"b", "left"}, {"c", ""}, {"d", ""}, {"e", ""}, {"unmeasured", ""}} {
 		s := &pb.NodeStatus{Link: &pb.LinkRecord{NicBytesPerSecond: 1e9}, Record: &pb.NodeRecord{
-			Id: n[0], Name: n[0], Ranks: true, Islands: n[0] != "old", Labels: map[string]string{convert.IslandLabel: n[1]},
+			Id: n[0], Name: n[0], Labels: map[string]string{convert.IslandLabel: n[1]},
 			Devices: []*pb.Device{{Name: "cpu", MemoryAllocatableBytes: 8e9, NumericsClasses: []string{"native/1/bf16"}, Rates: []*pb.Rates{{
 				Dtype: "bf16", Elements: 1 << 20, LinearFlopsPerSecond: 1e11, AttentionFlopsPerSecond: 1e11, ExpandBytesPerSecond: 5e9, ElementwiseBytesPerSecond: 2e10,
 			}}}},

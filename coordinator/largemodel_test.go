@@ -61,8 +61,6 @@ func (c *largeCluster) equip(name string, gpu, ram uint64, disk float64, changes
 	n.HostMemoryBytes = ram
 	n.DonateBytes = ram
 	n.DiskBytesPerSecond = disk
-	n.Pipelines = true
-	n.Replicas = true
 	d := n.Devices[0]
 	d.Name = "cuda:0"
 	d.Kind = "cuda"

@@ -28,7 +28,7 @@ func testNodeLostWhileItLoads(t *testing.T) {
 	co, l := c.new("one:1"), newLine()
 	l.serve(co)
 	c.start(co)
-	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1")}); err != nil {
+	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1", byLayers)}); err != nil {
 		t.Fatal(err)
 	}
 	st := c.until("a plan", planned("demo", 1))

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/protocol"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -121,6 +122,9 @@ func (c *Council) ListCoordinators(ctx context.Context, _ *pb.ListCoordinatorsRe
 	var asking sync.WaitGroup
 	for _, r := range c.All() {
 		s := &pb.CoordinatorStatus{Record: r, Answers: r.Id == c.Self, Leads: leader != "" && slices.Contains(r.Addresses, leader), Votes: votes[r.Member]}
+		if m := protocol.Compare(fmt.Sprintf("coordinator %s (%.*s)", r.Name, ShortID, r.Id), r.Protocol, fmt.Sprintf("coordinator %.*s", ShortID, c.Self)); m != nil && r.Id != c.Self {
+			s.Problem = m.Error()
+		}
 		out.Coordinators = append(out.Coordinators, s)
 		if !s.Answers {
 			asking.Go(func() {

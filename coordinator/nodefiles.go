@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
@@ -60,9 +59,6 @@ func (f *nodeFiles) fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServe
 		})
 		if errors.Is(err, agents.ErrUnconfigured) {
 			return agentError(err)
-		}
-		if status.Code(err) == codes.Unimplemented {
-			err = errors.New("the node runs an older version of distorch, which cannot copy models; upgrade it")
 		}
 		if ctx.Err() != nil {
 			return status.FromContextError(ctx.Err()).Err()
@@ -139,9 +135,6 @@ func (f *nodeFiles) hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[
 		}
 		wg.Go(func() {
 			err := f.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
-			if status.Code(err) == codes.Unimplemented {
-				err = errors.New("the node runs an older version of distorch, which cannot hash whole files; upgrade it")
-			}
 			if err != nil && ctx.Err() == nil {
 				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: plaintext.Truncate(err.Error(), clusterstate.MaxMessage, "…")}) // the stream's end says so too
 			}

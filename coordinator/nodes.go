@@ -27,8 +27,6 @@ type nodeService struct {
 	agents  callbacks
 	monitor *monitor.Monitor
 	events  event.Sink
-
-	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
 }
 
 // listNodes implements [Coordinator.ListNodes].
@@ -44,7 +42,6 @@ func (s *nodeService) listNodes(ctx context.Context, req *pb.ListNodesRequest) (
 		}
 	}
 	out, comfyUI := &pb.ListNodesResponse{Absent: clusterstate.Absent(st)}, clientMachine(st, "")
-	out.ExcludesDevices = allCoordinators(s.coordinators, (*pb.CoordinatorRecord).GetExcludesDevices)
 	for id, e := range st.Nodes {
 		slices.Sort(models[id])
 		out.Nodes = append(out.Nodes, &pb.NodeStatus{

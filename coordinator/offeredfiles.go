@@ -6,9 +6,6 @@ package coordinator
 import (
 	"context"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -36,8 +33,6 @@ func (c *Coordinator) ListOfferedFiles(ctx context.Context, node string, names [
 	req := &pb.ListOfferedFilesRequest{Client: clientOf(ctx), Names: names}
 	res, err := callIfSet(calls, c.cfg.ListOfferedFiles, n.GetAddress(), n.GetId(), req)
 	switch {
-	case status.Code(err) == codes.Unimplemented:
-		return nil, &GuestError{Code: "old_agent", Message: n.GetName() + "'s distorch offers no files; upgrade it"}
 	case err != nil:
 		return nil, describeUnreachable(n, err)
 	case res.GetRefusal() == "":

@@ -54,7 +54,7 @@ func (pr *proposer) askPlanner(ctx context.Context, req *pb.PlanRequest, p *reco
 // addReport adds a proposal's report to a response. If the model does not fit, it adds the rows of the changes.
 func addReport(out *pb.PlanResponse, p *reconcile.Proposal) (err error) {
 	r := p.Answer
-	if out.OptionsApplied = r != nil; r == nil {
+	if r == nil {
 		r = &planner.Report{Plan: p.Report}
 	}
 	switch {

@@ -35,7 +35,7 @@ func testPlanOptions(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, err := planner.ParseReport(res.Report)
-		if err != nil || res.OptionsApplied != (o != nil) {
+		if err != nil {
 			t.Fatalf("%v, %v", res, err)
 		}
 		return res, r

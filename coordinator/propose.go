@@ -10,8 +10,6 @@ import (
 	"fmt"
 	"sync"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
@@ -19,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -84,7 +83,7 @@ func (pr *proposer) plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanResp
 // planResponse converts a proposal for the caller. The argument other is the proposal of the other
 // model of a pair, or nil.
 func (pr *proposer) planResponse(st *store.State, p, other *reconcile.Proposal) (out *pb.PlanResponse, err error) {
-	out = &pb.PlanResponse{Plan: convert.PlanToProto(&p.Plan), Explanation: p.Explanation, Explained: true}
+	out = &pb.PlanResponse{Plan: convert.PlanToProto(&p.Plan), Explanation: p.Explanation, Protocol: protocol.Version}
 	out.Plan.Recorded = pr.tables.Describe(out.Plan.Recorded, true)
 	if other != nil && out.Plan.Forecast != nil {
 		out.Plan.Forecast.SwitchSeconds = reconcile.Switch(&p.Plan, &other.Plan)
@@ -112,12 +111,6 @@ func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...pl
 	if err := checkSpec(spec); err != nil {
 		return nil, nil, err
 	}
-	if spec.StateBits > 0 && !allCoordinators(pr.snapshots.coordinators, (*pb.CoordinatorRecord).GetCodedState) {
-		return nil, nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for state bits; install this version of distorch on all that `distorch coordinators` lists")
-	}
-	if spec.Causal && !allCoordinators(pr.snapshots.coordinators, (*pb.CoordinatorRecord).GetCausal) {
-		return nil, nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for causal models; install this version of distorch on all that `distorch coordinators` lists")
-	}
 	complete := completeHandWritten
 	if spec.Recorded != nil {
 		complete = pr.completeRecorded
@@ -130,7 +123,7 @@ func (pr *proposer) propose(st *store.State, in *pb.DeploymentSpec, beside ...pl
 			return nil, nil, err
 		}
 	}
-	if err := pr.checkExcludes(st, spec.Excludes); err != nil {
+	if err := checkExcludes(st, spec.Excludes); err != nil {
 		return nil, nil, err
 	}
 	s := pr.snapshots.snapshot(st)

@@ -24,7 +24,6 @@ import (
 func (c *cluster) rated(name string, faster float64, change ...func(*pb.NodeRecord)) {
 	c.Helper()
 	n := nodeRecord(name, 4e9)
-	n.Beside = true
 	for _, r := range n.Devices[0].Rates {
 		r.LinearFlopsPerSecond, r.AttentionFlopsPerSecond, r.ElementwiseBytesPerSecond = faster*r.LinearFlopsPerSecond, faster*r.AttentionFlopsPerSecond, faster*r.ElementwiseBytesPerSecond
 	}

@@ -9,8 +9,6 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
@@ -35,7 +33,7 @@ func (ac *acquirer) recordSpec(ctx context.Context, spec *pb.DeploymentSpec, r R
 		return nil, err
 	}
 	spec = proto.CloneOf(spec)
-	if err := ac.checkRecorded(spec); err != nil {
+	if err := checkRecorded(spec); err != nil {
 		return nil, toStatus(err)
 	}
 	headers, err := ac.readHeaders(ctx, st, r)
@@ -50,10 +48,7 @@ func (ac *acquirer) recordSpec(ctx context.Context, spec *pb.DeploymentSpec, r R
 }
 
 // checkRecorded validates and completes a recorded spec.
-func (ac *acquirer) checkRecorded(spec *pb.DeploymentSpec) error {
-	if !allCoordinators(ac.coordinators, (*pb.CoordinatorRecord).GetRecorded) {
-		return status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for recorded models; install this version of distorch on all that `distorch coordinators` lists")
-	}
+func checkRecorded(spec *pb.DeploymentSpec) error {
 	if err := cmp.Or(checkSpec(spec), blocktables.CompleteSpec(spec)); err != nil {
 		return &InvalidError{err}
 	}
@@ -91,7 +86,7 @@ func (ac *acquirer) acquireRecorded(ctx context.Context, st *store.State, req Ac
 	}
 	a := &acquisition{AcquireRequest: req, want: operatorSpec(st, req.Spec)}
 	a.Version = "" // graphs name their files by id
-	err := ac.checkRecorded(a.want)
+	err := checkRecorded(a.want)
 	if err != nil {
 		return "", err
 	}

@@ -171,7 +171,7 @@ func testRecordedGroupYieldsToReplicas(t *testing.T, isFirstRequest bool) {
 	c.join(chainFile, map[string]float64{"b": 1e9})
 	for name, flops := range map[string]float64{"a": 1e8, "b": 0.7e8} {
 		n := nodeRecord(name, 1e9)
-		n.Pipelines, n.Replicas, n.Devices[0].NumericsClasses = true, true, []string{name + "/1/f32"}
+		n.Devices[0].NumericsClasses = []string{name + "/1/f32"}
 		n.Devices[0].RecordingVersion, n.Devices[0].Rates[0].LinearFlopsPerSecond = recording.Version, flops
 		put(c.cluster, store.NodeKey("n-"+name), n)
 	}
@@ -294,10 +294,4 @@ func testRecordedRefusals(t *testing.T) {
 	if d := c.placed(name); d.Plan.Epoch != p.Epoch || len(d.Quarantines) > 0 || d.Message != "node a refused its graph: bad merge" {
 		t.Errorf("after a refusal: %v", d)
 	}
-
-	old := c.new("two:2")
-	old.acquirer.coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
-	c.co = old
-	_, err = c.acquire("one", "vae", recordedtest.Chain{Rows: 8})
-	expect(err, codes.FailedPrecondition, "too old for recorded models")
 }

@@ -19,15 +19,13 @@ import (
 func newReplicaCluster(t *testing.T) (c *cluster, co *Coordinator, stop func()) {
 	c = newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
-	c.rated("a", 1, supportReplicas)
+	c.rated("a", 1)
 	put(c, store.SpecKey("demo"), spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Id, s.Generation, s.Client = "id-demo", 1, "comfy" }))
 	co, stop = c.run("one:1")
 	c.hold(co, "comfy", "demo")
 	c.loads(c.until("a plan", planned("demo", 1)).Plans["demo"].Value, pb.Observed_READY, "")
 	return c, co, stop
 }
-
-func supportReplicas(n *pb.NodeRecord) { n.Replicas, n.Pipelines = true, true }
 
 // claimWith stores another coordinator's claim on demo.
 func (c *cluster) claimWith(d *pb.Demand) {
@@ -40,7 +38,7 @@ func TestRefusingReplicaIsRemoved(t *testing.T) { simulate(t, testRefusingReplic
 
 func testRefusingReplicaIsRemoved(t *testing.T) {
 	c, co, _ := newReplicaCluster(t)
-	c.rated("b", 1, supportReplicas)
+	c.rated("b", 1)
 	c.claimWith(longQueue())
 	plan := c.until("a replica", func(st *store.State) bool { return len(st.Plans["demo"].Value.Stages) == 2 }).Plans["demo"].Value
 	co.Blame(endpoint.Blame{Node: "n-b", Incarnation: plan.Stages[1].Incarnation, Why: "an operation is missing", Deployment: plan.DeploymentId})
@@ -56,7 +54,7 @@ func TestFasterPlanGivesWayToReplicas(t *testing.T) { simulate(t, testFasterPlan
 func testFasterPlanGivesWayToReplicas(t *testing.T) {
 	c, _, stop := newReplicaCluster(t)
 	stop()
-	c.rated("b", 10, supportReplicas)
+	c.rated("b", 10)
 	leader := c.new("two:1")
 	l, err := leader.cfg.Store.Campaign(t.Context(), "two", 0)
 	if err != nil {

@@ -37,7 +37,6 @@ func TestGroupKeepsItsPlanForAQuarterOfTheTokens(t *testing.T) {
 				c := newLargeCluster(t)
 				for _, name := range []string{"den", "attic"} {
 					c.equip(name, 16e9, 64e9, 0, func(n *pb.NodeRecord) {
-						n.Members, n.Sharing = true, 5
 						n.Devices[0].MemberClasses = n.Devices[0].NumericsClasses
 					})
 					link := linkRecord(name)

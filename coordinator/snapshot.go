@@ -4,7 +4,6 @@
 package coordinator
 
 import (
-	"slices"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
@@ -23,22 +22,18 @@ import (
 
 // snapshotter converts states into the input of package reconcile.
 type snapshotter struct {
-	graphs       *convert.ModelCache
-	tables       *blocktables.Cache
-	presence     *presenceTracker
-	monitor      *monitor.Monitor
-	cache        *modelcache.Cache
-	guard        *panics.Guard
-	protocol     reconcile.Versions
-	coordinators func() []*pb.CoordinatorRecord // nil if this one is alone
+	graphs   *convert.ModelCache
+	tables   *blocktables.Cache
+	presence *presenceTracker
+	monitor  *monitor.Monitor
+	cache    *modelcache.Cache
+	guard    *panics.Guard
 }
 
 // snapshot converts the records that decisions are made from.
 func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	s := reconcile.Snapshot{
-		Protocol: sn.protocol, Models: sn.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st),
-		Pipelines: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetPipelines), Islands: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetIslands),
-		Replicas: allCoordinators(sn.coordinators, (*pb.CoordinatorRecord).GetReplicas), OnPanic: sn.guard.Report,
+		Models: sn.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st), OnPanic: sn.guard.Report,
 	}
 	names, digests := modelfiles.Names(st), map[string]string{}
 	for i := range s.Models {
@@ -95,10 +90,4 @@ func (sn *snapshotter) specForPlanning(st *store.State, name string, p *pb.Deplo
 		spec.Recorded.Model = sn.tables.Get(p.GetRecorded()).Model
 	}
 	return spec
-}
-
-// allCoordinators reports whether every coordinator has a capability. A nil list means that
-// this coordinator is alone.
-func allCoordinators(list func() []*pb.CoordinatorRecord, has func(*pb.CoordinatorRecord) bool) bool {
-	return list == nil || !slices.ContainsFunc(list(), func(r *pb.CoordinatorRecord) bool { return !has(r) })
 }

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/coordinator/internal/readiness"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -33,17 +32,5 @@ func TestCacheEntriesAreSharedOnlyWithEqualStateBits(t *testing.T) {
 		if got := a.findShared() != nil; got != (bits == 3) {
 			t.Errorf("%d bits share the entry with 3: %t", bits, got)
 		}
-	}
-}
-
-func TestOlderCoordinatorsCannotIgnoreStateBits(t *testing.T) {
-	const want = "too old for state bits"
-	coded := &pb.DeploymentSpec{StateBits: 3}
-	pr := &proposer{snapshots: &snapshotter{coordinators: func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{CodedState: true}, {}} }}}
-	if _, _, err := pr.propose(&store.State{}, coded); err == nil || !strings.Contains(err.Error(), want) {
-		t.Errorf("beside an older coordinator: %v", err)
-	}
-	if ready, message, _ := readiness.Check(&store.State{}, &pb.DeploymentStatus{Spec: coded, Plan: &pb.Plan{}}); ready || !strings.Contains(message, want) {
-		t.Errorf("an older leader's plan: ready %t, %q", ready, message)
 	}
 }

@@ -99,7 +99,7 @@ func (r *statusReporter) addDetails(ctx context.Context, st *store.State, d *pb.
 
 // statusOf returns the status of a deployment that has a spec.
 func (r *statusReporter) statusOf(st *store.State, name string) *pb.DeploymentStatus {
-	d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: st.Plans[name].Value}
+	d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: readiness.AwaitingUpgrade(st, st.Plans[name].Value)}
 	for of, e := range st.Observed {
 		if of.Of == name {
 			d.Observed = append(d.Observed, e.Value)
@@ -155,7 +155,6 @@ func (r *statusReporter) deployment(st *store.State, name string) (endpoint.Depl
 	s := r.statusOf(st, name)
 	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Fault: s.Fault, Cached: s.Cache != nil}
 	d.Weights, d.Replaced = modelfiles.LoadedVersion(s), len(s.Replacements) > 0
-	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !clusterstate.AdmitsByCost(st, seat.GetNode()) })
 	for _, o := range s.Observed {
 		if o.GetEpoch() == s.Plan.GetEpoch() {
 			d.LoadProgress += o.GetCopy().GetCopiedBytes() + o.GetLoadedBytes()
@@ -188,7 +187,7 @@ func (r *statusReporter) replicas(ctx context.Context, deployment string, demand
 	d := r.statusOf(st, deployment)
 	d.Plan = proto.CloneOf(d.Plan)
 	for _, s := range d.Plan.GetStages() { // A node that is finishing its runs must get no further prompt.
-		if st.Nodes[s.GetNode()].Value.GetPause() != nil {
+		if clusterstate.TakesNoWork(st.Nodes[s.GetNode()].Value) {
 			d.Loading = append(d.Loading, s.GetPipeline())
 		}
 	}

@@ -6,9 +6,6 @@ package coordinator
 import (
 	"context"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -18,12 +15,6 @@ func (c *Coordinator) FileTensorRange(ctx context.Context, req *pb.ReadTensorReq
 	if err != nil {
 		return nil, err
 	}
-	res, err := askHolders(ctx, st, req.GetModel(), req, func(ctx context.Context, address, node string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error) {
-		res, err := c.headers.agents.ReadTensor(ctx, address, node, req)
-		if err == nil && len(res.GetData()) > 0 && !res.GetKnowsRanges() {
-			return nil, status.Error(codes.Unimplemented, "the agent has ignored the range")
-		}
-		return res, err
-	})
+	res, err := askHolders(ctx, st, req.GetModel(), req, c.headers.agents.ReadTensor)
 	return res.GetData(), err
 }

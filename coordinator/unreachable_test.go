@@ -115,7 +115,7 @@ func testBlame(t *testing.T) {
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co, _ := c.run("one:1")
 	<-co.Loaded()
-	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1")}); err != nil {
+	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1", byLayers)}); err != nil {
 		t.Fatal(err)
 	}
 	st := c.until("a plan", planned("demo", 1))
@@ -185,7 +185,6 @@ func testNotGiven(t *testing.T) {
 	c.join("m1", map[string]float64{"a": 4e9})
 	put(c, store.HolderKey("m1", "n-a"), &pb.HolderRecord{Model: "m1", Node: "n-a", Verified: true, Content: "c", Sums: "s"})
 	b := nodeRecord("b", 4e9)
-	b.Copies = true
 	put(c, store.LinkKey("n-b"), linkRecord("b"))
 	put(c, store.NodeKey("n-b"), b)
 	co, _ := c.run("one:1")

@@ -14,7 +14,6 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/streamhost"
-	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/panics"
 )
 
@@ -33,8 +32,7 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 	c.reader = &stateReader{store: cfg.Store, state: c.state}
 	c.snapshots = &snapshotter{
 		graphs: graphs, tables: c.tables, presence: c.presence, monitor: c.monitor, cache: c.cache,
-		guard:    &panics.Guard{Log: cfg.Log, Process: "the coordinator"},
-		protocol: reconcile.Versions{Min: cfg.ProtocolMin, Max: cfg.ProtocolMax}, coordinators: cfg.Coordinators,
+		guard: &panics.Guard{Log: cfg.Log, Process: "the coordinator"},
 	}
 	stats := &statsReader{agents: c.agents, monitor: c.monitor, log: cfg.Log}
 	c.statuses = &statusReporter{
@@ -52,12 +50,12 @@ func newCoordinator(cfg Config, state *clusterstate.Follower, cache *modelcache.
 	c.acquirer = &acquirer{
 		reader: c.reader, snapshots: c.snapshots, statuses: c.statuses, proposer: c.proposer, deployer: c.deployer,
 		agents: c.agents, graphs: graphs, tables: c.tables, indexer: indexer, headers: c.headers,
-		cache: c.cache, coordinators: cfg.Coordinators, log: cfg.Log,
+		cache: c.cache, log: cfg.Log,
 	}
 	c.streamHosts = &streamhost.Pool{Store: cfg.Store, State: c.state, Cache: c.cache, Snapshot: c.snapshots.snapshot, Log: cfg.Log}
 	c.cordons = &cordonService{reader: c.reader, snapshots: c.snapshots, stats: stats, store: cfg.Store, events: cfg.Events}
 	kubernetes := &kubernetesCordons{store: cfg.Store, state: c.state, outOfService: cfg.OutOfService, events: cfg.Events, log: cfg.Log}
-	c.nodes = &nodeService{reader: c.reader, store: cfg.Store, agents: c.agents, monitor: c.monitor, events: cfg.Events, coordinators: c.snapshots.coordinators}
+	c.nodes = &nodeService{reader: c.reader, store: cfg.Store, agents: c.agents, monitor: c.monitor, events: cfg.Events}
 	c.machines = &clientMachines{reader: c.reader, store: cfg.Store, addresses: cfg.Addresses, localNode: cfg.Beside}
 	c.tokens = &tokenService{
 		store: cfg.Store, credentials: cfg.Credentials, addresses: cfg.Addresses, caution: cfg.Caution, events: cfg.Events,

@@ -328,7 +328,7 @@
 //
 // # Members with remote donors
 //
-// A GPU member may offload to remote donors, unless either agent is of an older build. In a plan with a group,
+// A GPU member may offload to remote donors. In a plan with a group,
 // only members use remote donors. A node that cannot hold one block by itself cannot be a member.
 //
 // A donor gives at most Lend. It also gives at most the larger of Lend and its RAM, minus the bytes that its own

@@ -88,9 +88,8 @@ func TestNoDevicesShareWeights(t *testing.T) {
 		}
 	}
 	for want, change := range map[string]func(*Problem){
-		"no node has two devices that could share weights":                    func(*Problem) {},
-		"the agent of n00 does not know how devices share weights; update it": two(RanksNone, 40e9),
-		"no devices of one node hold all weights together with its RAM":       two(RanksAny, 4e9),
+		"no node has two devices that could share weights":              func(*Problem) {},
+		"no devices of one node hold all weights together with its RAM": two(RanksAny, 4e9),
 	} {
 		p := Problem{Model: fluxModel(), Nodes: fluxCluster(2, 1, 64), Constraints: Constraints{Split: SplitTensor}}
 		change(&p)

@@ -5,7 +5,6 @@ package placement
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 )
 
@@ -47,8 +46,7 @@ func (f *searchSpace) minTraffic(of traffic) traffic {
 // them cross the network.
 func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 	c := f.problem.Constraints
-	if c.KV == "" || t.exchange == ExchangeState || c.SameRows || c.Numerics == NumericsOne || !t.spansMachines ||
-		slices.ContainsFunc(t.nodes, func(i int) bool { return f.nodes[i].Wide }) {
+	if c.KV == "" || t.exchange == ExchangeState || c.SameRows || c.Numerics == NumericsOne || !t.spansMachines {
 		return
 	}
 	t.kvFraction = int8KVFraction(f.model.ComputeDType)
@@ -89,7 +87,7 @@ func (p *Plan) NotNarrow() string {
 	case 1:
 		return text + "tokens are shared within one node, where there is no link to save"
 	}
-	return text + "an agent of an older build is among the nodes that share tokens; update it"
+	return text + "the numerics setting or the state bits forbid it"
 }
 
 func validKV(c *Constraints) error {

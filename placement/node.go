@@ -38,10 +38,7 @@ type Node struct {
 	PeerLatency float64 // seconds of one transfer or collective between devices of this node
 	Member      bool    // its devices may share blocks with those of other nodes
 	Cards       bool    // each of several devices may be a member, or a pipeline, by itself
-	Wide        bool    // as members they cannot give K and V in 8 bits
-	NoLoans     bool    // it neither borrows as a member nor lends to one
 	ShardRAM    Bytes   // in addition to RAM, for shards only: they need no buffers between stages
-	NoShards    bool    // it cannot be a member of a sharded group
 	Ranks       Ranks   // which of its devices may share the weights of blocks
 
 	Host NodeID  // of a device that placement takes for a node: the node that it is of

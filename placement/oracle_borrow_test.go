@@ -62,7 +62,7 @@ func (o *oracle) memberBorrows(m Model, g *crowd, k int, s Stage, x *work) bool 
 	if borrowed(own.Tiers) == 0 {
 		return g.seats[k].fill(x)
 	}
-	if own.Node != n.ID || n.NoLoans || x.ring != own.Ring || !o.borrows(g.seats[k], Stage{Node: own.Node, Tiers: own.Tiers}, x) {
+	if own.Node != n.ID || x.ring != own.Ring || !o.borrows(g.seats[k], Stage{Node: own.Node, Tiers: own.Tiers}, x) {
 		return false
 	}
 	in, _ := g.rows(m, k)
@@ -110,8 +110,6 @@ func TestMembersBorrow(t *testing.T) {
 		{"disks have the rest", 20, func(a, b, c *Node) { c.Lend, a.Disk, b.Disk = 1200, 2, 2 }, 600/20 + 200/2, 100},
 		{"a member lends beside its rows", 20, func(_, b, c *Node) { lends(b, 1600); b.Link.BytesPerSecond, c.Lend = 8, 0 }, (800 + 200) / 8, 100},
 		{"a member's memory counts once", 20, func(_, b, c *Node) { lends(b, 1300); c.Lend = 0 }, 0, 0},
-		{"an older lender", 20, func(_, _, c *Node) { c.NoLoans = true }, 0, 0},
-		{"an older member", 20, func(_, b, _ *Node) { b.NoLoans = true }, 0, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p := borrowers(c.nic)
@@ -147,7 +145,7 @@ func borrowingProblem(r *rand.Rand, objective ObjectiveKind) Problem {
 	for i := range p.Nodes {
 		n := &p.Nodes[i]
 		n.RAM, n.Disk = pick(r, 0, 0, n.RAM), pick(r, 0, 0, min(n.Disk, 5))
-		n.Lend, n.NoLoans = pick(r, Bytes(r.IntN(300)), p.Model.Weights(), 3*p.Model.Weights()), r.IntN(12) == 0
+		n.Lend = pick(r, Bytes(r.IntN(300)), p.Model.Weights(), 3*p.Model.Weights())
 		for k := range n.Devices {
 			if d := &n.Devices[k]; d.Kind == KindGPU {
 				d.Allocatable, d.HostToDevice = d.Reserve+p.Model.Weights()*Bytes(5+r.IntN(5))/10+Bytes(r.IntN(200)), max(d.HostToDevice, 100)
@@ -195,7 +193,7 @@ func boundsFewerLenders(p Problem, plan *Plan) error {
 	p.Nodes = slices.Clone(p.Nodes)
 	step := math.Inf(1)
 	for i := range p.Nodes {
-		p.Nodes[i].NoLoans = true
+		p.Nodes[i].Lend = 0
 		other, err := Place(p, Options{SkipLosses: true})
 		if step = math.Inf(1); err == nil {
 			step = other.StepSeconds

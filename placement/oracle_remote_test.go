@@ -42,7 +42,7 @@ func (o *oracle) owed(plan *Plan) error {
 		if n == nil || n.Lend < bytes {
 			return fmt.Errorf("%d bytes rest on node %s, which lends less", int64(bytes), where)
 		}
-		if slices.ContainsFunc(plan.Stages, membersBorrow) && (n.NoLoans || bytes+kept[n.ID] > max(n.RAM, n.Lend)) {
+		if slices.ContainsFunc(plan.Stages, membersBorrow) && bytes+kept[n.ID] > max(n.RAM, n.Lend) {
 			return fmt.Errorf("%d bytes of members rest on node %s beside %d of its own", int64(bytes), where, int64(kept[n.ID]))
 		}
 	}

@@ -227,7 +227,7 @@ func (o *oracle) peerRate(i int, nodes []int) (sum float64) {
 func (o *oracle) crowdOf(m Model, nodes []int, heads bool) *crowd {
 	b := bench{m, o.p.Constraints}
 	g := &crowd{chunks: 1}
-	if o.p.Constraints.KV != "" && !slices.ContainsFunc(nodes, func(i int) bool { return o.p.Nodes[i].Wide }) {
+	if o.p.Constraints.KV != "" {
 		g.eight = map[DType]float64{"f32": 0.26, "bf16": 0.51}[m.ComputeDType]
 	}
 	for _, r := range m.Runs {
@@ -574,9 +574,6 @@ func TestOracleTokens(t *testing.T) {
 		p := sharedProblem(r, objective)
 		if p.Constraints.Numerics != NumericsOne && r.IntN(3) == 0 {
 			p.Constraints.KV = KVInt8
-			for i := range p.Nodes {
-				p.Nodes[i].Wide = r.IntN(8) == 0
-			}
 		}
 		want := bruteForce(p)
 		plan, err := judge(p, want, true)

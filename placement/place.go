@@ -536,7 +536,7 @@ func (f *searchSpace) equivalenceKey(i int) string {
 	n := &f.nodes[i]
 	rack, racked := f.rackOf(i)
 	island, fabric := f.islands[i]
-	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.Cards, n.Wide, n.NoLoans, n.NoShards, n.ShardRAM, rack, racked, island, fabric)
+	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.Cards, n.ShardRAM, rack, racked, island, fabric)
 }
 
 // heldBy is "blocks 0-3 are" of a node's stages.

@@ -139,7 +139,7 @@ func (f *searchSpace) withUnlimitedQuotas() *searchSpace {
 	g := *f
 	g.quotas = map[int][]remoteQuota{}
 	for _, i := range f.usableNodes() {
-		if n := &f.nodes[i]; n.Member && !n.NoLoans && all > lent[i] && f.needsRemoteMemory(i) {
+		if n := &f.nodes[i]; n.Member && all > lent[i] && f.needsRemoteMemory(i) {
 			g.quotas[i] = []remoteQuota{{lender: anyone, bytes: min(all-lent[i], f.model.Weights())}}
 		}
 	}
@@ -166,7 +166,7 @@ func (t *seqGroup) withoutPrices() *seqGroup {
 // quotaLenders returns the nodes that hold blocks for members.
 func (f *searchSpace) quotaLenders() (out []int) {
 	for j := range f.nodes {
-		if n := &f.nodes[j]; f.canLend(j) && n.Lend > 0 && !n.NoLoans {
+		if n := &f.nodes[j]; f.canLend(j) && n.Lend > 0 {
 			out = append(out, j)
 		}
 	}

@@ -184,18 +184,9 @@ func (d digester) node(n Node) {
 	if n.Cards {
 		d.add("cards")
 	}
-	if n.Wide {
-		d.add("wide")
-	}
 	if n.ShardRAM > 0 {
 		d.add("shard RAM")
 		d.ints(int64(n.ShardRAM))
-	}
-	if n.NoShards {
-		d.add("no shards")
-	}
-	if n.NoLoans {
-		d.add("no loans")
 	}
 	if n.Ranks != RanksAlike {
 		d.add("ranks", string(n.Ranks))

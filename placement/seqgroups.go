@@ -37,7 +37,7 @@ func (f *searchSpace) memberKinds() [][]int {
 			continue
 		}
 		l := f.nodes[i].Link
-		key := fmt.Sprintf("%s@%v %v %s %t %t", f.keys[i], l.BytesPerSecond, l.Latency, f.nodes[i].Host, f.nodes[i].Wide, f.nodes[i].HasClient)
+		key := fmt.Sprintf("%s@%v %v %s %t", f.keys[i], l.BytesPerSecond, l.Latency, f.nodes[i].Host, f.nodes[i].HasClient)
 		if c := f.quotas[i]; c != nil {
 			key += fmt.Sprint(" ", int64(c[0].bytes))
 		}

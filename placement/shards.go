@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"math"
 	"slices"
-	"strings"
 )
 
 // This file places sharded groups: see "Sharded groups" in doc.go.
@@ -82,7 +81,7 @@ func (f *searchSpace) shardCompositions() (out [][]int) {
 		}
 		return 0
 	}
-	nodes := slices.DeleteFunc(f.candidateNodes(), func(i int) bool { return !f.nodes[i].Member || f.nodes[i].NoShards })
+	nodes := slices.DeleteFunc(f.candidateNodes(), func(i int) bool { return !f.nodes[i].Member })
 	slices.SortStableFunc(nodes, func(a, b int) int { return cmp.Compare(available(b), available(a)) })
 	nodes = nodes[:min(len(nodes), maxShardCandidates)]
 	unsharded := f.workingMemory() + f.gatheredKVBytes() + f.minWeights()
@@ -166,17 +165,7 @@ func (t *seqGroup) reserveShard(f *searchSpace, e *engine, k int) {
 // shardAdvice returns the changes with which a refused model would fit on a sharded group.
 func (f *searchSpace) shardAdvice() (advice []string) {
 	fits := func(p Problem) bool { return newSolver(p).withShards(nil) != nil }
-	var old []string
-	updated, inexact := f.problem, f.problem
-	updated.Nodes = slices.Clone(updated.Nodes)
-	for i := range updated.Nodes {
-		if n := &updated.Nodes[i]; n.NoShards {
-			old, n.NoShards = append(old, n.Label()), false
-		}
-	}
-	if len(old) > 0 && fits(updated) {
-		advice = append(advice, "update distorch on "+strings.Join(old, ", ")+", so that the GPUs can divide the video's memory")
-	}
+	inexact := f.problem
 	// A coordinator requires the exchange of rows from devices whose results change when they divide the heads.
 	inexact.Constraints.Numerics, inexact.Constraints.SameRows, inexact.Constraints.Exchange = NumericsTokens, false, ""
 	if c := f.problem.Constraints; f.model.Shards != (ShardCost{}) && (c.Numerics == NumericsStable || c.Numerics == NumericsOne) && !fits(f.problem) && fits(inexact) {

@@ -16,8 +16,7 @@ type Ranks string
 // each as much as it is fast.
 const (
 	RanksAlike Ranks = ""
-	RanksAny   Ranks = "any"  // all of one numerics class
-	RanksNone  Ranks = "none" // each device has whole blocks
+	RanksAny   Ranks = "any" // all of one numerics class
 )
 
 // level is how much faster one of several devices may be that get equal shares all the same: halves are better to compute

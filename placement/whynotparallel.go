@@ -53,15 +53,13 @@ func unshared(p Problem) (why string, advice []string) {
 	case len(able) < leastTeam:
 		return "sharing tokens takes two nodes that can run the model", nil
 	case len(members) == 0:
-		return "no agent here knows how to share tokens", []string{"update the agents"}
+		return "no node here can share tokens", nil
 	case len(members) < leastTeam:
-		return "of the agents only that of " + members[0] + " knows how to share tokens", []string{"update the others"}
+		return "only " + members[0] + " can share tokens", nil
 	case len(teams) > 0:
 		advice = []string{"make a smaller picture or fewer frames"}
 		if c.Fit == FitStrict {
 			advice = []string{"let weights be streamed (fit fallback)"}
-		} else if at := slices.IndexFunc(f.nodes, func(n Node) bool { return n.NoLoans }); at >= 0 && f.anyNodeLends() {
-			advice = append(advice, "or update the agent of "+f.nodes[at].Label()+", so that they can keep blocks in other nodes' RAM")
 		}
 		return fmt.Sprintf("each node that shares tokens holds all weights and works with K and V of all tokens, %s, and there is no room for that", f.gatheredKVBytes()), advice
 	}
@@ -115,7 +113,7 @@ func (f *searchSpace) ranksDiffer(i int) bool {
 	unsure := slices.DeleteFunc(n.computing(f.model), func(d *Device) bool {
 		return d.Kind != KindGPU || !(d.Peer > 0) || !SharedColumns(d.NumericsClass(f.model.ComputeDType, 2))
 	})
-	return n.Ranks != RanksNone && len(unsure) > 1
+	return len(unsure) > 1
 }
 
 // lacksTensorGroup reports whether node i has no devices that can form a tensor-parallel group, with each other
@@ -135,7 +133,6 @@ func (f *searchSpace) whyNoTensorParallel(nodes []int) string {
 			return "no devices that could share weights hold all of them together"
 		}
 	}
-	old := ""
 	for _, i := range nodes {
 		n, paired := &f.nodes[i], 0
 		for _, d := range n.computing(f.model) {
@@ -145,17 +142,12 @@ func (f *searchSpace) whyNoTensorParallel(nodes []int) string {
 		}
 		switch {
 		case paired < 2:
-		case n.Ranks == RanksNone:
-			old = cmp.Or(old, n.Label())
 		case len(f.nodeConfigs(i, f.model.maxBoundary())) == 0: // devices that are too unlike
 		case f.problem.Constraints.Fit == FitStrict:
 			return "no devices of one node hold all weights together"
 		default:
 			return "no devices of one node hold all weights together with its RAM"
 		}
-	}
-	if old != "" {
-		return "the agent of " + old + " does not know how devices share weights; update it"
 	}
 	return "no node has two devices that could share weights"
 }

@@ -26,11 +26,8 @@ const (
 	greetingBytes = 52
 	maxGreeting   = 4 << 10
 
-	// featureClear allows unencrypted payloads. Both ends must set it.
+	// featureClear allows unencrypted payloads, which rely on TCP's checksum. Both ends must set it.
 	featureClear = 1 << 0
-	// featureNoChecksum lets unencrypted payloads rely on TCP's checksum. Computing and verifying another one takes a
-	// quarter of their transfer time.
-	featureNoChecksum = 1 << 2
 	// featureShmRefs allows passing payloads by reference to a process on the same host.
 	featureShmRefs = 1 << 1
 	// featurePieces allows sending encrypted payloads in pieces.
@@ -88,7 +85,7 @@ func readGreeting(c *tls.Conn) (greeting, error) {
 func (h *Host) greeting(peer NodeID) greeting {
 	g := greeting{features: featurePieces}
 	if h.cfg.Clear {
-		g.features |= featureClear | featureNoChecksum
+		g.features |= featureClear
 		g.rdmaAddress = h.rdma.greeting(peer)
 	}
 	if l := h.ensureShmServer(); l != nil && h.shmBackoffs.remaining(peer) == 0 {
@@ -119,7 +116,7 @@ func (h *Host) ensureShmServer() *shmServer {
 // negotiate chooses how payloads travel on r, from the greetings of both ends.
 func (h *Host) negotiate(r *rail, peer NodeID, ours, their greeting) {
 	both := ours.features & their.features
-	r.clear, r.hasChecksums = both&featureClear != 0, both&featureNoChecksum == 0
+	r.clear = both&featureClear != 0
 	r.allowsPieces = both&featurePieces != 0
 	r.afterFunc = h.cfg.afterFunc
 	l := h.ensureShmServer()

@@ -13,8 +13,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/zeebo/xxh3"
 )
 
 // A rail is one connection for bulk frames. It starts as a TLS connection with the protocol distorch-bulk/1, which
@@ -53,7 +51,6 @@ type rail struct {
 
 	clear        bool       // payloads need not be encrypted
 	allowsPieces bool       // encrypted payloads may be sent in pieces
-	hasChecksums bool       // unencrypted payloads have checksums, for a peer of an older build
 	shm          *shmBuffer // for outgoing payloads; may be nil
 	peerMemory   peerMemory // for incoming payloads
 	shmRefs
@@ -221,9 +218,6 @@ func (r *rail) sendDirect(b []byte, f *frame) error {
 }
 
 func (r *rail) writeClear(b []byte, f *frame) error {
-	if r.hasChecksums {
-		f.header.sum = f.sum()
-	}
 	r.sending.Lock()
 	defer r.sending.Unlock()
 	b, err := r.out.seal(b, f.head(modeDirect))
@@ -397,9 +391,6 @@ func (c *clearPayload) copyTo(h *header, dst []byte) error {
 		return err
 	}
 	c.rail.markActive()
-	if c.rail.hasChecksums && xxh3.Hash(dst) != h.sum {
-		return errPayload
-	}
 	return nil
 }
 

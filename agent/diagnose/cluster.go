@@ -4,23 +4,21 @@
 package diagnose
 
 import (
-	"cmp"
 	"fmt"
 	"net"
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/distorch/distorch/internal/problems"
 )
 
 // Member describes a cluster node, as reported by the coordinator and by the node itself.
 type Member struct {
-	Name        string
-	Address     string
-	Version     string
-	ProtocolMin uint32
-	ProtocolMax uint32
-	OpSet       uint32
-	System      string // selects the commands in fixes; see Facts.System
+	Name    string
+	Address string
+	Version string
+	System  string // selects the commands in fixes; see Facts.System
 	// Asked is true if the node was queried. Error is the reason why it did not answer.
 	Asked bool
 	Error string
@@ -29,6 +27,7 @@ type Member struct {
 	Offset, Within time.Duration
 	Peers          []Peer // the results of the node's own dials
 	// Problems are those that the coordinator knows. They are shown if the node does not answer.
+	// Another protocol is always shown.
 	Problems      []Finding
 	IsUnreachable bool // Problems explain why it does not answer
 }
@@ -129,11 +128,13 @@ const (
 func Cluster(members []Member, about []string) []Finding {
 	var out []Finding
 	for _, m := range members {
-		if m.Error != "" {
-			out = append(out, m.Problems...)
+		for _, p := range m.Problems {
+			if m.Error != "" || p.Check == problems.CheckProtocol {
+				out = append(out, p)
+			}
 		}
 		if m.Error != "" && !m.IsUnreachable {
-			out = append(out, Finding{Severity: Broken, Check: CheckPort, Subject: m.Name, Text: "its agent does not answer: " + m.Error, Mend: "look at the log of the agent on " + m.Name + "; an agent of an older version has no doctor"})
+			out = append(out, Finding{Severity: Broken, Check: CheckPort, Subject: m.Name, Text: "its agent does not answer: " + m.Error, Mend: "look at the log of the agent on " + m.Name})
 		}
 		if slices.Contains(about, m.Name) {
 			continue
@@ -168,7 +169,7 @@ func clocks(members []Member) []Finding {
 	return out
 }
 
-// versions reports nodes with different releases, an older op set, or no protocol version in common.
+// versions reports nodes with different releases.
 func versions(members []Member) []Finding {
 	if len(members) == 0 {
 		return nil
@@ -177,28 +178,8 @@ func versions(members []Member) []Finding {
 	for _, m := range members {
 		by[m.Version] = append(by[m.Version], m.Name)
 	}
-	var out []Finding
-	for i, a := range members {
-		for _, b := range members[i+1:] {
-			if a.ProtocolMax < b.ProtocolMin || b.ProtocolMax < a.ProtocolMin {
-				older := a
-				if b.ProtocolMax < a.ProtocolMax {
-					older = b
-				}
-				out = append(out, Finding{Severity: Broken, Check: CheckVersion, Subject: a.Name + ", " + b.Name,
-					Text: fmt.Sprintf("they speak no common protocol (%d to %d and %d to %d)", a.ProtocolMin, a.ProtocolMax, b.ProtocolMin, b.ProtocolMax), Mend: "update distorch on " + older.Name})
-			}
-		}
-	}
-	newest := slices.MaxFunc(members, func(a, b Member) int { return cmp.Compare(a.OpSet, b.OpSet) })
-	for _, m := range members {
-		if m.OpSet < newest.OpSet {
-			out = append(out, Finding{Severity: Warning, Check: CheckVersion, Subject: m.Name,
-				Text: fmt.Sprintf("it supports op set %d, but %s supports op set %d: models that need the newer set are not placed on it", m.OpSet, newest.Name, newest.OpSet), Mend: "update distorch on " + m.Name})
-		}
-	}
 	if len(by) == 1 {
-		return append(out, Finding{Severity: OK, Check: CheckVersion, Text: fmt.Sprintf("%s on %s", members[0].Version, plural(len(members), "node"))})
+		return []Finding{{Severity: OK, Check: CheckVersion, Text: fmt.Sprintf("%s on %s", members[0].Version, plural(len(members), "node"))}}
 	}
 	var list []string
 	names := make([]string, 0, len(by))
@@ -210,5 +191,5 @@ func versions(members []Member) []Finding {
 		slices.Sort(by[v])
 		list = append(list, v+" on "+strings.Join(by[v], ", "))
 	}
-	return append(out, Finding{Severity: Warning, Check: CheckVersion, Text: "nodes run different versions: " + strings.Join(list, "; "), Mend: "install the same release everywhere"})
+	return []Finding{{Severity: Warning, Check: CheckVersion, Text: "nodes run different versions: " + strings.Join(list, "; "), Mend: "install the same release everywhere"}}
 }

@@ -199,7 +199,7 @@ const (
 func Checks() []string {
 	return []string{CheckCard, CheckCards, CheckTorch, CheckKernel, CheckMemory, CheckModels, CheckCopies, CheckDisk, CheckClock, CheckPort,
 		CheckFirewall, CheckRDMA, CheckSleep, problems.CheckLink, problems.CheckAddress, problems.CheckFullGPU,
-		problems.CheckPause, CheckVersion, CheckNode}
+		problems.CheckPause, problems.CheckProtocol, CheckVersion, CheckNode}
 }
 
 // Finding is one line of a diagnosis.

@@ -99,8 +99,7 @@ func Staying(ctx context.Context, creds *identity.Credentials, addresses []strin
 	return res.GetStaying(), err
 }
 
-// Labels has the coordinators at some host:port say how Kubernetes labels this machine. Those
-// of an earlier version do not know.
+// Labels has the coordinators at some host:port say how Kubernetes labels this machine.
 func Labels(ctx context.Context, creds *identity.Credentials, addresses []string) (map[string]string, error) {
 	res, err := first(ctx, creds, addresses, pb.NewDirectoryClient, func(ctx context.Context, d pb.DirectoryClient) (*pb.LabelsResponse, error) {
 		return d.Labels(ctx, &pb.LabelsRequest{})
@@ -109,7 +108,7 @@ func Labels(ctx context.Context, creds *identity.Credentials, addresses []string
 }
 
 // Measured has one of the coordinators at some host:port keep files of what this node
-// measured or, without any, give those that are kept. One of an earlier version keeps none.
+// measured or, without any, give those that are kept.
 func Measured(ctx context.Context, creds *identity.Credentials, addresses []string, keep map[string][]byte) (map[string][]byte, error) {
 	req := &pb.MeasuredRequest{}
 	if len(keep) > 0 {

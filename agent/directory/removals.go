@@ -8,16 +8,12 @@ import (
 	"errors"
 	"fmt"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
 
 // ReportRemovals hands removals that the cluster's state lacks to the first coordinator that
-// answers, and returns the ids of those that are in force. A coordinator of an earlier version
-// takes none.
+// answers, and returns the ids of those that are in force.
 func ReportRemovals(ctx context.Context, creds *identity.Credentials, addresses []string, removals map[string]*pb.RemovedRecord) ([]string, error) {
 	report := func(address string) (*pb.ReportRemovalsResponse, error) {
 		conn, err := dial(ctx, creds, address)
@@ -32,7 +28,7 @@ func ReportRemovals(ctx context.Context, creds *identity.Credentials, addresses 
 	errs := []error{errors.New("no coordinator answers")}
 	for _, address := range addresses {
 		res, err := report(address)
-		if err == nil || status.Code(err) == codes.Unimplemented {
+		if err == nil {
 			return res.GetRemoved(), nil
 		}
 		errs = append(errs, fmt.Errorf("coordinator %s: %w", address, err))

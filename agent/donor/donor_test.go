@@ -24,6 +24,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/base/network"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/testing/memnet"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -107,7 +108,7 @@ func (c *cables) cut(pulled bool) {
 func id(k byte) string { return fmt.Sprintf("%032x", k) }
 
 func hello(node string, incarnation byte) *pb.Hello {
-	return &pb.Hello{Node: node, Incarnation: id(incarnation), ProtocolMin: 1, ProtocolMax: 1}
+	return &pb.Hello{Node: node, Incarnation: id(incarnation), ProtocolMin: protocol.Version, ProtocolMax: protocol.Version}
 }
 
 // donor is a node that gives memory.

@@ -22,6 +22,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -285,9 +286,8 @@ func (m *Memory) grant(ctx context.Context, node string, req *pb.DonateRequest) 
 func (m *Memory) tryGrant(ctx context.Context, node string, req *pb.DonateRequest) (*lease, chan struct{}, error) {
 	own := m.cfg.Hello
 	h := req.GetHello()
-	if h.GetProtocolMax() < own.ProtocolMin || h.GetProtocolMin() > own.ProtocolMax {
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "node %.40q speaks protocol %d to %d, this agent %d to %d; update the older one",
-			h.GetNode(), h.GetProtocolMin(), h.GetProtocolMax(), own.ProtocolMin, own.ProtocolMax)
+	if mismatch := protocol.Compare(fmt.Sprintf("node %.40q", h.GetNode()), h.GetProtocolMax(), "this agent"); mismatch != nil {
+		return nil, nil, status.Error(codes.FailedPrecondition, mismatch.Error())
 	}
 	if req.ExpectIncarnation != own.Incarnation {
 		return nil, nil, status.Errorf(codes.FailedPrecondition, "agent %s was restarted since the plan was made; the deployment is being placed again", m.cfg.NodeName)

@@ -25,8 +25,7 @@
 //
 // Each member computes the head and the tail for its own tokens, except that the leader computes
 // LTX-2's tail alone. If the leader takes all text tokens, the followers do not load the weights
-// that only the text uses. If a group may include an agent of an older build, all members use the
-// all-gather and load all weights. With some older builds, this applies only on PyTorch.
+// that only the text uses.
 //
 // # Batch invariance
 //

@@ -158,12 +158,11 @@ func (b *inbox) await(ctx context.Context, a arrival, bytes uint64) error {
 
 // target is another member of an attempt.
 type target struct {
-	member  int
-	addr    string
-	node    transport.NodeID
-	key     transport.RemoteKey
-	local   *inbox // its inbox if it is in this process; otherwise nil
-	bundles bool   // it accepts bundles, unlike older releases
+	member int
+	addr   string
+	node   transport.NodeID
+	key    transport.RemoteKey
+	local  *inbox // its inbox if it is in this process; otherwise nil
 }
 
 // exchange sends and receives one member's rows during one attempt.
@@ -196,7 +195,7 @@ func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, send
 	b.mu.Unlock()
 	for _, t := range others {
 		q := &queue{target: t, wake: make(chan struct{}, writers)}
-		if t.bundles && t.local == nil {
+		if t.local == nil {
 			q.bundleBytes = min(maxBundleBytes, len(b.memory)) // a transfer must fit into the region
 		}
 		x.queues = append(x.queues, q)

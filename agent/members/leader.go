@@ -452,12 +452,12 @@ func (t *attempt) begin(here []bool) (msg *pb.MemberForward, others []target) {
 	g.change(func() {
 		g.attempt++
 		t.attempt, g.now = g.attempt, t
-		msg = &pb.MemberForward{Run: t.run.id, Attempt: t.attempt, Parts: []*pb.MemberPart{{Key: g.key.Proto(), Bundles: true}}}
+		msg = &pb.MemberForward{Run: t.run.id, Attempt: t.attempt, Parts: []*pb.MemberPart{{Key: g.key.Proto()}}}
 		for _, p := range g.peers {
 			m := &pb.MemberPart{Member: uint32(p.member)}
 			if here[p.member] {
-				others = append(others, target{p.member, p.at.Address, p.node, p.key, g.server.localInbox(g.memberKey(p.member)), p.bundles})
-				m.Key, m.Bundles = p.key.Proto(), p.bundles
+				others = append(others, target{p.member, p.at.Address, p.node, p.key, g.server.localInbox(g.memberKey(p.member))})
+				m.Key = p.key.Proto()
 			}
 			msg.Parts = append(msg.Parts, m)
 		}

@@ -5,8 +5,6 @@ package members
 
 import (
 	"context"
-	"errors"
-	"slices"
 
 	"github.com/distorch/distorch/model/graph/shares"
 )
@@ -19,8 +17,6 @@ type overlap struct {
 	sharedTail    bool
 }
 
-var errOlderMember = errors.New("a member runs an older release")
-
 // chooseOverlap chooses them for a forward. They compute other numbers of rows at a time, so an
 // engine that does not guarantee batch invariance must first pass the check for those.
 func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
@@ -31,7 +27,6 @@ func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
 	g.mu.Lock()
 	o := overlap{chunks: g.chunking.chunks(r.Tokens())}
 	identical := !g.chunking.whole
-	supported := !slices.ContainsFunc(g.peers, func(p *peer) bool { return d.parts[p.member].Len() > 0 && !p.overlaps })
 	g.mu.Unlock()
 	if d.parts[0].Len() == d.tokens { // the leader computes alone
 		return overlap{chunks: 1}
@@ -39,15 +34,12 @@ func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
 	if d.tiles != nil {
 		return r.chooseCodedOverlap(ctx, d, identical && !g.batchInvariant)
 	}
-	o.sharedTail = identical && supported && r.CheckSharedTail(ctx, d.parts) == nil
-	o.redundantKeys = o.chunks > 1 && supported
+	o.sharedTail = identical && r.CheckSharedTail(ctx, d.parts) == nil
+	o.redundantKeys = o.chunks > 1
 	if o.chunks == 1 || g.batchInvariant {
 		return o
 	}
-	err := errOlderMember // which splits its chunks in another way
-	if supported {
-		err = r.CheckOverlap(ctx, d.parts, o.chunks)
-	}
+	err := r.CheckOverlap(ctx, d.parts, o.chunks)
 	if err == nil {
 		return o
 	}

@@ -29,9 +29,6 @@ const (
 
 // peer is the leader's view of a follower. Group.mu guards the mutable fields.
 type peer struct {
-	overlaps bool // the follower supports redundant keys and the shared tail, unlike older releases
-	bundles  bool // the follower accepts bundles, unlike older releases
-
 	group  *Group
 	member int
 	at     *pb.Member
@@ -148,7 +145,6 @@ func (p *peer) runSession(parent context.Context) error {
 			g.reconnected(p.member)
 		}
 		p.tried, p.why, p.out, p.end, p.inputs, p.missedBeats = true, nil, out, end, inputs, 0
-		p.overlaps, p.bundles = met.GetOverlap(), met.GetBundles()
 		p.key, p.cancelled, p.after, p.runs, p.conditionings = transport.RemoteKey{}, 0, 0, map[string]error{}, map[conditioningKey]bool{}
 		for id, r := range g.runs {
 			p.send(beginRun(id, r))
@@ -178,7 +174,7 @@ func cause(ctx context.Context, err error) error {
 	if c := context.Cause(ctx); c != nil && !errors.Is(c, context.Canceled) {
 		return c
 	}
-	if sent := transport.CauseOf(err); sent.GetCode() == pb.ErrorCause_FREED || sent == nil && isReleasedFreed(err) {
+	if transport.CauseOf(err).GetCode() == pb.ErrorCause_FREED {
 		return errClosing
 	}
 	return errors.New(transport.Reason(err))

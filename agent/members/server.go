@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -274,10 +275,9 @@ func (s *Server) answer(stream followerStream, node string) error {
 // find returns the follower that a request names, or why there is none.
 func (s *Server) find(req *pb.MeetRequest, node string) (*Seat, error) {
 	h, own := req.GetHello(), s.cfg.Hello
-	switch {
-	case h.GetProtocolMax() < own.ProtocolMin || h.GetProtocolMin() > own.ProtocolMax:
-		return nil, status.Errorf(codes.FailedPrecondition, "node %.40q speaks protocol %d to %d, this agent %d to %d; update the older one",
-			h.GetNode(), h.GetProtocolMin(), h.GetProtocolMax(), own.ProtocolMin, own.ProtocolMax)
+	switch mismatch := protocol.Compare(fmt.Sprintf("node %.40q", h.GetNode()), h.GetProtocolMax(), "this agent"); {
+	case mismatch != nil:
+		return nil, status.Error(codes.FailedPrecondition, mismatch.Error())
 	case req.ExpectIncarnation != own.Incarnation:
 		return nil, status.Errorf(codes.FailedPrecondition, "agent %s was restarted since the plan was made", s.cfg.NodeName)
 	}

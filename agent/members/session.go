@@ -90,7 +90,7 @@ func (t *Seat) serveSession(stream followerStream) error {
 		in.close()
 		t.leave(s)
 	}()
-	s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Met{Met: &pb.MeetResponse{Hello: t.server.cfg.Hello, Inputs: region.Key().Proto(), Overlap: true, Bundles: true}}})
+	s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Met{Met: &pb.MeetResponse{Hello: t.server.cfg.Hello, Inputs: region.Key().Proto()}}})
 	if err := s.open(0); err != nil {
 		return status.Error(codes.Internal, err.Error())
 	}
@@ -382,7 +382,7 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 		if x := members[p.Member]; x != nil {
 			at := t.key
 			at.member = p.Member
-			others = append(others, target{int(p.Member), x.Address, transport.NodeID(x.Node), key, t.server.localInbox(at), p.Bundles})
+			others = append(others, target{int(p.Member), x.Address, transport.NodeID(x.Node), key, t.server.localInbox(at)})
 		}
 	}
 	endTurn, err := t.turns.Take(context.WithoutCancel(ctx))

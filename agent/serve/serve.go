@@ -26,6 +26,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -169,9 +170,8 @@ func (s *Server) authorize(ctx context.Context, want, action string) (node strin
 func (s *Server) find(req *pb.AttachRequest) (*Hosted, error) {
 	h := req.GetHello()
 	own := s.cfg.Hello
-	if h.GetProtocolMax() < own.ProtocolMin || h.GetProtocolMin() > own.ProtocolMax {
-		return nil, status.Errorf(codes.FailedPrecondition, "node %.40q speaks protocol %d to %d, this agent %d to %d; update the older one",
-			h.GetNode(), h.GetProtocolMin(), h.GetProtocolMax(), own.ProtocolMin, own.ProtocolMax)
+	if mismatch := protocol.Compare(fmt.Sprintf("node %.40q", h.GetNode()), h.GetProtocolMax(), "this agent"); mismatch != nil {
+		return nil, status.Error(codes.FailedPrecondition, mismatch.Error())
 	}
 	if req.ExpectIncarnation != "" && req.ExpectIncarnation != own.Incarnation {
 		return nil, transport.Errorf(codes.FailedPrecondition, &pb.ErrorCause{Code: pb.ErrorCause_RESTARTED, Node: own.Node},

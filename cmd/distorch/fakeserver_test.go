@@ -24,6 +24,8 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/base/protocol"
+	"github.com/distorch/distorch/internal/problems"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/graph/wire"
@@ -161,8 +163,7 @@ func (f *fakeServer) RevokeToken(_ context.Context, r *pb.RevokeTokenRequest) (*
 func fakeNode(name string, address string) *pb.NodeStatus {
 	return &pb.NodeStatus{
 		Record: &pb.NodeRecord{
-			Members: true,
-			Id:      "n-" + name, Name: name, Address: address, Version: "v1", Platform: "linux/amd64", Engine: "native", Pid: 42,
+			Id: "n-" + name, Name: name, Address: address, Version: "v1", Platform: "linux/amd64", Engine: "native", Pid: 42,
 			Devices: []*pb.Device{{
 				Name: "cpu", MemoryTotalBytes: 32e9, MemoryAllocatableBytes: 16e9, Threads: 8, Isa: "avx2",
 				Rates: []*pb.Rates{{
@@ -188,6 +189,7 @@ func (f *fakeServer) ListNodes(_ context.Context, r *pb.ListNodesRequest) (*pb.L
 		b.Signs = &pb.NodeSigns{LeaseSeconds: 20, LeaseLeftSeconds: 7, Heartbeat: "silent", Gossip: "failed"}
 		b.Cordoned, b.Draining = true, true
 	}
+	b.Problems = problems.List(problems.Node{Record: b.Record}, time.Now())
 	return &pb.ListNodesResponse{Nodes: []*pb.NodeStatus{a, b}, Absent: []*pb.AbsentNode{gone}}, nil
 }
 
@@ -431,27 +433,27 @@ func (f *fakeServer) Plan(ctx context.Context, r *pb.PlanRequest) (*pb.PlanRespo
 		}
 	}
 	if strings.HasPrefix(r.Spec.Name, "check-") && len(r.Spec.Pins) > 0 && (strings.HasPrefix(r.Spec.Name, "check-large-") || r.Spec.Pins[0].Node == "n-a") {
-		return &pb.PlanResponse{Plan: &pb.Plan{Infeasible: fmt.Sprintf("deployment %s: pin %q: 9.1 GB short", r.Spec.Name, r.Spec.Pins[0].Node)}}, nil
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: &pb.Plan{Infeasible: fmt.Sprintf("deployment %s: pin %q: 9.1 GB short", r.Spec.Name, r.Spec.Pins[0].Node)}}, nil
 	}
 	if r.Spec.Name == "moved" && r.Spec.Id != "" { // deployed when b was away
 		p := f.plan(r.Spec)
 		p.Stages, p.Forecast.StepSeconds = p.Stages[1:], 0.3
-		return &pb.PlanResponse{Plan: p}, nil
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: p}, nil
 	}
 	switch r.Spec.Model {
 	case "huge":
-		return &pb.PlanResponse{Plan: &pb.Plan{Infeasible: "deployment x: needs 23.8 GB, nodes offer 18.2 GB (a: 11.1, b: 7.1); add a donor or use fp8"}}, nil
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: &pb.Plan{Infeasible: "deployment x: needs 23.8 GB, nodes offer 18.2 GB (a: 11.1, b: 7.1); add a donor or use fp8"}}, nil
 	case "demo.safetensors": // what a coordinator of this version answers
-		return &pb.PlanResponse{Plan: f.plan(r.Spec), Report: []byte(`{"schema": "distorch.plan/1", "model": "demo.safetensors", "objective": "latency", "step_seconds": 0.94}`)}, nil
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: f.plan(r.Spec), Report: []byte(`{"schema": "distorch.plan/1", "model": "demo.safetensors", "objective": "latency", "step_seconds": 0.94}`)}, nil
 	case "fresh.safetensors":
 		if !r.Explain || r.Spec.Objective != "pair" {
 			return nil, status.Errorf(codes.InvalidArgument, "explain %v, objective %s", r.Explain, r.Spec.Objective)
 		}
-		return &pb.PlanResponse{Plan: f.plan(r.Spec), Explained: true, Report: []byte(`{"schema": "distorch.plan/1", "model": "fresh.safetensors", "dtype": "bf16",
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: f.plan(r.Spec), Report: []byte(`{"schema": "distorch.plan/1", "model": "fresh.safetensors", "dtype": "bf16",
 			"label": "model fresh.safetensors", "objective": "pair", "step_seconds": 0.94, "stages": [{"node": "n-a", "name": "a"}, {"node": "n-b", "name": "b"}],
 			"alternatives": [{"what": "cut by layers", "step_seconds": 1.88, "factor": 2, "cut": "a 0-5"}]}`)}, nil
 	case demoID, "demo": // the version before
-		return &pb.PlanResponse{Plan: f.plan(r.Spec)}, nil
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: f.plan(r.Spec)}, nil
 	}
 	return nil, status.Errorf(codes.NotFound, "no model %q here; did you mean %q?", r.Spec.Model, "demo.safetensors")
 }

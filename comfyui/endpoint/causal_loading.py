@@ -12,7 +12,6 @@ from ..errors import ClusterError
 
 FIELD = "causal"  # of the loader and of a spec
 STATE = "state"  # the per-step input of a model with caches
-OLD_COORDINATOR = "the coordinator is too old for the loader's input causal; update distorch on every PC"
 
 
 def inputs() -> dict[str, Any]:

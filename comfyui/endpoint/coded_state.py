@@ -13,7 +13,6 @@ from ..errors import ClusterError
 FIELD = "state_bits"  # of a loader and of a spec
 OFF = "off"
 CHOICES = (OFF, "4", "3", "2")
-OLD_COORDINATOR = "the coordinator is too old for state_bits; update distorch on every PC, or set state_bits to off"
 
 
 def inputs() -> dict[str, Any]:

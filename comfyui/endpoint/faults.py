@@ -10,7 +10,6 @@ import re
 from typing import Any
 
 from ..errors import ORIGINAL, ClusterError
-from . import released
 
 CONNECTION = "connection"
 PAUSED = "paused"
@@ -72,4 +71,4 @@ def is_final(error: ClusterError) -> bool:
 
 def _read_reported(error: ClusterError) -> dict[str, Any]:
     reported = error.details.get("fault")
-    return reported if isinstance(reported, dict) else released.read_fault(error)
+    return reported if isinstance(reported, dict) else {}

@@ -37,6 +37,7 @@ SETTLE_SECONDS = 30.0  # after an outage, in which the agents may still be regis
 SLEEP_SECONDS = 30.0  # a polling loop that stops for longer than this was suspended with the PC
 MAX_ATTEMPT_SECONDS = 120.0  # that one attempt adds to a wait, because the PC may have slept meanwhile
 PAUSED = "paused"  # the error code
+OTHER_PROTOCOL = "other_protocol"  # a node's condition
 # Every release of the farm submits prompts under such a client id.
 FARM_CLIENT = re.compile(r"distorch-[a-z2-7]{26,}")
 HAS_WAITED = "has_waited"  # an error's detail, so that an enclosing loop does not wait again
@@ -223,6 +224,9 @@ class Waiter:
         if error.code == PAUSED:
             pcs = (self._list_nodes(find_client, call) or {}).get("nodes") or []
             paused = " or ".join(pc["name"] for pc in pcs if pc.get("condition") == PAUSED)
+            outdated = " or ".join(pc["name"] for pc in pcs if pc.get("condition") == OTHER_PROTOCOL)
+            if outdated and not paused:
+                return f"the same version of distorch on {outdated}"
             return f"{paused} to resume" if paused else "a paused PC"
         listed = None if isinstance(error, Unreachable) else self._list_nodes(find_client, call)
         if listed is None:

@@ -6,18 +6,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from ..errors import ClusterError
 from ..host import speed
-from . import released
 
 COMFYUI, EXACT, FASTEST = "comfyui", "exact", "fastest"
 FIELDS = ("precision", "kernels")  # of a spec; coordinators of earlier releases refuse them
 PRODUCT_ROLES = ("int8", "fp8", "mxfp8", "nvfp4")
 SLOW_NOTE = "precision exact "  # begins the coordinator's note that ComfyUI's kernels would be much faster
-OLD_COORDINATOR = "the coordinator is too old to choose kernels, so the precision is exact; update distorch on every PC"
 
 Spec = dict[str, Any]
 
@@ -78,24 +75,6 @@ def with_choices(loader: Spec, options: dict[str, Any]) -> Spec:
     if items := own + [f"{role}={name}" for role, name in roles.items() if role not in forced]:
         spec["kernels"] = ",".join(items)
     return spec
-
-
-def without_fields(spec: Spec) -> Spec:
-    """Returns a spec as a coordinator of an earlier release takes it."""
-    return {name: value for name, value in spec.items() if name not in FIELDS}
-
-
-def send(request: Callable[[Spec], Spec], spec: Spec) -> tuple[Spec, bool]:
-    """Calls request with a spec. Returns the answer, and whether the coordinator knows the spec's precision.
-
-    If it does not, the request is repeated without the precision.
-    """
-    try:
-        return request(spec), True
-    except ClusterError as e:
-        if e.code != "bad_request" or not released.rejects_field(e, *FIELDS):
-            raise
-    return request(without_fields(spec)), False
 
 
 def slow_notices(deployment: Spec, is_owned: bool) -> list[str]:

@@ -19,7 +19,7 @@ import torch
 from .. import remote, sharing
 from ..client import Call
 from ..cluster import Target
-from ..endpoint import released, uploads
+from ..endpoint import uploads
 from ..endpoint import state as endpoint_state
 from ..errors import Cancelled, ClusterError
 from ..forwards import state as forwards_state
@@ -100,8 +100,6 @@ class RecordedTarget(Target):
             try:
                 return super()._acquire(need, earlier, call, run, wanted)
             except ClusterError as e:
-                if released.rejects_field(e, "recorded"):
-                    raise ClusterError(OLD_COORDINATOR, "unsupported") from None
                 if e.code == "missing_blobs" and attempts_left:
                     client.forget_blobs(e.details.get("missing") or ())
                 elif e.code not in ("conflict", "bad_request") or not attempts_left or not self.drop_earlier_graphs():

@@ -217,7 +217,7 @@ class Handler(BaseHTTPRequestHandler):
                 },
             )
         if self.command == "POST" and (path == "/v1/deployments" or parts[-1] == "check"):
-            return self.fail(404, "not_found", "there is no route POST " + path)  # as an older coordinator
+            return self.fail(404, "not_found", "there is no route POST " + path, {"unknown_route": True})  # as an older coordinator
         if parts[1] == "nodes":
             return self.reply(
                 200,
@@ -264,7 +264,7 @@ class Handler(BaseHTTPRequestHandler):
             return self.reply(200, {})
         if parts[1] == "deployments":
             return self.deployment(parts, body)
-        return self.fail(404, "not_found", "there is no route " + path)
+        return self.fail(404, "not_found", "there is no route " + path, {"unknown_route": True})
 
     def handle(self):
         try:
@@ -308,7 +308,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def replicas(self, body):
         if self.state.replicas is None:
-            return self.fail(404, "not_found", "there is no route " + self.path)
+            return self.fail(404, "not_found", "there is no route " + self.path, {"unknown_route": True})
         if body:
             self.state.demands.put(json.loads(body))
         return self.reply(200, {"replicas": self.state.replicas})

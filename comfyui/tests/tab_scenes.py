@@ -372,6 +372,14 @@ def not_connected(scene):
 
 
 @state
+def other_version(scene):
+    scene.settle()
+    text = "attic speaks protocol 1, but the coordinator speaks protocol 2, so they do not work together."
+    scene.add_problem("attic", "other_protocol", check="protocol", text=text)
+    scene.change_gpu("attic", absence="its PC has another version of distorch")
+
+
+@state
 def unreachable(scene):
     scene.settle()
     scene.add_problem("attic", "unreachable", check="port", text="attic does not answer on port 7800.")

@@ -307,11 +307,6 @@ class DisabledGuidance(case.Connected):
         self.assertNotIn("guidance", said[1])
         self.assertIn("guidance", said[0])
 
-    def test_older_cluster(self):
-        self.server.fault = lambda h, m: h.fail(400, "bad_request", 'flux does not know "without_guidance"; it takes …')
-        with self.refused("cannot disable guidance", "install this node pack's version", "remove Flux Disable Guidance"):
-            self.sample(self.load(), positive=server.condition(guidance=None))
-
 
 class WithoutGuidance(case.Connected):
     model = server.model(guidance=False)
@@ -407,13 +402,6 @@ class Faults(case.Connected):
 
     def test_once_away(self):
         self.server.fault = lambda h, m: (h.fail(503, "unavailable", "the coordinator stops"), True)[1]
-        self.assertLess(
-            (self.sample(self.load()) - case.local(server.condition(), dtype=torch.bfloat16)).abs().max(), 1e-5
-        )
-
-    def test_stopped_in_order(self):
-        """Coordinators of the first release say it as an error of their own."""
-        self.server.fault = lambda h, m: (h.fail(500, "internal", "stopped by signal: terminated"), True)[1]
         self.assertLess(
             (self.sample(self.load()) - case.local(server.condition(), dtype=torch.bfloat16)).abs().max(), 1e-5
         )

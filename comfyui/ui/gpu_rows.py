@@ -241,6 +241,10 @@ def _explain_pc(machine: Content) -> Status | None:
         return Status("measuring", Tone.BUSY, "Starting, and measuring its speed", bar=Bar(None))
     if condition == "paused":
         return _explain_pause(name, _list_problems(machine, "pause"))
+    if condition == "other_protocol":
+        details = _describe_problems(_list_problems(machine, "protocol"))
+        text, hint = f"{name} has another version of distorch.", "Update distorch on the PC with the older version."
+        return Status(condition, Tone.FAULT, text, hint, buttons=(HOW_TO_FIX,), details=details)
     if condition:
         text = f"{name} cannot use its GPU." if condition == "gpu_unused" else f"This PC cannot reach {name}."
         details = _describe_problems(_list_problems(machine, "card", "node", "port"))

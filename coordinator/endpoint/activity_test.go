@@ -35,11 +35,7 @@ func testActivityOfOwnAndRelayedForwards(t *testing.T) {
 		f.Steps, f.Label = 5, "a fox"
 		return must(t, s, f)
 	}
-	for _, stage := range ask(0).Stages {
-		if !stage.GetSpans().GetCoarse() {
-			t.Errorf("no coarse spans: %v", stage)
-		}
-	}
+	ask(0)
 	s.drivers.record("d", "n-other", time.Now().Add(waitLimit))
 	ask(1)
 	s.End(fromPeer.Client, "r")

@@ -32,36 +32,12 @@ func localCause(err error) *pb.ErrorCause {
 	return &pb.ErrorCause{}
 }
 
-// endpointCause returns the cause in the gRPC status of an endpoint's error, or nil.
-func endpointCause(err error) *pb.ErrorCause {
-	if cause := transport.CauseOf(err); cause != nil {
-		return cause
-	}
-	return releasedEndpointCause(err)
-}
-
 // causeOf returns the cause of an endpoint's error, local or received over gRPC, or nil.
 func causeOf(err error) *pb.ErrorCause {
 	if cause := localCause(err); cause.Code != pb.ErrorCause_CODE_UNSPECIFIED {
 		return cause
 	}
-	return endpointCause(err)
-}
-
-// agentCause returns the cause of the error that ended a stage's stream, or nil.
-func agentCause(err error) *pb.ErrorCause {
-	if cause := transport.CauseOf(err); cause != nil {
-		return cause
-	}
-	return releasedAgentCause(err)
-}
-
-// faultCause returns the cause of a forward's failure at a stage, or nil.
-func faultCause(f *pb.StageFault) *pb.ErrorCause {
-	if f.Cause != nil {
-		return f.Cause
-	}
-	return releasedReplyCause(f.Message)
+	return transport.CauseOf(err)
 }
 
 // IsOutOfMemory reports whether an error, local or received over gRPC, means that a stage ran out of

@@ -47,9 +47,7 @@ func testCausesOfEndpoints(t *testing.T) {
 		reworded := sent.Proto()
 		reworded.Message = "other words"
 		for form, received := range map[string]error{
-			"reworded":         status.ErrorProto(reworded),
-			"of a release":     status.Error(sent.Code(), c.released),
-			"as a release has": status.Error(sent.Code(), sent.Message()),
+			"reworded": status.ErrorProto(reworded),
 		} {
 			for k, other := range cases {
 				if other.decides(received) != (k == i) {

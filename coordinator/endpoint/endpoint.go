@@ -65,7 +65,6 @@ type Deployment struct {
 	// when a download ends.
 	LoadProgress uint64
 
-	ByCost   bool                // its nodes admit a request by the memory that it takes
 	Weights  fileversion.Version // version of the files that its nodes have loaded
 	Replaced bool                // one of its files was replaced, so waiting does not bring it back
 	Cached   bool                // it is a cache entry, which loads on demand

@@ -509,7 +509,7 @@ func (o *owner) handleFault(s *session, e *pb.StageFault) {
 	why := errors.New("deployment " + o.name + ": " + e.Message)
 	if at >= 0 {
 		fault := p.newFault(at, e.Kind, e.Message)
-		fault.cause, why = faultCause(e), fault
+		fault.cause, why = e.Cause, fault
 	}
 	if e.GetCause().GetCode() == pb.ErrorCause_MISSING_STATE {
 		o.failCalls(func(c *call) bool { return c.key == f.forward }, missingStateError(why.Error()))

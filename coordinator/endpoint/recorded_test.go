@@ -255,9 +255,8 @@ func TestOutOfMemoryKeepsItsCause(t *testing.T) {
 		cause *pb.ErrorCause
 		want  bool
 	}{
-		"by its code":      {"other words", &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}, true},
-		"another code":     {releasedNoMemory, &pb.ErrorCause{}, false},
-		"a released agent": {releasedNoMemory, nil, true},
+		"by its code":  {"other words", &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}, true},
+		"another code": {"device memory: full", &pb.ErrorCause{}, false},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			s, w := newRecordedStages(t)

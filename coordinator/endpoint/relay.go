@@ -28,7 +28,7 @@ var ErrDriverGone = errors.New("the coordinator that drove the stages is gone")
 
 // IsDriverGone reports whether an error received over gRPC is an ErrDriverGone.
 func IsDriverGone(err error) bool {
-	return endpointCause(err).GetCode() == pb.ErrorCause_DRIVER_GONE
+	return transport.CauseOf(err).GetCode() == pb.ErrorCause_DRIVER_GONE
 }
 
 // driverCache remembers which deployments other coordinators drive, so that their stages need not

@@ -38,7 +38,7 @@ func testDrivenElsewhere(t *testing.T) {
 			return &Answer{Out: []byte("other"), Plan: w.now.Plan, Attempts: 1}, nil
 		}
 	})
-	w.dead["a"] = status.Error(codes.ResourceExhausted, "deployment d is driven by another coordinator, node n-other; send the request to that one or wait until its runs end")
+	w.dead["a"] = drivenByOther()
 	for step := range uint32(3) {
 		if a := must(t, s, w.forward(s, "r", step)); string(a.Out) != "other" {
 			t.Fatalf("step %d was answered here", step)
@@ -79,7 +79,7 @@ func testRelayedInVain(t *testing.T) {
 			}
 		}
 	})
-	w.dead["a"] = status.Error(codes.ResourceExhausted, "deployment d is driven by another coordinator, node n-other; send the request to that one or wait until its runs end")
+	w.dead["a"] = drivenByOther()
 	for _, known := range []bool{false, true} { // by the stages' word, and by that of a forward before
 		if known {
 			s.drivers.record("d", "n-other", time.Now().Add(waitLimit))
@@ -110,9 +110,19 @@ func testBeginAfterAnother(t *testing.T) {
 		if refused++; refused > 2 {
 			return nil
 		}
-		return status.Error(codes.ResourceExhausted, "deployment d is driven by another coordinator, node n-other; send the request to that one or wait until its runs end")
+		return drivenByOther()
 	}
 	if _, err := s.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "d", Dims: w.forward(s, "", 0).Dims}); err != nil || refused <= 2 {
 		t.Errorf("after %d answers: %v", refused, err)
 	}
+}
+
+// withCause returns an agent's error.
+func withCause(code codes.Code, text string, cause *pb.ErrorCause) error {
+	s, _ := status.New(code, text).WithDetails(cause)
+	return s.Err()
+}
+
+func drivenByOther() error {
+	return withCause(codes.ResourceExhausted, "deployment d is driven by another coordinator, node n-other", &pb.ErrorCause{Code: pb.ErrorCause_DRIVEN_BY_OTHER, Node: "n-other"})
 }

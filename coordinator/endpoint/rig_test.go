@@ -244,6 +244,7 @@ func (a *agent) Send(c *pb.StageCommand) error {
 		}
 		if a.maxRuns > 0 && len(a.runs) >= a.maxRuns {
 			ready.Error = "memory for constant cos: device memory: 1 kB asked, 9 MB of 9 MB in use"
+			ready.Cause = &pb.ErrorCause{Code: pb.ErrorCause_OUT_OF_MEMORY}
 		} else {
 			a.runs[ready.Run] = true
 		}

@@ -85,11 +85,8 @@ func (s *session) sendOnce(key string, command func() *pb.StageCommand) *reply {
 	return r
 }
 
-// recordReply records the stage's response to a command. A nil cause is that of a released agent.
+// recordReply records the stage's response to a command.
 func (s *session) recordReply(key, err string, cause *pb.ErrorCause, refused bool) {
-	if cause == nil {
-		cause = releasedReplyCause(err)
-	}
 	if r := s.replies[key]; r != nil {
 		r.done, r.err, r.cause, r.refused = true, err, cause, refused
 	}
@@ -197,7 +194,7 @@ func (s *session) probe(o *owner, number uint64) {
 func (s *session) explainEnd(err error) (*Fault, runcore.Down) {
 	p, at, down := s.pipeline, s.link.Stage, runcore.Down{Link: s.link}
 	reason, code := reasonOf(err), status.Code(err)
-	cause := agentCause(err)
+	cause := transport.CauseOf(err)
 	var f *Fault
 	switch next := at + 1; {
 	case s.up && code == codes.Aborted:

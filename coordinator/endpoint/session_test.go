@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/runcore"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // Who is at fault must not depend on how the connection to the next stage failed.
@@ -26,7 +27,7 @@ func TestStageThatDoesNotReachTheNext(t *testing.T) {
 		`connection error: desc = "transport: Error while dialing: dial tcp 10.0.0.2:7800: i/o timeout"`:                 "i/o timeout",
 		"context deadline exceeded": "context deadline exceeded",
 	} {
-		f, down := first.explainEnd(status.Error(codes.Unavailable, attaching+said))
+		f, down := first.explainEnd(withCause(codes.Unavailable, attaching+said, &pb.ErrorCause{Code: pb.ErrorCause_NEXT_STAGE_UNREACHABLE, Detail: want}))
 		if down.Peer != "n-b" || f.Stage != 1 || !strings.HasSuffix(f.Reason, want) || !strings.Contains(f.Reason, "by node a: ") {
 			t.Errorf("%s: it is node %s's fault, stage %d: %s", said, down.Peer, f.Stage, f.Reason)
 		}

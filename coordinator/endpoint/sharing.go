@@ -15,7 +15,7 @@ import (
 // Admit returns nil if the deployment has memory for a request. A request that is too large
 // gives a *graph.DimError.
 func (d Deployment) Admit(request map[string]int64) error {
-	return sizing.Model{Graph: d.Graph, DType: d.Plan.GetDtype(), ByCost: d.ByCost}.Admit(d.Plan.GetWorkload().GetDims(), request)
+	return sizing.Model{Graph: d.Graph, DType: d.Plan.GetDtype()}.Admit(d.Plan.GetWorkload().GetDims(), request)
 }
 
 // OpenRun is a run that uses a deployment.

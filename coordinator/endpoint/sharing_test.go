@@ -5,7 +5,6 @@ package endpoint
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -13,7 +12,6 @@ import (
 	"testing/synctest"
 
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
-	"github.com/distorch/distorch/model/graph"
 )
 
 // Runs that nobody ends fill the stages' memory. New runs evict them, and concurrent ones take turns.
@@ -57,11 +55,11 @@ func testFullStagesEvictRuns(t *testing.T) {
 	}
 }
 
-func TestPortraitNeedsNodesThatAdmitByCost(t *testing.T) {
-	synctest.Test(t, testPortraitNeedsNodesThatAdmitByCost)
+func TestPortraitFitsALandscape(t *testing.T) {
+	synctest.Test(t, testPortraitFitsALandscape)
 }
 
-func testPortraitNeedsNodesThatAdmitByCost(t *testing.T) {
+func testPortraitFitsALandscape(t *testing.T) {
 	s, w := newStages(t)
 	d, err := w.Deployment(t.Context(), "d")
 	if err != nil {
@@ -69,10 +67,6 @@ func testPortraitNeedsNodesThatAdmitByCost(t *testing.T) {
 	}
 	f := w.forward(s, "r", 0)
 	f.Dims["width"], f.Dims["height"] = 32, 128
-	if err := d.Admit(f.Dims); !errors.Is(err, graph.ErrTooLarge) {
-		t.Errorf("nodes of an earlier release: %v", err)
-	}
-	d.ByCost = true
 	if err := d.Admit(f.Dims); err != nil {
 		t.Error(err)
 	}

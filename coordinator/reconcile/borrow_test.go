@@ -24,7 +24,6 @@ func borrowers(t *testing.T, change func(*cluster)) *cluster {
 	c.snapshot.Holders = c.snapshot.Holders[:holders]
 	for i := range c.snapshot.Nodes {
 		n := &c.snapshot.Nodes[i]
-		n.Members, n.Sharing = true, sharingRemoteRAM
 		for k := range n.Devices {
 			n.Devices[k].Classes = []string{"native/1/bf16"}
 		}
@@ -50,28 +49,23 @@ func (p *Plan) lenders() (names []string) {
 	return slices.Compact(names)
 }
 
-// Members offload to donors within the donors' limits, and only if the agents at both ends support it.
+// Members offload to donors within the donors' limits.
 func TestMembersBorrow(t *testing.T) {
 	t.Parallel()
 	for name, x := range map[string]struct {
 		change func(*cluster)
 		want   string
 	}{
-		"one member":      {nil, "c"},
-		"both":            {func(c *cluster) { c.find("a").Devices[0].Allocatable = 3e9 }, "c d"},
-		"both of one":     {func(c *cluster) { c.find("a").Devices[0].Allocatable, c.find("d").Donate = 3e9, 0 }, "c"},
-		"of a member":     {func(c *cluster) { c.drop("c"); c.drop("d"); c.find("a").Donate = 20e9 }, "a"},
-		"an older lender": {func(c *cluster) { c.find("c").Sharing = sharingAnyEngine }, "d"},
-		"an older member": {func(c *cluster) { c.find("b").Sharing = sharingAnyEngine }, ""},
+		"one member":  {nil, "c"},
+		"both":        {func(c *cluster) { c.find("a").Devices[0].Allocatable = 3e9 }, "c d"},
+		"both of one": {func(c *cluster) { c.find("a").Devices[0].Allocatable, c.find("d").Donate = 3e9, 0 }, "c"},
+		"of a member": {func(c *cluster) { c.drop("c"); c.drop("d"); c.find("a").Donate = 20e9 }, "a"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := borrowers(t, x.change)
 			p, w := c.plan("d"), newReconciler(c.snapshot)
 			if got := strings.Join(p.lenders(), " "); got != x.want || len(p.Stages) == 0 {
 				t.Fatalf("lenders %q, want %q: %s %+v", got, x.want, p.Infeasible, p.Stages)
-			}
-			if notes := strings.Join(p.Notes, "\n"); strings.Contains(notes, "update the agent of b") != (x.want == "") {
-				t.Errorf("notes %q", notes)
 			}
 			for _, s := range p.assignments() {
 				covers(t, &s)

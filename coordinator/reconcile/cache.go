@@ -220,7 +220,7 @@ func (w *reconciler) supportsRAMCopy(p *Plan) bool {
 	isDonated := func(t Tier) bool { return t.Kind == placement.TierDonor || t.Kind == placement.TierRemote }
 	return !slices.ContainsFunc(p.Stages, func(s Stage) bool {
 		n := w.node[s.Node]
-		return n == nil || !n.EvictsToRAM || s.Forecast.RAMCopyBytes == 0 || len(s.Members)+len(s.Ranks) > 0 || slices.ContainsFunc(s.Tiers, isDonated)
+		return n == nil || s.Forecast.RAMCopyBytes == 0 || len(s.Members)+len(s.Ranks) > 0 || slices.ContainsFunc(s.Tiers, isDonated)
 	})
 }
 
@@ -410,7 +410,7 @@ func (w *reconciler) setResumed(e *entry) {
 		for i := range p.Stages {
 			s := &p.Stages[i]
 			s.Uncopied = max(s.Uncopied, s.wholeCopy()-s.neededRAM()) // the entries that it evicts get RAM first
-			if s.RAMCopy, s.Retained = true, 0; s.Aside || !w.node[s.Node].EvictsPartly {
+			if s.RAMCopy, s.Retained = true, 0; s.Aside {
 				s.Uncopied = 0
 			}
 		}

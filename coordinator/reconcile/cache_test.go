@@ -27,7 +27,7 @@ func (c *cluster) cacheNode(name string, ram uint64, gpus ...uint64) *Node {
 	for i, memory := range gpus {
 		n.gpu(fmt.Sprint("cuda:", i), memory)
 	}
-	n.Devices, n.HostMemory, n.EvictsToRAM, n.Turns = n.Devices[1:], ram, true, true
+	n.Devices, n.HostMemory = n.Devices[1:], ram
 	return n
 }
 
@@ -131,11 +131,11 @@ func TestModelCache(t *testing.T) {
 		script, want string
 	}{
 		"nothing is evicted while all fit":          {one(holdsTwo, holdsTwo), "a b", "a=gpu b=gpu"},
-		"the least recently used goes to RAM":       {one(holdsTwo, holdsTwo), "a b a c", "a=gpu b=ram c=gpu"},
-		"and leaves RAM first":                      {one(holdsOne, holdsTwo), "a b c d", "a=unloaded b=ram c=ram d=gpu"},
-		"RAM that holds none":                       {one(holdsOne, holdsNone), "a b", "a=unloaded b=gpu"},
+		"idle entries give way":                     {one(holdsTwo, holdsTwo), "a b a c", "a=ram b=ram c=gpu"},
+		"entries keep a part of their weights":      {one(holdsOne, holdsTwo), "a b c d", "a=ram b=ram c=ram d=gpu"},
+		"RAM that holds no whole model":             {one(holdsOne, holdsNone), "a b", "a=ram b=gpu"},
 		"back from RAM":                             {one(holdsOne, holdsTwo), "a b a", "a=gpu b=ram"},
-		"RAM that holds one":                        {one(holdsOne, holdsOne), "a b a", "a=gpu b=unloaded"},
+		"RAM that holds one":                        {one(holdsOne, holdsOne), "a b a", "a=gpu b=ram"},
 		"a free GPU is used first":                  {two, "a b", "a=gpu b=gpu"},
 		"the second client waits":                   {one(holdsOne, holdsTwo), "+a +b", "a=gpu b=waiting"},
 		"and gets its turn":                         {one(holdsOne, holdsTwo), "+a +b -a", "a=ram b=gpu"},
@@ -153,17 +153,14 @@ func TestModelCache(t *testing.T) {
 		"nothing is loaded at boot":                 {one(holdsOne, holdsTwo), "a b restart:n", "a=unloaded b=unloaded"},
 		"but on its next use":                       {one(holdsOne, holdsTwo), "a b restart:n a", "a=gpu b=unloaded"},
 		"free":                                      {one(holdsTwo, holdsTwo), "op a free", "a=ram op=gpu"},
-		"free keeps the most recently used in RAM":  {one(holdsTwo, holdsOne), "a b a free", "a=ram b=unloaded"},
-		"unload":                   {one(holdsOne, holdsTwo), "a b unload", "a=unloaded b=unloaded"},
-		"free during a run":        {one(holdsOne, holdsTwo), "+a unload", "a=gpu"},
-		"takes effect at its end":  {one(holdsOne, holdsTwo), "+a unload -a", "a=unloaded"},
-		"a pair is evicted as one": {one(holdsTwo, holdsThree), "pair a", "a=gpu pair.low=ram pair=ram"},
-		"and returns as one":       {one(holdsTwo, holdsThree), "pair a pair", "a=ram pair.low=gpu pair=gpu"},
-		"and waits as one":         {one(holdsOne, holdsThree), "+a +pair", "a=gpu pair.low=waiting pair=waiting"},
-		"an agent that cannot evict to RAM": {
-			func(c *cluster) { c.cacheNode("n", holdsTwo, holdsOne).EvictsToRAM = false }, "a b", "a=unloaded b=gpu",
-		},
-		"a processor": {func(c *cluster) { c.node("n", 32e9).EvictsToRAM = true }, "a b", "a=unloaded b=gpu"},
+		"free with RAM for one":                     {one(holdsTwo, holdsOne), "a b a free", "a=ram b=ram"},
+		"unload":                                    {one(holdsOne, holdsTwo), "a b unload", "a=unloaded b=unloaded"},
+		"free during a run":                         {one(holdsOne, holdsTwo), "+a unload", "a=gpu"},
+		"takes effect at its end":                   {one(holdsOne, holdsTwo), "+a unload -a", "a=unloaded"},
+		"a pair is evicted as one":                  {one(holdsTwo, holdsThree), "pair a", "a=gpu pair.low=ram pair=ram"},
+		"and returns as one":                        {one(holdsTwo, holdsThree), "pair a pair", "a=ram pair.low=gpu pair=gpu"},
+		"and waits as one":                          {one(holdsOne, holdsThree), "+a +pair", "a=gpu pair.low=waiting pair=waiting"},
+		"a processor":                               {func(c *cluster) { c.node("n", 32e9) }, "a b", "a=unloaded b=gpu"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cl := newCluster()
@@ -281,7 +278,7 @@ func TestModelCacheProperties(t *testing.T) {
 			coarse.Hidden, coarse.Heads, coarse.MLP, coarse.Double, coarse.Single = 7680, 60, 30720, 3, 6
 			c.snapshot.Models[0] = testModel("flux-bf16", coarse, tensor.BF16)
 			for i := range 1 + r.IntN(2) {
-				c.cacheNode(fmt.Sprint("n", i), 30e9+r.Uint64N(70e9), 12e9+r.Uint64N(45e9)).EvictsPartly = seed%2 == 1
+				c.cacheNode(fmt.Sprint("n", i), 30e9+r.Uint64N(70e9), 12e9+r.Uint64N(45e9))
 			}
 			var claimed []string
 			settle := func(word string) {

@@ -11,7 +11,6 @@ import (
 	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
-	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -30,22 +29,17 @@ func causalCluster(window int64) (*cluster, Spec) {
 	return c, Spec{Name: "d", ID: "1", Model: "wan", Causal: true, Workload: Workload{Dims: dims}}
 }
 
-func TestCausalPlanUsesLayersOnCurrentAgents(t *testing.T) {
+func TestCausalPlanUsesLayers(t *testing.T) {
 	t.Parallel()
 	c, spec := causalCluster(12)
 	for _, name := range []string{"a", "b"} {
-		n := c.node(name, 5e9) // enough for the weights alone
-		n.Members, n.Sharing = true, sharingForOthers
+		c.node(name, 5e9) // enough for the weights alone
 	}
-	c.node("old", 64e9).OpSet = graph.CacheOpSet - 1
 	c.deploy(spec)
 	c.step(t)
 	p := c.plan("d")
 	if len(p.Stages) != 2 || len(p.Stages[0].Members) > 0 || !p.Causal || p.Graph != "causal" {
 		t.Fatalf("%+v", p)
-	}
-	if !slices.ContainsFunc(p.Unused, func(u Unused) bool { return u.Node == "old" && strings.Contains(u.Reason, "too old for causal models") }) {
-		t.Errorf("unused: %+v", p.Unused)
 	}
 	if effects := Step(c.snapshot); len(effects) > 0 {
 		t.Errorf("the plan is replaced: %+v", effects)

@@ -15,7 +15,7 @@ import (
 func (c *cluster) gpuNode(name string, gpu, ram uint64) *Node {
 	n := c.node(name, ram)
 	n.gpu("cuda:0", gpu)
-	n.device(cpu).Rates, n.Beside = nil, true
+	n.device(cpu).Rates = nil
 	n.device("cuda:0").HostToDevice = 1e8 // streaming is slow, so plans use every GPU
 	return n
 }

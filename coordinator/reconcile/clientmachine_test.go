@@ -32,11 +32,10 @@ func TestCacheEntryLeavesComfyUIsMachineOnlyForAClearGain(t *testing.T) {
 	place := func(speedup, link float64, spec Spec) (names []string, seconds float64) {
 		t.Helper()
 		c := newCluster()
-		c.snapshot.Pipelines = true
 		for name, flops := range map[string]float64{"a": 50e12, "b": speedup * 50e12} {
 			n := c.gpuNode(name, 48e9, 64e9)
 			n.device("cuda:0").Rates = []Rates{{DType: "bf16", Elements: 1, Linear: flops, Attention: flops, Expand: 1e13, Elementwise: 1e13}}
-			n.Link.BytesPerSecond, n.Sharing, n.Members = link, sharingAnyEngine, true
+			n.Link.BytesPerSecond = link
 			d := n.device("cuda:0")
 			d.Members, d.HostToDevice = []string{d.class("bf16")}, 25e9 // K and V also cross this bus
 		}

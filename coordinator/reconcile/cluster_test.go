@@ -52,7 +52,6 @@ type cluster struct {
 
 func newCluster() *cluster {
 	c := &cluster{}
-	c.snapshot.Protocol, c.snapshot.Pipelines = Versions{1, 2}, true
 	c.snapshot.Models = []Model{
 		testModel("flux-bf16", dev, tensor.BF16), testModel("flux-fp8", dev, tensor.F8E4M3),
 		testModel("tiny", tiny, tensor.F32), testModel("tiny-fp8", tiny, tensor.F8E4M3),
@@ -64,7 +63,7 @@ func newCluster() *cluster {
 func (c *cluster) node(name string, memory uint64) *Node {
 	n := Node{
 		ID: "n-" + name, Name: name, Incarnation: name + "1", Address: name + ":7800",
-		Protocol: Versions{1, 1}, OpSet: graph.OpSet, Pipelines: true, Load: 1e9, Link: &Link{BytesPerSecond: 1.18e9, Latency: 1e-4},
+		Load: 1e9, Link: &Link{BytesPerSecond: 1.18e9, Latency: 1e-4},
 		Devices: []Device{{
 			Name: "cpu", Allocatable: memory, Classes: []string{"native/1/f32", "native/1/bf16"},
 			Rates: []Rates{

@@ -18,6 +18,9 @@ const ReasonCordoned placement.ReasonKind = "cordoned"
 // cordonReason returns why a node gets no stage of a deployment. A stage that is already loaded
 // stays, unless the node is drained.
 func (n *Node) cordonReason(in *inputs) placement.Reason {
+	if n.hasOtherProtocol() {
+		return placement.Reason{Kind: placement.ReasonProtocol, Detail: n.describePause()}
+	}
 	if n.Pause != nil && (!n.Pause.IsFinishing || !in.pinnedPlan().usesNode(n.ID)) {
 		return placement.Reason{Kind: ReasonPaused, Detail: n.describePause()}
 	}

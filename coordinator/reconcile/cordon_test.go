@@ -32,8 +32,8 @@ func TestLeft(t *testing.T) {
 		t.Error(got)
 	}
 	c.step(t)
-	if got := left(); !strings.HasPrefix(got, "big: ") || strings.Contains(got, "small") {
-		t.Error(got)
+	if b := Faster(c.snapshot, "small"); b == nil || !b.Beside || b.Plan.usesNode("n-a") {
+		t.Errorf("small does not move: %+v", b)
 	}
 	if p := c.plan("big"); len(p.Stages) == 0 || p.Epoch != 1 {
 		t.Errorf("big does not run on: %+v", p)

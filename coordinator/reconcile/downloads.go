@@ -19,7 +19,7 @@ const copyPaybackSteps = 1000
 // downloadRate returns how fast a node without a file can download it from other nodes, in bytes
 // per second, or 0 if it cannot. An empty content accepts any.
 func (w *reconciler) downloadRate(file, content string, n *Node) float64 {
-	if !n.Copies || n.Link == nil || w.downloadQuarantine(file, n) != nil {
+	if n.Link == nil || w.downloadQuarantine(file, n) != nil {
 		return 0
 	}
 	return min(w.uploadRate(file, content), n.Link.BytesPerSecond)
@@ -30,7 +30,7 @@ func (w *reconciler) uploadRate(file, content string) (rate float64) {
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		h := w.holderOf(file, n.ID)
-		if n.Link != nil && h != nil && h.Sums != "" && (content == "" || h.Content == content) {
+		if n.Link != nil && !n.hasOtherProtocol() && h != nil && h.Sums != "" && (content == "" || h.Content == content) {
 			rate += n.Link.BytesPerSecond
 		}
 	}
@@ -179,10 +179,7 @@ func (w *reconciler) noDownloadReason(in *inputs, n *Node) (r placement.Reason) 
 
 // missingFileReason is noDownloadReason for one file.
 func (w *reconciler) missingFileReason(in *inputs, f file, n *Node) (r placement.Reason) {
-	if w.holderOf(f.id, n.ID) == nil && !n.Copies && f.id != in.spec.Model {
-		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + f.name + "; copy it into its model folders"}
-	}
-	if w.holderOf(f.id, n.ID) != nil || !n.Copies || n.Link == nil {
+	if w.holderOf(f.id, n.ID) != nil || n.Link == nil {
 		return r
 	}
 	if w.downloadRate(f.id, f.content, n) > 0 {
@@ -199,7 +196,7 @@ func (w *reconciler) missingFileReason(in *inputs, f file, n *Node) (r placement
 	for i := range w.nodes {
 		h := w.holderOf(f.id, w.nodes[i].ID)
 		held = held || h != nil
-		if h != nil && h.Sums == "" && w.nodes[i].Copies {
+		if h != nil && h.Sums == "" {
 			detail := fmt.Sprintf("it has no file of %s, and copies that of %s once it has been read whole there; `distorch models verify` does it now", f.name, w.nodes[i].Name)
 			return placement.Reason{Kind: placement.ReasonNoFile, Detail: detail}
 		}

@@ -17,12 +17,12 @@ func TestOneFile(t *testing.T) {
 	c := newCluster()
 	c.node("a", 30e9)
 	b := c.node("b", 30e9)
-	b.Copies, b.Link.BytesPerSecond = true, 1e8
+	b.Link.BytesPerSecond = 1e8
 	c.snapshot.Holders = slices.DeleteFunc(c.snapshot.Holders, func(h Holder) bool { return h.Node == b.ID })
 	for i := range c.snapshot.Holders {
 		c.snapshot.Holders[i].Content, c.snapshot.Holders[i].Sums = "good", "s"
 	}
-	spec := Spec{Name: "flux", ID: "d", Model: "id-flux-bf16", Workload: Workload{Dims: words(512)}}
+	spec := Spec{Name: "flux", ID: "d", Model: "id-flux-bf16", Split: "layers", Workload: Workload{Dims: words(512)}}
 	p := Propose(c.snapshot, spec)
 	if p.Err != nil || len(p.Plan.Stages) != 1 || len(p.Plan.IfLost) != 1 || !strings.Contains(p.Plan.IfLost[0].Consequence, "stops: no other node has a file of flux-bf16") {
 		t.Errorf("%v: stages %v, if lost %v", p.Err, p.Plan.Stages, p.Plan.IfLost)

@@ -32,7 +32,7 @@ func TestDuplicateIsReplacedOnItsGPU(t *testing.T) {
 	t.Parallel()
 	for name, gpu := range map[string]uint64{"the GPU holds both": holdsTwo, "RAM holds the other": holdsOne} {
 		c := newCluster()
-		c.cacheNode("den", holdsThree, gpu).EvictsPartly = true
+		c.cacheNode("den", holdsThree, gpu)
 		c.runAs(t, "comfy", "job", "attic")
 		c.runAs(t, "comfy", "shared")
 		c.expectLocations(t, name, "job=unloaded shared=gpu")
@@ -106,7 +106,6 @@ func TestDuplicateLeavesWhenItsRunEnds(t *testing.T) {
 func TestDuplicateYieldsToAReplica(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
-	c.snapshot.Replicas = true
 	c.addPCs("den", "attic")
 	c.runAs(t, "comfy", "job", "den")
 	c.claimAs("comfy", "shared")

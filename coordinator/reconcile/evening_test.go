@@ -174,20 +174,6 @@ func TestEvictionLeavesOtherReplicasLoaded(t *testing.T) {
 	}
 }
 
-func TestEvictionRemovesTheReplicaOfAnOlderAgent(t *testing.T) {
-	t.Parallel()
-	h, w := newKleinHousehold(t)
-	h.find("attic").KeepsReplicas = false
-	h.run(w, 1, false)
-	h.advance(600)
-	h.hold(w.model, 1, Demand{Ready: 2, Expected: 4})
-	h.hold(w.model, -1, Demand{})
-	before := h.replicaNodes(w.model)
-	if h.run(h.addTemplate("z-image"), 1, false); before != "attic" || h.replicaNodes(w.model) != "" {
-		t.Errorf("replicas on %q before the eviction, and on %q after it", before, h.replicaNodes(w.model))
-	}
-}
-
 func TestPairIsOutdatedOnlyAfterTheCopyToAnAbsentPC(t *testing.T) {
 	t.Parallel()
 	h := newHousehold(t, "den", "attic")

@@ -151,7 +151,7 @@ func TestRAMHoldsTheModelOnce(t *testing.T) {
 func TestOptionalRAMCopyLeavesRAMToTheOtherGPU(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
-	c.cacheNode("den", 32e9, holdsOne, 12e9).EvictsPartly = true
+	c.cacheNode("den", 32e9, holdsOne, 12e9)
 	for _, name := range []string{"first", "other", "first"} {
 		c.claimOn(name, "cuda:0")
 		c.settle(t)

@@ -119,7 +119,7 @@ func (w *reconciler) findFasterPlan(spec *Spec, now *Plan) *Better {
 		if b.Leaves != "" {
 			p.Cause = b.Leaves
 		}
-		b.Plan, b.Beside = p, beside && w.canLoadBeside(&p)
+		b.Plan, b.Beside = p, beside
 		return b
 	}
 	return nil
@@ -154,11 +154,6 @@ func (p *Plan) usesRemoteRAM() bool {
 	return slices.ContainsFunc(p.assignments(), func(s Stage) bool {
 		return slices.ContainsFunc(s.Tiers, func(t Tier) bool { return t.Kind == placement.TierRemote })
 	})
-}
-
-// canLoadBeside reports whether all nodes of a plan can load it beside another plan.
-func (w *reconciler) canLoadBeside(p *Plan) bool {
-	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool { return !w.node[s.Node].Beside })
 }
 
 // leaveReason returns why running plans should leave a working node, or "" if they may stay.

@@ -9,35 +9,31 @@ import "testing"
 func TestFaster(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
-	c.node("a", 26e9).Beside = true
-	c.deploy(Spec{Name: "flux", Model: "id-flux-bf16", Workload: Workload{Dims: map[string]int64{"width": 512, "height": 512, "text_tokens": 512, "batch": 1}}})
+	c.node("a", 26e9)
+	c.deploy(Spec{Name: "flux", Model: "id-flux-bf16", Split: "layers", Workload: Workload{Dims: map[string]int64{"width": 512, "height": 512, "text_tokens": 512, "batch": 1}}})
 	c.step(t)
-	join := func(memory uint64, faster float64) *Node {
+	join := func(memory uint64, faster float64) {
 		n := c.node("b", memory)
-		n.Beside = true
 		for i := range n.Devices[0].Rates {
 			n.Devices[0].Rates[i].Linear *= faster
 			n.Devices[0].Rates[i].Attention *= faster
 		}
-		return n
 	}
 	for _, tc := range []struct {
 		name   string
 		memory uint64
 		faster float64
-		old    bool // b's agent cannot load a plan beside another
 		want   bool
 		beside bool
 	}{
 		{name: "nobody else"},
 		{name: "hardly faster", memory: 26e9, faster: 1.1},
 		{name: "faster", memory: 26e9, faster: 4, want: true, beside: true},
-		{name: "an older agent", memory: 26e9, faster: 4, old: true, want: true},
 		{name: "it takes both nodes, and a has no room for two plans", memory: 13e9, faster: 40, want: true},
 	} {
 		c.drop("b")
 		if tc.memory > 0 {
-			join(tc.memory, tc.faster).Beside = !tc.old
+			join(tc.memory, tc.faster)
 		}
 		if got := c.step(t); len(got) > 0 {
 			t.Fatalf("%s: something moved: %s", tc.name, show(got))
@@ -59,7 +55,7 @@ func TestFaster(t *testing.T) {
 		}
 	}
 	// A node that failed to load a next plan is excluded from further ones until it restarts.
-	c.node("c", 26e9).Beside = true
+	c.node("c", 26e9)
 	speed(c.find("c"), 3)
 	c.drop("b")
 	join(26e9, 4)

@@ -204,9 +204,6 @@ func (w *reconciler) fillPlan(out *Plan, in *inputs, best *placement.Plan, isSto
 		if w.isDonor(out, string(u.Node)) {
 			continue
 		}
-		if n := w.node[string(u.Node)]; u.Reason.Kind == placement.ReasonSplit && n != nil && !n.Islands {
-			u.Reason.Detail += "; its agent is too old for tensor parallelism across nodes, update it"
-		}
 		out.Unused = append(out.Unused, Unused{Node: u.Name, ID: string(u.Node), Reason: u.Reason.String()})
 	}
 	w.correctLossOfOnlyCopy(in, best.IfLost)
@@ -221,9 +218,6 @@ func (w *reconciler) fillPlan(out *Plan, in *inputs, best *placement.Plan, isSto
 	notInvariant := w.notInvariantNote(in)
 	out.Notes = slices.Concat(w.planNotes(out), w.kernelNotes(in), notInvariant, in.spec.recordedNotes(), in.part.notes())
 	if why := w.noGroupReason(out, in); why != "" && len(notInvariant) == 0 {
-		out.Notes = append(out.Notes, why)
-	}
-	if why := w.singlePipelineNote(in.spec.Objective); why != "" {
 		out.Notes = append(out.Notes, why)
 	}
 	if note := best.UnusedStateNote(); note != "" {
@@ -265,7 +259,6 @@ func (w *reconciler) planNotes(p *Plan) (notes []string) {
 	if m := w.model[p.Model]; p.Recorded == nil && m.Note != "" {
 		notes = append(notes, m.Note)
 	}
-	notes = append(notes, w.noAlternationNotes(p)...)
 	notes = append(notes, w.downloadNote(p)...)
 	simulated := 0
 	for i := range p.Stages {

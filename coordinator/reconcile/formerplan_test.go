@@ -19,7 +19,6 @@ func gpuPCs(memory uint64, names ...string) *cluster {
 		n := c.node(name, 64e9)
 		n.gpu("cuda:0", memory-uint64(i)*5e8)
 		n.Devices[1].HostToDevice = 1e8
-		n.Turns, n.Beside = true, true
 	}
 	return c
 }
@@ -36,8 +35,8 @@ var planKinds = map[string]struct {
 	"tokens": {
 		func() *cluster {
 			c := newCluster()
-			c.node("a", 32e9).Members = true
-			c.node("b", 32e9).Members = true
+			c.node("a", 32e9)
+			c.node("b", 32e9)
 			c.deploy(fluxSpec(Spec{}))
 			return c
 		},
@@ -211,8 +210,8 @@ func TestReturnObstacles(t *testing.T) {
 			c.find("b").Devices = c.find("b").Devices[:1]
 			c.find("b").Devices[0].Allocatable = 1e6
 		},
-		"node b has no file":         func(c *cluster) { c.snapshot.Holders = c.snapshot.Holders[:len(c.snapshot.Models)] },
-		"nodes a and b do not reach": func(c *cluster) { c.snapshot.Blames = []Blame{{Node: "n-a", Incarnation: "a1", Peer: "n-b"}} },
+		"node b cannot be used (no-file": func(c *cluster) { c.snapshot.Holders = c.snapshot.Holders[:len(c.snapshot.Models)] },
+		"nodes a and b do not reach":     func(c *cluster) { c.snapshot.Blames = []Blame{{Node: "n-a", Incarnation: "a1", Peer: "n-b"}} },
 	} {
 		c, start := degraded(t, Spec{})
 		start()

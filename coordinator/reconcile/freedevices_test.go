@@ -22,11 +22,11 @@ func (c *cluster) unloadFrom(t *testing.T, pc string) {
 }
 
 // newSplitCluster has the entry d in two stages, on the PCs a and b.
-func newSplitCluster(t *testing.T, ram, gpu uint64, evictsPartly bool) *cluster {
+func newSplitCluster(t *testing.T, ram, gpu uint64) *cluster {
 	t.Helper()
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
-		c.cacheNode(name, ram, gpu).EvictsPartly = evictsPartly
+		c.cacheNode(name, ram, gpu)
 	}
 	c.claim("d")
 	if ram > gpu {
@@ -39,7 +39,7 @@ func newSplitCluster(t *testing.T, ram, gpu uint64, evictsPartly bool) *cluster 
 
 func TestUnloadingOnePCKeepsTheOtherStage(t *testing.T) {
 	t.Parallel()
-	c := newSplitCluster(t, 64e9, 16e9, true)
+	c := newSplitCluster(t, 64e9, 16e9)
 	epoch := c.plan("d").Epoch
 	c.unloadFrom(t, "a")
 	kept := c.plan("d").evictedToRAM()
@@ -62,21 +62,16 @@ func TestUnloadingOnePCKeepsTheOtherStage(t *testing.T) {
 
 func TestStageThatCannotBeEmptiedIsUnloaded(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]*cluster{
-		"an older agent":   newSplitCluster(t, 64e9, 16e9, false),
-		"offloaded blocks": newSplitCluster(t, 7e9, 8e9, true),
-	} {
-		if c.unloadFrom(t, "a"); c.locations() != "d=unloaded" {
-			t.Errorf("%s: %s", name, c.locations())
-		}
+	c := newSplitCluster(t, 7e9, 8e9) // with offloaded blocks
+	if c.unloadFrom(t, "a"); c.locations() != "d=unloaded" {
+		t.Error(c.locations())
 	}
 }
 
 func TestStagesOfOnePCAreUnloadedTogether(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
-	a := c.cacheNode("a", 64e9, 16e9, 16e9)
-	a.EvictsPartly = true
+	c.cacheNode("a", 64e9, 16e9, 16e9)
 	c.claim("d")
 	c.snapshot.Specs[0].Fit = "strict"
 	if c.settle(t); len(c.plan("d").Stages) != 2 {
@@ -91,8 +86,6 @@ func TestUnloadingOnePCKeepsTheOtherReplica(t *testing.T) {
 	t.Parallel()
 	for pc, want := range map[string]string{"a": "d=ram, replicas: b", "b": "d=gpu, replicas: "} {
 		c := newReplicaCluster(t, "b")
-		c.find("a").EvictsPartly = true
-		c.find("b").KeepsReplicas = true
 		c.setDemand("d", Demand{Ready: 4, Expected: 1000})
 		if c.settle(t); c.replicaNodes("d") != "b" {
 			t.Fatal("b has no replica")

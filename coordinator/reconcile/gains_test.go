@@ -141,8 +141,6 @@ func (h *household) addLoader(file string, published *planner.Published) Spec {
 // addAgent registers a current agent that has measured the rates of a cluster file's machine.
 func (h *household) addAgent(machine placement.Node) {
 	n := h.cacheNode(machine.Name, uint64(machine.RAM))
-	n.Replicas, n.EvictsPartly, n.KeepsReplicas, n.KeepsGroupWeights = true, true, true, true
-	n.Members, n.Ranks, n.Sharing = true, true, sharingShards
 	n.Link = &Link{BytesPerSecond: machine.Link.BytesPerSecond, Latency: machine.Link.Latency}
 	n.Load, n.Disk, n.HostBus = machine.Load, machine.Disk, machine.HostBus
 	for _, described := range machine.Devices {

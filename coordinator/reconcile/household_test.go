@@ -60,13 +60,13 @@ type pendingCopy struct {
 // newHousehold returns PCs with an RTX 3060 and 32 GB of RAM. Only den has files.
 func newHousehold(t *testing.T, pcs ...string) *household {
 	h := &household{
-		cluster: &cluster{snapshot: Snapshot{Protocol: Versions{1, 2}, Pipelines: true, Replicas: true}}, t: t,
+		cluster: &cluster{}, t: t,
 		specs: map[string][]Spec{}, claims: map[string]int{}, seats: map[[2]string]seatState{},
 		gpuFree: map[string]float64{}, loaded: map[string]float64{}, reads: map[string]int{},
 	}
 	for _, name := range pcs {
 		n := h.cacheNode(name, 28e9, 11.9e9)
-		n.Replicas, n.EvictsPartly, n.Copies, n.BackgroundCopies, n.KeepsReplicas = true, true, true, true, true
+		n.BackgroundCopies = true
 		n.Link.BytesPerSecond, n.Load, n.Disk = householdLink, householdDisk, householdDisk
 		d := &n.Devices[0]
 		d.HostToDevice, d.RecordingVersion, d.Peer, d.Rates = householdBus, 1, 0, nil

@@ -34,11 +34,3 @@ func int8FractionOf(p *graph.Program, stored map[string]tensor.DType, as weightF
 	}
 	return codes / max(all, 1)
 }
-
-// opSet returns the version of the operation set that a node needs for the deployment.
-func (in *inputs) opSet() uint32 {
-	if in.spec.Compute == ComputeInt8 {
-		return max(in.model.Graph.OpSet, graph.Int8OpSet)
-	}
-	return in.model.Graph.OpSet
-}

@@ -4,14 +4,12 @@
 package reconcile
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/tensor"
-	"github.com/distorch/distorch/placement"
 )
 
 // int8Model returns the large model with the matrices of its blocks in int8.
@@ -30,8 +28,8 @@ func int8Model() Model {
 	return m
 }
 
-// With ComputeInt8, int8 layers take half the memory, run at the measured int8 rate, have their own numerics
-// class, and need nodes that support them.
+// With ComputeInt8, int8 layers take half the memory, run at the measured int8 rate, and have their own
+// numerics class.
 func TestComputeInt8(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -55,18 +53,6 @@ func TestComputeInt8(t *testing.T) {
 	}
 	if part := n.Forecast.Compute / w.Forecast.Compute; part < 0.5 || part > 0.65 {
 		t.Errorf("int8 takes %.2f of the time at twice the rate", part)
-	}
-
-	old := c.node("old", 64e9)
-	old.OpSet = graph.Int8OpSet - 1
-	p := Propose(c.snapshot, spec)
-	if p.Err != nil || len(p.Plan.Stages) != 1 || p.Plan.Stages[0].Name != "a" ||
-		!slices.ContainsFunc(p.Plan.Unused, func(u Unused) bool { return u.Node == "old" && strings.Contains(u.Reason, "newer distorch") }) {
-		t.Errorf("%v: stages %+v, unused %+v", p.Err, p.Plan.Stages, p.Plan.Unused)
-	}
-	c.drop("a")
-	if p := Propose(c.snapshot, spec); p.Err == nil || !placement.Infeasible(p.Err) {
-		t.Errorf("on a node of the last release alone: %v", p.Err)
 	}
 
 	spec.Model = "id-flux-bf16"

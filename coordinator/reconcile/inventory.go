@@ -41,7 +41,7 @@ const maxUncertainty = 0.9
 // node that no plan can use has no devices, and a reason in Rejected.
 func (n *Node) Inventory() placement.Node {
 	out := n.basePlacement()
-	out.HasModel, out.Member, out.Wide = true, n.canBeMember("bf16"), !n.KV8 // an engine supports members in all dtypes or in none
+	out.HasModel, out.Member = true, n.canBeMember("bf16") // an engine supports members in all dtypes or in none
 	if len(n.Devices) == 0 {
 		out.Rejected = placement.Reason{Kind: placement.ReasonNoDevice, Detail: "it has no device"}
 		return out

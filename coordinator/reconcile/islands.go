@@ -25,7 +25,7 @@ const unlabelledIsland = "of all other nodes"
 func (w *reconciler) islandGroups(in *inputs, nodes []placement.Node) []placement.Group {
 	spec := in.spec
 	asked := spec.split() == placement.SplitTensor
-	if !w.allowsIslands || in.layersOnly || !asked && spec.split() != placement.SplitAuto || spec.isManual() || len(spec.Pins) > 0 || spec.Pair != "" {
+	if in.layersOnly || !asked && spec.split() != placement.SplitAuto || spec.isManual() || len(spec.Pins) > 0 || spec.Pair != "" {
 		return nil
 	}
 	var able []*Node
@@ -43,7 +43,7 @@ func Islands(nodes []*Node, excludes []string, asked bool) (out []placement.Grou
 	members := map[string][]*Node{}
 	for _, n := range nodes {
 		switch {
-		case !n.Islands || slices.Contains(excludes, n.Name) || slices.Contains(excludes, n.ID):
+		case slices.Contains(excludes, n.Name) || slices.Contains(excludes, n.ID):
 		case n.Island != "":
 			members[n.Island] = append(members[n.Island], n)
 		case asked:
@@ -83,16 +83,11 @@ const islandRequirements = "to share them, nodes must be able to run the model, 
 // noIslandReason returns why nodes cannot form a tensor-parallel group, in addition to the reasons that
 // placement reports. It returns "" for a single node.
 func (w *reconciler) noIslandReason(in *inputs) string {
-	old := slices.IndexFunc(w.nodes, func(n Node) bool { return !n.Islands })
 	switch {
 	case len(w.nodes) < 2:
 		return ""
-	case !w.allowsIslands:
-		return "a coordinator of the cluster is too old for tensor parallelism across nodes; update it"
 	case in.spec.Pair != "" || len(in.spec.Pins) > 0:
 		return "tensor parallelism across nodes is not available for a pair of models or with pins"
-	case old >= 0:
-		return "the agent of " + w.nodes[old].Name + " is too old for tensor parallelism across nodes; update it"
 	case in.spec.numerics() == placement.NumericsOne:
 		return islandRequirements + "; with numerics one only on native engines"
 	}

@@ -14,10 +14,9 @@ import (
 // archipelago returns a cluster with a CPU node of each name, with the given memory and link rate.
 func archipelago(memory uint64, rate float64, label string, names ...string) *cluster {
 	c := newCluster()
-	c.snapshot.Islands = true
 	for _, name := range names {
 		n := c.node(name, memory)
-		n.Ranks, n.Islands, n.Island, n.Link.BytesPerSecond = true, true, label, rate
+		n.Island, n.Link.BytesPerSecond = label, rate
 	}
 	return c
 }
@@ -42,6 +41,11 @@ func TestWhichNodesShareWeights(t *testing.T) {
 			c.snapshot.Nodes[i].gpu("cuda:0", 20e9)
 		}
 	}
+	tooSmallAlone := func(c *cluster) { // otherwise they share tokens
+		for i := range c.snapshot.Nodes {
+			c.snapshot.Nodes[i].Devices[0].Allocatable = 16e9
+		}
+	}
 	for name, c := range map[string]struct {
 		label  string
 		spec   Spec
@@ -49,15 +53,13 @@ func TestWhichNodesShareWeights(t *testing.T) {
 		want   string
 		says   string
 	}{
-		"an island":            {"x", Spec{}, nil, "a+b", "equals one device (native/1)"},
+		"an island":            {"x", Spec{}, tooSmallAlone, "a+b", "equals one device (native/1)"},
 		"no label":             {"", Spec{}, nil, "", ""},
 		"no label, asked for":  {"", Spec{Split: "tensor"}, nil, "a+b", "equals one device (native/1)"},
 		"parts of sums":        {"", Spec{Split: "sums"}, nil, "a+b", "stable for this plan (native/1/bf16/tp2)"},
 		"cut by layers":        {"x", Spec{Split: "layers"}, nil, "", ""},
 		"two islands":          {"x", Spec{Split: "tensor"}, func(c *cluster) { c.find("b").Island = "y" }, "", "the same label island or none"},
 		"measured to be slow":  {"x", Spec{}, func(c *cluster) { c.find("a").Peers = []PeerLink{{Node: "n-b", BytesPerSecond: 1e7}} }, "", ""},
-		"an older agent":       {"x", Spec{Split: "tensor"}, func(c *cluster) { c.find("b").Islands = false }, "", "the agent of b is too old for tensor parallelism across nodes; update it"},
-		"an older coordinator": {"x", Spec{Split: "tensor"}, func(c *cluster) { c.snapshot.Islands = false }, "", "a coordinator of the cluster is too old for tensor parallelism across nodes"},
 		"one is excluded":      {"x", Spec{Split: "tensor", Excludes: []string{"b"}}, nil, "", "no devices share weights"},
 		"PyTorch":              {"x", Spec{}, cards, "", ""},
 		"PyTorch, asked for":   {"", Spec{Split: "tensor"}, cards, "a+b", "stable for this plan (torch/2/x/bf16/tp2)"},
@@ -77,7 +79,7 @@ func TestWhichNodesShareWeights(t *testing.T) {
 		if got := sharers(&p.Plan); got != c.want || !strings.Contains(p.Plan.Numerics+strings.Join(p.Plan.Notes, "\n"), c.says) {
 			t.Errorf("%s: shared by %q, %s, %q", name, got, p.Plan.Numerics, p.Plan.Notes)
 		}
-		if strings.Contains(p.Explanation, "none can hold") {
+		if name != "an island" && strings.Contains(p.Explanation, "none can hold") {
 			t.Errorf("%s: %s", name, p.Explanation)
 		}
 		if err := p.Explain(); err != nil {
@@ -92,9 +94,6 @@ func TestIslandThatSharesTokens(t *testing.T) {
 	var steps []float64
 	for _, label := range []string{"", "x"} {
 		cl := archipelago(64e9, 1e8, label, "a", "b")
-		for i := range cl.snapshot.Nodes {
-			cl.snapshot.Nodes[i].Members, cl.snapshot.Nodes[i].Sharing = true, sharingHeads
-		}
 		p := Propose(cl.snapshot, fluxSpec(Spec{}))
 		if p.Err != nil || p.Plan.Stages[0].Split != string(placement.SplitTokens) {
 			t.Fatalf("label %q: %v, %+v", label, p.Err, p.Plan.Stages)
@@ -179,12 +178,12 @@ func TestLostRankOfIsland(t *testing.T) {
 func TestNodeOutsideOfIsland(t *testing.T) {
 	t.Parallel()
 	cl := archipelago(64e9, 25e9, "", "a", "b", "c")
-	cl.find("c").Islands = false
+	cl.find("c").Island = "alone"
 	p := Propose(cl.snapshot, fluxSpec(Spec{Split: "tensor"}))
 	if p.Err != nil || len(p.Plan.Unused) != 1 {
 		t.Fatalf("%v, %+v", p.Err, p.Plan.Unused)
 	}
-	if got, want := p.Plan.Unused[0].Reason, "split: it has nobody to share weights with; its agent is too old for tensor parallelism across nodes, update it"; got != want {
+	if got, want := p.Plan.Unused[0].Reason, "split: it has nobody to share weights with"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 }

@@ -44,7 +44,7 @@ func TestLoRAsKeepStages(t *testing.T) {
 	} {
 		c := newCluster()
 		c.node("slow", 1<<30)
-		c.deploy(Spec{Name: "d", Model: "id-tiny", DType: "f32", Workload: Workload{Dims: map[string]int64{"width": 512, "height": 512, "text_tokens": 64, "batch": 1}}})
+		c.deploy(Spec{Name: "d", Model: "id-tiny", DType: "f32", Split: "layers", Workload: Workload{Dims: map[string]int64{"width": 512, "height": 512, "text_tokens": 64, "batch": 1}}})
 		c.step(t)
 		speed(c.node("fast", 1<<30), 1.5)
 		if effects := c.step(t); len(effects) > 0 {

@@ -21,7 +21,6 @@ const (
 // slower, broken, pending, or untried as on an agent of the last release.
 func (c *cluster) kernelNode(name, outcome string) *Device {
 	n := c.cacheNode(name, 64e9, holdsOne)
-	n.Members, n.Sharing = true, sharingForOthers
 	d := &n.Devices[0]
 	d.Members = d.Classes
 	trial := kernels.Trial{Kernel: kernels.Kernel{Role: kernels.Attention, Name: "int8"}, DType: "bf16", Library: "lib-1", Speedup: 1.01, Rate: 1.01e11}
@@ -276,7 +275,6 @@ func TestNumericsTokensAllowsOnlyTokens(t *testing.T) {
 		n, spec := c.node("a", 96e9), fluxSpec(Spec{Numerics: string(numerics)})
 		n.gpu("cuda:0", 40e9)
 		n.gpu("cuda:1", 40e9)
-		n.Members, n.Ranks, n.Sharing = true, true, sharingByTurns
 		for i := range n.Devices {
 			if d := &n.Devices[i]; d.isDiscrete() {
 				d.Classes = []string{"torch/2/cuda/bf16"}

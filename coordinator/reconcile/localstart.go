@@ -120,9 +120,9 @@ func (w *reconciler) hasCopySource(f file) bool {
 // futureHolders returns the records that nodes get by copying the files of a deployment.
 func (w *reconciler) futureHolders(spec *Spec) (holders []Holder) {
 	for _, f := range w.filesOf(spec) {
-		hasSource := slices.ContainsFunc(w.nodes, func(n Node) bool { return n.Copies && w.holderOf(f.id, n.ID) != nil })
+		hasSource := slices.ContainsFunc(w.nodes, func(n Node) bool { return w.holderOf(f.id, n.ID) != nil })
 		for i := range w.nodes {
-			if n := &w.nodes[i]; hasSource && n.Copies && w.holderOf(f.id, n.ID) == nil && w.downloadQuarantine(f.id, n) == nil {
+			if n := &w.nodes[i]; hasSource && w.holderOf(f.id, n.ID) == nil && w.downloadQuarantine(f.id, n) == nil {
 				holders = append(holders, Holder{Model: f.id, Node: n.ID})
 			}
 		}

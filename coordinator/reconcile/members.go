@@ -11,7 +11,6 @@ import (
 
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/planner/statecost"
-	"github.com/distorch/distorch/model/arch/ltx2"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -121,7 +120,7 @@ func (s *Spec) split() placement.Split {
 
 // canBeMember reports whether a node's devices may be members of a sequence-parallel stage.
 func (n *Node) canBeMember(dtype string) bool {
-	return n.Members && !slices.ContainsFunc(n.Devices, func(d Device) bool {
+	return !slices.ContainsFunc(n.Devices, func(d Device) bool {
 		class := d.class(dtype)
 		return class != "" && !strings.HasPrefix(class, nativeClassPrefix) && !slices.Contains(d.Members, class)
 	})
@@ -162,35 +161,6 @@ func (w *reconciler) sharedClass(in *inputs, members []Member) string {
 // nativeClassPrefix begins the numerics classes of the native engine, whose results do not depend on how the
 // rows are partitioned.
 const nativeClassPrefix = "native/"
-
-// The levels of Node.Sharing. Each adds abilities of a sequence-parallel member.
-const (
-	sharingHeads     = 1 // Ulysses-style all-to-all, and omitting the weights of some streams
-	sharingAnyEngine = 2 // the same on devices without the native engine
-	sharingRemoteRAM = 3 // offloading to other nodes' RAM, and being a donor for members
-	sharingForOthers = 4 // computing the keys and values that only an omitted stream reads
-	sharingByTurns   = 5 // releasing the device to the other model of a pair
-	sharingShards    = 6 // holding only its own share of the tokens
-)
-
-// hasBasicMembers reports whether some agent supports only basic sequence parallelism. All members must then
-// hold all weights, and exchange only K and V.
-func (w *reconciler) hasBasicMembers(dtype string) bool {
-	return slices.ContainsFunc(w.nodes, func(n Node) bool {
-		return n.Members && (n.Sharing < sharingHeads || n.Sharing < sharingAnyEngine && slices.ContainsFunc(n.Devices, func(d Device) bool {
-			return d.class(dtype) != "" && !strings.HasPrefix(d.class(dtype), nativeClassPrefix)
-		}))
-	})
-}
-
-// mustHoldAllStreams reports whether every member needs the weights of all token streams. LTX-2's audio
-// stream has its own keys and values of the video. An agent below sharingForOthers skips them if it has no
-// audio tokens, and the output is then wrong.
-func (w *reconciler) mustHoldAllStreams(m *Model) bool {
-	return m.Arch == (ltx2.Family{}).Name() && slices.ContainsFunc(w.nodes, func(n Node) bool {
-		return n.Members && n.Sharing < sharingForOthers
-	})
-}
 
 // isHeadSplitInexact reports whether dividing attention by heads changes the model's output on some device.
 // Members must then exchange K and V instead. It is false for a deployment that accepts such a change.

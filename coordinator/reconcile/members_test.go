@@ -13,25 +13,21 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// Two GPUs of a node use sequence parallelism, or compute one forward each. If the agent supports neither,
-// only one GPU computes.
+// Two GPUs of a node use sequence parallelism, or compute one forward each.
 func TestCardsOfANode(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct {
 		name                     string
-		sharing                  uint32
 		objective                placement.ObjectiveKind
 		stages, members, devices int
 	}{
-		{"tokens", sharingHeads, placement.ObjectiveLatency, 1, 2, 2},
-		{"a forward each", sharingHeads, placement.ObjectivePair, 2, 0, 2},
-		{"an older agent", 0, placement.ObjectiveLatency, 1, 0, 1},
+		{"tokens", placement.ObjectiveLatency, 1, 2, 2},
+		{"a forward each", placement.ObjectivePair, 2, 0, 2},
 	} {
 		c := newCluster()
 		n := c.node("a", 60e9)
 		n.gpu("cuda:0", 40e9)
 		n.gpu("cuda:1", 40e9)
-		n.Members, n.Sharing = true, x.sharing
 		for i := range n.Devices {
 			n.Devices[i].Classes = []string{"native/1/bf16"}
 		}
@@ -60,24 +56,21 @@ func TestUnlikeRows(t *testing.T) {
 	for _, x := range []struct {
 		numerics string
 		unlike   Unlike
-		sharing  uint32
 		members  int
 		lean     bool // the second lacks the text's weights
 		note     string
 	}{
-		{"", Unlike{Reason: "linear a differs"}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: linear a differs (and 2 more devices); with numerics tokens it does, but the output then differs from that of one device"},
-		{"one", Unlike{Reason: "it is full", Untried: true}, sharingAnyEngine, 0, false, "a/cpu shares no tokens of this model with others: it is full (and 2 more devices); it is tried again when a deployment there has ended"},
-		{"any", Unlike{}, sharingAnyEngine, 2, true, ""},
-		{"", Unlike{Exchange: "heads"}, sharingAnyEngine, 2, true, ""},
-		{"", Unlike{Model: "another"}, sharingAnyEngine, 2, true, ""},
-		{"", Unlike{Model: "another"}, sharingHeads, 2, false, ""},
+		{"", Unlike{Reason: "linear a differs"}, 0, false, "a/cpu shares no tokens of this model with others: linear a differs (and 2 more devices); with numerics tokens it does, but the output then differs from that of one device"},
+		{"one", Unlike{Reason: "it is full", Untried: true}, 0, false, "a/cpu shares no tokens of this model with others: it is full (and 2 more devices); it is tried again when a deployment there has ended"},
+		{"any", Unlike{}, 2, true, ""},
+		{"", Unlike{Exchange: "heads"}, 2, true, ""},
+		{"", Unlike{Model: "another"}, 2, true, ""},
 	} {
 		numerics, members := x.numerics, x.members
 		c := newCluster()
 		n := c.node("a", 60e9)
 		n.gpu("cuda:0", 40e9)
 		n.gpu("cuda:1", 40e9)
-		n.Members, n.Sharing = true, x.sharing
 		for i := range n.Devices {
 			d := &n.Devices[i]
 			d.Classes = []string{"torch/2/x/bf16"}
@@ -97,24 +90,21 @@ func TestUnlikeRows(t *testing.T) {
 	}
 }
 
-// Nodes exchange K and V in 8 bits if they support it and the deployment asks for it. Otherwise the plan
+// Nodes exchange K and V in 8 bits if the deployment asks for it. Otherwise the plan
 // gives the reason.
 func TestNarrowKV(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct {
 		name, kv, split string
-		old             bool
 		class, note     string
 	}{
-		{"not asked for", "", "tokens", false, "native/1/bf16", ""},
-		{"tokens", "int8", "tokens", false, "native/1/bf16+kv8", ""},
-		{"layers", "int8", "layers", false, "native/1/bf16", "no nodes share tokens"},
-		{"an older agent", "int8", "tokens", true, "native/1/bf16", "an agent of an older build"},
+		{"not asked for", "", "tokens", "native/1/bf16", ""},
+		{"tokens", "int8", "tokens", "native/1/bf16+kv8", ""},
+		{"layers", "int8", "layers", "native/1/bf16", "no nodes share tokens"},
 	} {
 		c := newCluster()
 		for _, name := range []string{"a", "b"} {
-			n := c.node(name, 60e9)
-			n.Members, n.Sharing, n.KV8 = true, sharingHeads, !x.old || name == "a"
+			c.node(name, 60e9)
 		}
 		p := Propose(c.snapshot, fluxSpec(Spec{KV: x.kv, Split: x.split}))
 		if p.Err != nil {
@@ -137,24 +127,21 @@ func TestNarrowKV(t *testing.T) {
 	}
 }
 
-// A plan's explanation suggests 8-bit K and V if all agents support it.
+// A plan's explanation suggests 8-bit K and V on a slow link.
 func TestNarrowIsOffered(t *testing.T) {
 	t.Parallel()
-	for _, known := range []bool{true, false} {
-		c := newCluster()
-		for _, name := range []string{"a", "b"} {
-			n := c.node(name, 60e9)
-			n.Members, n.Sharing, n.KV8 = true, sharingHeads, known || name == "a"
-			n.Link.BytesPerSecond = 5e6
-		}
-		p := Propose(c.snapshot, fluxSpec(Spec{Split: "tokens"}))
-		if err := p.Explain(); err != nil {
-			t.Fatal(err)
-		}
-		offered := slices.ContainsFunc(p.Report.Sensitivity, func(g report.Gain) bool { return strings.Contains(g.Change, "--kv int8") })
-		if offered != known {
-			t.Errorf("known by all: %v, offered: %v: %v", known, offered, p.Report.Sensitivity)
-		}
+	c := newCluster()
+	for _, name := range []string{"a", "b"} {
+		n := c.node(name, 60e9)
+		n.Link.BytesPerSecond = 5e6
+	}
+	p := Propose(c.snapshot, fluxSpec(Spec{Split: "tokens"}))
+	if err := p.Explain(); err != nil {
+		t.Fatal(err)
+	}
+	offered := slices.ContainsFunc(p.Report.Sensitivity, func(g report.Gain) bool { return strings.Contains(g.Change, "--kv int8") })
+	if !offered {
+		t.Errorf("not offered: %v", p.Report.Sensitivity)
 	}
 }
 
@@ -174,17 +161,14 @@ func TestNobodySharesTokens(t *testing.T) {
 				d.Members, d.Unlike = d.Classes, []Unlike{{Model: "id-flux-bf16", Class: d.Classes[0]}}
 			}
 		}, Spec{}, "; with numerics tokens it does, but the output then differs from that of one device"},
-		"an older agent":       {func(_ *cluster, _, b *Node) { b.Members, b.Sharing = false, 0 }, Spec{}, "no devices share tokens, so the model is split by layers: of the agents only that of a knows how to share tokens; update the others"},
-		"an older coordinator": {func(c *cluster, _, _ *Node) { c.snapshot.Pipelines = false }, Spec{}, "by layers: a coordinator of the cluster is too old to support it; update it"},
-		"one node":             {func(c *cluster, _, _ *Node) { c.drop("b") }, Spec{}, "sharing tokens takes two nodes that can run the model"},
+		"one node": {func(c *cluster, _, _ *Node) { c.drop("b") }, Spec{}, "sharing tokens takes two nodes that can run the model"},
 		"no room": {func(_ *cluster, a, b *Node) {
 			a.Devices[0].Allocatable, b.Devices[0].Allocatable = 20e9, 20e9
 		}, Spec{Fit: "strict"}, "and there is no room for that; let weights be streamed (fit fallback)"},
 	} {
 		c := newCluster()
 		for _, node := range []string{"a", "b"} {
-			n := c.node(node, 60e9)
-			n.Members, n.Sharing = true, sharingHeads
+			c.node(node, 60e9)
 		}
 		x.change(c, c.find("a"), c.find("b"))
 		x.spec.Split = "tokens"
@@ -204,8 +188,7 @@ func TestMemberWithoutRoom(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	for _, node := range []string{"a", "b"} {
-		n := c.node(node, 60e9)
-		n.Members, n.Sharing = true, sharingHeads
+		c.node(node, 60e9)
 	}
 	spec := fluxSpec(Spec{Split: "tokens"})
 	c.deploy(spec)
@@ -236,7 +219,7 @@ func TestMembersReadTheFileOnce(t *testing.T) {
 		c := newCluster()
 		for i, name := range []string{"a", "b"} {
 			n := c.node(name, 60e9)
-			n.Members, n.Sharing, n.Load = true, sharingHeads, []float64{7e9, slow}[i]
+			n.Load = []float64{7e9, slow}[i]
 		}
 		spec := fluxSpec(Spec{})
 		spec.Name, spec.Split = "d", string(placement.SplitTokens)
@@ -256,35 +239,11 @@ func TestMembersReadTheFileOnce(t *testing.T) {
 	}
 }
 
-// Agents of earlier releases compute LTX-2 incorrectly if they omit a stream of tokens.
-func TestOldMembersHoldAllStreamsOfLTX2(t *testing.T) {
-	t.Parallel()
-	for _, x := range []struct {
-		arch    string
-		sharing uint32
-		omits   bool
-	}{{"ltx2", sharingRemoteRAM, false}, {"ltx2", sharingForOthers, true}, {"flux", sharingRemoteRAM, true}} {
-		c := newCluster()
-		c.snapshot.Models[0].Arch = x.arch
-		for name, level := range map[string]uint32{"a": sharingForOthers, "b": x.sharing} {
-			n := c.node(name, 60e9)
-			n.Members, n.Sharing = true, level
-		}
-		p := Propose(c.snapshot, fluxSpec(Spec{Split: "tokens"}))
-		if p.Err != nil {
-			t.Fatal(p.Err)
-		}
-		if members := p.Plan.Stages[0].Members; len(members) != 2 || (len(members[1].Without) > 0) != x.omits {
-			t.Errorf("%+v: members %+v", x, members)
-		}
-	}
-}
-
 func TestPlanFollowsAMembersNewAddress(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
-		c.node(name, 60e9).Members = true
+		c.node(name, 60e9)
 	}
 	spec := fluxSpec(Spec{Split: "tokens"})
 	spec.Name = "d"
@@ -301,7 +260,7 @@ func TestLostMemberDoesNotHideANewAddress(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	for _, name := range []string{"a", "b", "c"} {
-		c.node(name, 60e9).Members = true
+		c.node(name, 60e9)
 	}
 	spec := fluxSpec(Spec{Split: "tokens"})
 	spec.Name = "d"

@@ -5,7 +5,6 @@ package reconcile
 
 import (
 	"cmp"
-	"fmt"
 	"math"
 	"slices"
 	"strings"
@@ -261,12 +260,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 	out := n.basePlacement()
 	out.HasClient = in.spec.ComfyUI.isLocal(n)
 	rate, copied, has := w.readSource(in, n)
-	out.HasModel, out.Member = has, w.allowsPipelines && n.canBeMember(in.dtype) // coordinators without support for pipelines do not support members either
-	out.Member = out.Member && (n.Sharing >= sharingByTurns || !in.needsSwappingMembers())
-	out.Cards, out.Wide = w.allowsPipelines && n.Sharing >= sharingHeads, in.spec.KV != "" && !n.KV8
-	out.NoLoans = n.Sharing < sharingRemoteRAM && (out.Member || n.Donate > 0)
-	out.NoShards = n.Sharing < sharingShards && out.Member && in.table.packed.Shards != placement.ShardCost{}
-	out.Ranks = w.rankSupport(n)
+	out.HasModel, out.Member, out.Cards, out.Ranks = has, n.canBeMember(in.dtype), true, placement.RanksAny
 	if copied {
 		out.Load = rate
 	}
@@ -313,19 +307,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 
 // rejectionReason returns why no plan of a deployment can use a node, or the zero reason.
 func (w *reconciler) rejectionReason(n *Node, as placement.Node, in *inputs) placement.Reason {
-	dtype, opSet := in.dtype, in.opSet()
-	if n.Protocol.Max < w.protocol.Min || n.Protocol.Min > w.protocol.Max {
-		return placement.Reason{Kind: placement.ReasonProtocol, Detail: fmt.Sprintf("it speaks protocol %s, the cluster %s; install the same distorch on both", n.Protocol, w.protocol)}
-	}
-	if in.spec.StateBits > 0 && n.OpSet < graph.StateOpSet {
-		return placement.Reason{Kind: placement.ReasonOps, Detail: "its agent is too old for state bits; install a newer distorch on it"}
-	}
-	if n.OpSet < graph.CacheOpSet && in.model.Graph.HasCaches() {
-		return placement.Reason{Kind: placement.ReasonOps, Detail: "its agent is too old for causal models; install a newer distorch on it"}
-	}
-	if n.OpSet < opSet {
-		return placement.Reason{Kind: placement.ReasonOps, Detail: fmt.Sprintf("it has operation set %d, the model takes %d; install a newer distorch on it", n.OpSet, opSet)}
-	}
+	dtype := in.dtype
 	if why := cmp.Or(in.recordingReason(n), in.kernelReason(n)); why.Kind != "" {
 		return why
 	}
@@ -352,12 +334,4 @@ func (w *reconciler) rejectionReason(n *Node, as placement.Node, in *inputs) pla
 		}
 	}
 	return placement.Reason{}
-}
-
-// String formats the range as "1-2", or as "1" for a single version.
-func (v Versions) String() string {
-	if v.Min == v.Max {
-		return fmt.Sprint(v.Min)
-	}
-	return fmt.Sprintf("%d-%d", v.Min, v.Max)
 }

@@ -4,7 +4,6 @@
 package reconcile
 
 import (
-	"fmt"
 	"path"
 	"slices"
 
@@ -48,9 +47,6 @@ func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Pl
 	if other == nil || len(other.Stages) == 0 || in.keep != nil || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
-	if !w.canReleaseDevices(other) {
-		return best, problem, err
-	}
 	p, by := *out, *in
 	by.withheld, by.alternates = newWithheldByForm(), true
 	by.layersOnly = in.model.Graph.HasCaches() // A group that lacked memory of its own may fit by turns.
@@ -60,21 +56,6 @@ func (w *reconciler) preferAlternating(out *Plan, in *inputs, best *placement.Pl
 	}
 	*out, *in = p, by
 	return plan, shared, nil
-}
-
-// canReleaseDevices reports whether all members of a plan can leave their devices to the other model of a pair.
-func (w *reconciler) canReleaseDevices(p *Plan) bool {
-	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool {
-		n := w.node[s.Node]
-		return len(s.Members) > 0 && n != nil && n.Sharing < sharingByTurns
-	})
-}
-
-// needsSwappingMembers reports whether only agents whose members can take turns may share the deployment's tokens.
-// Older agents share those of a pair only on request, and in separate memory.
-func (in *inputs) needsSwappingMembers() bool {
-	isRequested := in.spec.split() == placement.SplitTokens || in.spec.StateBits > 0
-	return in.alternates || in.spec.Pair != "" && !isRequested
 }
 
 // mayDeadlock reports whether a plan takes turns with a group that has a common device and another leader. A member
@@ -274,17 +255,6 @@ func (w *reconciler) partnerWindowBytes(in *inputs, s *placement.Stage) uint64 {
 	}
 	memory, _, _ := in.memberMemory(s, d) // It has succeeded for the member's own plan.
 	return memory.idleBytes(d, s.KV)
-}
-
-// noAlternationNotes returns a note for each node of a pair's plan whose agent is too old to let the models
-// take turns.
-func (w *reconciler) noAlternationNotes(p *Plan) (notes []string) {
-	for _, id := range p.nodes() {
-		if n := w.node[id]; p.Pair != "" && !n.Turns && slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.Node == id }) {
-			notes = append(notes, fmt.Sprintf("node %s has an older distorch, with which both models of a pair need memory of their own there; install this one to have them take turns", n.Name))
-		}
-	}
-	return notes
 }
 
 // isPairTooLargeToDequantise reports whether the dequantised weights of a pair's model exceed every GPU. They would

@@ -45,7 +45,6 @@ func (c *cluster) room(t *testing.T) {
 
 func TestPairs(t *testing.T) {
 	t.Parallel()
-	turning := func(n *Node) *Node { n.Turns = true; return n }
 	for name, c := range map[string]struct {
 		set     func(c *cluster)
 		byTurns bool
@@ -53,21 +52,21 @@ func TestPairs(t *testing.T) {
 		least   float64 // minimum seconds of a switch
 		most    float64
 	}{
-		"one card, full of either":                             {func(c *cluster) { turning(c.node("a", 96e9)).gpu("cuda:0", 25e9) }, true, true, 2, 3},
-		"one card, the second comes from RAM behind computing": {func(c *cluster) { turning(c.node("a", 96e9)).gpu("cuda:0", 28e9) }, false, true, 0, 0},
+		"one card, full of either":                             {func(c *cluster) { c.node("a", 96e9).gpu("cuda:0", 25e9) }, true, true, 2, 3},
+		"one card, the second comes from RAM behind computing": {func(c *cluster) { c.node("a", 96e9).gpu("cuda:0", 28e9) }, false, true, 0, 0},
 		"one card, RAM that is short": {func(c *cluster) {
-			n := turning(c.node("a", 8e9))
+			n := c.node("a", 8e9)
 			n.gpu("cuda:0", 28e9)
 		}, true, false, 20, 30},
 		"a card for each": {func(c *cluster) {
-			turning(c.node("a", 64e9)).gpu("cuda:0", 28e9)
-			turning(c.node("b", 64e9)).gpu("cuda:0", 28e9)
+			c.node("a", 64e9).gpu("cuda:0", 28e9)
+			c.node("b", 64e9).gpu("cuda:0", 28e9)
 		}, false, true, 0, 0},
-		"room for both":     {func(c *cluster) { turning(c.node("a", 64e9)).gpu("cuda:0", 60e9) }, false, true, 0, 0},
-		"a processor alone": {func(c *cluster) { turning(c.node("a", 32e9)) }, true, false, 20, 30},
+		"room for both":     {func(c *cluster) { c.node("a", 64e9).gpu("cuda:0", 60e9) }, false, true, 0, 0},
+		"a processor alone": {func(c *cluster) { c.node("a", 32e9) }, true, false, 20, 30},
 		"two processors, which hold one together": {func(c *cluster) {
-			turning(c.node("a", 16e9))
-			turning(c.node("b", 16e9))
+			c.node("a", 16e9)
+			c.node("b", 16e9)
 		}, true, false, 10, 20},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -95,33 +94,17 @@ func TestPairs(t *testing.T) {
 	}
 }
 
-// An older agent cannot alternate between models, so the second model is placed elsewhere or refused.
-func TestPairsOnOlderNodes(t *testing.T) {
-	t.Parallel()
-	cl := newCluster()
-	cl.node("a", 32e9)
-	cl.pair()
-	cl.step(t)
-	low := cl.plan("d.low")
-	if !strings.Contains(low.Infeasible, "needs 23.8 GB") || !strings.Contains(strings.Join(cl.plan("d").Notes, "\n"), "node a has an older distorch") {
-		t.Errorf("%q; notes %q", low.Infeasible, cl.plan("d").Notes)
-	}
-	cl.node("b", 32e9).Turns = true
-	cl.step(t)
-	cl.room(t)
-	if low = cl.plan("d.low"); len(low.Stages) != 1 || low.Stages[0].Name != "b" || low.ByTurns {
-		t.Errorf("%+v", low)
-	}
-}
-
 // When one model's node is lost, both models take turns on the other node. Another deployment does not get
 // the memory that they share.
 func TestPairsLoseANode(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()
-	cl.node("a", 32e9).Turns = true
-	cl.node("b", 32e9).Turns = true
+	cl.node("a", 32e9)
+	cl.node("b", 32e9)
 	cl.pair()
+	for i := range cl.snapshot.Specs {
+		cl.snapshot.Specs[i].Split = "layers"
+	}
 	cl.step(t)
 	if high, low := cl.plan("d"), cl.plan("d.low"); Switch(high, low) != 0 || high.Stages[0].Name == low.Stages[0].Name {
 		t.Fatalf("both on %s", high.Stages[0].Name)
@@ -149,8 +132,8 @@ func TestPairsLoseANode(t *testing.T) {
 func TestPairsApart(t *testing.T) {
 	t.Parallel()
 	cl := newCluster()
-	cl.node("a", 16e9).Turns = true
-	cl.node("b", 16e9).Turns = true
+	cl.node("a", 16e9)
+	cl.node("b", 16e9)
 	apart := []Blame{{Node: "n-a", Incarnation: "a1", Peer: "n-b", Why: "no route"}}
 	cl.snapshot.Blames = apart
 	cl.pair()
@@ -172,12 +155,11 @@ func TestPairsApart(t *testing.T) {
 }
 
 // twoGPUs returns a cluster of one node with two batch-invariant GPUs that each hold one model.
-func twoGPUs(ram uint64, sharing uint32) *cluster {
+func twoGPUs(ram uint64) *cluster {
 	c := newCluster()
 	n := c.node("a", ram)
 	n.gpu("cuda:0", 24.5e9)
 	n.gpu("cuda:1", 24.5e9)
-	n.Members, n.Ranks, n.Turns, n.Sharing = true, true, true, sharing
 	for i := range n.Devices {
 		n.Devices[i].Classes = []string{"native/1/bf16"}
 	}
@@ -193,7 +175,7 @@ func (c *cluster) pairForOneForward() {
 
 func TestPairSharesTokens(t *testing.T) {
 	t.Parallel()
-	c := twoGPUs(128e9, sharingByTurns)
+	c := twoGPUs(128e9)
 	c.pairForOneForward()
 	c.step(t)
 	c.room(t)
@@ -225,9 +207,9 @@ func TestPairWaitsInRAMOnceForAllMembers(t *testing.T) {
 
 func TestPairWithoutAGroup(t *testing.T) {
 	t.Parallel()
-	slowDisk := twoGPUs(16e9, sharingByTurns)
+	slowDisk := twoGPUs(16e9)
 	slowDisk.find("a").Load = 1e7
-	for name, c := range map[string]*cluster{"an older agent": twoGPUs(128e9, sharingForOthers), "a swap from a slow disk": slowDisk} {
+	for name, c := range map[string]*cluster{"a swap from a slow disk": slowDisk} {
 		c.pairForOneForward()
 		c.step(t)
 		c.room(t)
@@ -240,7 +222,7 @@ func TestPairWithoutAGroup(t *testing.T) {
 
 func TestGroupsWithOtherLeadersNeverTakeTurns(t *testing.T) {
 	t.Parallel()
-	c := twoGPUs(128e9, sharingByTurns)
+	c := twoGPUs(128e9)
 	c.pairForOneForward()
 	c.step(t)
 	s := &c.plan("d").Stages[0]

@@ -222,7 +222,7 @@ func (w *reconciler) workflowProblem(specs []*Spec) workflow.Problem {
 		}
 	}
 	slices.SortStableFunc(p.Devices, func(a, b workflow.Device) int { return cmp.Compare(speed[b], speed[a]) })
-	if w.allowsReplicas && slices.ContainsFunc(w.nodes, func(n Node) bool { return specs[0].ComfyUI.isLocal(&n) }) {
+	if slices.ContainsFunc(w.nodes, func(n Node) bool { return specs[0].ComfyUI.isLocal(&n) }) {
 		p.Speed = speed
 	}
 	for _, spec := range specs {

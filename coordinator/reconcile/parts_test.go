@@ -105,11 +105,11 @@ func TestPartsConverge(t *testing.T) {
 		},
 		"the encoder leaves": {
 			workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 25e12, link: gigabit},
-			[]string{"fast* fast* fast*", "weak* fast fast", "weak fast fast"}, "text encoder on weak/cuda:0; diffusion model and VAE on fast/cuda:0",
+			[]string{"fast* fast* fast*", "weak* fast+ fast", "weak fast fast"}, "text encoder on weak/cuda:0; diffusion model and VAE on fast/cuda:0",
 		},
 		"a recorded diffusion model, and an encoder that is offloaded on the weak GPU": {
 			workflowSetup{encoder: 50, diffusion: 48, vae: 1, weakFLOPs: 25e12, link: gigabit, isRecorded: true},
-			[]string{"fast* fast* fast*", "weak* fast fast", "weak fast fast"}, "where the parts evict each other",
+			[]string{"fast* fast* fast*", "weak* fast+ fast", "weak fast fast"}, "where the parts evict each other",
 		},
 		"the VAE displaces the encoder": {
 			workflowSetup{encoder: 24, diffusion: 44, vae: 16, weakFLOPs: 25e12, link: gigabit},
@@ -117,11 +117,11 @@ func TestPartsConverge(t *testing.T) {
 		},
 		"the weak GPU is too slow": {
 			workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 0.2e12, link: gigabit},
-			[]string{"fast* fast* fast*", "fast+ fast+ fast"}, "other devices are too slow",
+			[]string{"fast* fast* fast*", "fast+ fast+ fast+"}, "other devices are too slow",
 		},
 		"the weak PC cannot get the files": {
 			workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 25e12, link: gigabit, weakLacksFiles: true},
-			[]string{"fast* fast* fast*", "fast+ fast+ fast"}, "the parts evict each other",
+			[]string{"fast* fast* fast*", "fast+ fast+ fast+"}, "the parts evict each other",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -154,7 +154,7 @@ func TestDiffusionModelLeavesTheWeakGPUToTheEncoder(t *testing.T) {
 	}
 	s.encoder = 64
 	c = s.cluster()
-	for i, want := range []string{"fast* fast* fast*", "weak* fast fast", "weak fast fast"} {
+	for i, want := range []string{"fast* fast* fast*", "weak* fast+ fast", "weak fast fast"} {
 		if got := s.runPrompt(t, c); got != want {
 			t.Fatalf("prompt %d: %s, want %s: %v", i+1, got, want, c.plan("diffusion").Notes)
 		}
@@ -171,7 +171,7 @@ func TestPartsOfTwoClientsOverlap(t *testing.T) {
 	s.runPrompt(t, c)
 	s.runPart(t, c, "diffusion")
 	s.runPart(t, c, "text_encoder") // while the other client samples
-	if got := c.locations(); got != "diffusion=gpu text_encoder=gpu vae=gpu" {
+	if got := c.locations(); got != "diffusion=gpu text_encoder=gpu vae=ram" {
 		t.Fatalf("locations: %s", got)
 	}
 	if losses := c.plan("text_encoder").IfLost; len(losses) != 1 || !strings.HasPrefix(losses[0].Consequence, "continues") {
@@ -179,7 +179,7 @@ func TestPartsOfTwoClientsOverlap(t *testing.T) {
 	}
 	c.play(t, "-diffusion kill:weak")
 	c.release("text_encoder")
-	if got, want := s.runPrompt(t, c), "fast fast+ fast"; got != want {
+	if got, want := s.runPrompt(t, c), "fast fast+ fast+"; got != want {
 		t.Errorf("without the weak PC: %s, want %s", got, want)
 	}
 }

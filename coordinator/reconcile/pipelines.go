@@ -23,27 +23,11 @@ func (p *Plan) Pipelines() (out [][]Stage) {
 }
 
 // maxPipelines returns how many pipelines a plan may have. 0 means no limit.
-func (w *reconciler) maxPipelines(o placement.Objective) int {
-	old := func(n Node) bool { return !n.Pipelines }
-	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || !w.allowsPipelines || slices.ContainsFunc(w.nodes, old) {
+func maxPipelines(o placement.Objective) int {
+	if o.Kind == "" || o.Kind == placement.ObjectiveLatency {
 		return 1
 	}
 	return 0
-}
-
-// singlePipelineNote names the outdated agent or coordinator that limits a deployment to one pipeline
-// although its objective allows several. It returns "" if there is none.
-func (w *reconciler) singlePipelineNote(o placement.Objective) string {
-	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || len(w.nodes) < 2 {
-		return ""
-	}
-	outdated := "a coordinator of the cluster"
-	if i := slices.IndexFunc(w.nodes, func(n Node) bool { return !n.Pipelines }); i >= 0 {
-		outdated = "the agent of " + w.nodes[i].Name
-	} else if w.allowsPipelines {
-		return ""
-	}
-	return "the plan has one pipeline, as " + outdated + " is too old to support more; update it"
 }
 
 // firstPipelineSeconds returns how long it takes to load the first pipeline of a plan.
@@ -120,7 +104,7 @@ func (w *reconciler) partitionWithExtraPipeline(out *Plan, in *inputs, stay []St
 // planWithExtraPipeline returns the running plan with one more pipeline, which other nodes load while the
 // existing pipelines keep serving. It returns nil unless that plan is clearly faster.
 func (w *reconciler) planWithExtraPipeline(out *Plan, in *inputs, now *Plan, step float64) *Plan {
-	if w.maxPipelines(in.spec.Objective) == 1 || hasMembers(now.Stages) {
+	if maxPipelines(in.spec.Objective) == 1 || hasMembers(now.Stages) {
 		return nil
 	}
 	p, t := *out, *in

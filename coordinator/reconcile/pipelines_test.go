@@ -25,10 +25,10 @@ func TestPipelineJoins(t *testing.T) {
 		{"too small", placement.ObjectivePair, 1e9, false},
 	} {
 		c := newCluster()
-		c.node("a", 30e9).Beside = true
+		c.node("a", 30e9)
 		c.deploy(Spec{Name: "d", Model: "id-flux-bf16", Objective: placement.Objective{Kind: tc.kind}, Workload: Workload{Dims: words(512)}})
 		c.step(t)
-		c.node("b", tc.memory).Beside = true
+		c.node("b", tc.memory)
 		if got := c.step(t); len(got) > 0 {
 			t.Fatalf("%s: something moved: %s", tc.name, show(got))
 		}
@@ -52,7 +52,6 @@ func TestPipelinesByTurns(t *testing.T) {
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
 		n := c.node(name, 96e9)
-		n.Turns = true
 		n.gpu("cuda:0", 25e9)
 	}
 	for _, name := range []string{"d", "d.low"} {
@@ -96,7 +95,7 @@ func TestBranchesBeforeTokens(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
-		c.node(name, 60e9).Members = true
+		c.node(name, 60e9)
 	}
 	c.deploy(Spec{Name: "d", Model: "id-flux-bf16", Objective: placement.Objective{Kind: placement.ObjectivePair}, Workload: Workload{Dims: words(512)}})
 	c.step(t)

@@ -189,7 +189,7 @@ func (p *Proposal) forms() (problems []placement.Problem, tensorGroups []placeme
 	in, spec := *p.in, *p.in.spec
 	in.spec, spec.Objective = &spec, placement.Objective{Kind: placement.ObjectiveThroughput}
 	for _, form := range in.forms() {
-		problem := p.state.withKV8Support(p.state.placementProblem(&in, form))
+		problem := p.state.placementProblem(&in, form)
 		problem.Objective, problem.Constraints.Allocation = p.spec.Objective, p.problem.Constraints.Allocation
 		problems = append(problems, problem)
 	}

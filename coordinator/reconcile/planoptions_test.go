@@ -64,7 +64,7 @@ func TestFiguresAgreeAcrossForms(t *testing.T) {
 	for _, name := range []string{"a", "b"} {
 		c.node(name, 16e9).Disk = 50e6 // the dequantised weights also run on one node, slowly
 	}
-	spec := Spec{Model: "id-flux-fp8", Workload: Workload{Dims: words(512)}}
+	spec := Spec{Model: "id-flux-fp8", Split: "layers", Workload: Workload{Dims: words(512)}}
 	p := askPlanner(t, c, spec, planner.Options{Explain: true}, "")
 	spec.Excludes = []string{"b"}
 	alone := Propose(c.snapshot, spec).Plan

@@ -79,13 +79,13 @@ func ForecastPrompt(s Snapshot, p Prompt) (*routes.Forecast, error) {
 // it. A source hashes a file before its first copy.
 func (w *reconciler) copySeconds(f PromptFile, n *Node) float64 {
 	best := math.Inf(1)
-	if !n.Copies || n.Link == nil || w.downloadQuarantine(f.ID, n) != nil {
+	if n.Link == nil || w.downloadQuarantine(f.ID, n) != nil {
 		return best
 	}
 	for i := range w.nodes {
 		source := &w.nodes[i]
 		h := w.holderOf(f.ID, source.ID)
-		if h == nil || !source.Copies || source.Link == nil {
+		if h == nil || source.hasOtherProtocol() || source.Link == nil {
 			continue
 		}
 		rate := min(n.Link.BytesPerSecond, source.Link.BytesPerSecond)
@@ -178,7 +178,7 @@ func (p Prompt) describeRecorded(s Snapshot, m PromptModel, sampling routes.Samp
 func (w *reconciler) recordingNode(n *Node, file string, dtype placement.DType, client *ClientMachine) placement.Node {
 	out := n.Inventory()
 	out.HasClient, out.HasModel = client.isLocal(n), w.holderOf(file, n.ID) != nil
-	out.Cards = w.allowsPipelines && n.Sharing >= sharingHeads
+	out.Cards = true
 	inputsOfNoPlan := &inputs{spec: &Spec{}}
 	use := w.usedByOthers(n.ID, inputsOfNoPlan)
 	out.RAM = max(0, out.RAM-bytesIn(use.host))

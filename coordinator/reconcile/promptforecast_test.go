@@ -44,7 +44,6 @@ func newPromptRig(t testing.TB, pcs ...string) *promptRig {
 	for _, machine := range described.Nodes {
 		r.addAgent(machine)
 		n := r.find(machine.Name)
-		n.Copies = true
 		for i := range n.Devices {
 			n.Devices[i].RecordingVersion = 1
 			r.GPUs = append(r.GPUs, routes.GPU{Device: n.Name + "/" + n.Devices[i].Name})
@@ -387,12 +386,6 @@ func TestPromptCopiesAndLoads(t *testing.T) {
 	r.Files[0].Copied = map[string]uint64{attic.ID: 5e9}
 	attic.Peers = []PeerLink{{Node: "n-den", BytesPerSecond: 2e7}}
 	check("the rest over a slow link", r.forecast().Together.CopySeconds, (model-5e9)/2e7)
-
-	attic.Copies = false
-	f = r.forecast()
-	if checkSpeedup(t, f, f.Together, 0.95, 1.05); f.GPUs[atticGPU] != nil {
-		t.Errorf("a PC that cannot get the files has the estimate %+v", f.GPUs[atticGPU])
-	}
 }
 
 func TestPromptWithFilesOfTheOtherPC(t *testing.T) {

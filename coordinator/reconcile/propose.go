@@ -59,7 +59,7 @@ func (p *Proposal) Explain() (err error) {
 func Infeasible(err error) bool {
 	var short *allocation.FitError
 	return placement.Infeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isPartedError(err) || errors.Is(err, errPaused) ||
-		errors.Is(err, errSharedRAM)
+		errors.Is(err, errOtherProtocol) || errors.Is(err, errSharedRAM)
 }
 
 // Propose places one deployment as Step would if nothing ran under its name, whether or not the snapshot has
@@ -143,23 +143,12 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 	if others := w.otherDeployments(spec); len(others) > 0 && spec.Name == "" {
 		out.Plan.Notes = append(out.Plan.Notes, "planned with the memory that is free beside "+strings.Join(others, ", "))
 	}
-	out.problem, out.placed = w.withKV8Support(problem), best
+	out.problem, out.placed = problem, best
 	if out.Report, err = out.describe().Report(false, false); err != nil {
 		return refuse(fmt.Errorf("%s: %w", label(spec), err))
 	}
 	out.Explanation = best.Explain() + out.Plan.ComfyUIAlone.Line() + "numerics: " + out.Plan.Numerics + "\n"
 	return out
-}
-
-// withKV8Support marks the nodes of a problem that cannot exchange K and V in 8 bits, even if the spec does
-// not ask for that. An explanation can then estimate the gain of that option.
-func (w *reconciler) withKV8Support(p placement.Problem) placement.Problem {
-	p.Nodes = slices.Clone(p.Nodes)
-	for i := range p.Nodes {
-		n := w.node[string(p.Nodes[i].ID)]
-		p.Nodes[i].Wide = n == nil || !n.KV8
-	}
-	return p
 }
 
 // otherDeployments returns the sorted names of the other deployments that have stages.
@@ -336,7 +325,7 @@ func (w *reconciler) placementProblem(in *inputs, form int) placement.Problem {
 	if in.onePipeline {
 		o = placement.Objective{}
 	}
-	c.MaxPipelines = w.maxPipelines(o)
+	c.MaxPipelines = maxPipelines(o)
 	if in.spec.PrefersReplicas && !in.maySpanNodes && in.partition == nil {
 		c.MaxNodes = 1
 	}
@@ -344,9 +333,7 @@ func (w *reconciler) placementProblem(in *inputs, form int) placement.Problem {
 		c.Split = placement.SplitLayers
 	}
 	nodes, m := w.placementNodes(in, form, slack), in.table.model(form, onlyDiscrete)
-	if w.hasBasicMembers(in.dtype) || w.mustHoldAllStreams(in.model) {
-		c.Exchange, m.Lesser = placement.ExchangeRows, 0
-	} else if w.isHeadSplitInexact(in) {
+	if w.isHeadSplitInexact(in) {
 		c.Exchange = placement.ExchangeRows
 	}
 	return in.limits.Apply(placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.partitionLinks(nodes), Groups: append(w.rackGroups(nodes), w.islandGroups(in, nodes)...), Objective: o, Constraints: c})

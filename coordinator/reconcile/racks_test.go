@@ -23,7 +23,7 @@ func TestRacks(t *testing.T) {
 		}
 		c.find("b").Devices[0].Rates[1].Linear /= 1.05
 		c.find("a").Peers = []PeerLink{{Node: "n-b", BytesPerSecond: uplink, Latency: 1e-4}}
-		c.deploy(Spec{Name: "d", Model: "id-flux-bf16", Workload: Workload{Dims: words(512)}})
+		c.deploy(Spec{Name: "d", Model: "id-flux-bf16", Split: "layers", Workload: Workload{Dims: words(512)}})
 		c.step(t)
 		for _, s := range c.plan("d").Stages {
 			if r := c.snapshot.Nodes[slices.IndexFunc(c.snapshot.Nodes, func(n Node) bool { return n.ID == s.Node })].Rack; !slices.Contains(racks, r) {

@@ -23,14 +23,6 @@ type Rank struct {
 	PeakBytes uint64  // on the device
 }
 
-// rankSupport returns which of a node's devices may be ranks of a tensor-parallel stage.
-func (w *reconciler) rankSupport(n *Node) placement.Ranks {
-	if !w.allowsPipelines || !n.Ranks {
-		return placement.RanksNone
-	}
-	return placement.RanksAny
-}
-
 // ranksOf returns the ranks of a placed stage, or nil if it is not tensor-parallel.
 func ranksOf(s *placement.Stage) (out []Rank) {
 	if s.Degree < 2 || len(s.Members) > 0 {
@@ -216,17 +208,14 @@ func (w *reconciler) noGroupReason(p *Plan, in *inputs) string {
 	if divided == "" || in.isTrial || in.spec.isManual() || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Ranks)+len(s.Members) > 0 }) {
 		return ""
 	}
-	why := "a coordinator of the cluster is too old to support it; update it"
-	if w.allowsPipelines {
-		asked := *in
-		asked.layersOnly = false
-		why = placement.Unshared(w.placementProblem(&asked, formPacked))
-		if more := w.noIslandReason(in); more != "" && in.spec.split() == placement.SplitTensor {
-			why += "; " + more
-		}
-		if classes := w.describeGPUClasses(in); len(classes) > 1 && in.spec.split() == placement.SplitTokens {
-			why += "; the GPUs have different numerics classes: " + strings.Join(classes[:2], ", ")
-		}
+	asked := *in
+	asked.layersOnly = false
+	why := placement.Unshared(w.placementProblem(&asked, formPacked))
+	if more := w.noIslandReason(in); more != "" && in.spec.split() == placement.SplitTensor {
+		why += "; " + more
+	}
+	if classes := w.describeGPUClasses(in); len(classes) > 1 && in.spec.split() == placement.SplitTokens {
+		why += "; the GPUs have different numerics classes: " + strings.Join(classes[:2], ", ")
 	}
 	return fmt.Sprintf("no devices share %s, so the model is split by layers: %s", divided, why)
 }

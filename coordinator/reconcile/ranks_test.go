@@ -15,7 +15,6 @@ import (
 // number of ranks.
 func cards(c *cluster, memory uint64, faster float64) *Node {
 	n := c.node("a", 64e9)
-	n.Ranks = true
 	own := slices.Clone(n.Devices[0].Rates)
 	for name, times := range map[string]float64{"sim:0": 10, "sim:1": 10 * faster} {
 		n.gpu(name, memory)
@@ -42,6 +41,7 @@ func TestRanksShareWeights(t *testing.T) {
 	} {
 		cl := newCluster()
 		n := cards(cl, 20e9, c.faster)
+		n.HostMemory = 2e9 // With RAM for offloading, sharing tokens may be faster.
 		p := Propose(cl.snapshot, fluxSpec(Spec{}))
 		if p.Err != nil {
 			t.Fatal(name, p.Err)
@@ -99,7 +99,7 @@ func TestRanksStream(t *testing.T) {
 	}
 }
 
-// A plan has ranks only if all components support them, the spec asks for no other split, and the output
+// A plan has ranks only if the spec asks for no other split and the output
 // stays bit-identical. With PyTorch, the spec must ask for them.
 func TestWhoMayShareWeights(t *testing.T) {
 	t.Parallel()
@@ -114,20 +114,20 @@ func TestWhoMayShareWeights(t *testing.T) {
 		ranks  int
 		says   string
 	}{
-		"an older agent":       {"", func(_ *cluster, n *Node) { n.Ranks = false }, 0, ""},
-		"an older coordinator": {"", func(c *cluster, _ *Node) { c.snapshot.Pipelines = false }, 0, ""},
-		"cut by layers":        {"layers", func(*cluster, *Node) {}, 0, ""},
-		"PyTorch":              {"", torch, 0, ""},
-		"PyTorch, asked for":   {"tensor", torch, 2, "stable for this plan (torch/2/x/bf16/tp2)"},
-		"PyTorch, any bits":    {"any", torch, 2, "stable for this plan (torch/2/x/bf16/tp2)"},
-		"PyTorch, one's bits":  {"one", torch, 0, "give other bits than one of them when they share weights; allow that"},
-		"one's bits":           {"one", func(*cluster, *Node) {}, 2, "equals one device (native/1)"},
-		"any bits":             {"any", func(*cluster, *Node) {}, 2, "stable for this plan (native/1/bf16/tp2)"},
-		"parts of sums":        {"sums", func(*cluster, *Node) {}, 2, "stable for this plan (native/1/bf16/tp2)"},
-		"one card, asked for":  {"tensor", func(_ *cluster, n *Node) { n.Devices = n.Devices[:2] }, 0, "no devices share weights"},
+		"cut by layers":       {"layers", func(*cluster, *Node) {}, 0, ""},
+		"PyTorch":             {"", torch, 0, ""},
+		"PyTorch, asked for":  {"tensor", torch, 2, "stable for this plan (torch/2/x/bf16/tp2)"},
+		"PyTorch, any bits":   {"any", torch, 2, "stable for this plan (torch/2/x/bf16/tp2)"},
+		"PyTorch, one's bits": {"one", torch, 0, "give other bits than one of them when they share weights; allow that"},
+		"one's bits":          {"one", func(*cluster, *Node) {}, 2, "equals one device (native/1)"},
+		"any bits":            {"any", func(*cluster, *Node) {}, 2, "stable for this plan (native/1/bf16/tp2)"},
+		"parts of sums":       {"sums", func(*cluster, *Node) {}, 2, "stable for this plan (native/1/bf16/tp2)"},
+		"one card, asked for": {"tensor", func(_ *cluster, n *Node) { n.Devices, n.HostMemory = n.Devices[:2], 0 }, 0, "no devices share weights"},
 	} {
 		cl := newCluster()
-		c.change(cl, cards(cl, 20e9, 1))
+		n := cards(cl, 20e9, 1)
+		n.HostMemory = 2e9
+		c.change(cl, n)
 		spec := Spec{Split: c.split}
 		switch c.split {
 		case "any":

@@ -91,10 +91,8 @@ func (in *inputs) checkRecording(d *Device) error {
 	switch {
 	case d.RecordingVersion >= in.model.RecordingVersion:
 		return nil
-	case d.RecordingVersion > 0:
-		return errors.New("its agent is too old for the data types or the size of this model's weights; install a newer distorch on it")
 	case d.usesPyTorch():
-		return errors.New("its agent is too old for recorded models; install a newer distorch on it")
+		return errors.New("its engine does not read the format of this recorded model; install the same distorch as on ComfyUI's PC")
 	case d.Simulated:
 		return fmt.Errorf("the recorded model %s needs PyTorch, and this device is simulated", in.model.Name)
 	}

@@ -75,7 +75,7 @@ func (c *cluster) torchNode(name string, ram uint64, gpus ...uint64) *Node {
 		n.gpu(fmt.Sprint("cuda:", i), memory)
 		n.Devices[i+1].RecordingVersion = 1
 	}
-	n.HostMemory, n.EvictsToRAM = ram, true
+	n.HostMemory = ram
 	return n
 }
 
@@ -98,7 +98,7 @@ func TestRecordedModelNeedsPyTorch(t *testing.T) {
 	got := show([]Effect{{Plan: &p.Plan}}) + strings.Join(p.Plan.Notes, "\n")
 	for _, want := range []string{
 		"torch/2/x/bf16/recorded", "torch/3/x/bf16/recorded", "stable for this plan (2 classes", "split tokens is not used",
-		"device cpu: the recorded model flux-bf16 needs PyTorch", "device cuda:0: its agent is too old for recorded models",
+		"device cpu: the recorded model flux-bf16 needs PyTorch", "device cuda:0: its engine does not read the format of this recorded model",
 	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("no %q in:\n%s", want, got)
@@ -199,13 +199,13 @@ func TestRecordedModelNeedsAllItsFiles(t *testing.T) {
 			}
 		}
 	}
-	setContent("first")
-	p := Propose(c.snapshot, spec)
+	p := Propose(c.snapshot, spec) // No node can give the file before it is hashed.
 	if text := show([]Effect{{Plan: &p.Plan}}); !strings.Contains(text, "it has no file of tiny") {
 		t.Errorf("a node without the second file: %s", text)
 	}
 
-	c.find("b").Copies, spec.Excludes = true, []string{"a"}
+	setContent("first")
+	spec.Excludes = []string{"a"}
 	p = Propose(c.snapshot, spec)
 	if want := 12.9e9 * (0.9/1e9 + 0.1/1e8); p.Err != nil || math.Abs(p.Plan.Forecast.Load/want-1) > 0.05 || p.Plan.Recorded.Files[1].Content != "first" {
 		t.Errorf("%v: loading takes %.1f s, want %.1f s; files %v", p.Err, p.Plan.Forecast.Load, want, p.Plan.Recorded.Files)

@@ -13,10 +13,9 @@ import (
 func newGroupCluster(t *testing.T) *cluster {
 	t.Helper()
 	c := newCluster()
-	c.snapshot.Replicas = true
 	for _, name := range []string{"a", "b"} {
 		n := c.node(name, 60e9)
-		n.Members, n.Replicas, n.Load, n.Link.BytesPerSecond = true, true, 1e8, 8e6
+		n.Load, n.Link.BytesPerSecond = 1e8, 8e6
 	}
 	c.deploy(fluxSpec(Spec{Cache: &CacheUse{ClaimedAt: 1}}))
 	if c.step(t); !c.plan("d").IsGrouped() {
@@ -45,13 +44,10 @@ func TestGroupGivesWayToReplicas(t *testing.T) {
 	}{
 		{"a queue", false, true, queue, nil},
 		{"a single image", false, false, Demand{Ready: 1, Expected: 2000}, nil},
-		{"a queue too short for the load", false, false, Demand{Ready: 2, Expected: 8, AnyClass: true}, nil},
 		{"a group with a good forecast", false, false, queue, setFastLinks},
 		{"whose leader is faster alone", false, true, queue, func(c *cluster) { setFastLinks(c); c.snapshot.Specs[0].HasSlowGroup = true }},
-		{"an agent without replicas", false, false, queue, func(c *cluster) { c.find("b").Replicas = false }},
 		{"an explicit split", false, false, queue, func(c *cluster) { c.snapshot.Specs[0].Split = "tokens" }},
 		{"the next queue", true, true, queue, nil},
-		{"a short image after a queue", true, true, Demand{Ready: 1, Expected: 2}, nil},
 		{"many single images after a queue", true, false, Demand{Ready: 1, Expected: 2000}, nil},
 	} {
 		c := newGroupCluster(t)
@@ -146,7 +142,6 @@ func TestPreferenceForReplicasYieldsToMemory(t *testing.T) {
 func TestSwitchIsCheapIfAgentsKeepTheirWeights(t *testing.T) {
 	t.Parallel()
 	c := newGroupCluster(t)
-	c.find("a").KeepsGroupWeights, c.find("b").KeepsGroupWeights = true, true
 	if !PrefersReplicas(c.snapshot, c.snapshot.Specs[0], Demand{Ready: 2, Expected: 8, AnyClass: true}, 1, false) {
 		t.Error("a short queue keeps the group")
 	}

@@ -41,7 +41,7 @@ func (w *reconciler) loadedBlocks(before *Plan, s *Stage) (blocks int) {
 	assignments := before.withReplicas(before.Replicas...).assignments()
 	for i := range assignments {
 		o := &assignments[i]
-		if o.Node == s.Node && o.Incarnation == s.Incarnation && o.Device == s.Device && o.Stored == s.Stored && o.Storage == s.Storage && o.Compute == s.Compute && o.Kernels == s.Kernels && (len(o.Members) == len(s.Members) || w.node[s.Node].KeepsGroupWeights && !s.isIsland()) && !o.isIsland() && slices.Equal(o.devices(), s.devices()) && w.reportedFailure(before, o) == nil {
+		if o.Node == s.Node && o.Incarnation == s.Incarnation && o.Device == s.Device && o.Stored == s.Stored && o.Storage == s.Storage && o.Compute == s.Compute && o.Kernels == s.Kernels && (len(o.Members) == len(s.Members) || !s.isIsland()) && !o.isIsland() && slices.Equal(o.devices(), s.devices()) && w.reportedFailure(before, o) == nil {
 			blocks = max(blocks, min(o.First+o.Blocks, s.First+s.Blocks)-max(o.First, s.First))
 		}
 	}

@@ -65,10 +65,7 @@ func (r Replica) label() string { return cmp.Or(r[0].Name, r[0].Node) + "/" + r[
 
 // mayHaveReplicas reports whether a deployment's plan may have on-demand replicas.
 func (w *reconciler) mayHaveReplicas(spec *Spec, p *Plan) bool {
-	if !w.allowsReplicas || spec.Cache == nil || spec.isManual() || len(spec.Pins) > 0 || spec.Rebalance == RebalanceNever || !p.hasStages() || !p.isForSpec(spec) {
-		return false
-	}
-	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool { return w.node[s.Node] != nil && !w.node[s.Node].Replicas })
+	return spec.Cache != nil && !spec.isManual() && len(spec.Pins) == 0 && spec.Rebalance != RebalanceNever && p.hasStages() && p.isForSpec(spec)
 }
 
 // replicaSet holds the decisions about all replicas during one Step.
@@ -285,7 +282,7 @@ func (s *replicaSet) carryOver(spec *Spec) {
 	if p.evictedToRAM() != nil || p.Resumes != 0 { // the stages are unchanged
 		spec = spec.asPlanned(old)
 		for _, r := range stored.Replicas {
-			if s.lossReason(spec, old, r) == "" && s.yieldReason(spec, old, r) == "" && s.node[r[0].Node].KeepsReplicas {
+			if s.lossReason(spec, old, r) == "" && s.yieldReason(spec, old, r) == "" {
 				s.add(spec.Name, r)
 			}
 		}
@@ -313,7 +310,7 @@ func (s *replicaSet) placeOnDevicesOf(spec *Spec, p, old *Plan, pipelines []Repl
 // releasedMembers returns the devices of a group that keep their weights when it is dissolved for replicas.
 func (w *reconciler) releasedMembers(group, next *Plan) (members []Replica) {
 	for _, s := range group.assignments() {
-		if n := w.node[s.Node]; n != nil && n.KeepsGroupWeights && next.PrefersReplicas && !group.PrefersReplicas && s.Head && s.Tail && !s.isIsland() {
+		if w.node[s.Node] != nil && next.PrefersReplicas && !group.PrefersReplicas && s.Head && s.Tail && !s.isIsland() {
 			members = append(members, Replica{s})
 		}
 	}
@@ -378,7 +375,7 @@ func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
 
 // placeReplica returns the plan of one replica of p in the free memory of a device and its node, or nil.
 func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *Plan {
-	if !n.Replicas || !n.Pipelines || s.leaveReason(n) != "" || s.plan(spec.Name).usesDevice(n.ID, device) {
+	if s.leaveReason(n) != "" || s.plan(spec.Name).usesDevice(n.ID, device) {
 		return nil
 	}
 	out := draftPlan(spec, nil)

@@ -14,7 +14,6 @@ import (
 // newReplicaCluster returns PCs that each hold FLUX once, with the claimed cache entry d on the first.
 func newReplicaCluster(t *testing.T, others ...string) *cluster {
 	c := newCluster()
-	c.snapshot.Replicas = true
 	c.addPCs("a")
 	c.play(t, "+d")
 	c.addPCs(others...)
@@ -23,7 +22,7 @@ func newReplicaCluster(t *testing.T, others ...string) *cluster {
 
 func (c *cluster) addPCs(names ...string) {
 	for _, name := range names {
-		c.cacheNode(name, 64e9, holdsOne).Replicas = true
+		c.cacheNode(name, 64e9, holdsOne)
 	}
 }
 
@@ -120,7 +119,7 @@ func TestReplicasAreAdded(t *testing.T) {
 		{"too slow for one of four forwards", batch, slowedBy(5), ""},
 		{"the same PC for a long queue", Demand{Ready: 12, Expected: 4000}, slowedBy(5), "b"},
 		{"a small GPU streams from RAM", batch, func(c *cluster) { c.find("b").Devices[0].Allocatable = 16e9 }, "b"},
-		{"no memory", batch, func(c *cluster) { c.cacheNode("b", 4e9, 2e9).Replicas = true }, ""},
+		{"no memory", batch, func(c *cluster) { c.cacheNode("b", 4e9, 2e9) }, ""},
 		{"another class for parts of an image", batch, otherClass, ""},
 		{"another class for rows", rows, otherClass, "b"},
 		{"another class with numerics one", rows, func(c *cluster) { otherClass(c); c.snapshot.Specs[0].Numerics = string(placement.NumericsOne) }, ""},
@@ -129,9 +128,6 @@ func TestReplicasAreAdded(t *testing.T) {
 		{"pinned", batch, spec(func(s *Spec) { s.Pins = []Pin{{Node: "a", Blocks: 57}} }), ""},
 		{"an operator's deployment", batch, spec(func(s *Spec) { s.Cache = nil }), ""},
 		{"a cordoned PC", batch, func(c *cluster) { c.find("b").Cordoned = true }, ""},
-		{"an old agent on the first PC", batch, func(c *cluster) { c.find("a").Replicas = false }, ""},
-		{"an old agent on the second PC", batch, func(c *cluster) { c.find("b").Replicas = false }, ""},
-		{"an old coordinator", batch, func(c *cluster) { c.snapshot.Replicas = false }, ""},
 	} {
 		c := newReplicaCluster(t, "b")
 		before := *c.plan("d")
@@ -158,7 +154,6 @@ func TestReturnedPCGetsAReplica(t *testing.T) {
 		},
 	} {
 		c := newCluster()
-		c.snapshot.Replicas = true
 		c.addPCs("a", "b")
 		nodes := slices.Clone(c.snapshot.Nodes)
 		leave(c)
@@ -177,7 +172,7 @@ func TestReturnedPCGetsAReplica(t *testing.T) {
 func TestReplicasEvictNothing(t *testing.T) {
 	t.Parallel()
 	c := newReplicaCluster(t)
-	c.cacheNode("b", 8e9, holdsOne).Replicas = true
+	c.cacheNode("b", 8e9, holdsOne)
 	c.play(t, "other")
 	c.setDemand("d", Demand{Ready: 4, Expected: 400})
 	if effects := c.settle(t); len(effects) > 0 || c.locations() != "d=gpu other=gpu" {
@@ -188,8 +183,7 @@ func TestReplicasEvictNothing(t *testing.T) {
 func TestIdleReplicasGiveWayToDemand(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
-	c.snapshot.Replicas = true
-	c.cacheNode("a", 64e9, holdsTwo).Replicas = true
+	c.cacheNode("a", 64e9, holdsTwo)
 	c.play(t, "other +d")
 	c.addPCs("b")
 	c.find("b").Load = 1e8
@@ -290,10 +284,9 @@ func TestReplicasOutliveTheirPlan(t *testing.T) {
 func TestReplicasOfAPair(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
-	c.snapshot.Replicas = true
-	c.cacheNode("a", 128e9, 25e9).Replicas = true
+	c.cacheNode("a", 128e9, 25e9)
 	c.play(t, "+pair")
-	c.cacheNode("b", 128e9, 25e9).Replicas = true
+	c.cacheNode("b", 128e9, 25e9)
 	c.setDemand("pair", Demand{Ready: 4, Expected: 400})
 	c.settle(t)
 	for _, name := range []string{"pair", "pair.low"} {

@@ -45,7 +45,7 @@ func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle
 	}
 	p.LoRAs, p.Kernels = slices.Clone(p.LoRAs), scratch.Kernels
 	w.setContents(&p, in)
-	if !p.isForSpec(spec) || w.hasOutdatedGraph(&p) || w.staleCopyCause(spec, &p) != (cause{}) || !w.isSupported(spec, &p) || !w.fitsWith(spec, &p, nil) {
+	if !p.isForSpec(spec) || w.hasOutdatedGraph(&p) || w.staleCopyCause(spec, &p) != (cause{}) || !w.isSupported(&p) || !w.fitsWith(spec, &p, nil) {
 		return nil, obstacle{text: "the deployment, its files or its nodes have changed", allBack: true, outdated: true}
 	}
 	in.before = loadedPlan(spec, now)
@@ -103,6 +103,8 @@ func (w *reconciler) nodeProblem(spec *Spec, n *Node, barred []Barred, devices .
 	switch {
 	case n.Stopping:
 		return "is being stopped"
+	case n.hasOtherProtocol():
+		return "speaks another protocol"
 	case n.Pause != nil:
 		return "is paused"
 	case slices.ContainsFunc(n.Devices, func(d Device) bool { return d.Slowdown > 0 && (len(devices) == 0 || slices.Contains(devices, d.Name)) }):
@@ -120,12 +122,9 @@ func (w *reconciler) nodeProblem(spec *Spec, n *Node, barred []Barred, devices .
 	return ""
 }
 
-// isSupported reports whether the agents still have the numerics classes and the features that a plan
-// needs. They may have restarted with another engine or version.
-func (w *reconciler) isSupported(spec *Spec, p *Plan) bool {
-	if len(p.Pipelines()) > 1 && w.maxPipelines(spec.Objective) == 1 {
-		return false
-	}
+// isSupported reports whether the agents still have the numerics classes that a plan needs. They may have
+// restarted with another engine.
+func (w *reconciler) isSupported(p *Plan) bool {
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		n := w.node[s.Node]
@@ -133,15 +132,12 @@ func (w *reconciler) isSupported(spec *Spec, p *Plan) bool {
 		if class != "" && p.Recorded != nil {
 			class += n.device(s.Device).RecordedSuffix
 		}
-		if class == "" || len(s.Members) == 0 && !strings.HasPrefix(s.Class, class) || len(s.Ranks) > 0 && w.rankSupport(n) == placement.RanksNone {
+		if class == "" || len(s.Members) == 0 && !strings.HasPrefix(s.Class, class) {
 			return false
 		}
 		for _, m := range s.Members {
 			n := w.node[m.Node]
-			able := n.canBeMember(p.DType) && (s.KV == "" || n.KV8) && (!s.isSharded() || n.Sharing >= sharingShards)
-			if s.isIsland() {
-				able = n.Islands && w.allowsIslands
-			}
+			able := s.isIsland() || n.canBeMember(p.DType)
 			if !able || m.Class != "" && m.Class != n.device(m.Device).classWith(m.Kernels, p.DType) {
 				return false
 			}

@@ -13,15 +13,14 @@ import (
 // the loaded plans leave memory for. It needs RAM only for the other weights. Its agent drops the weights
 // that fit in neither place.
 
-// evictsPartly reports whether a loaded entry can be evicted to RAM, and all its agents support doing so
-// in part.
+// evictsPartly reports whether a loaded entry can be evicted to RAM in part, which needs all its devices.
 func (w *reconciler) evictsPartly(e *entry) bool {
-	lacksSupport := func(s Stage) bool {
+	lacksDevice := func(s Stage) bool {
 		n := w.node[s.Node]
-		return n == nil || !n.EvictsPartly || n.device(s.Device) == nil
+		return n == nil || n.device(s.Device) == nil
 	}
 	for i := range e.plans {
-		if p := e.loadedPlan(i); !p.hasStages() || slices.ContainsFunc(p.Stages, lacksSupport) {
+		if p := e.loadedPlan(i); !p.hasStages() || slices.ContainsFunc(p.Stages, lacksDevice) {
 			return false
 		}
 	}
@@ -143,7 +142,7 @@ func (w *reconciler) growRAMCopies(e *entry, wanted func(*Stage) uint64) {
 // dropRAMCopies takes the optional copies in RAM from the pending stages of an entry.
 func (w *reconciler) dropRAMCopies(e *entry) {
 	for _, s := range w.pendingStages(e) {
-		if !s.Aside && w.node[s.Node].EvictsPartly {
+		if !s.Aside {
 			s.Uncopied = s.wholeCopy()
 		}
 	}

@@ -38,7 +38,7 @@ func TestPartsMoveOnlyTheMissingBytes(t *testing.T) {
 			cl := s.cluster()
 			cl.drop("weak")
 			n := cl.find("fast")
-			n.HostMemory, n.EvictsPartly = c.ram, true
+			n.HostMemory = c.ram
 			s.runPrompt(t, cl)
 			s.runPrompt(t, cl)
 			for prompt := 3; prompt <= 4; prompt++ {
@@ -84,7 +84,7 @@ func TestPartialEviction(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			cl := newCluster()
-			cl.cacheNode("n", c.ram, c.gpu).EvictsPartly = true
+			cl.cacheNode("n", c.ram, c.gpu)
 			cl.play(t, c.script)
 			var retaining []string
 			for _, spec := range cl.snapshot.Specs {

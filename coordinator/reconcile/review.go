@@ -49,7 +49,7 @@ func ReviewPlan(s Snapshot, deployment string) *Review {
 		return nil
 	}
 	r := &Review{best: p.describe()}
-	r.best.Problem = w.withKV8Support(p.problem)
+	r.best.Problem = p.problem
 	r.best.Forms, _ = p.forms()
 	if best := p.placed; !hasSameStages(&p.Plan, now) {
 		p = place(func(in *inputs) { w.restrictTo(in, now, best) })

@@ -30,7 +30,6 @@ func TestReviewOfSharedStages(t *testing.T) {
 	n := c.node("a", 60e9)
 	n.gpu("cuda:0", 40e9)
 	n.gpu("cuda:1", 40e9)
-	n.Members, n.Sharing = true, sharingHeads
 	for i := range n.Devices {
 		n.Devices[i].Classes = []string{"native/1/bf16"}
 	}

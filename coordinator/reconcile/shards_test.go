@@ -4,7 +4,6 @@
 package reconcile
 
 import (
-	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -24,7 +23,7 @@ func videoCluster(t *testing.T, pcs int, width, height, frames int64) (*househol
 	names := []string{"den", "attic", "cellar", "porch"}[:pcs]
 	for _, name := range names {
 		n := h.cacheNode(name, 64e9, 15.5e9)
-		n.Members, n.Sharing, n.Link = true, sharingShards, &Link{BytesPerSecond: 1e10}
+		n.Link = &Link{BytesPerSecond: 1e10}
 		n.Devices[0].Members = n.Devices[0].Classes
 	}
 	spec := h.addPublished("wan", "wan2.1-14b", tensor.F8E4M3, 14e9, map[string]int64{"width": width, "height": height, "frames": frames})
@@ -68,38 +67,6 @@ func TestShardsNeedAllMembers(t *testing.T) {
 		t.Errorf("without %s: %s %+v", follower, p.Infeasible, p.Stages)
 	}
 	expectLargestSize(t, h, spec, h.plan(spec.Name).Infeasible)
-}
-
-func TestShardsLeaveOutOlderAgents(t *testing.T) {
-	t.Parallel()
-	h, spec := videoCluster(t, 2, 1280, 720, 241)
-	h.find("attic").Sharing = sharingForOthers
-	refusal, isRefused := errors.AsType[*placement.InfeasibleError](Propose(h.snapshot, spec).Err)
-	if !isRefused {
-		t.Fatal("an older agent holds a shard")
-	}
-	expectLargestSize(t, h, spec, refusal.Error())
-	if want := "update distorch on attic"; !strings.Contains(refusal.Error(), want) {
-		t.Errorf("the refusal %q lacks %q", refusal, want)
-	}
-}
-
-// The plan from before an outage returns, unless the node comes back with an older agent.
-func TestShardsDoNotReturnToAnOlderAgent(t *testing.T) {
-	t.Parallel()
-	for sharing, wantMembers := range map[uint32]int{sharingShards: 3, sharingForOthers: 2} {
-		h, spec := videoCluster(t, 3, 1280, 720, 241)
-		h.deploy(spec)
-		h.step(t)
-		start := h.stop("cellar")
-		h.step(t)
-		start()
-		h.find("cellar").Sharing = sharing
-		h.goBack(t)
-		if s := h.plan(spec.Name).Stages[0]; !s.isSharded() || len(s.Members) != wantMembers {
-			t.Errorf("at level %d, %d members exchange %s", sharing, len(s.Members), s.Exchange)
-		}
-	}
 }
 
 // videoPC returns one PC with several GPUs of 16 GB, and WAN 14B in fp8 at 1280x720.

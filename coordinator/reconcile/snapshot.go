@@ -18,7 +18,6 @@ import (
 // Snapshot holds all the state that a decision depends on. The order of its slices does not matter. Names and
 // ids are unique.
 type Snapshot struct {
-	Protocol Versions // the protocol versions that the cluster supports
 	Nodes    []Node
 	Models   []Model
 	Holders  []Holder
@@ -33,19 +32,10 @@ type Snapshot struct {
 	// Draining maps a deployment's id to the ids of the drained nodes that it is leaving,
 	// until it has been ready without them.
 	Draining map[string][]string
-	// Pipelines reports that every coordinator supports plans with several pipelines.
-	Pipelines bool
-	// Islands reports that every coordinator supports tensor parallelism across nodes.
-	Islands bool
-	// Replicas reports that every coordinator supports on-demand replicas.
-	Replicas bool
 	// OnPanic gets a panic in planning while its stack still exists, and returns the error for users. The
 	// panic then affects only its own deployment. If OnPanic is nil, panics are not recovered.
 	OnPanic func(task string, value any) error `json:"-"`
 }
-
-// Versions is a range of protocol versions, both ends included.
-type Versions struct{ Min, Max uint32 }
 
 // Rates are a device's measured speeds for one compute dtype and one activation size. Linear and Attention
 // are in FLOPs per second.
@@ -150,9 +140,7 @@ type Node struct {
 	Name        string
 	Incarnation string
 	Address     string
-	Revision    int64 // of its record
-	Protocol    Versions
-	OpSet       uint32
+	Revision    int64   // of its record
 	Load        float64 // bytes per second from disk
 	Devices     []Device
 	Lost        []Lost
@@ -162,17 +150,6 @@ type Node struct {
 	Decode      float64 // bytes per second of compressed blocks, by one thread; 0: not measured
 	PageableRAM uint64  // bytes of HostMemory beyond the budget for pinning
 	HostBus     float64 // bytes per second from RAM to all devices together; 0: not measured
-	Beside      bool    // it can load the next plan while the current one serves
-	Members     bool    // it supports sequence parallelism with other nodes
-	Sharing     uint32  // its level of sequence-parallel features; see [sharingHeads]
-	Pipelines   bool    // it supports plans with several pipelines
-	Ranks       bool    // it supports tensor parallelism among its devices
-	KV8         bool    // it can exchange K and V in 8 bits
-	Islands     bool    // it supports tensor parallelism with other nodes
-	Turns       bool    // the models of a pair can take turns on its devices
-	EvictsToRAM bool    // it keeps the stages of evicted cache entries in its RAM
-	Replicas    bool    // its stages keep serving when on-demand replicas join or leave their plan
-	Copies      bool    // it can download model files from other nodes
 	Link        *Link   // nil: not measured
 	Peers       []PeerLink
 	Rack        string // label of nodes with faster links to each other than to the rest; empty: unknown
@@ -185,12 +162,8 @@ type Node struct {
 	Pause      *Pause   // nil: it is not paused
 	PausedGPUs []string // the devices in Lost that work, and are left to another program
 
-	EvictsPartly bool // it obeys Stage.Retained and Stage.Uncopied
-
-	BackgroundCopies  bool     // it gets the files of cache entries in the background
-	FailedCopies      []string // ids of the files for which that has failed
-	KeepsGroupWeights bool     // it keeps its weights when it joins or leaves a sequence-parallel stage
-	KeepsReplicas     bool     // it keeps a replica loaded while the plan is evicted to RAM
+	BackgroundCopies bool     // it gets the files of cache entries in the background
+	FailedCopies     []string // ids of the files for which that has failed
 }
 
 // Model is a checkpoint that an agent announced.
@@ -326,30 +299,26 @@ func (w Workload) inFlight() int {
 
 // reconciler is the state of one Step: the sorted snapshot and the decisions made so far.
 type reconciler struct {
-	snapshot        *Snapshot
-	protocol        Versions
-	nodes           []Node // by id
-	specs           []Spec // by name
-	node            map[string]*Node
-	model           map[string]*Model
-	holders         map[[2]string]*Holder   // by file and node
-	observed        map[[2]string]*Observed // by deployment and node
-	stored          map[string]*Plan
-	loadingBeside   map[string]*Plan // see Snapshot.Nexts
-	next            map[string]*Plan
-	why             map[string]cause
-	quarantined     quarantines
-	absent          []Barred
-	flapping        map[string]bool
-	draining        map[string][]string   // see Snapshot.Draining
-	coming          map[string]*Coming    // by node
-	queuedLoad      map[string]float64    // by node: seconds of loading that this Step has assigned
-	trialsLeft      int                   // see maxMemoryTrials
-	allowsPipelines bool                  // see Snapshot.Pipelines
-	allowsIslands   bool                  // see Snapshot.Islands
-	allowsReplicas  bool                  // see Snapshot.Replicas
-	awaited         map[[2]string]*Spec   // by node and device: the first deployment that waits for it
-	tables          map[string]*costTable // see tableOf; copies of the reconciler share it
+	snapshot      *Snapshot
+	nodes         []Node // by id
+	specs         []Spec // by name
+	node          map[string]*Node
+	model         map[string]*Model
+	holders       map[[2]string]*Holder   // by file and node
+	observed      map[[2]string]*Observed // by deployment and node
+	stored        map[string]*Plan
+	loadingBeside map[string]*Plan // see Snapshot.Nexts
+	next          map[string]*Plan
+	why           map[string]cause
+	quarantined   quarantines
+	absent        []Barred
+	flapping      map[string]bool
+	draining      map[string][]string   // see Snapshot.Draining
+	coming        map[string]*Coming    // by node
+	queuedLoad    map[string]float64    // by node: seconds of loading that this Step has assigned
+	trialsLeft    int                   // see maxMemoryTrials
+	awaited       map[[2]string]*Spec   // by node and device: the first deployment that waits for it
+	tables        map[string]*costTable // see tableOf; copies of the reconciler share it
 	// parts caches partPlacementOf by deployment, and copies share it too. Nil restricts no deployment.
 	parts map[string]*partPlacement
 	// localStarts caches localStartOf in the same way.
@@ -358,19 +327,17 @@ type reconciler struct {
 
 func newReconciler(s Snapshot) *reconciler {
 	w := &reconciler{
-		snapshot:       &s,
-		protocol:       s.Protocol,
-		tables:         map[string]*costTable{},
-		parts:          map[string]*partPlacement{},
-		localStarts:    map[string]localStart{},
-		draining:       s.Draining,
-		allowsReplicas: s.Replicas,
-		absent:         s.Absent,
-		flapping:       s.Flapping,
-		nodes:          slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
-		specs:          slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
-		node:           map[string]*Node{}, model: map[string]*Model{}, holders: map[[2]string]*Holder{},
-		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, loadingBeside: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, quarantined: quarantines{}, coming: map[string]*Coming{}, queuedLoad: map[string]float64{}, trialsLeft: maxMemoryTrials, allowsPipelines: s.Pipelines, allowsIslands: s.Islands,
+		snapshot:    &s,
+		tables:      map[string]*costTable{},
+		parts:       map[string]*partPlacement{},
+		localStarts: map[string]localStart{},
+		draining:    s.Draining,
+		absent:      s.Absent,
+		flapping:    s.Flapping,
+		nodes:       slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
+		specs:       slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
+		node:        map[string]*Node{}, model: map[string]*Model{}, holders: map[[2]string]*Holder{},
+		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, loadingBeside: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, quarantined: quarantines{}, coming: map[string]*Coming{}, queuedLoad: map[string]float64{}, trialsLeft: maxMemoryTrials,
 	}
 	for i := range w.nodes {
 		w.node[w.nodes[i].ID] = &w.nodes[i]

@@ -18,7 +18,7 @@ func TestOfferedStateBitsGiveMembers(t *testing.T) {
 	for _, name := range []string{"a", "b"} {
 		n := c.node(name, 60e9)
 		n.gpu("cuda:0", 60e9)
-		n.Members, n.Sharing, n.Link.BytesPerSecond = true, sharingForOthers, 1e7
+		n.Link.BytesPerSecond = 1e7
 		for i := range n.Devices {
 			n.Devices[i].Classes = []string{"native/1/bf16"}
 		}

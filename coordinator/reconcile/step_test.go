@@ -16,6 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )
@@ -153,22 +154,10 @@ func (c *cluster) changeNode(t *testing.T, name string, options []datadriven.Cmd
 				}
 			}
 			n.ID = value
-		case "op-set":
-			n.OpSet = uint32(number(t, value))
 		case "protocol":
-			if _, err := fmt.Sscanf(value, "%d-%d", &n.Protocol.Min, &n.Protocol.Max); err != nil {
-				t.Fatal(err)
-			}
+			n.Pause = &Pause{Detail: protocol.Compare(n.Name, uint32(number(t, value)), "the coordinator").Error(), IsForUpgrade: true}
 		case "unmeasured":
 			n.Link = nil
-		case "copies":
-			n.Copies = true
-		case "single":
-			n.Pipelines = false
-		case "member":
-			n.Members = true
-		case "sharing":
-			n.Members, n.Sharing = true, sharingHeads
 		case "slower": // by this factor, compared with the others
 			for i := range n.Devices[0].Rates {
 				r := &n.Devices[0].Rates[i]
@@ -183,7 +172,7 @@ func (c *cluster) changeNode(t *testing.T, name string, options []datadriven.Cmd
 					kept = append(kept, h)
 				}
 			}
-			c.snapshot.Holders, n.Copies = kept, value == "copied"
+			c.snapshot.Holders = kept
 		default:
 			t.Fatalf("unknown option %s", o.Key)
 		}
@@ -237,8 +226,9 @@ func (c *cluster) copy(t *testing.T, name string, options []datadriven.CmdArg) {
 	t.Fatalf("%s has no %s", name, h.Model)
 }
 
+// specOf returns the spec of a table's line. Most tables are about stages, so the default split is by layers.
 func specOf(t *testing.T, name string, options []datadriven.CmdArg) Spec {
-	s := Spec{Name: name, Workload: Workload{Dims: words(512)}}
+	s := Spec{Name: name, Split: "layers", Workload: Workload{Dims: words(512)}}
 	for _, o := range options {
 		switch o.Key {
 		case "model":
@@ -286,7 +276,7 @@ func TestSettles(t *testing.T) {
 	t.Parallel()
 	base := newCluster()
 	rapid.Check(t, func(t *rapid.T) {
-		c := &cluster{snapshot: Snapshot{Pipelines: true, Protocol: base.snapshot.Protocol, Models: slices.Clone(base.snapshot.Models)}}
+		c := &cluster{snapshot: Snapshot{Models: slices.Clone(base.snapshot.Models)}}
 		names := []string{"a", "b", "c"}
 		for range rapid.IntRange(1, 6).Draw(t, "changes") {
 			name := rapid.SampledFrom(names).Draw(t, "name")
@@ -294,7 +284,7 @@ func TestSettles(t *testing.T) {
 			case 0, 1:
 				memory := rapid.Uint64Range(0, 20e6).Draw(t, "memory")
 				n := c.node(name, memory)
-				n.Incarnation, n.Members = fmt.Sprint(c.revision), rapid.Bool().Draw(t, "member")
+				n.Incarnation = fmt.Sprint(c.revision)
 			case 2:
 				c.drop(name)
 			case 3, 4:
@@ -393,7 +383,7 @@ func (c *cluster) check(t fataler) {
 				m := &s.Members[k]
 				if n := c.find(m.Name); n == nil || n.Incarnation != m.Incarnation {
 					continue
-				} else if used[m.Name] += m.Forecast.PeakBytes; used[m.Name] > n.Devices[0].Allocatable || !n.Members {
+				} else if used[m.Name] += m.Forecast.PeakBytes; used[m.Name] > n.Devices[0].Allocatable {
 					t.Fatalf("%s: plans take %d bytes of member %s, which has %d", spec.Name, used[m.Name], m.Name, n.Devices[0].Allocatable)
 				}
 			}

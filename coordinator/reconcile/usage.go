@@ -27,13 +27,13 @@ func (w *reconciler) usedByOthers(node string, in *inputs) usage {
 			plans = append(plans, q)
 		}
 		if name != in.spec.Name || in.beside {
-			if p := w.plan(name); p != nil && p.occupiesNode(node) && !(in.alternates && n.Turns && p == other) {
+			if p := w.plan(name); p != nil && p.occupiesNode(node) && !(in.alternates && p == other) {
 				plans = append(plans, p)
 			}
 		}
 	}
 	u := w.usedByPlans(node, plans...)
-	if in.spec.Pair == "" || !n.Turns {
+	if in.spec.Pair == "" {
 		return u
 	}
 	if in.alternates && other != nil {

@@ -17,20 +17,18 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 )
 
-// acquirer is the optional part of Control that lets clients share deployments.
+// acquirer is the part of Control that lets clients share deployments.
 type acquirer interface {
 	CheckModel(ctx context.Context, name, since string) (coordinator.ModelCheck, error)
 	Acquire(context.Context, coordinator.AcquireRequest) (string, error)
 }
 
-// fileChecker is the optional part of Control that checks a name in one kind of folder.
+// fileChecker is the part of Control that checks a name in one kind of folder.
 type fileChecker interface {
 	CheckFile(ctx context.Context, folder, name, since string) (coordinator.ModelCheck, error)
 }
 
-var _ fileChecker = (*coordinator.Coordinator)(nil)
-
-// runRegistry is the optional part of Forwards that knows which runs are open.
+// runRegistry is the part of Forwards that knows which runs are open.
 type runRegistry interface {
 	OpenRuns(deployments []string) []endpoint.OpenRun
 	Begin(endpoint.OpenRun) error
@@ -45,10 +43,7 @@ const (
 
 // checkModel answers which weights a model's name means at this moment.
 func (s *Server) checkModel(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(acquirer)
-	if !ok {
-		return noRoute(r)
-	}
+	control := s.cfg.Control
 	var b struct {
 		Version string `json:"version"`
 	}
@@ -57,8 +52,8 @@ func (s *Server) checkModel(w http.ResponseWriter, r *http.Request, _ Client) er
 	}
 	var found coordinator.ModelCheck
 	var err error
-	if files, ok := control.(fileChecker); ok && r.URL.Query().Has("folder") {
-		found, err = files.CheckFile(r.Context(), r.URL.Query().Get("folder"), r.PathValue("model"), b.Version)
+	if r.URL.Query().Has("folder") {
+		found, err = control.CheckFile(r.Context(), r.URL.Query().Get("folder"), r.PathValue("model"), b.Version)
 	} else {
 		found, err = control.CheckModel(r.Context(), r.PathValue("model"), b.Version)
 	}
@@ -82,11 +77,7 @@ type acquireBody struct {
 // acquire answers with a deployment that clients share. While it would have to change under
 // another run, the answer is CodeBusy.
 func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error {
-	control, canAcquire := s.cfg.Control.(acquirer)
-	runs, knowsRuns := s.cfg.Forwards.(runRegistry)
-	if !canAcquire || !knowsRuns {
-		return noRoute(r)
-	}
+	control, runs := s.cfg.Control, s.cfg.Forwards
 	var b acquireBody
 	if err := s.readJSON(w, r, "a request for a deployment", &b); err != nil {
 		return err

@@ -28,7 +28,7 @@ const (
 // activityPeriod is how often the activities are read while no local run changes them.
 const activityPeriod = 500 * time.Millisecond
 
-// trackedForwards is the optional part of Forwards that records runs.
+// trackedForwards is the part of Forwards that records runs.
 type trackedForwards interface {
 	Activity() *activity.Tracker
 	Deployment(ctx context.Context, name string) (endpoint.Deployment, error)
@@ -57,10 +57,7 @@ func (f *forwardRequest) readRunHeaders(h http.Header) (err error) {
 // activities returns the activity of every existing deployment that has had a forward, at any
 // coordinator. It omits the timeline of an earlier plan.
 func (s *Server) activities(ctx context.Context) map[string]activity.Activity {
-	forwards, ok := s.cfg.Forwards.(trackedForwards)
-	if !ok {
-		return nil
-	}
+	forwards := s.cfg.Forwards
 	all := forwards.Activity().Activities(time.Now())
 	if read := s.cfg.Dashboard.PeerActivities; read != nil {
 		for _, encoded := range read(ctx) {
@@ -95,21 +92,14 @@ func (s *Server) runSecondsLeft(ctx context.Context, deployments []string) (seco
 
 // publishActivities is the source of the kind activity.
 func (s *Server) publishActivities(ctx context.Context, publish live.Publish) {
-	var changed func() <-chan struct{}
-	if forwards, ok := s.cfg.Forwards.(trackedForwards); ok {
-		changed = forwards.Activity().Changed
-	}
+	changed := s.cfg.Forwards.Activity().Changed
 	live.Follow(ctx, changed, activityPeriod, func() { publish("activity", live.Objects(s.activities(ctx))) })
 }
 
 // trace serves a deployment's last step and its forecast as a Chrome trace.
 func (s *Server) trace(w http.ResponseWriter, r *http.Request, _ Client) error {
 	name := r.PathValue("name")
-	forwards, ok := s.cfg.Forwards.(trackedForwards)
-	if !ok {
-		return fail(CodeNotFound, "this server records no steps")
-	}
-	d, err := forwards.Deployment(r.Context(), name)
+	d, err := s.cfg.Forwards.Deployment(r.Context(), name)
 	if err != nil {
 		return err
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/distorch/distorch/coordinator"
 )
 
-// modelCache is the optional part of Control that evicts and loads clients' deployments.
+// modelCache is the part of Control that evicts and loads clients' deployments.
 type modelCache interface {
 	// Hold keeps a deployment loaded for a run. It waits for the run's turn unless it has begun.
 	Hold(ctx context.Context, deployment, run string, begun bool) (release func(), err error)
@@ -19,31 +19,9 @@ type modelCache interface {
 	Free(context.Context, coordinator.FreeRequest) (coordinator.FreeResult, error)
 }
 
-var _ modelCache = (*coordinator.Coordinator)(nil)
-
-// deviceFreer is the optional part of Control that evicts the deployments of some devices.
+// deviceFreer is the part of Control that evicts the deployments of some devices.
 type deviceFreer interface {
 	FreeDevices(ctx context.Context, req coordinator.FreeRequest, devices []string) (coordinator.FreeResult, error)
-}
-
-var _ deviceFreer = (*coordinator.Coordinator)(nil)
-
-func cacheOf(c Control) modelCache {
-	if cache, ok := c.(modelCache); ok {
-		return cache
-	}
-	return noCache{}
-}
-
-// noCache is the cache of a Control that evicts nothing.
-type noCache struct{}
-
-func (noCache) Hold(context.Context, string, string, bool) (func(), error) { return func() {}, nil }
-
-func (noCache) EndRun(string, string) {}
-
-func (noCache) Free(context.Context, coordinator.FreeRequest) (coordinator.FreeResult, error) {
-	return coordinator.FreeResult{}, nil
 }
 
 // freeBody is the body of ComfyUI's POST /free, and the devices to free.
@@ -73,10 +51,7 @@ func (s *Server) free(w http.ResponseWriter, r *http.Request, c Client) error {
 func (s *Server) freeEntries(ctx context.Context, b freeBody) (coordinator.FreeResult, error) {
 	req := coordinator.FreeRequest{UnloadModels: b.UnloadModels, FreeMemory: b.FreeMemory}
 	if b.Devices == nil {
-		return s.cache.Free(ctx, req)
+		return s.cfg.Control.Free(ctx, req)
 	}
-	if freer, ok := s.cfg.Control.(deviceFreer); ok {
-		return freer.FreeDevices(ctx, req, b.Devices)
-	}
-	return coordinator.FreeResult{}, nil
+	return s.cfg.Control.FreeDevices(ctx, req, b.Devices)
 }

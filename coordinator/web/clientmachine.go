@@ -6,24 +6,16 @@ package web
 import (
 	"context"
 	"net/http"
-
-	"github.com/distorch/distorch/coordinator"
 )
 
-// machineRegistry is the optional part of Control that records where clients run.
+// machineRegistry is the part of Control that records where clients run.
 type machineRegistry interface {
 	SetClientDevices(ctx context.Context, nodes, devices []string) error
 }
 
-var _ machineRegistry = (*coordinator.Coordinator)(nil)
-
 // setClientMachine records the nodes on the client's machine. That is no setting of a deployment, so clients on
 // different machines still share one.
 func (s *Server) setClientMachine(w http.ResponseWriter, r *http.Request, _ Client) error {
-	registry, ok := s.cfg.Control.(machineRegistry)
-	if !ok {
-		return noRoute(r)
-	}
 	var b struct {
 		Nodes   []string `json:"nodes"`
 		Devices []string `json:"devices"`
@@ -31,7 +23,7 @@ func (s *Server) setClientMachine(w http.ResponseWriter, r *http.Request, _ Clie
 	if err := s.readJSON(w, r, "the client's machine", &b); err != nil {
 		return err
 	}
-	if err := registry.SetClientDevices(r.Context(), b.Nodes, b.Devices); err != nil {
+	if err := s.cfg.Control.SetClientDevices(r.Context(), b.Nodes, b.Devices); err != nil {
 		return err
 	}
 	writeJSON(w, http.StatusOK, map[string][]string{"nodes": append([]string{}, b.Nodes...)})

@@ -22,20 +22,15 @@ func (s *Server) copyRoutes() []route {
 	}
 }
 
-// copyRequester is the optional part of Control that copies files before a deployment needs them.
+// copyRequester is the part of Control that copies files before a deployment needs them.
 type copyRequester interface {
 	RequestCopies(ctx context.Context, node string, files []string) error
 	ReadCopyProgress(ctx context.Context, node string) (coordinator.CopyProgress, error)
 }
 
-var _ copyRequester = (*coordinator.Coordinator)(nil)
-
 // nodeCopies responds with the progress of the copies to a node. A POST first requests further ones.
 func (s *Server) nodeCopies(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(copyRequester)
-	if !ok {
-		return noRoute(r)
-	}
+	control := s.cfg.Control
 	if r.Method == http.MethodPost {
 		var b struct {
 			Files []string `json:"files"`

@@ -15,8 +15,6 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-var _ deployments.Cluster = (*coordinator.Coordinator)(nil)
-
 func (s *Server) deploymentRoutes() []route {
 	return []route{
 		{method: "POST", pattern: "/v1/deployments/{name}/unload", scope: coordinator.ScopeOperate, serve: s.unload},
@@ -26,11 +24,7 @@ func (s *Server) deploymentRoutes() []route {
 }
 
 func (s *Server) deploymentSources() []live.Source {
-	cluster, ok := s.cfg.Control.(deployments.Cluster)
-	if !ok {
-		return nil
-	}
-	return []live.Source{deployments.NewPublisher(cluster, s.log).Run}
+	return []live.Source{deployments.NewPublisher(s.cfg.Control, s.log).Run}
 }
 
 // entryStatus returns the status of a deployment. For the second model of a pair it returns that of

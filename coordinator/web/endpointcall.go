@@ -26,7 +26,7 @@ const (
 
 // ask translates a forward for the endpoint, which owns its run and repeats it.
 func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardRequest) (*endpoint.Answer, error) {
-	release, err := s.cache.Hold(ctx, deployment, f.run, f.step > 0)
+	release, err := s.cfg.Control.Hold(ctx, deployment, f.run, f.step > 0)
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +212,7 @@ func (s *Server) blobShapes(digest string) (map[string]tensor.Shape, error) {
 
 func (s *Server) endRun(w http.ResponseWriter, r *http.Request, c Client) error {
 	run := r.PathValue("run")
-	s.cache.EndRun(c.Name, run)
+	s.cfg.Control.EndRun(c.Name, run)
 	if !s.cfg.Forwards.End(c.Name, run) {
 		return fail(CodeNotFound, "no run %.80q of client %s is open; it ended or timed out", run, c.Name)
 	}

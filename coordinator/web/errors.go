@@ -46,7 +46,7 @@ const (
 
 	CodeNotAllowed      Code = "not_allowed"      // a node's owner has not allowed the client's direct jobs
 	CodeNoComfyUI       Code = "no_comfyui"       // a node cannot start a guest child
-	CodeOldAgent        Code = "old_agent"        // a node does not know direct jobs
+	CodeOldAgent        Code = "old_agent"        // a node speaks another protocol
 	CodeFileUnavailable Code = "file_unavailable" // a file cannot be supplied to a node
 	CodeNoWorkerYet     Code = "no_worker_yet"    // a batch cannot be validated until a ComfyUI worker has answered
 )

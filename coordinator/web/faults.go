@@ -46,12 +46,11 @@ func (s *Server) explainForward(ctx context.Context, deployment string, err erro
 	if f := endpoint.NodeFaultOf(err); f != nil {
 		return withFault(err, f)
 	}
-	reader, canRead := s.cfg.Forwards.(deploymentReader)
-	if code := asError(err).Code; !canRead || code != CodeUnavailable && code != CodeDeadline {
+	if code := asError(err).Code; code != CodeUnavailable && code != CodeDeadline {
 		return err
 	}
-	d, _ := reader.Deployment(ctx, deployment) // Without the cluster's state, the error stays as it is.
-	if d.Fault.GetStage() == faults.Plan {     // It has had a plan, so a node is missing.
+	d, _ := s.cfg.Forwards.Deployment(ctx, deployment) // Without the cluster's state, the error stays as it is.
+	if d.Fault.GetStage() == faults.Plan {             // It has had a plan, so a node is missing.
 		return err
 	}
 	return withFault(err, d.Fault)

@@ -12,16 +12,16 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// fileCatalogue is the optional part of Control that knows the files of all families.
+// fileCatalogue is the part of Control that knows the files of all families.
 type fileCatalogue interface {
+	rangeReader
+
 	Files(folder string) ([]coordinator.File, error)
 	FindFile(ctx context.Context, folder, name string) (coordinator.File, error)
 	FileByID(ctx context.Context, id string) (coordinator.File, error)
 	FileHeader(ctx context.Context, id string) (*pb.FileHeaderResponse, error)
 	FileTensor(ctx context.Context, id, name string) ([]byte, error)
 }
-
-var _ fileCatalogue = (*coordinator.Coordinator)(nil)
 
 // maxTensorBytes is the size of the largest tensor that agents return.
 const maxTensorBytes = 32 << 20
@@ -51,11 +51,7 @@ type fileTensorView struct {
 // withFiles adapts a handler that needs the file catalogue.
 func (s *Server) withFiles(serve func(http.ResponseWriter, *http.Request, Client, fileCatalogue) error) func(http.ResponseWriter, *http.Request, Client) error {
 	return func(w http.ResponseWriter, r *http.Request, c Client) error {
-		files, ok := s.cfg.Control.(fileCatalogue)
-		if !ok {
-			return noRoute(r)
-		}
-		return serve(w, r, c, files)
+		return serve(w, r, c, s.cfg.Control)
 	}
 }
 

@@ -35,21 +35,15 @@ func (s *Server) guestRoutes() []route {
 	}
 }
 
-// guestControl is the optional part of Control that serves direct jobs.
+// guestControl is the part of Control that serves direct jobs.
 type guestControl interface {
 	OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
 	OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
 	ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error)
 }
 
-var _ guestControl = (*coordinator.Coordinator)(nil)
-
 // provideFiles responds with the state of a client's files on a node, and starts the missing copies.
 func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(guestControl)
-	if !ok {
-		return noRoute(r)
-	}
 	var b struct {
 		Files []struct {
 			Path     string `json:"path"`
@@ -63,7 +57,7 @@ func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) 
 	for _, f := range b.Files {
 		files = append(files, &pb.LocalFile{Path: f.Path, RealPath: f.RealPath})
 	}
-	provision, err := control.ProvideFiles(r.Context(), r.PathValue("name"), files)
+	provision, err := s.cfg.Control.ProvideFiles(r.Context(), r.PathValue("name"), files)
 	if err != nil {
 		return err
 	}
@@ -71,26 +65,20 @@ func (s *Server) provideFiles(w http.ResponseWriter, r *http.Request, _ Client) 
 	return nil
 }
 
-// offerLister is the optional part of Control that lists the files which a node's guest children may load.
+// offerLister is the part of Control that lists the files which a node's guest children may load.
 type offerLister interface {
 	ListOfferedFiles(ctx context.Context, node string, names []string) ([]*pb.OfferedFile, error)
 }
 
-var _ offerLister = (*coordinator.Coordinator)(nil)
-
 // listOfferedFiles responds with the files in a node's model folders.
 func (s *Server) listOfferedFiles(w http.ResponseWriter, r *http.Request, _ Client) error {
-	lister, ok := s.cfg.Control.(offerLister)
-	if !ok {
-		return noRoute(r)
-	}
 	var b struct {
 		Names []string `json:"names"`
 	}
 	if err := s.readJSON(w, r, "the names of files", &b); err != nil {
 		return err
 	}
-	offered, err := lister.ListOfferedFiles(r.Context(), r.PathValue("name"), b.Names)
+	offered, err := s.cfg.Control.ListOfferedFiles(r.Context(), r.PathValue("name"), b.Names)
 	if err != nil {
 		return err
 	}
@@ -107,19 +95,13 @@ func (s *Server) listOfferedFiles(w http.ResponseWriter, r *http.Request, _ Clie
 	return nil
 }
 
-// childRegistry is the optional part of Control that tells agents about a client's own children.
+// childRegistry is the part of Control that tells agents about a client's own children.
 type childRegistry interface {
 	ReportChildren(ctx context.Context, isWorking map[string]bool) error
 }
 
-var _ childRegistry = (*coordinator.Coordinator)(nil)
-
 // reportChildren passes the children on the client's machine to its agents.
 func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client) error {
-	registry, ok := s.cfg.Control.(childRegistry)
-	if !ok {
-		return noRoute(r)
-	}
 	var b struct {
 		Children []struct {
 			UUID      string `json:"gpu_uuid"`
@@ -133,7 +115,7 @@ func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client
 	for _, child := range b.Children {
 		isWorking[child.UUID] = isWorking[child.UUID] || child.IsWorking
 	}
-	if err := registry.ReportChildren(r.Context(), isWorking); err != nil {
+	if err := s.cfg.Control.ReportChildren(r.Context(), isWorking); err != nil {
 		return err
 	}
 	writeJSON(w, http.StatusOK, struct{}{})
@@ -141,20 +123,12 @@ func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client
 }
 
 func (s *Server) openGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(guestControl)
-	if !ok {
-		return noRoute(r)
-	}
-	return s.relayGuest(w, r, control.OpenGuest)
+	return s.relayGuest(w, r, s.cfg.Control.OpenGuest)
 }
 
 // openStandbyGuest has a route of its own, because an older coordinator would ignore a parameter and unload the models.
 func (s *Server) openStandbyGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(guestControl)
-	if !ok {
-		return noRoute(r)
-	}
-	return s.relayGuest(w, r, control.OpenStandbyGuest)
+	return s.relayGuest(w, r, s.cfg.Control.OpenStandbyGuest)
 }
 
 // relayGuest turns the request's connection into the stream of a new guest child.

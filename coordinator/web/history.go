@@ -23,7 +23,7 @@ func (s *Server) historyRoutes() []route {
 	}
 }
 
-// recorder is the optional part of a Control that has the history and the quality reports.
+// recorder is the part of a Control that has the history and the quality reports.
 type recorder interface {
 	History() *history.Log
 	QualityReports() qualitystore.Reports
@@ -31,20 +31,14 @@ type recorder interface {
 
 // historySources returns the sources of the kinds history and quality.
 func (s *Server) historySources() []live.Source {
-	if c, ok := s.cfg.Control.(recorder); ok {
-		return []live.Source{c.History().Publish, c.QualityReports().Publish}
-	}
-	return nil
+	c := s.cfg.Control
+	return []live.Source{c.History().Publish, c.QualityReports().Publish}
 }
 
 // fromRecorder returns a handler that responds with the JSON of read.
 func (s *Server) fromRecorder(read func(recorder, *http.Request) (any, error)) func(http.ResponseWriter, *http.Request, Client) error {
 	return func(w http.ResponseWriter, r *http.Request, _ Client) error {
-		c, ok := s.cfg.Control.(recorder)
-		if !ok {
-			return noRoute(r)
-		}
-		body, err := read(c, r)
+		body, err := read(s.cfg.Control, r)
 		if err == nil {
 			writeJSON(w, http.StatusOK, body)
 		}

@@ -42,10 +42,6 @@ type inviteStatus struct {
 // createInvite creates a join token for one agent. It reads no body, so a caller cannot ask for a
 // coordinator's or a client's token.
 func (s *Server) createInvite(w http.ResponseWriter, r *http.Request, c Client) error {
-	issuer, ok := s.cfg.Control.(tokenIssuer)
-	if !ok {
-		return errNoStore
-	}
 	if r.ContentLength != 0 {
 		return fail(CodeBadRequest, "an invitation has no options: it is always for one agent; send no body, or use `distorch token create`")
 	}
@@ -53,7 +49,7 @@ func (s *Server) createInvite(w http.ResponseWriter, r *http.Request, c Client) 
 	if err != nil {
 		return err
 	}
-	created, err := issuer.CreateToken(coordinator.AsOperator(r.Context()), &pb.CreateTokenRequest{Ttl: durationpb.New(inviteTTL)})
+	created, err := s.cfg.Control.CreateToken(coordinator.AsOperator(r.Context()), &pb.CreateTokenRequest{Ttl: durationpb.New(inviteTTL)})
 	if err != nil {
 		return err
 	}
@@ -75,12 +71,8 @@ func (s *Server) createInvite(w http.ResponseWriter, r *http.Request, c Client) 
 
 // revokeInvite ends an invitation. One that admits no machine anyway is no error.
 func (s *Server) revokeInvite(w http.ResponseWriter, r *http.Request, c Client) error {
-	issuer, ok := s.cfg.Control.(tokenIssuer)
-	if !ok {
-		return errNoStore
-	}
 	id := r.PathValue("id")
-	_, err := issuer.RevokeToken(coordinator.AsOperator(r.Context()), &pb.RevokeTokenRequest{JoinTokenId: id})
+	_, err := s.cfg.Control.RevokeToken(coordinator.AsOperator(r.Context()), &pb.RevokeTokenRequest{JoinTokenId: id})
 	if err == nil {
 		s.log.Info("invitation revoked", "token_id", id, "session", c.Name)
 	} else if status.Code(err) != codes.NotFound {

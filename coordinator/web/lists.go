@@ -119,7 +119,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		views = append(views, v)
 	}
 	writeJSON(w, http.StatusOK, map[string]any{
-		"nodes": views, "absent": describeAbsent(all.Absent, time.Now()), "excludes_devices": all.ExcludesDevices,
+		"nodes": views, "absent": describeAbsent(all.Absent, time.Now()), "excludes_devices": true,
 	})
 	return nil
 }

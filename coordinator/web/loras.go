@@ -14,6 +14,10 @@ import (
 
 // LoRAs makes a deployment have LoRAs that clients brought, by digest.
 type LoRAs interface {
+	loraCache
+	loraPreparer
+	fileKeeper
+
 	// Ensure returns when the deployment's active plan has all of the digests
 	// (adding them to its spec where it has them not), or an error that names the
 	// one at fault. file gives the blob's path.
@@ -71,7 +75,7 @@ func (s *Server) ensure(ctx context.Context, deployment string, uses []loraUse, 
 	return s.cfg.LoRAs.Ensure(ctx, deployment, digests(uses), s.blobs.Path)
 }
 
-// loraCache is the optional part of LoRAs that evicts idle ones.
+// loraCache is the part of LoRAs that evicts idle ones.
 type loraCache interface {
 	Pin(digests []string) (release func())
 	Trim(ctx context.Context, deployment string, digests []string) error
@@ -79,7 +83,7 @@ type loraCache interface {
 
 // pinLoRAs keeps a forward's LoRAs from being evicted until release is called.
 func (s *Server) pinLoRAs(f *forwardRequest) (release func()) {
-	if cache, ok := s.cfg.LoRAs.(loraCache); ok {
+	if cache := s.cfg.LoRAs; cache != nil {
 		return cache.Pin(digests(f.loras))
 	}
 	return func() {}
@@ -89,14 +93,14 @@ func (s *Server) pinLoRAs(f *forwardRequest) (release func()) {
 // plan has any LoRA of a client that the run does not use.
 func (s *Server) trimLoRAs(ctx context.Context, p *pb.Plan, f *forwardRequest) (hasOthers bool, err error) {
 	own := digests(f.loras)
-	cache, ok := s.cfg.LoRAs.(loraCache)
-	if !ok || !slices.ContainsFunc(p.GetLoras(), func(l *pb.LoRA) bool { return l.GetBrought() && !slices.Contains(own, l.GetId()) }) {
+	cache := s.cfg.LoRAs
+	if cache == nil || !slices.ContainsFunc(p.GetLoras(), func(l *pb.LoRA) bool { return l.GetBrought() && !slices.Contains(own, l.GetId()) }) {
 		return false, nil
 	}
 	return true, cache.Trim(ctx, p.GetDeployment(), own)
 }
 
-// loraPreparer is the optional part of LoRAs that sets them before a deployment loads.
+// loraPreparer is the part of LoRAs that sets them before a deployment loads.
 type loraPreparer interface {
 	Prepare(ctx context.Context, deployment string, isSecond bool, digests []string, file func(digest string) (path string, err error))
 }
@@ -123,7 +127,7 @@ func readRunLoRAs(q url.Values) (all []runLoRAs, err error) {
 
 // prepareLoRAs has a deployment load with a run's LoRAs. It must precede the claim that starts the load.
 func (s *Server) prepareLoRAs(ctx context.Context, deployment string, all []runLoRAs) {
-	if preparer, ok := s.cfg.LoRAs.(loraPreparer); ok {
+	if preparer := s.cfg.LoRAs; preparer != nil {
 		for _, l := range all {
 			preparer.Prepare(ctx, deployment, l.isSecond, l.digests, s.blobs.Path)
 		}

@@ -33,14 +33,6 @@ type machineControl interface {
 	RemoveNode(context.Context, *pb.RemoveNodeRequest) (*pb.RemoveNodeResponse, error)
 }
 
-func (s *Server) machineControl() (machineControl, error) {
-	control, ok := s.cfg.Control.(machineControl)
-	if !ok {
-		return nil, fail(CodeNotFound, "this endpoint does not manage machines; use `distorch nodes`")
-	}
-	return control, nil
-}
-
 func (s *Server) machineRoutes() []route {
 	operate := coordinator.ScopeOperate
 	return []route{
@@ -54,11 +46,7 @@ func (s *Server) machineRoutes() []route {
 
 // machineSources returns the source of the kinds cluster, machine and link, if there is one.
 func (s *Server) machineSources() []live.Source {
-	control, ok := s.cfg.Control.(machines.Control)
-	if !ok {
-		return nil
-	}
-	cfg := machines.Config{Control: control, Coordinators: s.cfg.Dashboard.Coordinators}
+	cfg := machines.Config{Control: s.cfg.Control, Coordinators: s.cfg.Dashboard.Coordinators}
 	if doctor := s.cfg.Dashboard.Doctor; doctor != nil {
 		cfg.Check = doctor.Check
 	}
@@ -67,11 +55,7 @@ func (s *Server) machineSources() []live.Source {
 
 // readMachines returns the machines, sorted by name, and the input that they were built from.
 func (s *Server) readMachines(ctx context.Context) ([]machines.Machine, machines.Input, error) {
-	control, err := s.machineControl()
-	if err != nil {
-		return nil, machines.Input{}, err
-	}
-	in, err := machines.Read(ctx, control)
+	in, err := machines.Read(ctx, s.cfg.Control)
 	if err != nil {
 		return nil, in, err
 	}
@@ -102,11 +86,7 @@ type remainingDeployment struct {
 // cordon returns the handler that cordons, drains or uncordons a machine.
 func (s *Server) cordon(drain, lift bool) func(http.ResponseWriter, *http.Request, Client) error {
 	return func(w http.ResponseWriter, r *http.Request, c Client) error {
-		control, err := s.machineControl()
-		if err != nil {
-			return err
-		}
-		res, err := control.Cordon(coordinator.AsOperator(r.Context()), &pb.CordonRequest{Node: r.PathValue("name"), Drain: drain, Lift: lift})
+		res, err := s.cfg.Control.Cordon(coordinator.AsOperator(r.Context()), &pb.CordonRequest{Node: r.PathValue("name"), Drain: drain, Lift: lift})
 		if err != nil {
 			return err
 		}
@@ -123,10 +103,6 @@ func (s *Server) cordon(drain, lift bool) func(http.ResponseWriter, *http.Reques
 // forgetMachine removes a missing machine. Removing a running one stays with the command line,
 // because the machine then needs a new token.
 func (s *Server) forgetMachine(w http.ResponseWriter, r *http.Request, c Client) error {
-	control, err := s.machineControl()
-	if err != nil {
-		return err
-	}
 	ctx := coordinator.AsOperator(r.Context())
 	all, err := s.machineViews(ctx)
 	if err != nil {
@@ -139,7 +115,7 @@ func (s *Server) forgetMachine(w http.ResponseWriter, r *http.Request, c Client)
 	if m.State != machines.Missing {
 		return fail(CodeConflict, "machine %s is %s, and only a missing machine can be forgotten; stop its agent first, or run `distorch nodes remove %[1]s`", m.Name, m.State)
 	}
-	if _, err := control.RemoveNode(ctx, &pb.RemoveNodeRequest{Name: m.Name}); err != nil {
+	if _, err := s.cfg.Control.RemoveNode(ctx, &pb.RemoveNodeRequest{Name: m.Name}); err != nil {
 		return err
 	}
 	s.log.Info("a client removed a missing node", "client", c.Name, "node", m.Name)

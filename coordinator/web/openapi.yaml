@@ -2173,7 +2173,7 @@ components:
       additionalProperties: false
       properties:
         seconds: {type: number}
-        coarse: {type: boolean, description: "a device reported no spans, for example because its agent is older"}
+        coarse: {type: boolean, description: "a device reported no spans"}
         rows: {type: array, items: {$ref: "#/components/schemas/TimelineRow"}}
     TimelineRow:
       type: object
@@ -2259,7 +2259,7 @@ components:
               name: {type: string}
               state: {type: string}
               address: {type: string}
-              condition: {enum: [unreachable, paused, gpu_unused], description: why it cannot help although it is registered}
+              condition: {enum: [unreachable, paused, gpu_unused, other_protocol], description: why it cannot help although it is registered}
               problems: {type: array, items: {$ref: "#/components/schemas/Finding"}, description: worst first}
               memories:
                 type: array
@@ -2539,7 +2539,7 @@ components:
         model_files: {type: integer}
         deployments: {type: array, items: {type: string}, description: with stages or offloaded blocks on it}
         quarantines: {type: array, items: {type: string}, description: the reasons}
-        condition: {enum: [unreachable, paused, gpu_unused], description: why it cannot help although it is registered}
+        condition: {enum: [unreachable, paused, gpu_unused, other_protocol], description: why it cannot help although it is registered}
         problems: {type: array, items: {$ref: "#/components/schemas/Finding"}, description: worst first}
     MachineDevice:
       type: object
@@ -2746,7 +2746,7 @@ components:
         node_id: {type: string, description: "the same as id, as all answers call it"}
         address: {type: string}
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
-        condition: {type: string, description: "why the node cannot help: unreachable, paused or gpu_unused"}
+        condition: {type: string, description: "why the node cannot help: unreachable, paused, gpu_unused or other_protocol"}
         version: {type: string, description: the version of its agent}
         direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of the calling client; absent for an older agent"}
         confines_guests: {type: boolean, description: "its system can limit the native reads of a guest child"}

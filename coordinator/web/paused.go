@@ -12,13 +12,6 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// deploymentReader is the optional part of Forwards that returns a deployment without waiting for a plan.
-type deploymentReader interface {
-	Deployment(ctx context.Context, name string) (endpoint.Deployment, error)
-}
-
-var _ deploymentReader = (*endpoint.Server)(nil)
-
 // pausedError returns an error with CodePaused if a plan, which may be nil, lacks only paused nodes.
 func pausedError(p *pb.Plan) error {
 	if !p.GetPaused() {
@@ -30,12 +23,8 @@ func pausedError(p *pb.Plan) error {
 // askUnlessPaused is ask, but ends with CodePaused instead of waiting for paused nodes. A pause may outlast any
 // deadline, and the client should show its reason.
 func (s *Server) askUnlessPaused(ctx context.Context, client, deployment string, f *forwardRequest) (*endpoint.Answer, error) {
-	reader, ok := s.cfg.Forwards.(deploymentReader)
-	if !ok {
-		return s.ask(ctx, client, deployment, f)
-	}
 	check := func(ctx context.Context) error {
-		d, _ := reader.Deployment(ctx, deployment) // The forward itself reports other errors.
+		d, _ := s.cfg.Forwards.Deployment(ctx, deployment) // The forward itself reports other errors.
 		return pausedError(d.Plan)
 	}
 	asking, cancel := context.WithCancel(ctx)

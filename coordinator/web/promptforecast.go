@@ -7,28 +7,21 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/internal/planner/routes"
 )
 
-// promptForecaster is the optional part of Control that forecasts the routes of a prompt.
+// promptForecaster is the part of Control that forecasts the routes of a prompt.
 type promptForecaster interface {
 	ForecastPrompt(ctx context.Context, r routes.Request) (*routes.Forecast, error)
 }
 
-var _ promptForecaster = (*coordinator.Coordinator)(nil)
-
 // forecastPrompt does not share the queue of POST /v1/what-if, because a prompt waits for its answer.
 func (s *Server) forecastPrompt(w http.ResponseWriter, r *http.Request, _ Client) error {
-	forecaster, ok := s.cfg.Control.(promptForecaster)
-	if !ok {
-		return noRoute(r)
-	}
 	var request routes.Request
 	if err := s.readJSON(w, r, "a prompt", &request); err != nil {
 		return err
 	}
-	forecast, err := forecaster.ForecastPrompt(r.Context(), request)
+	forecast, err := s.cfg.Control.ForecastPrompt(r.Context(), request)
 	if err != nil {
 		return err
 	}

@@ -23,12 +23,12 @@ type recordedBody struct {
 	Graphs []string `json:"graphs,omitempty"` // SHA-256 of their blobs; only in requests
 }
 
-// specRecorder is the optional part of Control that makes block tables.
+// specRecorder is the part of Control that makes block tables.
 type specRecorder interface {
 	RecordSpec(context.Context, *pb.DeploymentSpec, coordinator.Recordings) (*pb.DeploymentSpec, error)
 }
 
-// fileKeeper is the optional part of LoRAs that serves uploaded files of recorded graphs to agents.
+// fileKeeper is the part of LoRAs that serves uploaded files of recorded graphs to agents.
 type fileKeeper interface {
 	Keep(deployment, digest string, file func(digest string) (string, error)) (path string, err error)
 }
@@ -43,11 +43,7 @@ func (s *Server) readSpec(ctx context.Context, c Client, b specBody, name string
 	if err != nil {
 		return nil, err
 	}
-	control, ok := s.cfg.Control.(specRecorder)
-	if !ok {
-		return nil, fail(CodeBadRequest, "this coordinator accepts no recorded graphs")
-	}
-	return control.RecordSpec(ctx, spec, recordings)
+	return s.cfg.Control.RecordSpec(ctx, spec, recordings)
 }
 
 // readRecordings parses a spec's graphs, and keeps the uploaded files that they read. b may be nil.
@@ -100,8 +96,8 @@ func (s *Server) readRecordings(c Client, deployment string, b *recordedBody) (o
 
 // keepFile has an uploaded file served to agents, and returns its path.
 func (s *Server) keepFile(deployment, digest string) (string, error) {
-	keeper, ok := s.cfg.LoRAs.(fileKeeper)
-	if !ok {
+	keeper := s.cfg.LoRAs
+	if keeper == nil {
 		return "", fail(CodeBadRequest, "this coordinator accepts no files from clients; put the file into a node's models.dirs")
 	}
 	return keeper.Keep(deployment, digest, s.blobs.Path)

@@ -20,7 +20,7 @@ import (
 // recordingControl is a cluster on which no VAE fits, and which keeps uploads where they are.
 type recordingControl struct {
 	*cluster
-	LoRAs
+	*brought
 }
 
 func (recordingControl) Keep(_, digest string, file func(string) (string, error)) (string, error) {

@@ -16,10 +16,6 @@ const maxRenderedFrames = 16
 
 // addRendering measures a client's two renderings of a prompt, stores the report and responds with it.
 func (s *Server) addRendering(w http.ResponseWriter, r *http.Request, c Client) error {
-	control, ok := s.cfg.Control.(recorder)
-	if !ok {
-		return noRoute(r)
-	}
 	n, err := length(r, "a safetensors body", s.limits.ForwardBytes)
 	if err != nil {
 		return err
@@ -37,7 +33,7 @@ func (s *Server) addRendering(w http.ResponseWriter, r *http.Request, c Client) 
 	if err != nil {
 		return err
 	}
-	report, err := control.QualityReports().Add(r.Context(), m)
+	report, err := s.cfg.Control.QualityReports().Add(r.Context(), m)
 	if err == nil {
 		writeJSON(w, http.StatusOK, report)
 	}

@@ -10,7 +10,6 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/numerics"
 	"github.com/distorch/distorch/coordinator/runcore"
@@ -30,26 +29,20 @@ const (
 	maxExpected = 1 << 24
 )
 
-// replicator is the optional part of Control that adds replicas on demand.
+// replicator is the part of Control that adds replicas on demand.
 type replicator interface {
 	Replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error)
 }
 
-var _ replicator = (*coordinator.Coordinator)(nil)
-
-// copyReporter is the optional part of Control that describes background copies.
+// copyReporter is the part of Control that describes background copies.
 type copyReporter interface {
 	CopyProgress(deployment string) string
 }
 
-var _ copyReporter = (*coordinator.Coordinator)(nil)
-
-// pipelineTimer is the optional part of Forwards that measures replicas.
+// pipelineTimer is the part of Forwards that measures replicas.
 type pipelineTimer interface {
 	MeasuredTimes(plan *pb.Plan) map[int]endpoint.PipelineTimes
 }
-
-var _ pipelineTimer = (*endpoint.Server)(nil)
 
 // readBinding returns the replica that a forward's headers ask for.
 func readBinding(h http.Header) (runcore.Binding, error) {
@@ -131,10 +124,6 @@ func readDemand(q url.Values) (*pb.Demand, error) {
 
 // replicas answers with a deployment's replicas. A POST first records the client's demand.
 func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) error {
-	control, ok := s.cfg.Control.(replicator)
-	if !ok {
-		return noRoute(r)
-	}
 	var demand *pb.Demand
 	if r.Method == http.MethodPost {
 		var b demandBody
@@ -143,18 +132,12 @@ func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) erro
 		}
 		demand = b.proto()
 	}
-	d, err := control.Replicas(r.Context(), r.PathValue("name"), demand)
+	d, err := s.cfg.Control.Replicas(r.Context(), r.PathValue("name"), demand)
 	if err != nil {
 		return err
 	}
-	var times map[int]endpoint.PipelineTimes
-	if timer, ok := s.cfg.Forwards.(pipelineTimer); ok {
-		times = timer.MeasuredTimes(d.GetPlan())
-	}
-	answer := map[string]any{"replicas": newReplicaViews(d, times)}
-	if copies, ok := s.cfg.Control.(copyReporter); ok {
-		answer["copy_progress"] = copies.CopyProgress(r.PathValue("name"))
-	}
+	times := s.cfg.Forwards.MeasuredTimes(d.GetPlan())
+	answer := map[string]any{"replicas": newReplicaViews(d, times), "copy_progress": s.cfg.Control.CopyProgress(r.PathValue("name"))}
 	writeJSON(w, http.StatusOK, answer)
 	return nil
 }

@@ -20,6 +20,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/deployments"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/lru"
 	"github.com/distorch/distorch/coordinator/internal/sessions"
@@ -37,6 +38,25 @@ const Protocol = 1
 
 // Control is what the endpoint asks a coordinator, with coordinator.OnBehalf.
 type Control interface {
+	acquirer
+	childRegistry
+	copyReporter
+	copyRequester
+	deployments.Cluster
+	deviceFreer
+	fileCatalogue
+	fileChecker
+	guestControl
+	machineControl
+	machineRegistry
+	modelCache
+	offerLister
+	promptForecaster
+	recorder
+	replicator
+	specRecorder
+	tokenIssuer
+
 	Version(context.Context, *pb.VersionRequest) (*pb.VersionResponse, error)
 	ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error)
 	ListModels(context.Context, *pb.ListModelsRequest) (*pb.ListModelsResponse, error)
@@ -51,6 +71,10 @@ type Control interface {
 
 // Forwards owns runs and their forwards: endpoint.Server.
 type Forwards interface {
+	pipelineTimer
+	runRegistry
+	trackedForwards
+
 	// Await is a deployment that has a plan; it waits for one.
 	Await(ctx context.Context, deployment string, begun bool) (endpoint.Deployment, error)
 	// Begun says whether a client's run has had an answer.
@@ -145,7 +169,6 @@ type Server struct {
 	log    *slog.Logger
 	blobs  *Blobs
 	memory *budget
-	cache  modelCache
 	graphs *lru.Cache[string, *endpoint.RecordedGraph] // by the digest of their blob
 	mux    *http.ServeMux
 
@@ -180,7 +203,7 @@ func New(cfg Config) (*Server, error) {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	s := &Server{
-		cfg: cfg, limits: cfg.Limits.withDefaults(), log: cfg.Log, mux: http.NewServeMux(), cache: cacheOf(cfg.Control),
+		cfg: cfg, limits: cfg.Limits.withDefaults(), log: cfg.Log, mux: http.NewServeMux(),
 		shapes: map[string]map[string]tensor.Shape{}, kept: map[string]string{}, traits: map[string]arch.Traits{}, flying: map[flightKey]*flight{}, perName: map[string]int{},
 	}
 	var err error

@@ -44,11 +44,9 @@ func (s *Server) summary(w http.ResponseWriter, r *http.Request, _ Client) error
 	if err != nil {
 		return err
 	}
-	var all []machines.Machine
-	if _, err := s.machineControl(); err == nil {
-		if all, err = s.machineViews(coordinator.AsOperator(r.Context())); err != nil {
-			return err
-		}
+	all, err := s.machineViews(coordinator.AsOperator(r.Context()))
+	if err != nil {
+		return err
 	}
 	models := deployments.LoadedModels(status.GetDeployments())
 	writeJSON(w, http.StatusOK, map[string]any{"machines": summariseMachines(all, models), "models": models})

@@ -9,16 +9,13 @@ import (
 	"net/http"
 	"strconv"
 
-	"github.com/distorch/distorch/coordinator"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// rangeReader is the optional part of Control that reads ranges of tensors.
+// rangeReader is the part of Control that reads ranges of tensors.
 type rangeReader interface {
 	FileTensorRange(context.Context, *pb.ReadTensorRequest) ([]byte, error)
 }
-
-var _ rangeReader = (*coordinator.Coordinator)(nil)
 
 // readTensor returns the range of a tensor that a request's query names, or else the whole tensor.
 func readTensor(r *http.Request, files fileCatalogue, id, name string) ([]byte, error) {
@@ -31,9 +28,5 @@ func readTensor(r *http.Request, files fileCatalogue, id, name string) ([]byte, 
 	if firstErr != nil || countErr != nil || q.Has("dtype") && q.Get("dtype") != "F32" {
 		return nil, fail(CodeBadRequest, "first and count must be numbers of elements, and dtype must be F32")
 	}
-	ranges, ok := files.(rangeReader)
-	if !ok {
-		return nil, noRoute(r)
-	}
-	return ranges.FileTensorRange(r.Context(), &pb.ReadTensorRequest{Model: id, Name: name, First: first, Count: count, AsF32: q.Has("dtype")})
+	return files.FileTensorRange(r.Context(), &pb.ReadTensorRequest{Model: id, Name: name, First: first, Count: count, AsF32: q.Has("dtype")})
 }

@@ -21,7 +21,6 @@ import (
 // lateControl is a cluster whose list of nodes times out, and whose models list all their weights.
 type lateControl struct {
 	Control
-	fileCatalogue
 }
 
 func (c lateControl) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
@@ -82,7 +81,7 @@ func (r *rig) whatIfAnswers() {
 
 func (r *rig) whatIfLimits(path string) {
 	r.Helper()
-	other := newRig(r.T, func(c *Config) { c.Control = lateControl{c.Control, c.Control.(fileCatalogue)} })
+	other := newRig(r.T, func(c *Config) { c.Control = lateControl{c.Control} })
 	other.api = r.api
 	if a := other.do("watch", "POST", path, []byte(`{"live":true}`)); a.status != 504 {
 		r.Errorf("a question that takes too long: %d %s", a.status, a.body)
@@ -134,7 +133,7 @@ func (gpuControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNode
 }
 
 func TestComparisonOfARecordedFile(t *testing.T) {
-	r := newRig(t, func(c *Config) { c.Control = gpuControl{lateControl{c.Control, c.Control.(fileCatalogue)}} })
+	r := newRig(t, func(c *Config) { c.Control = gpuControl{lateControl{c.Control}} })
 	for query, want := range map[string]string{
 		"id=sdxl&comfyui=fast": `"keep_in_comfyui":["text_encoder","diffusion","vae"]`,
 		"id=sdxl&comfyui=slow": `{"part":"diffusion","devices":[{"node_name":"fast"`,

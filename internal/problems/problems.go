@@ -21,20 +21,22 @@ import (
 
 // The kinds of problem. They are also checks of `distorch doctor`.
 const (
-	CheckGPU     = "card"
-	CheckFullGPU = "full_gpu"
-	CheckPort    = "port"
-	CheckLink    = "link"
-	CheckAddress = "address"
-	CheckPause   = "pause"
-	CheckNode    = "node"
+	CheckGPU      = "card"
+	CheckFullGPU  = "full_gpu"
+	CheckPort     = "port"
+	CheckLink     = "link"
+	CheckAddress  = "address"
+	CheckPause    = "pause"
+	CheckNode     = "node"
+	CheckProtocol = "protocol"
 )
 
 // The conditions in which a registered node cannot help.
 const (
-	Unreachable = "unreachable"
-	Paused      = "paused"
-	GPUUnused   = "gpu_unused" // a fault leaves it without any GPU
+	Unreachable   = "unreachable"
+	Paused        = "paused"
+	OtherProtocol = "other_protocol" // it or the coordinator needs an upgrade
+	GPUUnused     = "gpu_unused"     // a fault leaves it without any GPU
 )
 
 const (
@@ -57,7 +59,7 @@ type Node struct {
 // List returns a node's problems, worst first.
 func List(n Node, now time.Time) []*pb.Finding {
 	r, name := n.Record, n.Record.GetName()
-	all := slices.Concat(r.GetProblems(), describeGPUs(r), describeLink(n), describePause(r))
+	all := slices.Concat(describeProtocol(r), r.GetProblems(), describeGPUs(r), describeLink(n), describePause(r))
 	if n.IsUnresponsive && !slices.ContainsFunc(all, IsUnreachable) {
 		all = append(all, &pb.Finding{
 			Severity: pb.Finding_BROKEN, Check: CheckNode, Text: name + " does not answer at " + r.GetAddress(),
@@ -85,6 +87,8 @@ func isAboutGPU(f *pb.Finding) bool { return f.GetCheck() == CheckGPU }
 func Condition(r *pb.NodeRecord, all []*pb.Finding) string {
 	hasGPU := slices.ContainsFunc(r.GetDevices(), func(d *pb.Device) bool { return d.GetKind() != "" && d.GetKind() != "cpu" })
 	switch {
+	case slices.ContainsFunc(all, IsAboutProtocol):
+		return OtherProtocol
 	case slices.ContainsFunc(all, IsUnreachable):
 		return Unreachable
 	case r.GetPause() != nil:

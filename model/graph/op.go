@@ -3,8 +3,8 @@
 
 package graph
 
-// OpSet is the version of the set of operations and of their meaning. A machine is not used for a model
-// that needs a later op set than it has. Each version added:
+// OpSet is the version of the set of operations and of their meaning. Stored graphs name the one that they
+// need. A new one raises protocol.Version. Each version added:
 //
 //	1  The initial operations.
 //	2  Attention masks. Dimensions of 0, and therefore empty values.

@@ -170,30 +170,11 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	if r.mergedAny {
 		r.out.Suffix += "+lora-merge"
 	}
-	r.out.Graph.OpSet = r.opSet()
+	r.out.Graph.OpSet = max(r.out.Graph.OpSet, r.out.Graph.LeastOpSet())
 	if err := graph.Validate(r.out.Graph); err != nil {
 		return nil, fmt.Errorf("model with LoRAs: %w", err)
 	}
 	return r.out, nil
-}
-
-// Agents apply LoRA files themselves. A model with LoRAs therefore asks for the
-// first op set whose nodes read its files as this package does.
-const (
-	readingOpSet  = 3 // LoHa, LoKr, DoRA, the scales of norms, further key styles
-	extendedOpSet = 6 // kernels, tables, the biases of norms, partly applied layers
-)
-
-// opSet returns the op set that a node needs for the rewritten model.
-func (r *rewriter) opSet() uint32 {
-	least := max(r.out.Graph.OpSet, r.out.Graph.LeastOpSet())
-	switch {
-	case r.extended:
-		return max(least, extendedOpSet)
-	case r.newer:
-		return max(least, readingOpSet)
-	}
-	return least
 }
 
 type rewriter struct {
@@ -201,9 +182,6 @@ type rewriter struct {
 	compute tensor.DType
 	out     *Model
 	shapes  map[string]tensor.Shape
-	newer   bool // a node before readingOpSet would make other weights
-	// extended says the same of a node before extendedOpSet.
-	extended bool
 	// mergedAny says that a use changes weights when they are loaded.
 	mergedAny bool
 }
@@ -222,12 +200,10 @@ func (r *rewriter) take() error {
 		case u.Mode == Add:
 			r.out.Added = append(r.out.Added, i)
 		case u.Strength == 0: // nothing of it counts, not even what it replaces, as in ComfyUI
-			r.newer = true
 			u.Patch = newPatch()
 		default:
 			r.mergedAny = true
 		}
-		r.newer, r.extended = r.newer || u.Patch.newer, r.extended || u.Patch.extended
 	}
 	return nil
 }
@@ -305,8 +281,6 @@ func (r *rewriter) merged() {
 			names = append(names, slices.Collect(maps.Keys(u.Patch.towards))...)
 		}
 		for _, name := range names {
-			_, reshaped := u.Patch.views[name]
-			r.extended = r.extended || reshaped
 			d := r.base.Stored[name]
 			if d != tensor.F32 && d != tensor.BF16 {
 				d = r.compute

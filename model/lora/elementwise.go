@@ -14,9 +14,9 @@ import (
 // chooseElementwise decides for each added LoRA whether its differences of norms
 // and tables are added element by element.
 //
-// Nodes before extendedOpSet add the difference of a norm's scale as a diagonal
-// matrix, which costs as much as two linears. A LoRA that such nodes can add
-// keeps that form, so that its output is bit-identical on all nodes. The choice
+// Otherwise the difference of a norm's scale is added as a diagonal matrix, which
+// costs as much as two linears. A LoRA that needs nothing of op set 6 keeps that
+// form, because the other one rounds differently and would change its images. The choice
 // depends on the LoRA alone, so a second LoRA at strength 0 changes no bits.
 func (r *rewriter) chooseElementwise() {
 	all := weightsOf(r.out.Graph, func(n *graph.Node) bool { return n.Op != graph.OpLinear })
@@ -30,7 +30,7 @@ func (r *rewriter) chooseElementwise() {
 		}
 		if patch.extended {
 			patch.elementwise = all
-			r.out.Uses[u].Patch, r.extended = &patch, true
+			r.out.Uses[u].Patch = &patch
 		}
 	}
 }

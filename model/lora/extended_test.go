@@ -31,26 +31,24 @@ func applyToWAN(p wan.Model, mode lora.Mode, list string, tensors ...lora.Tensor
 	return lora.Apply(lora.Base{Graph: g, Params: p, Stored: map[string]tensor.DType{}}, tensor.BF16, []lora.Use{{Name: "test", Patch: lora.Match(g, p, f), Mode: mode, Strength: 1}})
 }
 
-// Nodes of op set 5 refuse or drop some patches. A model with one of these asks for
-// op set 6, and every other keeps the op set of its graph.
-func TestNewKindsOfPatchesNeedOpSet6(t *testing.T) {
+// A tensor that does not fit is skipped, and the rest of its layer applies.
+func TestPatchesOfKernelsAndBiases(t *testing.T) {
 	const d = wanWidth
 	bias, norm := vec("patch_embedding.diff_b", d), vec("blocks.0.self_attn.norm_q.diff", d)
 	for name, c := range map[string]struct {
-		tensors       []lora.Tensor
-		added, merged uint32
-		skipped       []string
+		tensors []lora.Tensor
+		skipped []string
 	}{
-		"a bias and a norm's scale": {[]lora.Tensor{bias, norm}, 4, 4, nil},
-		"a norm's bias":             {[]lora.Tensor{vec("blocks.1.norm3.diff_b", d)}, 6, 4, nil},
-		"a kernel":                  {[]lora.Tensor{vec("patch_embedding.diff", d, 36, 1, 2, 2)}, 6, 6, nil},
-		"a pair on a kernel":        {[]lora.Tensor{vec("patch_embedding.lora_A.weight", 2, 36, 1, 2, 2), vec("patch_embedding.lora_B.weight", d, 2, 1, 1, 1)}, 4, 6, nil},
-		"another model's kernel":    {[]lora.Tensor{vec("patch_embedding.diff", d, 16, 1, 2, 2), bias}, 6, 6, []string{"patch_embedding.diff"}},
-		"a flattened kernel":        {[]lora.Tensor{vec("patch_embedding.diff", d, 144), norm}, 6, 6, []string{"patch_embedding.diff"}},
-		"a bias that is not there":  {[]lora.Tensor{norm, vec("blocks.0.self_attn.norm_q.diff_b", d)}, 6, 6, []string{"blocks.0.self_attn.norm_q.diff_b"}},
-		"a modulation table":        {[]lora.Tensor{vec("blocks.0.modulation.diff", 1, 6, d), bias}, 6, 6, []string{"blocks.0.modulation.diff"}},
+		"a bias and a norm's scale": {[]lora.Tensor{bias, norm}, nil},
+		"a norm's bias":             {[]lora.Tensor{vec("blocks.1.norm3.diff_b", d)}, nil},
+		"a kernel":                  {[]lora.Tensor{vec("patch_embedding.diff", d, 36, 1, 2, 2)}, nil},
+		"a pair on a kernel":        {[]lora.Tensor{vec("patch_embedding.lora_A.weight", 2, 36, 1, 2, 2), vec("patch_embedding.lora_B.weight", d, 2, 1, 1, 1)}, nil},
+		"another model's kernel":    {[]lora.Tensor{vec("patch_embedding.diff", d, 16, 1, 2, 2), bias}, []string{"patch_embedding.diff"}},
+		"a flattened kernel":        {[]lora.Tensor{vec("patch_embedding.diff", d, 144), norm}, []string{"patch_embedding.diff"}},
+		"a bias that is not there":  {[]lora.Tensor{norm, vec("blocks.0.self_attn.norm_q.diff_b", d)}, []string{"blocks.0.self_attn.norm_q.diff_b"}},
+		"a modulation table":        {[]lora.Tensor{vec("blocks.0.modulation.diff", 1, 6, d), bias}, []string{"blocks.0.modulation.diff"}},
 	} {
-		for mode, want := range map[lora.Mode]uint32{lora.Add: c.added, lora.Merge: c.merged} {
+		for _, mode := range []lora.Mode{lora.Add, lora.Merge} {
 			m, err := applyToWAN(wanImageToVideo, mode, "", c.tensors...)
 			if err != nil {
 				t.Fatalf("%s, mode %s: %v", name, mode, err)
@@ -59,8 +57,8 @@ func TestNewKindsOfPatchesNeedOpSet6(t *testing.T) {
 			for _, n := range m.Uses[0].Patch.Unused {
 				skipped = append(skipped, n.Keys...)
 			}
-			if m.Graph.OpSet != want || !slices.Equal(skipped, c.skipped) {
-				t.Errorf("%s, mode %s: op set %d without %v, want %d without %v", name, mode, m.Graph.OpSet, skipped, want, c.skipped)
+			if !slices.Equal(skipped, c.skipped) {
+				t.Errorf("%s, mode %s: skipped %v, want %v", name, mode, skipped, c.skipped)
 			}
 		}
 	}
@@ -108,8 +106,8 @@ func TestControlLoRAWidensWAN(t *testing.T) {
 			switch {
 			case c.refusal != "" && (err == nil || !strings.Contains(err.Error(), c.refusal)), c.refusal == "" && err != nil:
 				t.Errorf("%s, mode %s: %v, want the refusal %q", name, mode, err, c.refusal)
-			case err == nil && (m.Params.Traits().Beside.Channels != 16 || m.Graph.OpSet != 6):
-				t.Errorf("%s, mode %s: %+v at op set %d", name, mode, m.Params, m.Graph.OpSet)
+			case err == nil && m.Params.Traits().Beside.Channels != 16:
+				t.Errorf("%s, mode %s: %+v", name, mode, m.Params)
 			}
 		}
 	}

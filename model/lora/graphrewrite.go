@@ -97,7 +97,6 @@ func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias
 	b.nodes = append(b.nodes, n)
 	x := n.In[0]
 	if n.Op != graph.OpLinear { // the difference is of the norm's scale
-		r.newer = true
 		x = b.node(made.Name+".plain", graph.Node{Op: n.Op, In: n.In, Attrs: n.Attrs})
 	}
 	// next is where the sum goes after one more change.

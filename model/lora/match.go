@@ -48,8 +48,7 @@ type Patch struct {
 	Refused, Unused []Note
 	// Layers is how many of the file's layers are applied.
 	Layers int
-	newer  bool // nodes before readingOpSet read the file otherwise
-	// extended says that nodes before extendedOpSet read the file otherwise.
+	// extended is set if the file needs the features of op set 6. See chooseElementwise.
 	extended bool
 	// views are the model's weights whose rows and columns in files are not the
 	// graph's dimensions (layout.views).
@@ -119,7 +118,7 @@ func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 		m.explicit = true
 		m.normWeights = weightsOf(g, func(n *graph.Node) bool { return n.Op == graph.OpRMSNorm || n.Op == graph.OpLayerNorm })
 		m.matchPatches(f, out)
-		out.newer, out.extended = m.newer, m.extended
+		out.extended = m.extended
 		return out
 	}
 	order := make([]*Change, len(f.Changes))
@@ -140,7 +139,7 @@ func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	}
 	all.settle(out)
 	f.noteScale(out)
-	out.newer, out.extended = out.newer || m.newer, m.extended
+	out.extended = m.extended
 	slices.SortStableFunc(out.Unused, func(a, b Note) int { return cmp.Compare(a.Keys[0], b.Keys[0]) })
 	return out
 }
@@ -172,9 +171,7 @@ func (m *model) match(c *Change, all *claims, out *Patch) {
 	out.Unused = append(out.Unused, skipped...)
 	m.extended = m.extended || len(skipped) > 0
 	all.add(found)
-	m.newer = m.newer || c.own
 	if x, ok := c.Tensors[unreadMagnitude]; ok {
-		m.newer = true
 		out.Unused = append(out.Unused, Note{[]string{x.Name}, "a magnitude of PEFT's DoRA, which ComfyUI does not read either; the rest of the layer is applied"})
 	}
 }
@@ -222,7 +219,6 @@ func (c *claims) settle(out *Patch) {
 	layers := map[int]bool{}
 	for i, x := range c.all {
 		if by := last[slot{x.weight, x.first, x.count}]; by != i {
-			out.newer = true
 			out.Unused = append(out.Unused, Note{x.keys, fmt.Sprintf("%s changes the same weight and counts alone, as in ComfyUI", plaintext.Quote(c.all[by].keys[0]))})
 			continue
 		}
@@ -258,7 +254,6 @@ func (m *model) loose(t Tensor) (claim, error) {
 	case len(to) != 1 || !strings.HasSuffix(t.Name, "_norm.scale") && !strings.HasSuffix(t.Name, "_norm.weight"):
 		return claim{}, errors.New("it is named as no tensor of a LoRA")
 	}
-	m.newer = m.newer || m.aliases[t.Name]
 	return m.replaced(t, to)
 }
 
@@ -336,14 +331,13 @@ func (m *model) adapter(c *Change, to []rows) (all []claim, err error) {
 		if n, err := a.Shape.Elements(); err != nil || n != 1 || !number(a.DType) {
 			return nil, fmt.Errorf("%s is %v %v: must be one number", plaintext.Quote(a.Name), a.DType, a.Shape)
 		}
-		alpha, m.newer = a.Name, m.newer || plain(a) != nil || a.DType == tensor.F64
+		alpha = a.Name
 	}
 	product, keys, err := m.product(c, to)
 	if err != nil {
 		return nil, err
 	}
 	if product != nil {
-		m.newer = true
 		if alpha != "" {
 			keys = append(keys, alpha)
 			product.Alpha = alpha
@@ -396,7 +390,6 @@ func (m *model) pair(c *Change, to []rows) ([]Pair, error) {
 	case !hasDown:
 		return nil, fmt.Errorf("%s has no down beside it", plaintext.Quote(up.Name))
 	}
-	m.newer = m.newer || len(up.Shape) > 2 || len(down.Shape) > 2
 	up, down = matrix(up), matrix(down)
 	if err := fits(up, down); err != nil {
 		return nil, err

@@ -24,14 +24,12 @@ type model struct {
 	layout
 	layers map[string][]rows // by dotted name: of a layer without ".weight", or of another weight's whole name
 	flat   map[string]string // dotted name by that with underscores
-	// newer says that nodes before readingOpSet would have read a file otherwise.
-	newer bool
-	// extended says that nodes before extendedOpSet would have read it otherwise.
+	// extended becomes Patch.extended.
 	extended bool
 	// explicit says that the file lists its patches by weight, as a client's does.
 	explicit    bool
 	normWeights map[string]bool // set for an explicit file only
-	aliases     map[string]bool // layers that those did not know
+	aliases     map[string]bool // further names of layers
 	widened     string          // the layer that files make wider without saying so
 }
 
@@ -109,11 +107,6 @@ func prefixes() []string {
 	return []string{"diffusion_model.", "transformer.", "base_model.", "model.", "unet.", "net.", "module.", "_orig_mod."}
 }
 
-// oldPrefixes were known before readingOpSet.
-func oldPrefixes() []string {
-	return []string{"", "diffusion_model.", "model.diffusion_model.", "transformer.", "base_model.model.", "base_model.model.transformer.", "unet."}
-}
-
 // find is the weight's rows that a layer's name means.
 func (m *model) find(layer string) []rows {
 	if name := processor(layer); name != "" {
@@ -125,13 +118,11 @@ func (m *model) find(layer string) []rows {
 			if !ok {
 				known = m.flat[strings.Trim(name, "_")]
 			}
-			m.newer = m.newer || known != "" && !ok || m.aliases[known]
 			return m.layers[known]
 		}
 	}
 	for rest := layer; ; {
 		if r := m.layers[rest]; r != nil {
-			m.newer = m.newer || m.aliases[rest] || !slices.Contains(oldPrefixes(), layer[:len(layer)-len(rest)])
 			return r
 		}
 		i := slices.IndexFunc(prefixes(), func(p string) bool { return strings.HasPrefix(rest, p) })

@@ -127,7 +127,7 @@ func TestNobodyCanShare(t *testing.T) {
 		}},
 		{"sharing tokens takes 2 nodes and max nodes is 1", "allow 2 nodes or let the planner choose (split auto)", func(p *placement.Problem) { p.Constraints.MaxNodes = 1 }},
 		{"sharing tokens takes two nodes that can run the model", "let the planner choose (split auto)", func(p *placement.Problem) { p.Nodes = p.Nodes[:1] }},
-		{"no agent here knows how to share tokens", "update the agents or let the planner choose (split auto)", func(p *placement.Problem) {
+		{"no node here can share tokens", "let the planner choose (split auto)", func(p *placement.Problem) {
 			for i := range p.Nodes {
 				p.Nodes[i].Member = false
 			}

@@ -38,12 +38,6 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Protocol versions that this build speaks.
-const (
-	ProtocolMin = 1
-	ProtocolMax = 1
-)
-
 // A peer that vanishes, as after a power cut, is detected after the sum of these times. Its resources here, such as
 // an endpoint's sessions, are then released.
 const (

@@ -39,6 +39,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/support"
 	"github.com/distorch/distorch/internal/base/awake"
 	"github.com/distorch/distorch/internal/base/pausefile"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -172,6 +173,13 @@ func (a Agent) serve(ctx context.Context, st *store.Store, creds *identity.Crede
 	}
 	cfg.Examine, cfg.Support = Examination(a.Config, a.Dir, a.Version), &support.Server{Config: a.Config}
 	cfg.NotReady, cfg.ProbeNode = a.NotReady, directory.Prober(creds, a.Dir)
+	cfg.CompareProtocols = func(ctx context.Context) (*protocol.Mismatch, error) {
+		cluster, err := a.Dir.Cluster()
+		if err != nil {
+			return nil, err
+		}
+		return directory.CompareProtocols(ctx, creds, cluster.Coordinators)
+	}
 	cfg.Staying = func(ctx context.Context) ([]*pb.Staying, error) {
 		cluster, err := a.Dir.Cluster()
 		if err != nil {

@@ -27,7 +27,6 @@ import (
 // errorRewrite changes the errors that agents send to endpoints. The zero value changes nothing.
 type errorRewrite struct {
 	text          string // if not empty, it replaces every error's text
-	dropsCause    bool   // as in a released agent
 	refusesAttach bool   // a stage cannot attach to the next one
 
 	onCommand func(*pb.StageCommand) // may be nil
@@ -36,9 +35,6 @@ type errorRewrite struct {
 func (w *errorRewrite) apply(text *string, cause **pb.ErrorCause) {
 	if *text != "" && w.text != "" {
 		*text = w.text
-	}
-	if w.dropsCause {
-		*cause = nil
 	}
 }
 
@@ -87,12 +83,9 @@ func (s rewritingStream) Send(e *pb.StageEvent) error {
 	return s.StageService_DriveServer.Send(e)
 }
 
-// forEachRewrite runs a test with errors that have only their cause, and with errors that have only their text.
-// The second case also holds today's texts to those that released coordinators match.
-func forEachRewrite(t *testing.T, test func(*testing.T, errorRewrite)) {
-	for name, rewrite := range map[string]errorRewrite{"reworded": {text: "other words"}, "released": {dropsCause: true}} {
-		t.Run(name, func(t *testing.T) { simulate(t, func(t *testing.T) { test(t, rewrite) }) })
-	}
+// withRewordedErrors runs a test with errors that have only their cause.
+func withRewordedErrors(t *testing.T, test func(*testing.T, errorRewrite)) {
+	simulate(t, func(t *testing.T) { test(t, errorRewrite{text: "other words"}) })
 }
 
 // endpointWith runs another endpoint of the rig's plan.
@@ -132,7 +125,7 @@ func (r *rig) firstBlame() endpoint.Blame {
 }
 
 func TestCauseRestarted(t *testing.T) {
-	forEachRewrite(t, func(t *testing.T, rewrite errorRewrite) {
+	withRewordedErrors(t, func(t *testing.T, rewrite errorRewrite) {
 		r := newRig(t, "bf16", []int{6}, nil)
 		r.rewrite, r.plan.Stages[0].Incarnation = rewrite, strings.Repeat("0", 32)
 		if b := r.firstBlame(); b.Node != r.plan.Stages[0].Node || b.Peer != "" {
@@ -142,7 +135,7 @@ func TestCauseRestarted(t *testing.T) {
 }
 
 func TestCauseNextStageUnreachable(t *testing.T) {
-	forEachRewrite(t, func(t *testing.T, rewrite errorRewrite) {
+	withRewordedErrors(t, func(t *testing.T, rewrite errorRewrite) {
 		r := newRig(t, "bf16", []int{3, 3}, nil)
 		r.rewrite = rewrite
 		r.rewrite.refusesAttach = true
@@ -153,7 +146,7 @@ func TestCauseNextStageUnreachable(t *testing.T) {
 }
 
 func TestCauseDrivenByOther(t *testing.T) {
-	forEachRewrite(t, func(t *testing.T, rewrite errorRewrite) {
+	withRewordedErrors(t, func(t *testing.T, rewrite errorRewrite) {
 		r := newRig(t, "bf16", []int{6}, nil)
 		r.rewrite = rewrite
 		r.begin(t)
@@ -190,7 +183,7 @@ func (s fullSession) Buffer(n tensor.Bytes) (engine.Buffer, error) {
 }
 
 func TestCauseOutOfMemory(t *testing.T) {
-	forEachRewrite(t, func(t *testing.T, rewrite errorRewrite) {
+	withRewordedErrors(t, func(t *testing.T, rewrite errorRewrite) {
 		var isFull atomic.Bool
 		r := newRig(t, "bf16", []int{6}, func(_ int, e engine.Engine) engine.Engine { return fullEngine{e, &isFull} })
 		r.rewrite = rewrite

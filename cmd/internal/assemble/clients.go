@@ -51,7 +51,7 @@ func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
 	c.ReadTensor = func(ctx context.Context, address, id string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error) {
 		whole := &pb.ReadTensorResponse{}
 		return whole, readTensor(ctx, address, id, req, func(part *pb.ReadTensorResponse) error {
-			whole.Data, whole.KnowsRanges = append(whole.Data, part.GetData()...), part.GetKnowsRanges()
+			whole.Data = append(whole.Data, part.GetData()...)
 			return nil
 		})
 	}

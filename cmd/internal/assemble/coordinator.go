@@ -34,9 +34,9 @@ import (
 	"github.com/distorch/distorch/coordinator/patches"
 	"github.com/distorch/distorch/coordinator/web"
 	"github.com/distorch/distorch/internal/base/awake"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/internal/base/storageversion"
-	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/gossip"
@@ -214,7 +214,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 		Coordinators: members.Records,
 		Caution:      func(joining bool) string { return advertise.TokenWarning(cluster(), joining) },
 		LeaseTTL:     min(c.Config.Coordinator.LeaseTTL, ha.LeaderLease), OutOfService: kubernetes.UnschedulableNodes(api, st),
-		Deserted: ha.RefusesConnections, Ask: n.Gossip().Ask, Gossip: n.Gossip().State, ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
+		Deserted: ha.RefusesConnections, Ask: n.Gossip().Ask, Gossip: n.Gossip().State,
 		Beside: c.localAgentID(), LocalNode: c.localAgentID,
 	}
 	var ep *endpoint.Server
@@ -235,8 +235,8 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 		Driven: relay.Forward, CutOff: members.IsPartitioned, Results: results,
 		Plans: co, Blame: co.Blame, Events: sink, Transport: n.Host(), Address: n.Address, Log: c.Log, Silence: c.Config.Transport.SilenceLimit, Allow: authorizeRun,
 		Hello: &pb.Hello{
-			Node: n.ID(), Incarnation: n.Incarnation(), OpSet: graph.OpSet,
-			ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
+			Node: n.ID(), Incarnation: n.Incarnation(),
+			ProtocolMin: protocol.Version, ProtocolMax: protocol.Version,
 		},
 	})
 	if err != nil {
@@ -520,7 +520,6 @@ func (c Coordinator) name(n *node.Node) string {
 func (c Coordinator) record(n *node.Node, own identity.Cluster) *pb.CoordinatorRecord {
 	return &pb.CoordinatorRecord{
 		Id: n.ID(), Name: c.name(n), Addresses: own.Coordinators, Etcd: own.Etcd,
-		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true, Recorded: true, Replicas: true, CodedState: true, Causal: true,
-		ExcludesDevices: true,
+		Version: c.Version, Protocol: protocol.Version,
 	}
 }

@@ -307,7 +307,7 @@ func testAttachmentsThatAreRefused(t *testing.T) {
 		{"peer restarted since the plan", first, func(q *pb.AttachRequest) { q.Hello.Incarnation = strings.Repeat("0", 32) }, codes.FailedPrecondition, "was restarted since the plan"},
 		{"older epoch", first, func(q *pb.AttachRequest) { q.Epoch-- }, codes.Aborted, "epoch 2"},
 		{"no such stage", first, func(q *pb.AttachRequest) { q.Stage = 7 }, codes.NotFound, "stage 7"},
-		{"older protocol", first, func(q *pb.AttachRequest) { q.Hello.ProtocolMin, q.Hello.ProtocolMax = 0, 0 }, codes.FailedPrecondition, "speaks protocol 0 to 0"},
+		{"older protocol", first, func(q *pb.AttachRequest) { q.Hello.ProtocolMin, q.Hello.ProtocolMax = 0, 0 }, codes.FailedPrecondition, "speaks protocol 1, but this agent"},
 		{"no hello", first, func(q *pb.AttachRequest) { q.Hello = nil }, codes.FailedPrecondition, "protocol"},
 	} {
 		req := r.attachRequest(c.from, 1)

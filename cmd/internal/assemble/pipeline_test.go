@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/demo"
 	"github.com/distorch/distorch/model/graph"
@@ -172,7 +173,7 @@ func (r *rig) newEndpoint(ctx context.Context) (*node.Node, *endpoint.Server) {
 }
 
 func hello(n *node.Node) *pb.Hello {
-	return &pb.Hello{Node: n.ID(), Incarnation: n.Incarnation(), ProtocolMin: 1, ProtocolMax: 1, OpSet: graph.OpSet}
+	return &pb.Hello{Node: n.ID(), Incarnation: n.Incarnation(), ProtocolMin: protocol.Version, ProtocolMax: protocol.Version}
 }
 
 func (r *rig) close() {

@@ -65,7 +65,7 @@ func Diagnose(ctx context.Context, ask Ask, nodes []*pb.NodeStatus, about []stri
 // NewMember converts the record of a node that has not been asked.
 func NewMember(r *pb.NodeRecord) diagnose.Member {
 	return diagnose.Member{
-		Name: r.GetName(), Address: r.GetAddress(), Version: r.GetVersion(), ProtocolMin: r.GetProtocolMin(), ProtocolMax: r.GetProtocolMax(), OpSet: r.GetOpSet(),
+		Name: r.GetName(), Address: r.GetAddress(), Version: r.GetVersion(),
 		System: diagnose.SystemOf(r.GetSystem(), r.GetPlatform()),
 	}
 }

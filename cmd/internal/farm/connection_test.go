@@ -20,7 +20,7 @@ func TestRemovingAWorkerRevokesOnlyItsLine(t *testing.T) {
 	c, ctx := newTestCluster(t), t.Context()
 	co := must(coordinator.New(coordinator.Config{
 		Store: c.store, Credentials: c.identity(identity.RoleCoordinator, "coordinator"), Addresses: func() []string { return []string{"one:1"} },
-		ProtocolMin: 1, ProtocolMax: 1, LeaseTTL: time.Hour,
+		LeaseTTL: time.Hour,
 	}))
 	first, second := c.start("first", withoutAPI), c.start("second", withoutAPI)
 	first.cluster.Store(co)

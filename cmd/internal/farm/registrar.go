@@ -83,8 +83,6 @@ func (r Registrar) register(ctx context.Context) (*pb.ComfyWorkerRecord, error) 
 		case err == nil:
 			return answer.GetRecord(), nil
 		case code == codes.Unavailable, code == codes.DeadlineExceeded:
-		case code == codes.Unimplemented:
-			problem = fmt.Errorf("coordinator %s is too old; update distorch there, or use `distorch comfy add`", address)
 		case code == codes.FailedPrecondition:
 			return nil, r.explainUnreachable(ctx, status.Convert(err).Message())
 		default:

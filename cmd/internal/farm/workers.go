@@ -51,13 +51,13 @@ func (f *Farm) state(timeout time.Duration) (state *pb.QueueStateResponse, err e
 	return state, err
 }
 
-// States implements coordinator.ComfyWorkers.
+// States is StatesAndBlockages without the blockages.
 func (f *Farm) States() (workers map[string]*pb.ComfyWorker, listen string) {
 	workers, listen, _ = f.StatesAndBlockages()
 	return workers, listen
 }
 
-// StatesAndBlockages is States with the causes that keep prompts from running. Without a dispatcher, each worker's
+// StatesAndBlockages returns the workers, and the causes that keep prompts from running. Without a dispatcher, each worker's
 // problem is the reason.
 func (f *Farm) StatesAndBlockages() (workers map[string]*pb.ComfyWorker, listen string, blockages []string) {
 	state, problem := f.state(callTimeout)

@@ -136,8 +136,6 @@ func (m *Membership) requestAdmission(ctx context.Context, name, url string) ([]
 			switch status.Code(err) {
 			case codes.OK:
 				return all, nil
-			case codes.Unimplemented:
-				return nil, fmt.Errorf("coordinator %s runs a version that does not support several coordinators; upgrade it first", a)
 			case codes.FailedPrecondition, codes.InvalidArgument, codes.PermissionDenied:
 				return nil, errors.New(status.Convert(err).Message())
 			}

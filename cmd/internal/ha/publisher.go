@@ -12,9 +12,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
-	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/hostport"
@@ -122,7 +120,7 @@ func (p *Publisher) publish(ctx context.Context) bool {
 				addresses := p.withIP(ctx, cluster, e.Value.Address)
 				_, err = pb.NewFollowerClient(conn).Moved(ctx, &pb.MovedRequest{Coordinators: addresses.Coordinators, Etcd: addresses.Etcd, Own: p.Node.Address()})
 			}
-			if err != nil && status.Code(err) != codes.Unimplemented { // older agents lack this RPC
+			if err != nil {
 				failed.Store(true)
 			}
 			return nil

@@ -199,26 +199,15 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 }
 
 // callForward runs a forward at another coordinator. It returns the response, and an answer that has only
-// its output. The output is streamed, unless that coordinator is older and sends it in one message.
+// its output.
 func (r *Relay) callForward(ctx context.Context, conn grpc.ClientConnInterface, req *pb.ForwardRequest) (*pb.ForwardResponse, *endpoint.Answer, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends a stream that was not read to its end
 	stream, err := pb.NewEndpointStreamClient(conn).Forward(ctx, req)
-	if err == nil {
-		var res *pb.ForwardResponse
-		var answer *endpoint.Answer
-		if res, answer, err = endpoint.ReceiveStream(stream.Recv, r.results); err == nil {
-			return res, answer, nil
-		}
-	}
-	if status.Code(err) != codes.Unimplemented {
-		return nil, nil, err
-	}
-	res, err := pb.NewEndpointClient(conn).Forward(ctx, req)
 	if err != nil {
 		return nil, nil, err
 	}
-	return res, &endpoint.Answer{Out: res.Out.GetData()}, nil
+	return endpoint.ReceiveStream(stream.Recv, r.results)
 }
 
 const (

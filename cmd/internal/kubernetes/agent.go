@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/directory"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/protocol"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -33,13 +34,17 @@ type Agent struct {
 	Log          *slog.Logger
 }
 
-// Prepare restores the calibration that earlier pods measured on this machine. It also adds the
+// Prepare waits for the coordinators of a rolling upgrade, and restores the calibration
+// that earlier pods measured on this machine. It also adds the
 // machine's Kubernetes labels to labels, without replacing any. Both come from a coordinator, so
 // that agents need no permission to read Kubernetes nodes. Outside a pod it does nothing.
 func (a Agent) Prepare(ctx context.Context, coordinators []string, labels map[string]string) {
 	if !a.Config.Kubernetes.Join {
 		return
 	}
+	awaitProtocol(ctx, a.Log, func(ctx context.Context) (*protocol.Mismatch, error) {
+		return directory.CompareProtocols(ctx, a.Credentials, coordinators)
+	})
 	kept, err := directory.Measured(ctx, a.Credentials, coordinators, nil)
 	if err == nil {
 		err = a.Calibrations.Take(kept)

@@ -26,8 +26,6 @@ import (
 )
 
 const (
-	// oldCoordinatorRetry is the retry interval while the coordinator is too old to share the list.
-	oldCoordinatorRetry = 5 * time.Minute
 	// reportRetry is the delay after a failed report of lost removals.
 	reportRetry = time.Second
 )
@@ -64,18 +62,11 @@ func (l *List) Run(ctx context.Context) error {
 		err := store.Watch(ctx, l.Store, store.Removed(), func(c store.Change[*pb.RemovedRecord]) error {
 			return l.apply(ctx, removed, c)
 		})
-		delay := reportRetry
 		if !errors.Is(err, errNotReported) {
-			if !errors.Is(err, store.ErrDenied) {
-				return err
-			}
-			if _, err := store.List(ctx, l.Store, store.Nodes()); errors.Is(err, store.ErrDenied) {
-				return err // this member itself was removed
-			}
-			delay = oldCoordinatorRetry
+			return err
 		}
 		l.Log.Debug("cannot read the revocation list; retrying later", "error", err)
-		if !backoff.Sleep(ctx, delay) {
+		if !backoff.Sleep(ctx, reportRetry) {
 			return nil
 		}
 	}

@@ -265,6 +265,7 @@ class Listing(Case):
             (paused, {}, {key: True}, True, "It is paused while another ComfyUI uses it."),
             (make_lost("cuda:0"), {"condition": "gpu_unused"}, {}, True, "It cannot be opened (it is full)."),
             (make_device(0, **game), {"condition": "paused"}, {}, True, "Its PC is paused."),
+            (make_device(0), {"condition": "other_protocol"}, {}, True, "Its PC has another version of distorch."),
             (make_device(0), {"condition": "unreachable"}, {}, True, "The coordinator cannot reach its PC."),
             (make_device(0), {"condition": "later"}, {}, True, "Its PC cannot help now (later)."),
         ):

@@ -18,7 +18,6 @@ import torch
 from case import Connected
 
 from comfyui import client, cluster, errors, inside, nodes, recording, wire
-from comfyui.endpoint import released
 
 CAUSES = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "causes.json").read_text())
 
@@ -104,11 +103,5 @@ class Coordinators(unittest.TestCase):
 
     def test_unknown_route(self):
         self.assertTrue(cluster.lacks_route(self.error(404, "not_found", "other words", unknown_route=True)))
-        self.assertTrue(cluster.lacks_route(self.error(404, "not_found", "there is no route GET /v1/files")))
+        self.assertFalse(cluster.lacks_route(self.error(404, "not_found", "there is no route GET /v1/files")))
         self.assertFalse(cluster.lacks_route(self.error(404, "not_found", "no deployment d here")))
-
-    def test_released_texts(self):
-        self.assertEqual(self.error(500, "internal", "stopped by signal: terminated").code, "unavailable")
-        unknown = self.error(400, "bad_request", 'json: unknown field "recorded"')
-        self.assertTrue(released.rejects_field(unknown, "precision", "recorded"))
-        self.assertFalse(released.rejects_field(unknown, "precision"))

@@ -46,40 +46,6 @@ class Descriptions(unittest.TestCase):
             self.assertTrue(is_outage(error), error)
         self.assertFalse(is_outage(b"answer") or is_outage(ClusterError("x", "bad_request")))
 
-    def test_messages_of_an_older_coordinator(self):
-        refusal = "deployment d is infeasible: deployment d: "
-        no_file = (
-            "needs 1 GB; attic cannot be used "
-            "(no-file: it has no file of m, and could not copy it: timeout; that is tried again in a while)"
-        )
-        for message, code, want in (
-            (
-                "deployment d: stage 0 on node attic (blocks 0-3): KeyError: 1",
-                "unavailable",
-                ("compute", "attic failed while computing", "KeyError: 1"),
-            ),
-            (refusal + no_file, "conflict", ("copy", "attic could not copy the model", "timeout")),
-            (
-                refusal + "no node can be used: attic (failed: no space), den (excluded)",
-                "conflict",
-                ("load", "attic could not load the model", "no space"),
-            ),
-            (
-                "deployment d is failed: attic: failed: stage 0 of d: no space",
-                "conflict",
-                ("load", "attic could not load the model", "no space"),
-            ),
-            (
-                refusal + "node attic lost device cuda:0: it hangs; without that: no node",
-                "conflict",
-                ("device", "attic cannot use its GPU", "it hangs"),
-            ),
-            (refusal + "needs 9 GB", "conflict", ("plan", "the model does not fit on the cluster", "needs 9 GB")),
-        ):
-            self.assertEqual(
-                describe(ClusterError(message, code, {"feasible": False} if message.startswith(refusal) else {})), want
-            )
-
     def test_other_exceptions_have_no_fault(self):
         self.assertIsNone(faults.find_fault(RuntimeError("CUDA error")))
 

@@ -42,7 +42,7 @@ class Report(unittest.TestCase):
         self.assertEqual(bodies, [{"nodes": ("den",)}, {"nodes": ("den",), "devices": ("den/cuda:0",)}])
 
     def test_an_older_coordinator_does_not_stop_a_run(self) -> None:
-        self.client.send.side_effect = ClusterError("there is no route PUT /v1/client/machine", "not_found")
+        self.client.send.side_effect = ClusterError("no route", "not_found", {"unknown_route": True})
         self.report(DEN)
         self.assertEqual(self.machine.nodes, ("den",))
         self.assertEqual(len(self.report(DEN)), 2)  # it may have been upgraded

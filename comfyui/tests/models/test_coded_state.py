@@ -43,18 +43,6 @@ class StateBits(test_recorded.WithBothForms):
         with self.assertRaisesRegex(nodes.ClusterError, "sdxl has no hand-written graph.*state_bits 3"):
             diffusion.load_unknown(self.cluster, mock.Mock(header={"name": "sdxl"}), {"state_bits": 3})
 
-    def test_older_coordinators_are_refused(self) -> None:
-        model = self.loaded(state_bits="3")
-        for text, code in (
-            ('json: unknown field "state_bits"', "bad_request"),
-            ("there is no route POST", "not_found"),
-        ):
-            with (
-                mock.patch.object(self.cluster.client(), "send", side_effect=nodes.ClusterError(text, code)),
-                self.refused("too old for state_bits"),
-            ):
-                self.sample(model)
-
     def test_the_models_of_a_pair_are_deployed_separately(self) -> None:
         info = {"id": "high", "pair": {"first": "high", "second": "low"}}
         self.assertEqual(self.cluster.pair(info, info, {"state_bits": 3}), (info, None))

@@ -235,7 +235,7 @@ class Loading(unittest.TestCase):
 
     def test_older_coordinator(self):
         cluster = FakeCluster({})
-        cluster.get = mock.Mock(side_effect=ClusterError("there is no route GET /v1/files/header", "not_found"))
+        cluster.get = mock.Mock(side_effect=ClusterError("no route", "not_found", {"unknown_route": True}))
         with self.assertRaisesRegex(ClusterError, "update distorch"):
             read(cluster)
 

@@ -17,7 +17,6 @@ import test_workflows
 import torch
 
 from comfyui import nodes
-from comfyui.endpoint import precision
 from models import test_speed
 
 SLOW = "precision exact takes about 2.4 times as long"
@@ -27,7 +26,6 @@ class Precision(case.Connected):
     def setUp(self) -> None:
         super().setUp()
         self.specs: list[dict[str, Any]] = []
-        self.knows_precision = True
         self.attention = sys.modules["comfy.ldm.modules.attention"]
         self.enterContext(mock.patch.dict(vars(self.attention), attention_pytorch=test_speed.attention_pytorch))
         self.args = types.SimpleNamespace(fast=[])
@@ -40,10 +38,6 @@ class Precision(case.Connected):
     def answer(self, method: str, path: str, body: dict[str, Any], *rest: Any) -> Any:
         """Adds the route for shared deployments to the fake cluster."""
         spec = body.get("spec", body)
-        if not self.knows_precision and (field := next((f for f in precision.FIELDS if f in spec), None)):
-            raise nodes.ClusterError(
-                f'the spec is not valid for this route: json: unknown field "{field}"', "bad_request"
-            )
         if path.partition("?")[0] != "/v1/deployments":
             return self.send(method, path, body, *rest)
         self.specs.append(spec)
@@ -122,13 +116,6 @@ class Precision(case.Connected):
         self.server.told["class"] = "native/1/f32"
         line = "the cluster uses its own kernels (native/1/f32) instead of SageAttention, compute dtype bf16"
         self.assertEqual(self.notices(model), [line])
-
-    def test_an_older_coordinator_gives_a_notice(self) -> None:
-        self.knows_precision = False
-        self.assertEqual(self.notices(self.loaded()), [])
-        self.assertEqual(self.notices(self.loaded(precision="comfyui")), [precision.OLD_COORDINATOR])
-        text = nodes.Plan().plan("tiny.safetensors", "default", 0.0, "", precision="comfyui")["result"][0]
-        self.assertIn(precision.OLD_COORDINATOR, text)
 
     def test_one_line_says_that_exact_is_much_slower(self) -> None:
         describe = server.Server.deployment

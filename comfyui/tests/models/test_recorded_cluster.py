@@ -258,9 +258,3 @@ class RecordedOnCluster(unittest.TestCase):
             backend = deployment.Deployment(clusters.Target(other, "old", self.file), "diffusion")
             with self.assertRaisesRegex(ClusterError, "no scope record.*distorch token create --client old"):
                 self.assert_step(backend, 0)
-
-    def test_an_older_coordinator_gives_the_fix(self):
-        error = ClusterError('a request for a deployment: json: unknown field "recorded"', "bad_request")
-        with unittest.mock.patch.object(self.cluster.client(), "send", side_effect=error):
-            with self.assertRaisesRegex(ClusterError, "too old to run recorded models"):
-                self.assert_step(self.deployment(), 0)

@@ -46,6 +46,7 @@ ROWS = {
     "route-offered": ["idle", "ready: Run on attic", "ready: Run on loft"],
     "paused": ["idle", "paused", "paused_automatically"],
     "not-connected": ["idle", "ready: Run on attic", "missing"],
+    "other-version": ["idle", "other_protocol: How to fix it", "ready: Run on loft"],
     "unreachable": ["idle", "unreachable: How to fix it", "ready: Run on loft"],
     "gpu-full": ["idle", "full: How to fix it", "ready: Run on loft"],
     "copy-failed": ["idle", f"failed: {FIX}", "ready: Run on loft"],

@@ -13,8 +13,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	"github.com/distorch/distorch/coordinator/internal/timeline"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -208,12 +206,12 @@ device/1/1 attic compute:500-900
 	}
 }
 
-func TestPipelinesRanksAndOlderCoordinator(t *testing.T) {
+func TestPipelinesAndRanksWithoutReports(t *testing.T) {
 	c := newClient(1)
 	c.plan.Stages = []*pb.Stage{{NodeName: "den"}, {NodeName: "studio", Pipeline: 1, Ranks: []*pb.Rank{{Device: "cuda:0"}, {Device: "cuda:1"}}}}
 	for pipeline, f := range []Forward{c.begin(0, 0), c.begin(0, 1)} {
 		f.Done(&Answer{Plan: c.plan, Pipeline: pipeline, Attempted: c.now, Ended: c.now.Add(time.Second), Stages: []*pb.StageTiming{
-			{Compute: durationpb.New(700 * time.Millisecond), Waiting: durationpb.New(100 * time.Millisecond)},
+			{Spans: &pb.StageSpans{Arrived: 100 * ms, Began: 200 * ms, Ended: 900 * ms}},
 		}})
 	}
 	c.End(c.key)
@@ -375,9 +373,5 @@ func TestClock(t *testing.T) {
 	done := &pb.StageDone{Spans: &pb.StageSpans{Arrived: 10 * ms, Ended: 20 * ms}}
 	if got := c.Convert(done, 1, attach, 109*time.Millisecond, attach.Add(121*time.Millisecond)); got.Arrived != 110*ms {
 		t.Errorf("after a slow attach: %v", got)
-	}
-	older := &pb.StageDone{Compute: durationpb.New(30 * time.Millisecond), Waiting: durationpb.New(10 * time.Millisecond)}
-	if got := c.Convert(older, 1, attach, 0, attach.Add(50*time.Millisecond)); got.Arrived != 10*ms || got.Began != 20*ms || got.Ended != 50*ms || !got.Coarse {
-		t.Errorf("older agent: %v", got)
 	}
 }

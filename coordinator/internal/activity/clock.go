@@ -4,6 +4,7 @@
 package activity
 
 import (
+	"cmp"
 	"time"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -44,16 +45,11 @@ func (c *Clock) Observe(remote time.Duration, local time.Time) {
 	c.latest, c.heard = bound, local
 }
 
-// Convert returns the spans of a stage's report, counted from origin on the endpoint's clock. It
-// derives coarse spans for an older agent. members is the number of the stage's devices, and sent is
+// Convert returns the spans of a stage's report, counted from origin on the endpoint's clock.
+// members is the number of the stage's devices, and sent is
 // the earliest time after origin at which its input can have been sent.
 func (c *Clock) Convert(d *pb.StageDone, members int, origin time.Time, sent time.Duration, received time.Time) *pb.StageSpans {
-	s := d.GetSpans()
-	if s == nil {
-		ended := received.Sub(origin)
-		began := ended - d.GetCompute().AsDuration()
-		return &pb.StageSpans{Arrived: int64(began - d.GetWaiting().AsDuration()), Began: int64(began), Ended: int64(ended), Coarse: true}
-	}
+	s := cmp.Or(d.GetSpans(), &pb.StageSpans{})
 	c.Observe(time.Duration(s.Ended), received)
 	latest := c.attach.Sub(origin) + c.latest
 	// The input and the report are a round trip too, which may be faster than that of attaching.

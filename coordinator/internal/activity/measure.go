@@ -99,12 +99,12 @@ func (h *sheet) addForward(a Answer, forward int, origin time.Time) {
 	}
 	began, end := max(0, a.began.Sub(origin).Seconds()), a.Ended.Sub(origin).Seconds()
 	zero := clamp(a.Attempted.Sub(origin).Seconds(), began, end)
-	all := spansOf(a.Stages, end-zero)
-	at := clamp(zero+toSeconds(all[0].Sent), zero, end)
+	at := clamp(zero+toSeconds(a.Stages[0].GetSpans().GetSent()), zero, end)
 	endpoint := h.row(timeline.RowEndpoint, first, 0)
 	endpoint.Add(timeline.Queue, forward, began, at)
 	link := endpoint
-	for i, s := range all {
+	for i, timing := range a.Stages {
+		s := cmp.Or(timing.GetSpans(), &pb.StageSpans{})
 		// An error of the clock's offset moves a stage as a whole, so that its durations stay exact.
 		waited, busy := max(0, toSeconds(s.Began)-toSeconds(s.Arrived)), max(0, toSeconds(s.Ended)-toSeconds(s.Began))
 		arrived := clamp(zero+toSeconds(s.Arrived), at, end-waited-busy)
@@ -112,8 +112,8 @@ func (h *sheet) addForward(a Answer, forward int, origin time.Time) {
 		start := min(arrived+waited, end)
 		at = min(start+busy, end)
 		h.row(timeline.RowDevice, first+i, 0).Add(timeline.Queue, forward, arrived, start)
-		h.addDevices(first+i, forward, start, at, s.Devices, a.Stages[i].GetWithout())
-		if h.Coarse = h.Coarse || s.Coarse; first+i < last {
+		h.addDevices(first+i, forward, start, at, s.Devices, timing.GetWithout())
+		if first+i < last {
 			link = h.row(timeline.RowLink, first+i, 0)
 		}
 	}
@@ -151,22 +151,6 @@ func (h *sheet) addDevices(stage, forward int, start, end float64, reports []*pb
 	if devices > 1 {
 		h.row(timeline.RowExchange, stage, 0).Add(timeline.Transfer, forward, start, min(start+sending, end))
 	}
-}
-
-// spansOf returns the spans of each stage. If an older coordinator drove the forward, it places the
-// stages' durations one after another and divides the remaining seconds among the transfers.
-func spansOf(stages []*pb.StageTiming, seconds float64) []*pb.StageSpans {
-	out, rest := make([]*pb.StageSpans, len(stages)), time.Duration(seconds*float64(time.Second))
-	for _, t := range stages {
-		rest -= t.GetCompute().AsDuration() + t.GetWaiting().AsDuration()
-	}
-	hop, at := int64(max(0, rest))/int64(len(stages)+1), int64(0)
-	for i, t := range stages {
-		began := at + hop + int64(t.GetWaiting().AsDuration())
-		out[i] = cmp.Or(t.GetSpans(), &pb.StageSpans{Arrived: at + hop, Began: began, Ended: began + int64(t.GetCompute().AsDuration()), Coarse: true})
-		at = out[i].Ended
-	}
-	return out
 }
 
 func toSeconds(nanos int64) float64 { return time.Duration(nanos).Seconds() }

@@ -10,6 +10,7 @@ import (
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/problems"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -92,13 +93,6 @@ func NodeNamesByID(st *store.State) map[string]string {
 	return out
 }
 
-// AdmitsByCost reports whether a node takes any request that fits a workload's memory. One that
-// has left is no obstacle: its stages are placed elsewhere.
-func AdmitsByCost(st *store.State, node string) bool {
-	n := st.Nodes[node].Value
-	return n == nil || n.GetAdmitsByCost()
-}
-
 // NodeName returns the name of a registered node, or its id if it has none.
 func NodeName(st *store.State, id string) string {
 	if n := st.Nodes[id].Value.GetName(); n != "" {
@@ -123,10 +117,15 @@ func IsDraining(st *store.State, node string) bool {
 	return st.Cordons[node].Value.GetDrain() || st.Nodes[node].Value.GetStopping()
 }
 
-// IsPaused reports whether a node has unloaded its stages for the PC's owner.
+// IsPaused reports whether a node has unloaded its stages for the PC's owner, or speaks another protocol.
 func IsPaused(st *store.State, node string) bool {
-	p := st.Nodes[node].Value.GetPause()
-	return p != nil && !p.GetFinishing()
+	n := st.Nodes[node].Value
+	return n.GetPause() != nil && !n.GetPause().GetFinishing() || problems.CompareProtocol(n) != nil
+}
+
+// TakesNoWork reports whether a node is paused, is finishing its runs before a pause, or speaks another protocol.
+func TakesNoWork(n *pb.NodeRecord) bool {
+	return n.GetPause() != nil || problems.CompareProtocol(n) != nil
 }
 
 // ListSome lists the first three names and counts the others.

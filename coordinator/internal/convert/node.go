@@ -12,6 +12,7 @@ import (
 	"github.com/distorch/distorch/internal/base/pausefile"
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/problems"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -21,12 +22,9 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 	r := e.Value
 	n := reconcile.Node{
 		ID: id, Name: r.GetName(), Incarnation: r.GetIncarnation(), Address: r.GetAddress(), Revision: e.Revision,
-		Protocol: reconcile.Versions{Min: r.GetProtocolMin(), Max: r.GetProtocolMax()}, OpSet: r.GetOpSet(),
 		Load: r.GetLoadBytesPerSecond(), Link: linkFromProto(l),
 		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), Disk: r.GetDiskBytesPerSecond(), HostBus: r.GetHostBusBytesPerSecond(),
-		BackgroundCopies: r.GetBackgroundCopies(), KeepsGroupWeights: r.GetKeepsGroupWeights(),
-		KeepsReplicas: r.GetKeepsGroupWeights(), // one release added both
-		Decode:        r.GetDecodeBytesPerSecond(), Turns: r.GetTurns(), EvictsToRAM: r.GetEvictsToRam(), EvictsPartly: r.GetEvictsPartly(), Copies: r.GetCopies(), Replicas: r.GetReplicas(), Beside: r.GetBeside(), Members: r.GetMembers(), Sharing: r.GetSharing(), Pipelines: r.GetPipelines(), Ranks: r.GetRanks(), KV8: r.GetKv8(),
+		BackgroundCopies: r.GetBackgroundCopies(), Decode: r.GetDecodeBytesPerSecond(),
 	}
 	if r != nil && r.PinnedMemoryBytes != nil {
 		n.PageableRAM = n.HostMemory - min(n.HostMemory, r.GetPinnedMemoryBytes())
@@ -34,10 +32,13 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 	if p := r.GetPause(); p != nil {
 		n.Pause = &reconcile.Pause{Detail: plaintext.Truncate(p.GetDetail(), clusterstate.MaxMessage, "…"), IsManual: p.GetCause() == pausefile.CauseOwner, IsFinishing: p.GetFinishing()}
 	}
+	if m := problems.CompareProtocol(r); m != nil {
+		n.Pause = &reconcile.Pause{Detail: m.Error(), IsForUpgrade: true}
+	}
 	for _, p := range l.GetPeers() {
 		n.Peers = append(n.Peers, reconcile.PeerLink{Node: p.GetNode(), BytesPerSecond: p.GetBytesPerSecond(), Latency: p.GetRoundTrip().AsDuration().Seconds() / 2})
 	}
-	n.Rack, n.Island, n.Islands = rackOf(r.GetLabels()), r.GetLabels()[IslandLabel], r.GetIslands()
+	n.Rack, n.Island = rackOf(r.GetLabels()), r.GetLabels()[IslandLabel]
 	for _, d := range r.GetLost() {
 		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: plaintext.Truncate(d.GetReason(), clusterstate.MaxMessage, "…")})
 		if d.GetOtherUse() != "" {

@@ -240,7 +240,7 @@ func evictionToProto(e *reconcile.Eviction) *pb.Eviction {
 	out := &pb.Eviction{Reason: e.Reason, Waiting: e.Waiting, BlockedBy: e.BlockedBy}
 	if e.InRAM != nil {
 		kept := *e.InRAM
-		kept.Replicas = nil // older agents would not recognise their plan
+		kept.Replicas = nil // the evicted plan has them
 		out.InRam = PlanToProto(&kept)
 	}
 	return out

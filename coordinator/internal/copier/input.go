@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/copyplan"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
@@ -64,7 +65,7 @@ func (c *Copier) models(st *store.State) (out []copyplan.Model) {
 
 // isAvailable reports whether a node takes new work.
 func isAvailable(st *store.State, n *pb.NodeRecord) bool {
-	return !n.GetStopping() && n.GetPause() == nil && st.Cordons[n.GetId()].Value == nil
+	return !n.GetStopping() && !clusterstate.TakesNoWork(n) && st.Cordons[n.GetId()].Value == nil
 }
 
 // operatorFiles returns the files of operators' deployments. Their copies may be needed for a failover.

@@ -95,7 +95,7 @@ func TestDescribe(t *testing.T) {
 		}, want: []string{`"what":"It is 2 GB short.","fix":"Start distorch on b again`}},
 		{name: "paused machine", state: Infeasible, change: func(_ *state, d *status) {
 			d.Ready, d.Plan.Stages, d.Plan.Infeasible, d.Plan.Paused = false, nil, "deployment flux: it needs a PC that is paused", true
-		}, want: []string{"Waits for a PC", `"level":"warning","what":"The model needs a PC that is paused.","fix":"It loads when`}},
+		}, want: []string{"Waits for a PC", `"level":"warning","what":"The model needs a PC that is paused or has another version.","fix":"It loads when`}},
 		{name: "pinned to a lost machine", state: Infeasible, change: func(_ *state, d *status) {
 			d.Ready, d.Plan.Stages, d.Plan.Barred, d.Spec.Pins = false, nil, []*pb.BarredNode{{Name: "b"}}, []*pb.Pin{{Node: "b", FirstBlock: 5, Blocks: 5}}
 		}, want: []string{`"what":"The deployment pins blocks 5–9 to b, which is offline."`}},

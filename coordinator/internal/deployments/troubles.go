@@ -83,7 +83,7 @@ func describeFailure(d *pb.DeploymentStatus) string {
 
 func infeasibleTrouble(spec *pb.DeploymentSpec, p *pb.Plan) live.Trouble {
 	if p.GetPaused() {
-		return live.Trouble{Level: live.Warning, What: "The model needs a PC that is paused.", Fix: "It loads when that PC resumes.", Href: "#/"}
+		return live.Trouble{Level: live.Warning, What: "The model needs a PC that is paused or has another version.", Fix: "It loads when that PC returns.", Href: "#/"}
 	}
 	t := live.Trouble{
 		Level: live.Error, What: sentence(strings.TrimPrefix(p.GetInfeasible(), "deployment "+p.GetDeployment()+": ")), Href: "#/planner",

@@ -179,8 +179,6 @@ func (l *subscription) history(ctx context.Context) (*pb.EventsResponse, error) 
 
 func describeFailure(err error) string {
 	switch s := status.Convert(err); s.Code() {
-	case codes.Unimplemented:
-		return "it runs an older version, which reports no events"
 	case codes.Unavailable:
 		return "it cannot be reached"
 	default:
@@ -239,7 +237,7 @@ func (l *subscription) read(ctx context.Context, t Source, from cursor) {
 		if err != nil && say(answer{t, nil, err}) != nil {
 			return
 		}
-		if !req.Follow || status.Code(err) == codes.Unimplemented || !backoff.Sleep(ctx, retryInterval) {
+		if !req.Follow || !backoff.Sleep(ctx, retryInterval) {
 			return
 		}
 	}

@@ -120,7 +120,7 @@ func listCandidates(st *store.State, spec *pb.DeploymentSpec) (nodes []*pb.NodeR
 	for _, id := range slices.Sorted(maps.Keys(st.Nodes)) {
 		n := st.Nodes[id].Value
 		isExcluded := slices.Contains(spec.GetExcludes(), id) || slices.Contains(spec.GetExcludes(), n.GetName())
-		if !isExcluded && n.GetPause() == nil && st.Cordons[id].Value == nil {
+		if !isExcluded && !clusterstate.TakesNoWork(n) && st.Cordons[id].Value == nil {
 			nodes = append(nodes, n)
 		}
 	}
@@ -179,7 +179,7 @@ func canGetFiles(st *store.State, n *pb.NodeRecord, files []string) bool {
 		for node := range st.Nodes {
 			hasSource = hasSource || st.Holders[store.NodeOf{Of: id, Node: node}].Value.GetSums() != ""
 		}
-		if !hasFile(st, n.GetId(), id) && (!hasSource || !n.GetCopies()) {
+		if !hasFile(st, n.GetId(), id) && !hasSource {
 			return false
 		}
 	}

@@ -23,7 +23,7 @@ func newCluster() (*store.State, *pb.DeploymentStatus) {
 		Observed: map[store.NodeOf]store.Entry[*pb.Observed]{},
 	}
 	for _, id := range []string{"den", "attic"} {
-		st.Nodes[id] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Id: id, Name: id, Copies: true}}
+		st.Nodes[id] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Id: id, Name: id}}
 	}
 	spec := &pb.DeploymentSpec{Name: "d", Model: "m", Excludes: []string{"den"}}
 	return st, &pb.DeploymentStatus{Spec: spec, Plan: &pb.Plan{Deployment: "d", Infeasible: "deployment d: needs 9 GB"}}

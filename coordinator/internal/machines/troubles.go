@@ -103,6 +103,11 @@ func countChildren(all []Machine) (children, jobs int) {
 // troubles returns the cluster's problems, errors first.
 func troubles(in Input, all []Machine) []live.Trouble {
 	found := append([]live.Trouble{}, coordinatorTroubles(in.Coordinators)...)
+	for _, c := range in.Coordinators.GetCoordinators() {
+		if what, fix, ok := strings.Cut(c.GetProblem(), "; "); ok {
+			found = append(found, live.Trouble{Level: live.Warning, What: sentence(what), Fix: sentence(fix)})
+		}
+	}
 	found = append(found, absenceTroubles(all, len(in.State.Nodes))...)
 	var ofMachines, ofDeployments, ofDoctor []live.Trouble
 	for _, m := range all {

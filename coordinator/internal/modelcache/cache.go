@@ -41,20 +41,16 @@ func namesOf(st *store.State, entry string) []string {
 func (cl *Cache) entries(st *store.State) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(st.Specs)), func(name string) bool {
 		spec := st.Specs[name].Value
-		return spec.GetFirst() != "" || !cl.isCached(spec)
+		return spec.GetFirst() != "" || !isCached(spec)
 	})
 }
 
-// isCached reports whether a deployment belongs to the model cache. Nothing does while another
-// coordinator is too old to claim the entries that its clients use.
-func (cl *Cache) isCached(spec *pb.DeploymentSpec) bool {
-	isOld := func(r *pb.CoordinatorRecord) bool { return !r.GetModelCache() && r.GetId() != cl.Self }
-	return spec.GetClient() != "" && (cl.Coordinators == nil || !slices.ContainsFunc(cl.Coordinators(), isOld))
-}
+// isCached reports whether a deployment belongs to the model cache.
+func isCached(spec *pb.DeploymentSpec) bool { return spec.GetClient() != "" }
 
 // Use returns how clients use a deployment, or nil if it is not a cache entry.
 func (cl *Cache) Use(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheUse {
-	if !cl.isCached(spec) {
+	if !isCached(spec) {
 		return nil
 	}
 	entry := EntryName(spec)
@@ -122,7 +118,7 @@ func (cl *Cache) Describe(st *store.State, d *pb.DeploymentStatus) {
 	} else if eviction != nil {
 		d.Message = "the leader has not placed it yet"
 	}
-	if !cl.isCached(d.Spec) {
+	if !isCached(d.Spec) {
 		return
 	}
 	_, since := cl.claimants(st, EntryName(d.Spec))

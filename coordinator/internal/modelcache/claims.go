@@ -42,8 +42,6 @@ type Config struct {
 	State *clusterstate.Follower
 	Log   *slog.Logger
 	Self  string // the coordinator's id
-	// Coordinators returns the records of all coordinators. Nil means that this one is alone.
-	Coordinators func() []*pb.CoordinatorRecord
 	// IdleTimeout is how long an entry without a claim stays on its GPUs. 0 means no limit.
 	IdleTimeout time.Duration
 }

@@ -12,9 +12,12 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/internal/base/plaintext"
+	"github.com/distorch/distorch/internal/problems"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -170,10 +173,6 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 		return false, "the leader has not placed it yet", nil
 	case p.GetDeploymentId() != d.Spec.GetId() || p.GetGeneration() != d.Spec.GetGeneration():
 		return false, fmt.Sprintf("the leader has not placed generation %d yet", d.Spec.GetGeneration()), nil
-	case p.GetStateBits() != d.Spec.GetStateBits():
-		return false, "a coordinator that is too old for state bits placed it; install this version of distorch on all coordinators", nil
-	case p.GetCausal() != d.Spec.GetCausal():
-		return false, "a coordinator that is too old for causal models placed it; install this version of distorch on all coordinators", nil
 	case len(p.GetStages()) == 0:
 		return false, p.GetInfeasible(), nil
 	case Refusal(st, p) != "":
@@ -210,6 +209,21 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 		return true, fmt.Sprintf("%d of %d replicas are ready; %s", pipelines-len(loading), pipelines, why), loading
 	}
 	return false, why, nil
+}
+
+// AwaitingUpgrade returns a plan that waits, instead of one with a stage on a node that speaks another protocol. A
+// leader of that protocol makes such plans, and this coordinator cannot run them. It returns other plans unchanged.
+func AwaitingUpgrade(st *store.State, p *pb.Plan) *pb.Plan {
+	for _, s := range store.Seats(p) {
+		n := st.Nodes[s.GetNode()].Value
+		if m := problems.CompareProtocol(n); m != nil && n.GetIncarnation() == s.GetIncarnation() {
+			waiting := proto.CloneOf(p)
+			waiting.Stages, waiting.Paused = nil, true
+			waiting.Infeasible = "deployment " + p.GetDeployment() + ": it waits for an upgrade: " + m.Error()
+			return waiting
+		}
+	}
+	return p
 }
 
 // Refusal returns why a node refused the recorded graph of a plan, or "". Waiting does not fix that.
@@ -259,6 +273,8 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 		return "the node left the cluster; start its agent again"
 	case n.Value.GetIncarnation() != s.GetIncarnation():
 		return "the node restarted"
+	case problems.CompareProtocol(n.Value) != nil:
+		return problems.CompareProtocol(n.Value).Error()
 	case clusterstate.IsPaused(st, s.GetNode()):
 		return "the node is paused"
 	}

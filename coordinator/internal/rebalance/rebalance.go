@@ -162,7 +162,7 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 		switch {
 		case n.GetIncarnation() != s.GetIncarnation() || quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()) != nil:
 			stays, why = false, "node "+s.GetNodeName()+" is lost"
-		case n.GetPause() != nil:
+		case clusterstate.TakesNoWork(n):
 			stays, why = false, "node "+s.GetNodeName()+" is paused"
 		case clusterstate.IsDraining(st, s.GetNode()):
 			stays, why = false, "node "+s.GetNodeName()+" is drained"

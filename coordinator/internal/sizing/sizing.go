@@ -25,9 +25,6 @@ type Words = map[string]int64
 type Model struct {
 	Graph *graph.Model
 	DType string // f32, bf16 or f16
-	// ByCost is set if all nodes admit a request by the memory that it takes. Nodes of older
-	// releases compare each dimension with the workload's.
-	ByCost bool
 }
 
 // Admit returns nil if a deployment placed for the workload takes the request. A request that is
@@ -41,8 +38,8 @@ func (m Model) Admit(workload, request Words) error {
 	if err != nil {
 		return err
 	}
-	if err := m.Graph.Within(dims, bounds); err == nil || !m.ByCost {
-		return err
+	if m.Graph.Within(dims, bounds) == nil {
+		return nil
 	}
 	p, err := m.specialise(workload)
 	if err == nil {

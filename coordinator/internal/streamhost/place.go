@@ -97,7 +97,7 @@ func isReachable(st *store.State, node string) bool {
 }
 
 func isUsable(st *store.State, node string) bool {
-	return isReachable(st, node) && st.Nodes[node].Value.Pause == nil && !clusterstate.IsDraining(st, node)
+	return isReachable(st, node) && !clusterstate.TakesNoWork(st.Nodes[node].Value) && !clusterstate.IsDraining(st, node)
 }
 
 func hasStages(st *store.State, s *site) bool {

@@ -43,7 +43,7 @@ const (
 type Timeline struct {
 	Seconds float64 `json:"seconds"` // when the last output has reached the endpoint
 	Rows    []Row   `json:"rows"`
-	// Coarse is set if an older node reported only durations, so that some instants are estimates.
+	// Coarse is set if a device reported no spans, so that its waits count as computing.
 	Coarse bool `json:"coarse,omitempty"`
 }
 

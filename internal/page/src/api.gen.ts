@@ -198,7 +198,7 @@ export type ClientSummary = {
   machines: Array<{
     address: string;
     /** why it cannot help although it is registered */
-    condition?: "unreachable" | "paused" | "gpu_unused";
+    condition?: "unreachable" | "paused" | "gpu_unused" | "other_protocol";
     memories: Array<{
       free_bytes: number;
       /** a GPU's model, or RAM */
@@ -740,7 +740,7 @@ export type LoRAUses = Array<{
 export type Machine = {
   address?: string;
   /** why it cannot help although it is registered */
-  condition?: "unreachable" | "paused" | "gpu_unused";
+  condition?: "unreachable" | "paused" | "gpu_unused" | "other_protocol";
   /** with stages or offloaded blocks on it */
   deployments: Array<string>;
   devices: Array<MachineDevice>;
@@ -842,7 +842,7 @@ export type Node = {
   address: string;
   /** its owner lets direct jobs use the nodes of all installed packs */
   allows_all_nodes?: boolean;
-  /** why the node cannot help: unreachable, paused or gpu_unused */
+  /** why the node cannot help: unreachable, paused, gpu_unused or other_protocol */
   condition?: string;
   /** its system can limit the native reads of a guest child */
   confines_guests?: boolean;
@@ -2414,7 +2414,7 @@ export type Tier = {
 
 /** One step, measured or forecast. A device's many short waits within a forward are summed, and follow its computing. */
 export type Timeline = {
-  /** a device reported no spans, for example because its agent is older */
+  /** a device reported no spans */
   coarse?: boolean;
   rows: Array<TimelineRow>;
   seconds: number;

@@ -102,8 +102,7 @@ func (ErrorCause_Code) EnumDescriptor() ([]byte, []int) {
 	return file_distorch_v1_cause_proto_rawDescGZIP(), []int{0, 0}
 }
 
-// ErrorCause is a detail of a gRPC status, or a field beside an error's text. Releases up to
-// 0.2.0-beta.2 neither send nor read it.
+// ErrorCause is a detail of a gRPC status, or a field beside an error's text.
 type ErrorCause struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Code          ErrorCause_Code        `protobuf:"varint,1,opt,name=code,proto3,enum=distorch.v1.ErrorCause_Code" json:"code,omitempty"`

@@ -1097,23 +1097,24 @@ func (x *DevicePeer) GetBytesPerSecond() float64 {
 
 // NodeRecord is /nodes/<id>, written by that agent under its lease.
 type NodeRecord struct {
-	state              protoimpl.MessageState `protogen:"open.v1"`
-	Id                 string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name               string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Incarnation        string                 `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Address            string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"` // host:port that peers dial
-	Devices            []*Device              `protobuf:"bytes,5,rep,name=devices,proto3" json:"devices,omitempty"`
-	Labels             map[string]string      `protobuf:"bytes,6,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Version            string                 `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
-	ProtocolMin        uint32                 `protobuf:"varint,8,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
-	ProtocolMax        uint32                 `protobuf:"varint,9,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
-	OpSet              uint32                 `protobuf:"varint,10,opt,name=op_set,json=opSet,proto3" json:"op_set,omitempty"`
-	Platform           string                 `protobuf:"bytes,11,opt,name=platform,proto3" json:"platform,omitempty"` // linux/amd64
-	Engine             string                 `protobuf:"bytes,12,opt,name=engine,proto3" json:"engine,omitempty"`
-	Pid                int64                  `protobuf:"varint,13,opt,name=pid,proto3" json:"pid,omitempty"`
-	LoadBytesPerSecond float64                `protobuf:"fixed64,14,opt,name=load_bytes_per_second,json=loadBytesPerSecond,proto3" json:"load_bytes_per_second,omitempty"` // model file into memory
-	LoadCold           bool                   `protobuf:"varint,15,opt,name=load_cold,json=loadCold,proto3" json:"load_cold,omitempty"`                                    // that rate was measured past the system's file cache
-	DonateBytes        uint64                 `protobuf:"varint,16,opt,name=donate_bytes,json=donateBytes,proto3" json:"donate_bytes,omitempty"`                           // of its RAM that may hold other nodes' blocks; its own stages' RAM is the same
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name        string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Incarnation string                 `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Address     string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"` // host:port that peers dial
+	Devices     []*Device              `protobuf:"bytes,5,rep,name=devices,proto3" json:"devices,omitempty"`
+	Labels      map[string]string      `protobuf:"bytes,6,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Version     string                 `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
+	// Both hold the protocol number. Every release reads them here to recognise a node of another one.
+	ProtocolMin        uint32  `protobuf:"varint,8,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
+	ProtocolMax        uint32  `protobuf:"varint,9,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
+	OpSet              uint32  `protobuf:"varint,10,opt,name=op_set,json=opSet,proto3" json:"op_set,omitempty"`
+	Platform           string  `protobuf:"bytes,11,opt,name=platform,proto3" json:"platform,omitempty"` // linux/amd64
+	Engine             string  `protobuf:"bytes,12,opt,name=engine,proto3" json:"engine,omitempty"`
+	Pid                int64   `protobuf:"varint,13,opt,name=pid,proto3" json:"pid,omitempty"`
+	LoadBytesPerSecond float64 `protobuf:"fixed64,14,opt,name=load_bytes_per_second,json=loadBytesPerSecond,proto3" json:"load_bytes_per_second,omitempty"` // model file into memory
+	LoadCold           bool    `protobuf:"varint,15,opt,name=load_cold,json=loadCold,proto3" json:"load_cold,omitempty"`                                    // that rate was measured past the system's file cache
+	DonateBytes        uint64  `protobuf:"varint,16,opt,name=donate_bytes,json=donateBytes,proto3" json:"donate_bytes,omitempty"`                           // of its RAM that may hold other nodes' blocks; its own stages' RAM is the same
 	// RAM that stages, their tiers and donations may take together; 0: that of the cpu device.
 	HostMemoryBytes       uint64        `protobuf:"varint,17,opt,name=host_memory_bytes,json=hostMemoryBytes,proto3" json:"host_memory_bytes,omitempty"`
 	DiskBytesPerSecond    float64       `protobuf:"fixed64,18,opt,name=disk_bytes_per_second,json=diskBytesPerSecond,proto3" json:"disk_bytes_per_second,omitempty"`            // that a stage may stream from the model's disk while it runs; 0: it may not
@@ -1123,37 +1124,16 @@ type NodeRecord struct {
 	SeenDevices           []*SeenDevice `protobuf:"bytes,30,rep,name=seen_devices,json=seenDevices,proto3" json:"seen_devices,omitempty"`                                  // cards of the machine, used or not; as they were when the agent started
 	FilesCame             uint64        `protobuf:"varint,40,opt,name=files_came,json=filesCame,proto3" json:"files_came,omitempty"`                                       // grows with files that come while the agent runs, for plans that failed without them
 	System                string        `protobuf:"bytes,130,opt,name=system,proto3" json:"system,omitempty"`                                                              // whose commands mend it: windows, darwin, wsl, docker, ubuntu
-	Turns                 bool          `protobuf:"varint,110,opt,name=turns,proto3" json:"turns,omitempty"`                                                               // stages of a pair of models may take turns on its devices
-	Copies                bool          `protobuf:"varint,140,opt,name=copies,proto3" json:"copies,omitempty"`                                                             // it reads models that it has no file of from nodes that have one
-	Beside                bool          `protobuf:"varint,150,opt,name=beside,proto3" json:"beside,omitempty"`                                                             // it loads a deployment's next plan while it serves the one before
 	Stopping              bool          `protobuf:"varint,170,opt,name=stopping,proto3" json:"stopping,omitempty"`                                                         // its process was told to end, and has what runs there move to other nodes first
-	Members               bool          `protobuf:"varint,160,opt,name=members,proto3" json:"members,omitempty"`                                                           // its devices may share blocks with others, as a stage's members
-	Pipelines             bool          `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"`                                                       // it serves stages of plans with several pipelines
-	// What it can do as a member. 0: give K and V of its tokens. 1: also attend some heads
-	// for all tokens, do without weights of tokens that it never has, and be several
-	// members, or pipelines, by a device each. 2: the first two also on devices that are no
-	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
-	// 4: also compute the keys and values that only an omitted stream of tokens reads.
-	// 5: also release its device to the other model of a pair.
-	// 6: also hold only its own share of the tokens, with the exchange "shards".
-	Sharing            uint32      `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	Ranks              bool        `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                                          // its devices may share the weights of a stage's blocks
-	PinnedMemoryBytes  *uint64     `protobuf:"varint,510,opt,name=pinned_memory_bytes,json=pinnedMemoryBytes,proto3,oneof" json:"pinned_memory_bytes,omitempty"` // of its RAM that may be pinned; absent: no limit
-	Kv8                bool        `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                                              // as a member it gives K and V in 8 bits where a stage says so
-	Islands            bool        `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                                      // its devices may share weights with those of other nodes, as members
-	EvictsToRam        bool        `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`                         // it keeps the stages of Eviction.in_ram in its RAM
-	KeepsGroupWeights  bool        `protobuf:"varint,910,opt,name=keeps_group_weights,json=keepsGroupWeights,proto3" json:"keeps_group_weights,omitempty"`       // it keeps its weights when it joins or leaves a sequence-parallel stage
-	EvictsPartly       bool        `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
-	Replicas           bool        `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                                    // its stages keep serving when on-demand replicas join or leave their plan
-	AdmitsByCost       bool        `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
-	BackgroundCopies   bool        `protobuf:"varint,900,opt,name=background_copies,json=backgroundCopies,proto3" json:"background_copies,omitempty"`            // it accepts FetchRequest.background
-	Pause              *NodePause  `protobuf:"bytes,920,opt,name=pause,proto3" json:"pause,omitempty"`                                                           // absent: the node is not paused
-	PreviousAddress    string      `protobuf:"bytes,921,opt,name=previous_address,json=previousAddress,proto3" json:"previous_address,omitempty"`                // host:port before the last change of address; empty: none is known
-	AddressChangedUnix int64       `protobuf:"varint,922,opt,name=address_changed_unix,json=addressChangedUnix,proto3" json:"address_changed_unix,omitempty"`    // by the node's clock
-	Problems           []*Finding  `protobuf:"bytes,923,rep,name=problems,proto3" json:"problems,omitempty"`                                                     // what the node itself knows to limit its use
-	DirectJobs         *DirectJobs `protobuf:"bytes,970,opt,name=direct_jobs,json=directJobs,proto3" json:"direct_jobs,omitempty"`                               // absent: the agent does not serve Guests
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	PinnedMemoryBytes     *uint64       `protobuf:"varint,510,opt,name=pinned_memory_bytes,json=pinnedMemoryBytes,proto3,oneof" json:"pinned_memory_bytes,omitempty"`      // of its RAM that may be pinned; absent: no limit
+	BackgroundCopies      bool          `protobuf:"varint,900,opt,name=background_copies,json=backgroundCopies,proto3" json:"background_copies,omitempty"`                 // it accepts FetchRequest.background
+	Pause                 *NodePause    `protobuf:"bytes,920,opt,name=pause,proto3" json:"pause,omitempty"`                                                                // absent: the node is not paused
+	PreviousAddress       string        `protobuf:"bytes,921,opt,name=previous_address,json=previousAddress,proto3" json:"previous_address,omitempty"`                     // host:port before the last change of address; empty: none is known
+	AddressChangedUnix    int64         `protobuf:"varint,922,opt,name=address_changed_unix,json=addressChangedUnix,proto3" json:"address_changed_unix,omitempty"`         // by the node's clock
+	Problems              []*Finding    `protobuf:"bytes,923,rep,name=problems,proto3" json:"problems,omitempty"`                                                          // what the node itself knows to limit its use
+	DirectJobs            *DirectJobs   `protobuf:"bytes,970,opt,name=direct_jobs,json=directJobs,proto3" json:"direct_jobs,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *NodeRecord) Reset() {
@@ -1354,58 +1334,9 @@ func (x *NodeRecord) GetSystem() string {
 	return ""
 }
 
-func (x *NodeRecord) GetTurns() bool {
-	if x != nil {
-		return x.Turns
-	}
-	return false
-}
-
-func (x *NodeRecord) GetCopies() bool {
-	if x != nil {
-		return x.Copies
-	}
-	return false
-}
-
-func (x *NodeRecord) GetBeside() bool {
-	if x != nil {
-		return x.Beside
-	}
-	return false
-}
-
 func (x *NodeRecord) GetStopping() bool {
 	if x != nil {
 		return x.Stopping
-	}
-	return false
-}
-
-func (x *NodeRecord) GetMembers() bool {
-	if x != nil {
-		return x.Members
-	}
-	return false
-}
-
-func (x *NodeRecord) GetPipelines() bool {
-	if x != nil {
-		return x.Pipelines
-	}
-	return false
-}
-
-func (x *NodeRecord) GetSharing() uint32 {
-	if x != nil {
-		return x.Sharing
-	}
-	return 0
-}
-
-func (x *NodeRecord) GetRanks() bool {
-	if x != nil {
-		return x.Ranks
 	}
 	return false
 }
@@ -1415,55 +1346,6 @@ func (x *NodeRecord) GetPinnedMemoryBytes() uint64 {
 		return *x.PinnedMemoryBytes
 	}
 	return 0
-}
-
-func (x *NodeRecord) GetKv8() bool {
-	if x != nil {
-		return x.Kv8
-	}
-	return false
-}
-
-func (x *NodeRecord) GetIslands() bool {
-	if x != nil {
-		return x.Islands
-	}
-	return false
-}
-
-func (x *NodeRecord) GetEvictsToRam() bool {
-	if x != nil {
-		return x.EvictsToRam
-	}
-	return false
-}
-
-func (x *NodeRecord) GetKeepsGroupWeights() bool {
-	if x != nil {
-		return x.KeepsGroupWeights
-	}
-	return false
-}
-
-func (x *NodeRecord) GetEvictsPartly() bool {
-	if x != nil {
-		return x.EvictsPartly
-	}
-	return false
-}
-
-func (x *NodeRecord) GetReplicas() bool {
-	if x != nil {
-		return x.Replicas
-	}
-	return false
-}
-
-func (x *NodeRecord) GetAdmitsByCost() bool {
-	if x != nil {
-		return x.AdmitsByCost
-	}
-	return false
 }
 
 func (x *NodeRecord) GetBackgroundCopies() bool {
@@ -1510,14 +1392,13 @@ func (x *NodeRecord) GetDirectJobs() *DirectJobs {
 
 // DirectJobs says for which clients an agent runs guest children.
 type DirectJobs struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	HasCommand       bool                   `protobuf:"varint,1,opt,name=has_command,json=hasCommand,proto3" json:"has_command,omitempty"`
-	Clients          []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`                                              // names
-	ConfinesReads    bool                   `protobuf:"varint,3,opt,name=confines_reads,json=confinesReads,proto3" json:"confines_reads,omitempty"`            // its system can limit a guest child's native reads
-	TakesOpaqueFiles bool                   `protobuf:"varint,4,opt,name=takes_opaque_files,json=takesOpaqueFiles,proto3" json:"takes_opaque_files,omitempty"` // it lists and copies the files of ModelRecord.is_opaque
-	AllowsAllNodes   bool                   `protobuf:"varint,5,opt,name=allows_all_nodes,json=allowsAllNodes,proto3" json:"allows_all_nodes,omitempty"`       // its owner allows the nodes of all installed packs
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	HasCommand     bool                   `protobuf:"varint,1,opt,name=has_command,json=hasCommand,proto3" json:"has_command,omitempty"`
+	Clients        []string               `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`                                        // names
+	ConfinesReads  bool                   `protobuf:"varint,3,opt,name=confines_reads,json=confinesReads,proto3" json:"confines_reads,omitempty"`      // its system can limit a guest child's native reads
+	AllowsAllNodes bool                   `protobuf:"varint,5,opt,name=allows_all_nodes,json=allowsAllNodes,proto3" json:"allows_all_nodes,omitempty"` // its owner allows the nodes of all installed packs
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DirectJobs) Reset() {
@@ -1567,13 +1448,6 @@ func (x *DirectJobs) GetClients() []string {
 func (x *DirectJobs) GetConfinesReads() bool {
 	if x != nil {
 		return x.ConfinesReads
-	}
-	return false
-}
-
-func (x *DirectJobs) GetTakesOpaqueFiles() bool {
-	if x != nil {
-		return x.TakesOpaqueFiles
 	}
 	return false
 }
@@ -5103,7 +4977,7 @@ type Plan struct {
 	Spent           uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`                                            // epoch of the last next plan that was given up: no other gets it
 	Objective       string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"`                                     // as the deployment has it; empty: latency
 	Kv              string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                                                   // as the deployment has it; a coordinator that does not know it leaves it out
-	// As the deployment has it. Every stage runs the graph rewritten for it. An older coordinator omits it.
+	// As the deployment has it. Every stage runs the graph rewritten for it.
 	StateBits uint32 `protobuf:"varint,800,opt,name=state_bits,json=stateBits,proto3" json:"state_bits,omitempty"`
 	Causal    bool   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"` // as the deployment has it; graph then names the causal variant's graph
 	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`  // why tokens are shared, for people; empty where they are not
@@ -6983,12 +6857,11 @@ func (x *AbsentNode) GetMeasuring() bool {
 }
 
 type ListNodesResponse struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Nodes           []*NodeStatus          `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Absent          []*AbsentNode          `protobuf:"bytes,130,rep,name=absent,proto3" json:"absent,omitempty"`
-	ExcludesDevices bool                   `protobuf:"varint,950,opt,name=excludes_devices,json=excludesDevices,proto3" json:"excludes_devices,omitempty"` // every coordinator has CoordinatorRecord.excludes_devices
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Nodes         []*NodeStatus          `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Absent        []*AbsentNode          `protobuf:"bytes,130,rep,name=absent,proto3" json:"absent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListNodesResponse) Reset() {
@@ -7033,13 +6906,6 @@ func (x *ListNodesResponse) GetAbsent() []*AbsentNode {
 		return x.Absent
 	}
 	return nil
-}
-
-func (x *ListNodesResponse) GetExcludesDevices() bool {
-	if x != nil {
-		return x.ExcludesDevices
-	}
-	return false
 }
 
 // MeasureLinkRequest asks a node to measure its link to another. Control takes
@@ -8896,18 +8762,17 @@ func (x *PlanOptions) GetChart() bool {
 }
 
 type PlanResponse struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Plan           *Plan                  `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
-	Explanation    string                 `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
-	Report         []byte                 `protobuf:"bytes,3,opt,name=report,proto3" json:"report,omitempty"`                                          // docs/schema/plan.schema.json; empty where there are no stages
-	Second         *PlanResponse          `protobuf:"bytes,110,opt,name=second,proto3" json:"second,omitempty"`                                        // of the other model of a pair
-	Explained      bool                   `protobuf:"varint,390,opt,name=explained,proto3" json:"explained,omitempty"`                                 // as far as the request asks; an older coordinator never does
-	OptionsApplied bool                   `protobuf:"varint,450,opt,name=options_applied,json=optionsApplied,proto3" json:"options_applied,omitempty"` // false from an older coordinator, which ignores the request's options
-	WhatIf         []byte                 `protobuf:"bytes,451,opt,name=what_if,json=whatIf,proto3" json:"what_if,omitempty"`                          // the rows of the changes as JSON, if the model does not fit without them
-	Chart          []byte                 `protobuf:"bytes,452,opt,name=chart,proto3" json:"chart,omitempty"`                                          // SVG of one step, if the options ask for it
-	Stream         []byte                 `protobuf:"bytes,840,opt,name=stream,proto3" json:"stream,omitempty"`                                        // the forecast of a stream as JSON; an older coordinator omits it
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Protocol      uint32                 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"` // of the coordinator, which ignores the fields of another protocol; 0 means 1
+	Plan          *Plan                  `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
+	Explanation   string                 `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	Report        []byte                 `protobuf:"bytes,3,opt,name=report,proto3" json:"report,omitempty"`                 // docs/schema/plan.schema.json; empty where there are no stages
+	Second        *PlanResponse          `protobuf:"bytes,110,opt,name=second,proto3" json:"second,omitempty"`               // of the other model of a pair
+	WhatIf        []byte                 `protobuf:"bytes,451,opt,name=what_if,json=whatIf,proto3" json:"what_if,omitempty"` // the rows of the changes as JSON, if the model does not fit without them
+	Chart         []byte                 `protobuf:"bytes,452,opt,name=chart,proto3" json:"chart,omitempty"`                 // SVG of one step, if the options ask for it
+	Stream        []byte                 `protobuf:"bytes,840,opt,name=stream,proto3" json:"stream,omitempty"`               // the forecast of a stream as JSON
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PlanResponse) Reset() {
@@ -8940,6 +8805,13 @@ func (*PlanResponse) Descriptor() ([]byte, []int) {
 	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
+func (x *PlanResponse) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
+}
+
 func (x *PlanResponse) GetPlan() *Plan {
 	if x != nil {
 		return x.Plan
@@ -8966,20 +8838,6 @@ func (x *PlanResponse) GetSecond() *PlanResponse {
 		return x.Second
 	}
 	return nil
-}
-
-func (x *PlanResponse) GetExplained() bool {
-	if x != nil {
-		return x.Explained
-	}
-	return false
-}
-
-func (x *PlanResponse) GetOptionsApplied() bool {
-	if x != nil {
-		return x.OptionsApplied
-	}
-	return false
 }
 
 func (x *PlanResponse) GetWhatIf() []byte {
@@ -10143,7 +10001,7 @@ func (*VersionRequest) Descriptor() ([]byte, []int) {
 type VersionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       string                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
-	ProtocolMin   uint32                 `protobuf:"varint,2,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
+	ProtocolMin   uint32                 `protobuf:"varint,2,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"` // both hold the protocol number, as in NodeRecord
 	ProtocolMax   uint32                 `protobuf:"varint,3,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
 	Cluster       string                 `protobuf:"bytes,4,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -11077,7 +10935,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xeb\r\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xb7\v\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -11105,23 +10963,9 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\fseen_devices\x18\x1e \x03(\v2\x17.distorch.v1.SeenDeviceR\vseenDevices\x12\x1d\n" +
 	"\n" +
 	"files_came\x18( \x01(\x04R\tfilesCame\x12\x17\n" +
-	"\x06system\x18\x82\x01 \x01(\tR\x06system\x12\x14\n" +
-	"\x05turns\x18n \x01(\bR\x05turns\x12\x17\n" +
-	"\x06copies\x18\x8c\x01 \x01(\bR\x06copies\x12\x17\n" +
-	"\x06beside\x18\x96\x01 \x01(\bR\x06beside\x12\x1b\n" +
-	"\bstopping\x18\xaa\x01 \x01(\bR\bstopping\x12\x19\n" +
-	"\amembers\x18\xa0\x01 \x01(\bR\amembers\x12\x1d\n" +
-	"\tpipelines\x18\xb4\x01 \x01(\bR\tpipelines\x12\x19\n" +
-	"\asharing\x18\xdc\x01 \x01(\rR\asharing\x12\x15\n" +
-	"\x05ranks\x18\xf0\x01 \x01(\bR\x05ranks\x124\n" +
-	"\x13pinned_memory_bytes\x18\xfe\x03 \x01(\x04H\x00R\x11pinnedMemoryBytes\x88\x01\x01\x12\x11\n" +
-	"\x03kv8\x18\xd4\x02 \x01(\bR\x03kv8\x12\x19\n" +
-	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12#\n" +
-	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12/\n" +
-	"\x13keeps_group_weights\x18\x8e\a \x01(\bR\x11keepsGroupWeights\x12$\n" +
-	"\revicts_partly\x18\x80\x05 \x01(\bR\fevictsPartly\x12\x1b\n" +
-	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12%\n" +
-	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x12,\n" +
+	"\x06system\x18\x82\x01 \x01(\tR\x06system\x12\x1b\n" +
+	"\bstopping\x18\xaa\x01 \x01(\bR\bstopping\x124\n" +
+	"\x13pinned_memory_bytes\x18\xfe\x03 \x01(\x04H\x00R\x11pinnedMemoryBytes\x88\x01\x01\x12,\n" +
 	"\x11background_copies\x18\x84\a \x01(\bR\x10backgroundCopies\x12-\n" +
 	"\x05pause\x18\x98\a \x01(\v2\x16.distorch.v1.NodePauseR\x05pause\x12*\n" +
 	"\x10previous_address\x18\x99\a \x01(\tR\x0fpreviousAddress\x121\n" +
@@ -11132,15 +10976,14 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
-	"\x14_pinned_memory_bytes\"\xc6\x01\n" +
+	"\x14_pinned_memory_bytesJ\x04\bn\x10oJ\x06\b\x8c\x01\x10\x8d\x01J\x06\b\x96\x01\x10\x97\x01J\x06\b\xa0\x01\x10\xa1\x01J\x06\b\xb4\x01\x10\xb5\x01J\x06\b\xdc\x01\x10\xdd\x01J\x06\b\xf0\x01\x10\xf1\x01J\x06\b\xd4\x02\x10\xd5\x02J\x06\b\x90\x03\x10\x91\x03J\x06\b\xcc\x03\x10\xcd\x03J\x06\b\xd6\x03\x10\xd7\x03J\x06\b\x80\x05\x10\x81\x05J\x06\b\xda\x05\x10\xdb\x05J\x06\b\x8e\a\x10\x8f\a\"\x9e\x01\n" +
 	"\n" +
 	"DirectJobs\x12\x1f\n" +
 	"\vhas_command\x18\x01 \x01(\bR\n" +
 	"hasCommand\x12\x18\n" +
 	"\aclients\x18\x02 \x03(\tR\aclients\x12%\n" +
-	"\x0econfines_reads\x18\x03 \x01(\bR\rconfinesReads\x12,\n" +
-	"\x12takes_opaque_files\x18\x04 \x01(\bR\x10takesOpaqueFiles\x12(\n" +
-	"\x10allows_all_nodes\x18\x05 \x01(\bR\x0eallowsAllNodes\"v\n" +
+	"\x0econfines_reads\x18\x03 \x01(\bR\rconfinesReads\x12(\n" +
+	"\x10allows_all_nodes\x18\x05 \x01(\bR\x0eallowsAllNodesJ\x04\b\x04\x10\x05\"v\n" +
 	"\tNodePause\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1d\n" +
@@ -11704,11 +11547,10 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x1d\n" +
 	"\n" +
 	"since_unix\x18\x04 \x01(\x03R\tsinceUnix\x12\x1c\n" +
-	"\tmeasuring\x18\x05 \x01(\bR\tmeasuring\"\xa0\x01\n" +
+	"\tmeasuring\x18\x05 \x01(\bR\tmeasuring\"|\n" +
 	"\x11ListNodesResponse\x12-\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x17.distorch.v1.NodeStatusR\x05nodes\x120\n" +
-	"\x06absent\x18\x82\x01 \x03(\v2\x17.distorch.v1.AbsentNodeR\x06absent\x12*\n" +
-	"\x10excludes_devices\x18\xb6\a \x01(\bR\x0fexcludesDevices\"<\n" +
+	"\x06absent\x18\x82\x01 \x03(\v2\x17.distorch.v1.AbsentNodeR\x06absentJ\x06\b\xb6\a\x10\xb7\a\"<\n" +
 	"\x12MeasureLinkRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04peer\x18\x02 \x01(\tR\x04peer\";\n" +
@@ -11872,17 +11714,16 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05steps\x18\x06 \x01(\x05R\x05steps\x12)\n" +
 	"\x10default_workload\x18\a \x01(\bR\x0fdefaultWorkload\x12!\n" +
 	"\freport_usual\x18\b \x01(\bR\vreportUsual\x12\x14\n" +
-	"\x05chart\x18\t \x01(\bR\x05chart\"\xb5\x02\n" +
-	"\fPlanResponse\x12%\n" +
+	"\x05chart\x18\t \x01(\bR\x05chart\"\x98\x02\n" +
+	"\fPlanResponse\x12\x1a\n" +
+	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12%\n" +
 	"\x04plan\x18\x01 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
 	"\x06report\x18\x03 \x01(\fR\x06report\x121\n" +
-	"\x06second\x18n \x01(\v2\x19.distorch.v1.PlanResponseR\x06second\x12\x1d\n" +
-	"\texplained\x18\x86\x03 \x01(\bR\texplained\x12(\n" +
-	"\x0foptions_applied\x18\xc2\x03 \x01(\bR\x0eoptionsApplied\x12\x18\n" +
+	"\x06second\x18n \x01(\v2\x19.distorch.v1.PlanResponseR\x06second\x12\x18\n" +
 	"\awhat_if\x18\xc3\x03 \x01(\fR\x06whatIf\x12\x15\n" +
 	"\x05chart\x18\xc4\x03 \x01(\fR\x05chart\x12\x17\n" +
-	"\x06stream\x18\xc8\x06 \x01(\fR\x06stream\"_\n" +
+	"\x06stream\x18\xc8\x06 \x01(\fR\x06streamJ\x06\b\x86\x03\x10\x87\x03J\x06\b\xc2\x03\x10\xc3\x03\"_\n" +
 	"\rDeployRequest\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12\x1d\n" +
 	"\n" +

@@ -29,24 +29,17 @@ const (
 
 // CoordinatorRecord is /coordinators/<id>, written by that coordinator.
 type CoordinatorRecord struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Id              string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // of its certificate's key
-	Name            string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`           // of its machine
-	Addresses       []string               `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"` // host:port, the likeliest first
-	Etcd            []string               `protobuf:"bytes,4,rep,name=etcd,proto3" json:"etcd,omitempty"`           // URLs of the etcd inside; none while that has no vote
-	Member          uint64                 `protobuf:"varint,5,opt,name=member,proto3" json:"member,omitempty"`      // id of the etcd inside; 0: the state is elsewhere
-	Version         string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`     // of distorch
-	JoinedUnix      int64                  `protobuf:"varint,7,opt,name=joined_unix,json=joinedUnix,proto3" json:"joined_unix,omitempty"`
-	Pipelines       bool                   `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"`                                    // it runs plans with several pipelines
-	Islands         bool                   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                        // it runs plans whose members share weights
-	ModelCache      bool                   `protobuf:"varint,400,opt,name=model_cache,json=modelCache,proto3" json:"model_cache,omitempty"`                // it claims the cache entries that its clients use
-	Recorded        bool                   `protobuf:"varint,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                                      // it places and serves recorded models
-	Replicas        bool                   `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                      // it places and serves on-demand replicas
-	CodedState      bool                   `protobuf:"varint,800,opt,name=coded_state,json=codedState,proto3" json:"coded_state,omitempty"`                // it obeys DeploymentSpec.state_bits
-	Causal          bool                   `protobuf:"varint,840,opt,name=causal,proto3" json:"causal,omitempty"`                                          // it obeys DeploymentSpec.causal
-	ExcludesDevices bool                   `protobuf:"varint,950,opt,name=excludes_devices,json=excludesDevices,proto3" json:"excludes_devices,omitempty"` // it obeys NODE/DEVICE in DeploymentSpec.excludes
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // of its certificate's key
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`           // of its machine
+	Addresses     []string               `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"` // host:port, the likeliest first
+	Etcd          []string               `protobuf:"bytes,4,rep,name=etcd,proto3" json:"etcd,omitempty"`           // URLs of the etcd inside; none while that has no vote
+	Member        uint64                 `protobuf:"varint,5,opt,name=member,proto3" json:"member,omitempty"`      // id of the etcd inside; 0: the state is elsewhere
+	Version       string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`     // of distorch
+	JoinedUnix    int64                  `protobuf:"varint,7,opt,name=joined_unix,json=joinedUnix,proto3" json:"joined_unix,omitempty"`
+	Protocol      uint32                 `protobuf:"varint,8,opt,name=protocol,proto3" json:"protocol,omitempty"` // 0 means 1
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CoordinatorRecord) Reset() {
@@ -128,60 +121,11 @@ func (x *CoordinatorRecord) GetJoinedUnix() int64 {
 	return 0
 }
 
-func (x *CoordinatorRecord) GetPipelines() bool {
+func (x *CoordinatorRecord) GetProtocol() uint32 {
 	if x != nil {
-		return x.Pipelines
+		return x.Protocol
 	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetIslands() bool {
-	if x != nil {
-		return x.Islands
-	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetModelCache() bool {
-	if x != nil {
-		return x.ModelCache
-	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetRecorded() bool {
-	if x != nil {
-		return x.Recorded
-	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetReplicas() bool {
-	if x != nil {
-		return x.Replicas
-	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetCodedState() bool {
-	if x != nil {
-		return x.CodedState
-	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetCausal() bool {
-	if x != nil {
-		return x.Causal
-	}
-	return false
-}
-
-func (x *CoordinatorRecord) GetExcludesDevices() bool {
-	if x != nil {
-		return x.ExcludesDevices
-	}
-	return false
+	return 0
 }
 
 // AdmitRequest has an etcd taken in that other members reach at a URL.
@@ -597,7 +541,7 @@ var File_distorch_v1_coordinators_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\n" +
-	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\xb9\x03\n" +
+	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\x98\x02\n" +
 	"\x11CoordinatorRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -606,17 +550,8 @@ const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\x06member\x18\x05 \x01(\x04R\x06member\x12\x18\n" +
 	"\aversion\x18\x06 \x01(\tR\aversion\x12\x1f\n" +
 	"\vjoined_unix\x18\a \x01(\x03R\n" +
-	"joinedUnix\x12\x1d\n" +
-	"\tpipelines\x18\xb4\x01 \x01(\bR\tpipelines\x12\x19\n" +
-	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12 \n" +
-	"\vmodel_cache\x18\x90\x03 \x01(\bR\n" +
-	"modelCache\x12\x1b\n" +
-	"\brecorded\x18\x92\x04 \x01(\bR\brecorded\x12\x1b\n" +
-	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12 \n" +
-	"\vcoded_state\x18\xa0\x06 \x01(\bR\n" +
-	"codedState\x12\x17\n" +
-	"\x06causal\x18\xc8\x06 \x01(\bR\x06causal\x12*\n" +
-	"\x10excludes_devices\x18\xb6\a \x01(\bR\x0fexcludesDevices\"4\n" +
+	"joinedUnix\x12\x1a\n" +
+	"\bprotocol\x18\b \x01(\rR\bprotocolJ\x06\b\xb4\x01\x10\xb5\x01J\x06\b\x90\x03\x10\x91\x03J\x06\b\xcc\x03\x10\xcd\x03J\x06\b\x92\x04\x10\x93\x04J\x06\b\xda\x05\x10\xdb\x05J\x06\b\xa0\x06\x10\xa1\x06J\x06\b\xc8\x06\x10\xc9\x06J\x06\b\xb6\a\x10\xb7\a\"4\n" +
 	"\fAdmitRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\"\\\n" +

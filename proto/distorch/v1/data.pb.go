@@ -639,7 +639,7 @@ type StageTiming struct {
 	Blocks        uint64                 `protobuf:"varint,4,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	NodeId        string                 `protobuf:"bytes,320,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Without       []uint32               `protobuf:"varint,350,rep,packed,name=without,proto3" json:"without,omitempty"` // members of the stage that had no part in it
-	Spans         *StageSpans            `protobuf:"bytes,620,opt,name=spans,proto3" json:"spans,omitempty"`             // on the endpoint's clock, from the end of ForwardResponse.queued; older coordinators omit it
+	Spans         *StageSpans            `protobuf:"bytes,620,opt,name=spans,proto3" json:"spans,omitempty"`             // on the endpoint's clock, from the end of ForwardResponse.queued
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -731,7 +731,6 @@ type StageSpans struct {
 	Ended         int64                  `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`
 	Devices       []*DeviceSpans         `protobuf:"bytes,4,rep,name=devices,proto3" json:"devices,omitempty"` // members that have not reported yet are missing
 	Sent          int64                  `protobuf:"varint,5,opt,name=sent,proto3" json:"sent,omitempty"`      // set by the endpoint for the first stage: it began to send the input
-	Coarse        bool                   `protobuf:"varint,6,opt,name=coarse,proto3" json:"coarse,omitempty"`  // the agent is older, so the endpoint derived the instants from two durations
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -799,13 +798,6 @@ func (x *StageSpans) GetSent() int64 {
 		return x.Sent
 	}
 	return 0
-}
-
-func (x *StageSpans) GetCoarse() bool {
-	if x != nil {
-		return x.Coarse
-	}
-	return false
 }
 
 // DeviceSpans is one device's part of a forward, in nanoseconds. Its many short waits are summed.
@@ -1217,9 +1209,8 @@ type Hello struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Incarnation   string                 `protobuf:"bytes,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	ProtocolMin   uint32                 `protobuf:"varint,3,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
+	ProtocolMin   uint32                 `protobuf:"varint,3,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"` // both hold the protocol number, as in NodeRecord
 	ProtocolMax   uint32                 `protobuf:"varint,4,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
-	OpSet         uint32                 `protobuf:"varint,5,opt,name=op_set,json=opSet,proto3" json:"op_set,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1278,13 +1269,6 @@ func (x *Hello) GetProtocolMin() uint32 {
 func (x *Hello) GetProtocolMax() uint32 {
 	if x != nil {
 		return x.ProtocolMax
-	}
-	return 0
-}
-
-func (x *Hello) GetOpSet() uint32 {
-	if x != nil {
-		return x.OpSet
 	}
 	return 0
 }
@@ -2099,7 +2083,7 @@ type StageEvent struct {
 	//	*StageEvent_Fault
 	//	*StageEvent_Stats
 	Event         isStageEvent_Event `protobuf_oneof:"event"`
-	Progress      *StageProgress     `protobuf:"bytes,8,opt,name=progress,proto3" json:"progress,omitempty"` // beside a heartbeat; absent from agents up to 0.2.0-beta.2
+	Progress      *StageProgress     `protobuf:"bytes,8,opt,name=progress,proto3" json:"progress,omitempty"` // beside a heartbeat
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2792,9 +2776,7 @@ func (x *MeetRequest) GetExpectIncarnation() string {
 type MeetResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Hello         *Hello                 `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
-	Inputs        *RemoteKey             `protobuf:"bytes,2,opt,name=inputs,proto3" json:"inputs,omitempty"`      // where the leader writes what the stage gets
-	Overlap       bool                   `protobuf:"varint,520,opt,name=overlap,proto3" json:"overlap,omitempty"` // the member supports redundant_keys and shared_tail of MemberForward
-	Bundles       bool                   `protobuf:"varint,700,opt,name=bundles,proto3" json:"bundles,omitempty"` // the member accepts several small messages in one write
+	Inputs        *RemoteKey             `protobuf:"bytes,2,opt,name=inputs,proto3" json:"inputs,omitempty"` // where the leader writes what the stage gets
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2841,20 +2823,6 @@ func (x *MeetResponse) GetInputs() *RemoteKey {
 		return x.Inputs
 	}
 	return nil
-}
-
-func (x *MeetResponse) GetOverlap() bool {
-	if x != nil {
-		return x.Overlap
-	}
-	return false
-}
-
-func (x *MeetResponse) GetBundles() bool {
-	if x != nil {
-		return x.Bundles
-	}
-	return false
 }
 
 // MemberConditioning is a forward's, as the first stage lays it out.
@@ -3032,7 +3000,6 @@ func (x *MemberForward) GetCut() uint64 {
 // MemberPart is what one member does of a forward.
 type MemberPart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Bundles       bool                   `protobuf:"varint,700,opt,name=bundles,proto3" json:"bundles,omitempty"` // as in MeetResponse
 	Member        uint32                 `protobuf:"varint,1,opt,name=member,proto3" json:"member,omitempty"`
 	FirstRow      uint64                 `protobuf:"varint,2,opt,name=first_row,json=firstRow,proto3" json:"first_row,omitempty"` // of the joint sequence
 	Rows          uint64                 `protobuf:"varint,3,opt,name=rows,proto3" json:"rows,omitempty"`
@@ -3070,13 +3037,6 @@ func (x *MemberPart) ProtoReflect() protoreflect.Message {
 // Deprecated: Use MemberPart.ProtoReflect.Descriptor instead.
 func (*MemberPart) Descriptor() ([]byte, []int) {
 	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
-}
-
-func (x *MemberPart) GetBundles() bool {
-	if x != nil {
-		return x.Bundles
-	}
-	return false
 }
 
 func (x *MemberPart) GetMember() uint32 {
@@ -4501,15 +4461,14 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x06blocks\x18\x04 \x01(\x04R\x06blocks\x12\x18\n" +
 	"\anode_id\x18\xc0\x02 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\awithout\x18\xde\x02 \x03(\rR\awithout\x12.\n" +
-	"\x05spans\x18\xec\x04 \x01(\v2\x17.distorch.v1.StageSpansR\x05spans\"\xb2\x01\n" +
+	"\x05spans\x18\xec\x04 \x01(\v2\x17.distorch.v1.StageSpansR\x05spans\"\xa0\x01\n" +
 	"\n" +
 	"StageSpans\x12\x18\n" +
 	"\aarrived\x18\x01 \x01(\x03R\aarrived\x12\x14\n" +
 	"\x05began\x18\x02 \x01(\x03R\x05began\x12\x14\n" +
 	"\x05ended\x18\x03 \x01(\x03R\x05ended\x122\n" +
 	"\adevices\x18\x04 \x03(\v2\x18.distorch.v1.DeviceSpansR\adevices\x12\x12\n" +
-	"\x04sent\x18\x05 \x01(\x03R\x04sent\x12\x16\n" +
-	"\x06coarse\x18\x06 \x01(\bR\x06coarse\"\x9f\x01\n" +
+	"\x04sent\x18\x05 \x01(\x03R\x04sentJ\x04\b\x06\x10\a\"\x9f\x01\n" +
 	"\vDeviceSpans\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\rR\x06member\x12\x14\n" +
 	"\x05delay\x18\x02 \x01(\x03R\x05delay\x12\x18\n" +
@@ -4538,13 +4497,12 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\tRemoteKey\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\x04R\x06region\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x9a\x01\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x89\x01\n" +
 	"\x05Hello\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12!\n" +
 	"\fprotocol_min\x18\x03 \x01(\rR\vprotocolMin\x12!\n" +
-	"\fprotocol_max\x18\x04 \x01(\rR\vprotocolMax\x12\x15\n" +
-	"\x06op_set\x18\x05 \x01(\rR\x05opSet\"\xb2\x02\n" +
+	"\fprotocol_max\x18\x04 \x01(\rR\vprotocolMaxJ\x04\b\x05\x10\x06\"\xb2\x02\n" +
 	"\rAttachRequest\x12(\n" +
 	"\x05hello\x18\x01 \x01(\v2\x12.distorch.v1.HelloR\x05hello\x12\x1e\n" +
 	"\n" +
@@ -4677,12 +4635,10 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05stage\x18\x05 \x01(\rR\x05stage\x12\x16\n" +
 	"\x06member\x18\x06 \x01(\rR\x06member\x12-\n" +
-	"\x12expect_incarnation\x18\a \x01(\tR\x11expectIncarnation\"\x9e\x01\n" +
+	"\x12expect_incarnation\x18\a \x01(\tR\x11expectIncarnation\"x\n" +
 	"\fMeetResponse\x12(\n" +
 	"\x05hello\x18\x01 \x01(\v2\x12.distorch.v1.HelloR\x05hello\x12.\n" +
-	"\x06inputs\x18\x02 \x01(\v2\x16.distorch.v1.RemoteKeyR\x06inputs\x12\x19\n" +
-	"\aoverlap\x18\x88\x04 \x01(\bR\aoverlap\x12\x19\n" +
-	"\abundles\x18\xbc\x05 \x01(\bR\abundles\"R\n" +
+	"\x06inputs\x18\x02 \x01(\v2\x16.distorch.v1.RemoteKeyR\x06inputsJ\x06\b\x88\x04\x10\x89\x04J\x06\b\xbc\x05\x10\xbd\x05\"R\n" +
 	"\x12MemberConditioning\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x12\n" +
@@ -4697,15 +4653,14 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x0eredundant_keys\x18\x88\x04 \x01(\bR\rredundantKeys\x12 \n" +
 	"\vshared_tail\x18\x89\x04 \x01(\bR\n" +
 	"sharedTail\x12\x11\n" +
-	"\x03cut\x18\xcc\x03 \x01(\x06R\x03cut\"\xb1\x01\n" +
+	"\x03cut\x18\xcc\x03 \x01(\x06R\x03cut\"\x9e\x01\n" +
 	"\n" +
-	"MemberPart\x12\x19\n" +
-	"\abundles\x18\xbc\x05 \x01(\bR\abundles\x12\x16\n" +
+	"MemberPart\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\rR\x06member\x12\x1b\n" +
 	"\tfirst_row\x18\x02 \x01(\x04R\bfirstRow\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\x04R\x04rows\x12(\n" +
 	"\x03key\x18\x04 \x01(\v2\x16.distorch.v1.RemoteKeyR\x03key\x12\x15\n" +
-	"\x05heads\x18\xdc\x01 \x01(\x01R\x05heads\"N\n" +
+	"\x05heads\x18\xdc\x01 \x01(\x01R\x05headsJ\x06\b\xbc\x05\x10\xbd\x05\"N\n" +
 	"\fMemberOpened\x12(\n" +
 	"\x03key\x18\x01 \x01(\v2\x16.distorch.v1.RemoteKeyR\x03key\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\"\xdc\x01\n" +

@@ -253,7 +253,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// EndpointStream is served beside Endpoint, for outputs of any size. Older coordinators lack it.
+// EndpointStream is served beside Endpoint, for outputs of any size.
 type EndpointStreamClient interface {
 	// Forward is Endpoint.Forward with the output in chunks.
 	Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ForwardChunk], error)
@@ -290,7 +290,7 @@ type EndpointStream_ForwardClient = grpc.ServerStreamingClient[ForwardChunk]
 // All implementations must embed UnimplementedEndpointStreamServer
 // for forward compatibility.
 //
-// EndpointStream is served beside Endpoint, for outputs of any size. Older coordinators lack it.
+// EndpointStream is served beside Endpoint, for outputs of any size.
 type EndpointStreamServer interface {
 	// Forward is Endpoint.Forward with the output in chunks.
 	Forward(*ForwardRequest, grpc.ServerStreamingServer[ForwardChunk]) error

@@ -119,6 +119,7 @@ type AddressesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Coordinators  []string               `protobuf:"bytes,1,rep,name=coordinators,proto3" json:"coordinators,omitempty"` // host:port of the one that answers, the likeliest first
 	Etcd          []string               `protobuf:"bytes,2,rep,name=etcd,proto3" json:"etcd,omitempty"`                 // URLs
+	Protocol      uint32                 `protobuf:"varint,3,opt,name=protocol,proto3" json:"protocol,omitempty"`        // of the one that answers; 0 means 1
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -165,6 +166,13 @@ func (x *AddressesResponse) GetEtcd() []string {
 		return x.Etcd
 	}
 	return nil
+}
+
+func (x *AddressesResponse) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
 }
 
 type StayingRequest struct {
@@ -724,10 +732,11 @@ var File_distorch_v1_directory_proto protoreflect.FileDescriptor
 const file_distorch_v1_directory_proto_rawDesc = "" +
 	"\n" +
 	"\x1bdistorch/v1/directory.proto\x12\vdistorch.v1\x1a\x19distorch/v1/control.proto\x1a\x16distorch/v1/pods.proto\"\x12\n" +
-	"\x10AddressesRequest\"K\n" +
+	"\x10AddressesRequest\"g\n" +
 	"\x11AddressesResponse\x12\"\n" +
 	"\fcoordinators\x18\x01 \x03(\tR\fcoordinators\x12\x12\n" +
-	"\x04etcd\x18\x02 \x03(\tR\x04etcd\"\x10\n" +
+	"\x04etcd\x18\x02 \x03(\tR\x04etcd\x12\x1a\n" +
+	"\bprotocol\x18\x03 \x01(\rR\bprotocol\"\x10\n" +
 	"\x0eStayingRequest\"A\n" +
 	"\x0fStayingResponse\x12.\n" +
 	"\astaying\x18\x01 \x03(\v2\x14.distorch.v1.StayingR\astaying\"\x0f\n" +

@@ -287,7 +287,6 @@ func (x *ReadTensorRequest) GetAsF32() bool {
 type ReadTensorResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	KnowsRanges   bool                   `protobuf:"varint,2,opt,name=knows_ranges,json=knowsRanges,proto3" json:"knows_ranges,omitempty"` // false from an agent that ignores first, count and as_f32
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -329,13 +328,6 @@ func (x *ReadTensorResponse) GetData() []byte {
 	return nil
 }
 
-func (x *ReadTensorResponse) GetKnowsRanges() bool {
-	if x != nil {
-		return x.KnowsRanges
-	}
-	return false
-}
-
 var File_distorch_v1_files_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_files_proto_rawDesc = "" +
@@ -362,10 +354,9 @@ const file_distorch_v1_files_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05first\x18\x03 \x01(\x04R\x05first\x12\x14\n" +
 	"\x05count\x18\x04 \x01(\x04R\x05count\x12\x15\n" +
-	"\x06as_f32\x18\x05 \x01(\bR\x05asF32\"K\n" +
+	"\x06as_f32\x18\x05 \x01(\bR\x05asF32\".\n" +
 	"\x12ReadTensorResponse\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\x12!\n" +
-	"\fknows_ranges\x18\x02 \x01(\bR\vknowsRanges2\xa3\x01\n" +
+	"\x04data\x18\x01 \x01(\fR\x04dataJ\x04\b\x02\x10\x032\xa3\x01\n" +
 	"\x05Files\x12I\n" +
 	"\x06Header\x12\x1e.distorch.v1.FileHeaderRequest\x1a\x1f.distorch.v1.FileHeaderResponse\x12O\n" +
 	"\n" +

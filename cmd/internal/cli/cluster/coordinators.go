@@ -23,6 +23,7 @@ type coordinatorView struct {
 	State     string   `json:"state"` // leads, ready or missing
 	Votes     bool     `json:"votes"` // its etcd member counts for the quorum
 	Version   string   `json:"version"`
+	Problem   string   `json:"problem,omitempty"` // it speaks another protocol than the one that answers
 }
 
 type coordinatorsView struct {
@@ -32,7 +33,7 @@ type coordinatorsView struct {
 
 func newCoordinatorView(s *pb.CoordinatorStatus) coordinatorView {
 	r := s.GetRecord()
-	v := coordinatorView{Name: r.GetName(), ID: r.GetId(), Addresses: r.GetAddresses(), State: nodeReady, Votes: s.GetVotes(), Version: r.GetVersion()}
+	v := coordinatorView{Name: r.GetName(), ID: r.GetId(), Addresses: r.GetAddresses(), State: nodeReady, Votes: s.GetVotes(), Version: r.GetVersion(), Problem: s.GetProblem()}
 	switch {
 	case !s.GetAnswers():
 		v.State = nodeMissing
@@ -85,8 +86,14 @@ distorch coordinators -o json`,
 		if err := output.WriteTable(env.Stdout, []string{"COORDINATOR", "ADDRESS", "STATE", "VOTES", "VERSION"}, rows); err != nil {
 			return err
 		}
-		_, err = fmt.Fprintln(env.Stdout, quorumSummary(v))
-		return err
+		p := &cmdutil.Printer{W: env.Stdout}
+		for _, c := range v.Coordinators {
+			if c.Problem != "" {
+				p.Line("%s", c.Problem)
+			}
+		}
+		p.Line("%s", quorumSummary(v))
+		return p.Err
 	})
 	cmd.AddCommand(newCoordinatorsRemove(env))
 	return cmd

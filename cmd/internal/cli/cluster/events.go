@@ -17,8 +17,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -154,9 +152,6 @@ func (c *eventsCommand) stream(cmd *cobra.Command) error {
 		if errors.Is(err, io.EOF) && !c.follow {
 			c.ended = true
 			return nil
-		}
-		if status.Code(err) == codes.Unimplemented {
-			return cmdutil.InfeasibleError(fmt.Errorf("coordinator %s runs an older version without events; update it", o.Address))
 		}
 		if errors.Is(err, io.EOF) {
 			return cmdutil.UnreachableError(fmt.Errorf("coordinator %s ended the connection", o.Address))

@@ -53,7 +53,7 @@ type nodeView struct {
 	Cordoned     bool              `json:"cordoned,omitempty"`  // it gets no new stages
 	Draining     bool              `json:"draining,omitempty"`  // and those that it has are moved away
 	Signs        *livenessView     `json:"signs,omitempty"`     // with --watch
-	Condition    string            `json:"condition,omitempty"` // why it cannot help: unreachable, paused, gpu_unused
+	Condition    string            `json:"condition,omitempty"` // why it cannot help: unreachable, paused, gpu_unused, other_protocol
 	Problems     []problemView     `json:"problems,omitempty"`
 }
 
@@ -255,6 +255,8 @@ func (v nodeView) row() []string {
 		state = nodeDraining
 	case v.Cordoned:
 		state = nodeCordoned
+	case v.Condition == problems.OtherProtocol:
+		state = "other version"
 	case v.Condition == problems.GPUUnused:
 		state = "GPU unused"
 	case v.Condition != "":

@@ -5,7 +5,6 @@ package cluster
 
 import (
 	"io"
-	"time"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -23,9 +22,6 @@ type problemView struct {
 // describeProblems returns a node's condition and problems.
 func describeProblems(n *pb.NodeStatus) (condition string, views []problemView) {
 	all := n.GetProblems()
-	if len(all) == 0 { // an older coordinator lists none
-		all = problems.List(problems.Node{Record: n.GetRecord()}, time.Now())
-	}
 	for _, f := range all {
 		views = append(views, problemView{problems.Severity(f), f.GetCheck(), f.GetText(), f.GetMend()})
 	}

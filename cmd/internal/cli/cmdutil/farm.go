@@ -7,7 +7,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -16,7 +15,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/client"
@@ -144,8 +142,6 @@ func (f *Farm) Do(ctx context.Context, method, path string, body any) (*http.Res
 	switch {
 	case ctx.Err() != nil && err != nil:
 		return nil, context.Cause(ctx)
-	case status.Code(err) == codes.Unimplemented:
-		return nil, InfeasibleError(errors.New("the coordinator has no routes for prompts and batches; update distorch on the coordinator's machine"))
 	case err != nil:
 		return nil, UnreachableError(fmt.Errorf("cannot reach the coordinator at %s: %s", strings.Join(f.addresses, " or "), status.Convert(err).Message()))
 	case res.StatusCode >= http.StatusBadRequest:

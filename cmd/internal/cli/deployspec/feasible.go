@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/base/protocol"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -29,35 +30,23 @@ func Existing(ctx context.Context, o *cmdutil.Client, again *pb.DeploymentSpec) 
 	return spec, nil
 }
 
-// CheckFeasible returns an error if the coordinator's plan cannot be carried out as spec asks.
-func CheckFeasible(p *pb.PlanResponse, spec *pb.DeploymentSpec) error {
-	if err := errors.Join(checkFits(p.Plan), checkOptionsApplied(p.Plan, spec)); err != nil || spec.With == "" {
-		return err
-	}
-	if p.Second == nil {
-		return cmdutil.InfeasibleError(errors.New("the coordinator does not know --with; install a newer distorch on it, or deploy both models by themselves"))
-	}
-	if err := checkFits(p.Second.Plan); err != nil {
-		return fmt.Errorf("the second model, %s, beside the first: %w", p.Second.Plan.GetModelName(), err)
+// CheckProtocol returns an error if a plan is from a coordinator of another protocol, which may ignore settings.
+func CheckProtocol(p *pb.PlanResponse) error {
+	if m := protocol.Compare("the coordinator", p.GetProtocol(), "this machine"); m != nil {
+		return cmdutil.InfeasibleError(m)
 	}
 	return nil
 }
 
-// checkOptionsApplied returns an error if the coordinator ignored --compute, --kv, --state-bits,
-// --causal, --precision or --kernels, as earlier releases do.
-func checkOptionsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
-	for _, s := range p.GetStages() {
-		if s.GetCompute() != spec.GetCompute() {
-			return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --compute %s; install a newer distorch on it", spec.GetCompute()))
-		}
+// CheckFeasible returns an error if the coordinator's plan cannot be carried out as spec asks.
+func CheckFeasible(p *pb.PlanResponse, spec *pb.DeploymentSpec) error {
+	if err := cmp.Or(CheckProtocol(p), checkFits(p.Plan)); err != nil || spec.With == "" {
+		return err
 	}
-	if len(p.GetStages()) > 0 && p.GetKv() != spec.GetKv() {
-		return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --kv %s; install a newer distorch on it", spec.GetKv()))
+	if err := checkFits(p.Second.GetPlan()); err != nil {
+		return fmt.Errorf("the second model, %s, beside the first: %w", p.Second.GetPlan().GetModelName(), err)
 	}
-	if len(p.GetStages()) > 0 && p.GetCausal() != spec.GetCausal() {
-		return cmdutil.InfeasibleError(errors.New("the coordinator does not know --causal; install a newer distorch on it"))
-	}
-	return cmp.Or(CheckStateBitsApplied(p, spec), CheckPrecisionApplied(p, spec))
+	return nil
 }
 
 // checkFits returns an error for an infeasible plan.

@@ -4,7 +4,6 @@
 package deployspec
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 
@@ -34,14 +33,5 @@ func (f *Flags) setPrecision(spec *pb.DeploymentSpec) (err error) {
 		return fmt.Errorf("--kernels: %w", err)
 	}
 	spec.Kernels = forced.String()
-	return nil
-}
-
-// CheckPrecisionApplied returns an error if the coordinator ignored --precision or --kernels, as
-// earlier releases do. Such a coordinator names no precision in its plans.
-func CheckPrecisionApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
-	if len(p.GetStages()) > 0 && p.GetPrecision() == "" && (spec.GetPrecision() != "" || spec.GetKernels() != "") {
-		return cmdutil.InfeasibleError(errors.New("the coordinator does not know --precision and --kernels; install a newer distorch on it"))
-	}
 	return nil
 }

@@ -8,8 +8,6 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
-
-	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 func TestPrecisionFlags(t *testing.T) {
@@ -30,18 +28,6 @@ func TestPrecisionFlags(t *testing.T) {
 		spec, err := f.Spec("d")
 		if got := spec.GetPrecision() + "|" + spec.GetKernels(); err == nil && got != want || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: got %q, %v; want %q", args, got, err, want)
-		}
-	}
-}
-
-func TestOldCoordinatorIsNamedWhenItIgnoresThePrecision(t *testing.T) {
-	old := &pb.PlanResponse{Plan: &pb.Plan{Stages: []*pb.Stage{{}}}}
-	if err := CheckFeasible(old, &pb.DeploymentSpec{}); err != nil {
-		t.Error(err)
-	}
-	for _, spec := range []*pb.DeploymentSpec{{Precision: "comfyui"}, {Kernels: "attention=int8"}} {
-		if err := CheckFeasible(old, spec); err == nil || !strings.Contains(err.Error(), "install a newer distorch") {
-			t.Errorf("%v: %v", spec, err)
 		}
 	}
 }

@@ -41,11 +41,3 @@ func (f *Flags) setStateBits(spec *pb.DeploymentSpec) (err error) {
 	}
 	return nil
 }
-
-// CheckStateBitsApplied returns an error if the coordinator ignored --state-bits, as earlier releases do.
-func CheckStateBitsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
-	if len(p.GetStages()) > 0 && p.GetStateBits() != spec.GetStateBits() {
-		return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --state-bits %d; install a newer distorch on it", spec.GetStateBits()))
-	}
-	return nil
-}

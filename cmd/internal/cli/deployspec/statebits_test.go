@@ -24,9 +24,9 @@ func TestInvalidStateBitsFlags(t *testing.T) {
 	}
 }
 
-func TestIgnoredStateBitsAreDetected(t *testing.T) {
+func TestCoordinatorOfAnotherProtocolIsRefused(t *testing.T) {
 	older := &pb.PlanResponse{Plan: &pb.Plan{Stages: []*pb.Stage{{}}}}
-	if err := CheckFeasible(older, &pb.DeploymentSpec{StateBits: 3}); err == nil || !strings.Contains(err.Error(), "does not know --state-bits 3") {
+	if err := CheckFeasible(older, &pb.DeploymentSpec{StateBits: 3}); err == nil || !strings.Contains(err.Error(), "upgrade distorch on the coordinator") {
 		t.Errorf("got %v", err)
 	}
 }

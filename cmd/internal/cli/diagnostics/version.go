@@ -16,10 +16,10 @@ import (
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
-	"github.com/distorch/distorch/transport/node"
 )
 
 type versionView struct {
@@ -94,7 +94,7 @@ func serverVersion(env *cmdutil.Env, cmd *cobra.Command) (*serverView, error) {
 func thisVersion(version string) versionView {
 	v := versionView{
 		Version: version, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH,
-		Engines: []string{"native", "torch"}, NVML: nvmlState(), UCX: ucxState(), OpSet: graph.OpSet, Protocol: protocolView{node.ProtocolMin, node.ProtocolMax},
+		Engines: []string{"native", "torch"}, NVML: nvmlState(), UCX: ucxState(), OpSet: graph.OpSet, Protocol: protocolView{protocol.Version, protocol.Version},
 	}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		for _, s := range info.Settings {

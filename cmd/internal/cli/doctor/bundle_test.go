@@ -29,7 +29,6 @@ func TestBundleOfProcesses(t *testing.T) {
 		{name: "node den", answer: up},
 		{name: "node ../DEN", answer: &pb.CollectResponse{Settings: "a: 1\n", LogProblem: "read-only file system"}},
 		{name: "node Den", answer: &pb.CollectResponse{Settings: "a: 2\n", Log: "started 3\n"}},
-		{name: "node old", version: "0.1.0", err: status.Error(codes.Unimplemented, "unknown service")},
 		{name: "node attic", err: status.Error(codes.Unavailable, "connection refused")},
 		{name: "coordinator den", answer: up},
 	}, &pb.CollectResponse{Settings: "a: 3\n", Log: "started 2\npanic\n"})
@@ -50,7 +49,6 @@ func TestBundleOfProcesses(t *testing.T) {
 	for _, want := range []string{
 		"node-den/log.txt",
 		"missing: the log of node ../DEN: read-only file system\n",
-		"missing: node old: it runs distorch 0.1.0, which cannot send its log and settings; update it\n",
 		"missing: node attic: it does not answer (connection refused)",
 	} {
 		if !strings.Contains(files["contents.txt"], want) {

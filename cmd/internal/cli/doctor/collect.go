@@ -89,10 +89,6 @@ func (b *bundleView) addCluster(ctx context.Context, o *cmdutil.Client) (all []p
 	for _, n := range nodes.GetAbsent() {
 		b.omit("node "+n.GetName(), errors.New("its agent is not running or not connected; run `distorch doctor --bundle` on that machine"))
 	}
-	if _, err := collectFrom(ctx, o, &pb.CollectRequest{}); status.Code(err) == codes.Unimplemented {
-		b.omit("logs and settings of the other machines", fmt.Errorf("coordinator %s runs an older version that cannot collect them; update it", o.Address))
-		return nil
-	}
 	for _, n := range nodes.GetNodes() {
 		r := n.GetRecord()
 		all = append(all, process{name: "node " + r.GetName(), version: r.GetVersion(), request: &pb.CollectRequest{Node: r.GetId()}})
@@ -145,8 +141,6 @@ func (b *bundleView) addProcesses(all []process, local *pb.CollectResponse) {
 		switch status.Code(p.err) {
 		case codes.OK:
 			add(p.name, p.answer)
-		case codes.Unimplemented:
-			b.omit(p.name, fmt.Errorf("it runs distorch %s, which cannot send its log and settings; update it", p.version))
 		default:
 			b.omit(p.name, fmt.Errorf("it does not answer (%s); run `distorch doctor --bundle` on that machine", status.Convert(p.err).Message()))
 		}

@@ -12,10 +12,6 @@ import (
 	"net/http"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -38,17 +34,10 @@ type Cluster struct {
 
 // AsOperator returns the cluster of an operator's connection, which must stay open while it is used.
 func AsOperator(o *cmdutil.Client) *Cluster {
-	create := func(ctx context.Context, req *pb.CreateLinkRequest, options ...grpc.CallOption) (*pb.CreateLinkResponse, error) {
-		code, err := o.Page.CreateLink(ctx, req, options...)
-		if status.Code(err) == codes.Unimplemented {
-			err = status.Error(codes.Unimplemented, tooOld)
-		}
-		return code, err
-	}
 	return &Cluster{
 		upstream: client.NewUpstream(o.Addresses, o.WebTLS),
 		createCode: func(ctx context.Context, scopes []string) (*pb.CreateLinkResponse, error) {
-			return cmdutil.Call(ctx, o, "create a link", create, &pb.CreateLinkRequest{Scopes: scopes})
+			return cmdutil.Call(ctx, o, "create a link", o.Page.CreateLink, &pb.CreateLinkRequest{Scopes: scopes})
 		},
 	}
 }

@@ -57,16 +57,6 @@ func (f *planFlags) add(cmd *cobra.Command) {
 
 func (f *planFlags) isTable() bool { return f.format == output.Table }
 
-// needsOptions reports whether the flags ask for something that a coordinator of the previous release ignores.
-func (f *planFlags) needsOptions(cmd *cobra.Command) bool {
-	return f.format == svgFormat || slices.ContainsFunc([]string{"stored", "max-nodes", "max-pipelines", "max-degree", "what-if", "steps"}, cmd.Flags().Changed)
-}
-
-// needsExplanation reports whether the flags ask for something that even older coordinators ignore.
-func (f *planFlags) needsExplanation(cmd *cobra.Command) bool {
-	return slices.ContainsFunc([]string{"objective", "numerics", "explain"}, cmd.Flags().Changed)
-}
-
 // applyTo checks the flags and writes the objective and numerics into a spec, if they were given.
 func (f *planFlags) applyTo(cmd *cobra.Command, spec *pb.DeploymentSpec) error {
 	if cmd.Flags().Changed("steps") && f.steps < 1 {
@@ -143,4 +133,10 @@ func planError(err error) error {
 		return cmdutil.InfeasibleError(err)
 	}
 	return cmdutil.UsageError(err)
+}
+
+// asksBeyondPlan reports whether the flags ask for more than a deployment's plan.
+func (f *planFlags) asksBeyondPlan(cmd *cobra.Command) bool {
+	names := []string{"objective", "numerics", "explain", "stored", "max-nodes", "max-pipelines", "max-degree", "what-if", "steps"}
+	return f.format == svgFormat || slices.ContainsFunc(names, cmd.Flags().Changed)
 }

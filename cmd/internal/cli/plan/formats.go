@@ -81,7 +81,7 @@ func planFormats(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, 
 // planUnheldModel plans a model that no node holds: a published one, or a local file if a flag asks for more
 // than a deployment's plan. refused is the coordinator's error.
 func planUnheldModel(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, refused error) error {
-	if info, err := os.Stat(spec.Model); err == nil && info.Mode().IsRegular() && (f.needsExplanation(cmd) || f.needsOptions(cmd)) {
+	if info, err := os.Stat(spec.Model); err == nil && info.Mode().IsRegular() && f.asksBeyondPlan(cmd) {
 		return offlinePlan(env, cmd, f, spec)
 	}
 	if _, _, err := planner.LookupModel(spec.Model); err != nil {

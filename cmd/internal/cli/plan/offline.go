@@ -28,8 +28,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// offlinePlan asks the planner without a coordinator's help. It serves cluster files, models that no node holds, and
-// coordinators that are too old for the question.
+// offlinePlan asks the planner without a coordinator's help. It serves cluster files, and models that no node holds.
 func offlinePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec) error {
 	first, nodes, err := offlineInputs(env, cmd, f, spec)
 	if err != nil {

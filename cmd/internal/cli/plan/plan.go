@@ -146,9 +146,6 @@ func livePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, asked *pb.Depl
 	if err != nil {
 		return err
 	}
-	if f.needsOptions(cmd) && !answer.OptionsApplied || f.needsExplanation(cmd) && !answer.Explained {
-		return offlinePlan(env, cmd, f, asked)
-	}
 	return writeAnswers(env, cmd, o, f, spec, answer)
 }
 
@@ -177,9 +174,6 @@ func planDeployment(env *cmdutil.Env, cmd *cobra.Command, name string, f *planFl
 	if err != nil {
 		return err
 	}
-	if f.needsOptions(cmd) && !answer.OptionsApplied {
-		return offlinePlan(env, cmd, f, spec)
-	}
 	return writeAnswers(env, cmd, o, f, spec, answer)
 }
 
@@ -205,7 +199,7 @@ func writeAnswers(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, f *pl
 		}
 		return err
 	}
-	if !answer.OptionsApplied || cmd.Flags().Changed("workload") { // otherwise the verdict states the request
+	if cmd.Flags().Changed("workload") { // otherwise the verdict states the request
 		deployspec.NoteDefaults(cmd.ErrOrStderr(), spec.GetWorkload().GetDims(), withoutReferences(answer.Plan.GetWorkload().GetDims()))
 	}
 	names, err := cmdutil.FetchNodeNames(cmd, o)
@@ -230,7 +224,7 @@ func withoutReferences(words map[string]int64) map[string]int64 {
 // writeAnswer prints a coordinator's plan in the same form as a plan for a cluster file.
 func writeAnswer(env *cmdutil.Env, f *planFlags, answer *pb.PlanResponse, names map[string]string) error {
 	v := planview.New(answer.Plan, names)
-	if len(answer.Report) == 0 || f.isTable() && !answer.Explained { // an older coordinator
+	if len(answer.Report) == 0 {
 		if f.isTable() {
 			return v.Write(env.Stdout)
 		}

@@ -119,9 +119,12 @@ func askStreamForecast(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec 
 	if why := answer.GetPlan().GetInfeasible(); why != "" {
 		return nil, cmdutil.InfeasibleError(errors.New(why))
 	}
+	if err := deployspec.CheckProtocol(answer); err != nil {
+		return nil, err
+	}
 	var r streamplan.Report
 	if json.Unmarshal(answer.Stream, &r) != nil || r.Ordinary == nil {
-		return nil, cmdutil.InfeasibleError(errors.New("the coordinator does not know --stream; install a newer distorch on it, or use --cluster"))
+		return nil, errors.New("the coordinator's answer has no forecast of the stream; use --cluster")
 	}
 	return &r, nil
 }

@@ -124,7 +124,7 @@ func (f *runFlags) specForModel(cmd *cobra.Command, o *cmdutil.Client, ref strin
 		return nil, nil, err
 	}
 	spec.Model = planned.GetPlan().GetModel()
-	return spec, planned.GetPlan(), deployspec.CheckPrecisionApplied(planned.GetPlan(), spec)
+	return spec, planned.GetPlan(), deployspec.CheckProtocol(planned)
 }
 
 // checkPrecision returns an error if --precision differs from that of an existing deployment. A run

@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/models/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -35,9 +36,9 @@ func planOfSeconds(step float64) *pb.Plan {
 
 func (c *crowdedCluster) Plan(_ context.Context, r *pb.PlanRequest, _ ...grpc.CallOption) (*pb.PlanResponse, error) {
 	if r.Spec.Name == "d" {
-		return &pb.PlanResponse{Plan: planOfSeconds(1)}, nil
+		return &pb.PlanResponse{Protocol: protocol.Version, Plan: planOfSeconds(1)}, nil
 	}
-	return &pb.PlanResponse{Plan: c.beside}, nil
+	return &pb.PlanResponse{Protocol: protocol.Version, Plan: c.beside}, nil
 }
 
 func (c *crowdedCluster) Deploy(ctx context.Context, r *pb.DeployRequest, _ ...grpc.CallOption) (*pb.DeployResponse, error) {

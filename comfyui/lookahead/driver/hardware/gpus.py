@@ -40,6 +40,7 @@ CONDITIONS = {
     "paused": "its PC is paused",
     "unreachable": "the coordinator cannot reach its PC",
     "gpu_unused": "its PC cannot use its GPU",
+    "other_protocol": "its PC has another version of distorch",
 }
 
 Answer = Mapping[str, Any]  # Of /v1/nodes.

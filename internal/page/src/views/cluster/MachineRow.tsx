@@ -21,6 +21,7 @@ const STATES = {
   unreachable: { tone: "error", label: "Unreachable", class: "bad" },
   paused: { tone: "idle", label: "Paused", class: "" },
   gpu_unused: { tone: "waiting", label: "GPU unused", class: "warn" },
+  other_protocol: { tone: "error", label: "Other version", class: "bad" },
 } as const;
 
 /** Returns the state to show. A machine is ready only if it can help. */
