@@ -24,6 +24,7 @@ import (
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/internal/base/netns"
+	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -117,7 +118,7 @@ func (l *Link) build(ctx context.Context, cfg Config, listen func() (net.Listene
 		l.closers = append(l.closers, hosts[i].Close)
 	}
 	hello := func(i int) *pb.Hello {
-		return &pb.Hello{Node: certs[i].Self().ID, Incarnation: id(byte(i)), ProtocolMin: 1, ProtocolMax: 1}
+		return &pb.Hello{Node: certs[i].Self().ID, Incarnation: id(byte(i)), ProtocolMin: protocol.Version, ProtocolMax: protocol.Version}
 	}
 	l.Memory, err = donor.NewMemory(donor.MemoryConfig{Transport: hosts[1], Room: cfg.Room, Offer: cfg.Offer, Hello: hello(1), NodeName: "donor"})
 	if err != nil {
