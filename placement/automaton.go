@@ -5,19 +5,19 @@ package placement
 
 import "slices"
 
-// This file turns "cheapest order of the used nodes" into a small automaton.
+// This file reduces the choice of the cheapest order of the used nodes to a small automaton.
 //
-// Lay the pipeline by adding nodes in ascending link cost a. At any moment the nodes laid so far form pieces of the
-// final pipeline. A new node decides, for its left and its right neighbour, whether that neighbour is already laid
-// (then the link between them costs the new node's a, the larger one) or comes later (then the end stays open and the
-// later node pays). So a node pays a times the number of pieces it is joined to: 0, 1 or 2. An end carries what may be
-// joined to it: an open end in region 1 or 2 (that run's blocks), or nothing because it is the pipeline's own end.
+// The pipeline is built by adding nodes in ascending order of their hop time a. At any moment, the nodes added so
+// far form pieces of the final pipeline. Each of a new node's two neighbours was either added before or comes
+// later. In the first case, their link costs the new node's a, which is the larger one. In the second, that end
+// stays open and the later node pays. A node therefore pays a times the number of pieces that it joins: 0, 1 or 2.
+// An end is either open in region 1, open in region 2, or closed because the pipeline starts or finishes there.
 //
-// Two pieces that could be joined to each other and both wait need never wait: if B waits for z on one side and w on
-// the other, moving B to the piece C with which it fits changes the cost by link(B,C) + max(w,z) - w - z, which is not
-// positive since every later node costs at least as much as any link inside or between B and C. So a set never holds
-// two pieces of one shape, nor a mergeable pair (such a B is open on both sides within one region). What is left are 17
-// sets for two runs and 5 for one, the empty one included.
+// Two waiting pieces that could be joined never need to wait. Let piece B be open on both sides within one region,
+// and let it wait for nodes with hop times z and w. Moving B to a piece C that it fits changes the cost by
+// link(B,C) + max(w,z) - w - z. That is not positive, because every later node costs at least as much as any link
+// inside or between B and C. So a set never holds two pieces of one shape, or a mergeable pair. That leaves 17
+// sets for two runs and 5 for one run, including the empty set.
 
 // end is one side of a piece.
 type end uint8
@@ -28,14 +28,14 @@ const (
 	two               // open, between blocks of run 2
 )
 
-// piece is a shape of laid pipeline by its two ends.
+// piece is the shape of a contiguous part of the pipeline, given by its two ends.
 type piece struct{ left, right end }
 
 func pieces() []piece {
 	return []piece{{closed, one}, {one, one}, {two, two}, {two, closed}, {one, two}, {closed, two}, {one, closed}}
 }
 
-// set is a bit per entry of pieces; whole marks the finished pipeline.
+// set has one bit per entry of pieces. The value whole marks the finished pipeline.
 type set uint8
 
 const whole set = 1 << 7
@@ -45,7 +45,7 @@ func mergeable(a, b piece) bool {
 	return a.left == a.right && a.left != closed && (b.left == a.left || b.right == a.left)
 }
 
-// kind says which runs a node holds blocks of.
+// kind selects the runs of which a node holds blocks.
 type kind uint8
 
 const (
@@ -55,7 +55,7 @@ const (
 	kinds
 )
 
-// role says which of the pipeline's ends a node is: a bit each for the first and the last stage.
+// role has one bit for the pipeline's first stage, and one for its last stage.
 type role uint8
 
 const (
@@ -66,16 +66,17 @@ const (
 
 const none = -1
 
-// step is one way of adding a node to a set.
+// step is a transition of the automaton, which adds a node to a set.
 type step struct {
 	from, to    int // indices of sets
 	kind        kind
 	role        role
-	links       int // neighbours already laid
+	links       int // number of neighbours that were added before
 	left, right int // index of the piece joined on each side, or none
 }
 
-// automaton holds the sets reachable from the empty one; set 0 is empty, set 1 is the finished pipeline.
+// automaton holds the sets that are reachable from the empty set. Set 0 is empty, and set 1 is the finished
+// pipeline.
 type automaton struct {
 	sets  []set
 	steps [kinds][]step
@@ -83,7 +84,7 @@ type automaton struct {
 	lacks []missingParts // by set
 }
 
-// missingParts is what a set of pieces has, and what it still needs to become a whole pipeline.
+// missingParts has the number of pieces in a set, and the ends of the pipeline that it still lacks.
 type missingParts struct {
 	pieces      int
 	first, last bool // no piece has this end of the pipeline yet

@@ -210,7 +210,7 @@ func (q *search) mayFit(limit float64) bool {
 	return false
 }
 
-// capacity is what fits within the present limit.
+// capacity returns the numbers of blocks that fit within the current limit.
 func (c *class) capacity() capacity {
 	var out capacity
 	for r := range out.most {

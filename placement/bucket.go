@@ -11,7 +11,7 @@ import (
 	"github.com/distorch/distorch/model/numeric"
 )
 
-// maxDistinct is up to how many heterogeneous hosts every host has a table of its own.
+// maxDistinct is the largest number of heterogeneous hosts for which every host gets its own table.
 const maxDistinct = 64
 
 // distinctHosts returns the number of hosts with different specifications.
@@ -56,7 +56,7 @@ func (f *searchSpace) bucketed(m mode) ([]stagePart, float64, error) {
 // bucketStep is the ratio of neighbouring buckets.
 const bucketStep = 1.05
 
-// toBucket rounds a figure to a power of the step, up or down.
+// toBucket rounds a value up or down to a power of bucketStep.
 func toBucket(v float64, up bool) float64 {
 	if !(v > 0) || math.IsInf(v, 1) {
 		return v

@@ -13,13 +13,12 @@ import (
 type class struct {
 	table *table
 	link  Link    // to the endpoint
-	hop   float64 // a, for the boundary of this view
+	hop   float64 // hop time a, for the link model's boundary size
 	edge  [roles]float64
 
-	// For one limit on the busiest stage: the least seconds of every part, hops to the endpoint included, and the
-	// largest parts of one region alone.
+	// cost has the minimum seconds of every part, including the endpoint's hops, for the current bottleneck limit.
 	cost [roles][]float64
-	top  [roles][]int // for each x the largest y that is possible beside it, or -1
+	top  [roles][]int // for each x, the largest y that fits with it, or -1
 
 	mixed []float64 // see [relaxation]
 }
@@ -44,7 +43,7 @@ func (u unit) hosts() []*host {
 	return append(slices.Clone(u.members), u.whole)
 }
 
-// sortUnits puts the fastest links first, as the automaton needs them.
+// sortUnits sorts by hop time, fastest first, as the automaton requires.
 func sortUnits(units []unit) {
 	for _, u := range units {
 		slices.SortFunc(u.members, byHop)
@@ -56,8 +55,8 @@ func byHop(a, b *host) int {
 	return cmp.Or(cmp.Compare(a.hop, b.hop), cmp.Compare(a.nodes[0], b.nodes[0]))
 }
 
-// limit fills in the costs for stages and links of at most busiest seconds. A host with a slower link can only run the
-// whole model.
+// limit computes the costs when no stage or link may exceed busiest seconds. A host with a slower link can only
+// run the whole model.
 func (c *class) limit(s shape, busiest float64, r role) {
 	if c.cost[r] == nil {
 		c.cost[r] = make([]float64, s.cells())

@@ -30,15 +30,15 @@ func ShardClass(shared string, members int) string {
 // IsShardClass reports whether [ShardClass] has changed a class. The output may then depend on the members' shares.
 func IsShardClass(class string) bool { return strings.Contains(class, shardSuffix) }
 
-// Numerics says what of the plan's arithmetic depends on where blocks run: "equals one device (native/1/bf16)" when all
-// have one class, "stable for this plan (2 classes: A blocks 0-20, B 21-56)" otherwise. It is empty where a class is
-// not known.
+// Numerics describes how the plan's output depends on the placement. With one unshared class it returns a text
+// such as "equals one device (native/1/bf16)". Otherwise it returns one such as "stable for this plan (2 classes:
+// A blocks 0-20, B 21-56)". It returns "" if a class is unknown.
 func (p *Plan) Numerics() string {
 	type span struct {
 		class     string
 		pipeline  int
 		from, to  int
-		pipelines int // that have the same span, from this one on
+		pipelines int // number of consecutive pipelines with this span
 	}
 	var spans []span
 	var classes []string
@@ -58,7 +58,7 @@ func (p *Plan) Numerics() string {
 		}
 		spans = append(spans, span{s.Class, s.Pipeline, s.First, s.First + s.Blocks - 1, 1})
 	}
-	// Neighbouring pipelines that are whole in one class count together.
+	// Merge consecutive pipelines that have the same class for the same blocks.
 	joined := spans[:0]
 	for _, s := range spans {
 		if n := len(joined); n > 0 && joined[n-1].pipeline+joined[n-1].pipelines == s.pipeline &&

@@ -34,46 +34,46 @@ type source struct {
 	rate         float64
 	pageable     Bytes // the last bytes of the capacity, which are copied at pageableRate
 	pageableRate float64
-	room         Bytes      // for whole blocks, where that is more than the capacity that is counted: all that a lender has
-	users        int        // of a member's lender: the members that read from it
-	outlet       sharedLink // of such a lender that is a member of the same group
+	room         Bytes      // limit when rounding to whole blocks, if above capacity: all that a lender offers
+	users        int        // for remote RAM: the number of members that read from the lender
+	outlet       sharedLink // the lender's outgoing link, if it is a member of the same group
 }
 
 // engine is a device, a tensor-parallel group or a sequence-parallel group, priced for a model. A stage's time
 // and memory follow from it.
 type engine struct {
-	node      int      // index into the sorted nodes; the first one's on an island
-	nodes     []int    // of an island; nil otherwise
-	devices   []string // ids; with the node's name on an island
+	node      int      // index into the sorted nodes; for a multi-node group, its first node
+	nodes     []int    // all nodes of a multi-node group, or nil
+	devices   []string // ids, prefixed with the node's name on an island
 	degree    int
 	available Bytes
 	overlap   bool
-	slots     int // allowed for expansion
+	slots     int // maximum number of staging buffers for dequantisation
 	inFlight  Bytes
 	runs      [2]share // per block of the search's regions, on one device
-	kinds     []share  // of the blocks of a model with more than two runs
-	fold      *fold    // of that model, nil for others
+	kinds     []share  // per kind of block, for a model with more than two runs
+	fold      *fold    // that model's fold, or nil
 	head      share
 	tail      share
 	sources   []source   // fastest first
-	others    [][]source // of an island's other nodes, which stream at the same time
-	inlet     sharedLink // of a member that borrows
-	strict    bool       // may not stream
+	others    [][]source // tiers of an island's other nodes, which stream concurrently
+	inlet     sharedLink // incoming link of a member that uses remote RAM
+	strict    bool       // offloading is forbidden
 	class     string
-	peer      float64 // of the device, for hops inside its node
+	peer      float64 // the device's Peer rate, for hops inside its node
 	spread    float64 // relative uncertainty of compute
 	published bool
-	manual    *manualAllocation // a person's assignment, or nil
-	seqGroup  *seqGroup         // nodes that share its blocks by tokens, or nil
-	shares    []float64         // of the weights, by device, where they are not equal by rule
-	seats     []Seat            // of an island that agents run, by device
+	manual    *manualAllocation // the user's allocation, or nil
+	seqGroup  *seqGroup         // its sequence-parallel group, or nil
+	shares    []float64         // each device's fraction of the weights; nil for identical devices
+	seats     []Seat            // each device's node, for an island that agents can run
 }
 
-// ceilDiv is n/g in whole bytes, rounded up.
+// ceilDiv returns n/g, rounded up to whole bytes.
 func ceilDiv(n Bytes, g int) Bytes { return (n + Bytes(g) - 1) / Bytes(g) }
 
-// partSeconds prices a cost: products at the measured rate but not faster than their weights can be read, attention at
-// its own rate, all else at memory bandwidth.
+// partSeconds returns the time of a part on a device. Matrix products run at the measured rate, but no faster than
+// their weights can be read. Attention has its own rate, and all other operations run at memory bandwidth.
 func partSeconds(c Cost, d *Device, rate Rate) seconds {
 	linear := max(c.Linear/rate.Linear, readSeconds(c, d))
 	s := seconds{compute: linear + c.Attention/rate.Attention + float64(c.Elementwise)/d.Memory}
@@ -105,7 +105,7 @@ func (f fabric) allReduceSeconds(size Bytes, g int) float64 {
 	return steps/float64(g)*float64(size)/f.rate + steps*f.latency
 }
 
-// newEngine prices the model on g devices like d; available is that of the one with the least.
+// newEngine prices the model on g devices like d. available is the smallest available memory among them.
 func newEngine(m Model, d *Device, g int, f fabric, available Bytes, c Constraints) *engine {
 	rate, _ := d.rate(m.ComputeDType, m.Tokens)
 	e := &engine{
@@ -113,7 +113,7 @@ func newEngine(m Model, d *Device, g int, f fabric, available Bytes, c Constrain
 		strict: c.Fit == FitStrict, class: d.NumericsClass(m.ComputeDType, g), peer: d.Peer, spread: d.spread(), published: d.Source == SourcePublished,
 	}
 	whole := func(p Cost) share {
-		if d.InCodes { // its staging buffers hold the codes
+		if d.InCodes { // its staging buffers hold the quantised bytes
 			p.Staging = min(p.Staging, p.Weights)
 		}
 		return share{p.Weights, p.Staging, p.Scratch, p.Cache, partSeconds(p, d, rate)}
@@ -143,19 +143,19 @@ func blockShare(s share, c Cost, d *Device, g int, f fabric) share {
 
 // stageCost is one stage priced on one engine.
 type stageCost struct {
-	compute, expansion float64 // seconds; expansion that compute does not hide
-	stream, stall      float64 // copies, and the part of them that nothing hides
-	peak, weights      Bytes   // on each device; weights are those resident
+	compute, expansion float64 // seconds; expansion is only the dequantisation that compute does not hide
+	stream, stall      float64 // seconds of copies, and the part of them that compute does not hide
+	peak, weights      Bytes   // on each device; weights counts only resident bytes
 	slots, ring        int
-	streamed           [2]int // blocks per region
-	mix                []int  // the same per kind of blocks, of a model with a fold
+	streamed           [2]int // offloaded blocks per region
+	mix                []int  // offloaded blocks per kind, for a folded model
 	bytes              Bytes  // streamed to each device
 }
 
 func (c stageCost) total() float64 { return c.compute + c.expansion + c.stall }
 
-// price is the time and memory of a stage of x blocks in region 1 and y in region 2. The second result is false when it
-// does not fit; the cost then says what it would need all resident with one slot.
+// price returns the time and memory of a stage with x blocks of region 1 and y of region 2. It returns false if
+// the stage does not fit. The cost is then that with all weights resident and one staging slot.
 func (e *engine) price(x, y int, r role) (stageCost, bool) {
 	if e.seqGroup != nil {
 		return e.seqGroup.price(r, func(s *engine) (stageCost, bool) { return s.price(x, y, r) })
@@ -198,15 +198,15 @@ func (e *engine) price(x, y int, r role) (stageCost, bool) {
 	return c, true
 }
 
-// streamed prices a stage whose weights do not all fit: the fewest bytes stream through a ring of two slots beside
-// compute, or of one between blocks, whichever is faster.
+// streamed prices a stage whose weights do not all fit. It offloads as few bytes as possible, and chooses the
+// faster of two rings: two buffers, which overlap copies with compute, or one buffer, which copies between blocks.
 func (e *engine) streamed(c stageCost, x, y int) (stageCost, bool) {
 	if e.strict || len(e.sources) == 0 {
 		return c, false
 	}
 	best, ok := c, false
 	for ring := 2; ring >= 1; ring-- {
-		// One slot streams at least what is too much, and hides nothing.
+		// A ring of one buffer streams at least the excess, and hides none of it.
 		if ok && c.total()+e.streamSeconds(c.peak-e.available) >= best.total() {
 			break
 		}
@@ -258,7 +258,7 @@ func (e *engine) minStreamed(over Bytes, ring, x, y int) (k1, k2 int, ok bool) {
 			if freed < best {
 				k1, k2, ok = i, 0, true
 			}
-			break // more of either run streams more bytes
+			break // offloading more of either run only streams more bytes
 		}
 		if y == 0 {
 			continue
@@ -266,7 +266,7 @@ func (e *engine) minStreamed(over Bytes, ring, x, y int) (k1, k2 int, ok bool) {
 		need := over + e.ringBytes(ring, i, 1) - freed
 		j := 1
 		if need > w2 {
-			if short := need - Bytes(y)*w2; short > 0 { // all of region 2 are too few, and are so for the next ones
+			if short := need - Bytes(y)*w2; short > 0 { // all of region 2 is not enough, so skip the values of i for which that stays true
 				if i > 0 && w1 > 0 {
 					i += int((min(short, over+Bytes(ring)*w1-freed) - 1) / w1)
 				}
@@ -281,7 +281,7 @@ func (e *engine) minStreamed(over Bytes, ring, x, y int) (k1, k2 int, ok bool) {
 	return k1, k2, ok
 }
 
-// streamSeconds is the time to copy bytes to each device; +Inf when the sources do not hold so much.
+// streamSeconds returns the time to copy bytes to each device, or +Inf if the tiers cannot hold them.
 func (e *engine) streamSeconds(bytes Bytes) float64 {
 	t := copySeconds(e.sources, bytes)
 	for _, o := range e.others {
@@ -290,7 +290,7 @@ func (e *engine) streamSeconds(bytes Bytes) float64 {
 	return t
 }
 
-// copySeconds is the time to copy bytes from sources, the fastest first.
+// copySeconds returns the time to copy bytes from sources, using the fastest first.
 func copySeconds(sources []source, bytes Bytes) float64 {
 	t := 0.0
 	for _, s := range sources {
@@ -333,7 +333,7 @@ func (e *engine) tiers(c stageCost, x, y int) []Tier {
 	return out
 }
 
-// sortSources puts the fastest first; the given order stays where rates are equal.
+// sortSources removes unusable tiers and sorts the others stably, fastest first.
 func sortSources(s []source) []source {
 	s = slices.DeleteFunc(s, func(s source) bool { return !(s.rate > 0) || s.capacity <= 0 })
 	slices.SortStableFunc(s, func(a, b source) int { return cmp.Compare(b.rate, a.rate) })
@@ -343,7 +343,7 @@ func sortSources(s []source) []source {
 // hopCost returns a node's hop time, in seconds, for a boundary of this size.
 func hopCost(b Bytes, l Link) float64 { return float64(b)/l.BytesPerSecond + l.Latency }
 
-// endpointHops are the hops between the endpoint and the pipeline's ends.
+// endpointHops returns the seconds of the transfers between the endpoint and a stage with role r.
 func endpointHops(m Model, l Link, r role) float64 {
 	t := 0.0
 	if r&first != 0 {
@@ -355,7 +355,7 @@ func endpointHops(m Model, l Link, r role) float64 {
 	return t
 }
 
-// shape is the search's view of the runs: a single run lies in region 2.
+// shape is the number of blocks in the search's two regions. A model with a single run has only region 2.
 type shape struct{ n1, n2 int }
 
 func shapeOf(m Model) shape {
@@ -368,7 +368,7 @@ func shapeOf(m Model) shape {
 func (s shape) width() int { return s.n2 + 1 }
 func (s shape) cells() int { return (s.n1 + 1) * (s.n2 + 1) }
 
-// blocks are those of the model's runs for x and y of the regions.
+// regions converts x blocks of region 1 and y of region 2 to numbers of blocks per run.
 func (m Model) regions(x, y int) [2]int {
 	if len(m.Runs) == 1 {
 		return [2]int{y, 0}

@@ -34,7 +34,8 @@ func Seconds(s float64) string {
 	}
 }
 
-// Explain renders the plan for people: stages, forecast, certificate, losses and the reasons.
+// Explain renders the plan for users: stages, forecast, certificate, the effect of losing each node, and the
+// unused nodes with their reasons.
 func (p *Plan) Explain() string {
 	var b strings.Builder
 	b.WriteString(p.Summary())
@@ -50,7 +51,7 @@ func (p *Plan) Explain() string {
 	return b.String()
 }
 
-// Summary renders the plan without reasons: stages, forecast, certificate, and the best that one host can do.
+// Summary renders the stages, the forecast, the certificate and the one-node baseline.
 func (p *Plan) Summary() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: %s on %s, %s\n", p.Label, PerStep(p.StepSeconds), p.Extent(), p.CertificateText())
@@ -74,7 +75,7 @@ func (p *Plan) Summary() string {
 	if p.LoadSeconds > 0 {
 		fmt.Fprintf(&b, "load: %s (%s to %s)\n", Seconds(p.LoadSeconds), Seconds(p.Bands.Load.Low), Seconds(p.Bands.Load.High))
 	}
-	shared := p.sharedLines() // which compare with one host, too
+	shared := p.sharedLines() // these lines also have the one-node baseline
 	if len(shared) == 0 || !p.Single.Fits || len(p.Pipelines) > 1 {
 		fmt.Fprintf(&b, "one host: %s\n", p.SingleText())
 	}
@@ -84,7 +85,7 @@ func (p *Plan) Summary() string {
 	return b.String()
 }
 
-// Extent is "2 nodes", or "6 nodes in 3 pipelines".
+// Extent returns a text such as "2 nodes" or "6 nodes in 3 pipelines".
 func (p *Plan) Extent() string {
 	seen := make(map[NodeID]bool, len(p.Stages))
 	for _, id := range p.nodes() {
@@ -97,7 +98,7 @@ func (p *Plan) Extent() string {
 	return text
 }
 
-// PipelineName is how texts call the i-th pipeline: A, B, ... Z, then 27, 28, ...
+// PipelineName returns the name of pipeline i: A to Z, then 27, 28 and so on.
 func PipelineName(i int) string {
 	if i < 26 {
 		return string(rune('A' + i))
@@ -116,7 +117,7 @@ func (r Pipeline) describe() string {
 	return text
 }
 
-// StageTable is the table of stages in Explain and Summary.
+// StageTable renders the table of stages that Explain and Summary show.
 func (p *Plan) StageTable() string {
 	var b strings.Builder
 	w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
@@ -127,12 +128,12 @@ func (p *Plan) StageTable() string {
 	_ = w.Flush()
 	var out strings.Builder
 	for line := range strings.Lines(b.String()) {
-		out.WriteString(strings.TrimRight(line, " \n") + "\n") // of rows without a last cell
+		out.WriteString(strings.TrimRight(line, " \n") + "\n") // a row with an empty last cell ends in padding
 	}
 	return out.String()
 }
 
-// StageRows are its cells.
+// StageRows returns the cells of [Plan.StageTable].
 func (p *Plan) StageRows() (header []string, rows [][]string) {
 	header = []string{"STAGE", "NODE", "DEVICES", "BLOCKS", "WEIGHTS", "PEAK", "USABLE", "COMPUTE", "STREAMING", "HOP"}
 	alike := p.equivalentPipelines()
@@ -160,7 +161,7 @@ func (p *Plan) StageRows() (header []string, rows [][]string) {
 	return header, rows
 }
 
-// manyPipelines is from how many on those that differ only in their nodes are shown once.
+// manyPipelines is the number of pipelines from which those that differ only in their nodes are shown once.
 const manyPipelines = 5
 
 // equivalentPipelines returns, for each pipeline, itself and the later ones that differ only in their nodes. It
@@ -183,7 +184,7 @@ func (p *Plan) equivalentPipelines() [][]int {
 	return out
 }
 
-// shapeOf is everything that is shown of a pipeline but its nodes.
+// shapeOf returns a key of everything that is shown of a pipeline, except its nodes.
 func (p *Plan) shapeOf(r Pipeline) string {
 	var b strings.Builder
 	fmt.Fprint(&b, Seconds(r.Forward), Seconds(r.Bottleneck), r.Share, PerStep(r.StepSeconds))
@@ -207,7 +208,7 @@ func (p *Plan) describePipelines(pipelines []int) string {
 	}), ", ")
 }
 
-// lossLines is one line per node, or where there are many one per consequence.
+// lossLines returns one line per node or, with many nodes, one line per effect.
 func (p *Plan) lossLines() []string {
 	var lines, texts []string
 	names := map[string][]string{}
@@ -234,7 +235,7 @@ func (p *Plan) lossLines() []string {
 	return lines
 }
 
-// devices is "cuda:0" or "cuda:0,cuda:1 as one".
+// devices returns a text such as "cuda:0" or "cuda:0,cuda:1 as one".
 func (s Stage) devices() string {
 	switch {
 	case len(s.Devices) == 0:
@@ -287,7 +288,7 @@ func (t Tier) place() string {
 	}
 }
 
-// unusedLines is one line per reason, in the order of its first node.
+// unusedLines returns one line per reason, in the order of each reason's first node.
 func (p *Plan) unusedLines() []string {
 	var reasons []Reason
 	names := make(map[Reason][]string)
@@ -304,7 +305,7 @@ func (p *Plan) unusedLines() []string {
 	return lines
 }
 
-// shownRuns is of how many runs a stage says what it has.
+// shownRuns is the largest number of runs for which [Stage.Span] shows the blocks of each run.
 const shownRuns = 4
 
 // Span describes the part of the model that the stage runs: "head 0-18 (19+0)".

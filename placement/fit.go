@@ -9,10 +9,11 @@ import (
 	"slices"
 )
 
-// capacity is how many blocks fit on one host: most[role][x] is the largest y beside x blocks of run 1, or -1.
+// capacity has the numbers of blocks that fit on one host. For a role and x blocks of run 1, it has the largest
+// number of blocks of run 2, or -1.
 type capacity struct{ most [roles][]int }
 
-// capacity is what fits whatever it takes.
+// capacity returns the numbers of blocks that fit, without a limit on time.
 func (t *table) capacity(s shape) capacity {
 	var c capacity
 	for r := range role(roles) {
@@ -29,7 +30,7 @@ func (t *table) capacity(s shape) capacity {
 }
 
 const (
-	straddled = 4 // beside first and last in fill's state: a node holds blocks of both runs
+	straddled = 4 // a flag in addition to first and last: a node holds blocks of both runs
 	fillFlags = 8
 )
 
@@ -39,7 +40,7 @@ const (
 // inside a node may not.
 type feasibility struct {
 	shape shape
-	limit int // nodes counted; 0 counts none
+	limit int // maximum number of nodes; 0 disables counting
 	reach [][fillFlags][]int
 }
 
@@ -67,7 +68,7 @@ func (f *feasibility) clone() *feasibility {
 	return g
 }
 
-// add offers one more host of so many nodes.
+// add extends the table by a host that consists of this number of nodes.
 func (f *feasibility) add(c capacity, nodes int) {
 	old := f.clone()
 	for k := range old.reach {
@@ -98,7 +99,7 @@ func (f *feasibility) extend(k, flags, x, y int, c capacity) {
 			continue
 		}
 		alone := r == first|last
-		// A lone block of run 2 is the last stage's.
+		// If run 2 has a single block, the last stage holds it.
 		if n2 == 1 && (r&last == 0 || (n1 == 0 && !alone)) {
 			for dx := 1; x+dx <= n1 && r&last == 0; dx++ {
 				if c.most[r][dx] >= 0 {
@@ -126,13 +127,13 @@ func (f *feasibility) extend(k, flags, x, y int, c capacity) {
 	}
 }
 
-// done reports whether all blocks found a place with at most k nodes.
+// done reports whether all blocks fit on k nodes.
 func (f *feasibility) done(k int) bool {
 	ends := int(first | last)
 	return f.reach[k][ends][f.shape.n1] >= f.shape.n2 || f.reach[k][ends|straddled][f.shape.n1] >= f.shape.n2
 }
 
-// merge keeps the better of both.
+// merge keeps the larger value of both tables in each cell.
 func (f *feasibility) merge(o *feasibility) {
 	for k := range f.reach {
 		for g := range f.reach[k] {
@@ -143,7 +144,7 @@ func (f *feasibility) merge(o *feasibility) {
 	}
 }
 
-// fits reports whether the model fits these hosts, on at most so many when maxNodes is not 0.
+// fits reports whether the model fits on at most maxNodes of these hosts. 0 means no limit.
 func (f *searchSpace) fits(hosts []capacity, maxNodes int) bool {
 	return f.minHosts(hosts, maxNodes, maxNodes > 0 && maxNodes < len(hosts)) > 0
 }
@@ -166,7 +167,7 @@ func (f *searchSpace) minHosts(hosts []capacity, limit int, count bool) int {
 	return 0
 }
 
-// shortCandidates bounds how many nodes are tried for "this much more would do".
+// shortCandidates is the number of nodes on which shortfall tries extra memory.
 const shortCandidates = 4
 
 // shortfall returns the smallest extra memory on one of the largest nodes that makes the model fit, to within
@@ -187,7 +188,8 @@ func (f *searchSpace) shortfall(nodes []int) (Bytes, int) {
 	return best, at
 }
 
-// numerics are the classes of engines, of which all stages must have one; one empty class where they need not.
+// numerics returns the engines' numerics classes if all stages must have the same class. Otherwise it returns one
+// empty class.
 func (f *searchSpace) numerics(nodes []int) []string {
 	if f.problem.Constraints.Numerics != NumericsOne {
 		return []string{""}

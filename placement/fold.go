@@ -20,16 +20,17 @@ const maxRuns = 1024
 type fold struct {
 	dearest bool
 	runs    []Run
-	kinds   []Cost       // the blocks that differ
+	kinds   []Cost       // the distinct blocks
 	of      []int        // the kind of every block
-	width   int          // of a row of cells
-	stages  [roles][]mix // by cell: what a stage may be made of, each once
+	width   int          // cells per row
+	stages  [roles][]mix // by cell: the distinct mixes that a stage may consist of
 }
 
 // mix lists numbers of blocks of each kind.
 type mix [][]int
 
-// folded is the model as the search sees it.
+// folded returns the model with at most two runs. Merged blocks take the highest costs if dearest is set, and
+// otherwise the lowest.
 func (m Model) folded(dearest bool) Model {
 	if len(m.Runs) <= 2 {
 		return m
@@ -47,7 +48,7 @@ func (m Model) folded(dearest bool) Model {
 	return out
 }
 
-// maxKinds bounds what the memory of a stage is searched over.
+// maxKinds limits the kinds of blocks, and with them the search for the blocks to offload.
 const maxKinds = 4
 
 // classifyBlocks finds the distinct kinds of blocks. If there are too many, it merges the most similar ones.
@@ -96,7 +97,7 @@ func blockDistance(a, b Cost) float64 {
 func (f *fold) listMixes(s shape) {
 	n := len(f.of)
 	f.width = s.width()
-	before := make([][]int, n+1) // blocks of each kind in front of a block
+	before := make([][]int, n+1) // number of blocks of each kind before each block
 	before[0] = make([]int, len(f.kinds))
 	for i, k := range f.of {
 		before[i+1] = slices.Clone(before[i])
@@ -127,7 +128,7 @@ func (f *fold) listMixes(s shape) {
 	}
 }
 
-// with adds what lies between two places.
+// with adds the difference of two prefix counts, unless m already has it.
 func (m mix) with(from, to []int) mix {
 	found := slices.ContainsFunc(m, func(c []int) bool {
 		for k := range c {
@@ -147,7 +148,7 @@ func (m mix) with(from, to []int) mix {
 	return append(m, c)
 }
 
-// within is how many blocks of each kind there are from a block on.
+// within returns the number of blocks of each kind among count blocks, starting at block at.
 func (f *fold) within(at, count int) []int {
 	out := make([]int, len(f.kinds))
 	for _, k := range f.of[at : at+count] {
@@ -224,7 +225,7 @@ func foldRuns(runs []Run, dearest bool) Run {
 		a.Coded.Elementwise = bytes(a.Coded.Elementwise, b.Coded.Elementwise)
 		touched = bytes(touched, read(b))
 	}
-	// What a product reads is Staging, or Weights where nothing is staged: keep that on the right side too.
+	// A product reads Staging, or Weights if nothing is staged. Keep that amount an upper or lower bound too.
 	switch c := &out.Block; {
 	case dearest && c.Staging > 0:
 		c.Staging = max(c.Staging, touched)
@@ -236,13 +237,13 @@ func foldRuns(runs []Run, dearest bool) Run {
 	return out
 }
 
-// joined is the dearer of two kinds in everything, or the cheaper.
+// joined returns the maximum of two costs in every field if dearest is set, and otherwise the minimum.
 func (c Cost) joined(o Cost, dearest bool) Cost {
 	a := Run{Count: 1, Block: c}
 	return foldRuns([]Run{a, {Count: 1, Block: o}}, dearest).Block
 }
 
-// spread gives count blocks from global index at, per run of the true model.
+// spread returns the number of blocks of each real run among count blocks, starting at block at.
 func (m Model) spread(at, count int) []int {
 	runs := m.Runs
 	if m.fold != nil {
@@ -290,7 +291,7 @@ func (e *engine) priceFolded(all mix, r role) (stageCost, bool) {
 	return best, found
 }
 
-// priceMix is [engine.price] for so many blocks of each kind.
+// priceMix is [engine.price] for count[k] blocks of each kind k.
 func (e *engine) priceMix(count []int, r role) (stageCost, bool) {
 	if e.seqGroup != nil {
 		return e.seqGroup.price(r, func(s *engine) (stageCost, bool) { return s.priceMix(count, r) })
@@ -363,7 +364,7 @@ func (e *engine) streamedMix(c stageCost, count []int) (stageCost, bool) {
 	return best, ok
 }
 
-// bytes are those of so many blocks of each kind, and of the largest of them.
+// bytes returns the total weights of count[k] blocks of each kind k, and the weights of the largest such block.
 func (e *engine) bytes(count []int) (all, largest Bytes) {
 	for k, n := range count {
 		if n > 0 {
@@ -388,7 +389,7 @@ func (e *engine) minStreamedMix(over Bytes, ring int, count []int) []int {
 		}
 		if slot > 0 && freed >= over+Bytes(ring)*slot {
 			best, found = freed, slices.Clone(k)
-			return // more streams more bytes
+			return // offloading more blocks only streams more bytes
 		}
 		if i == len(count) {
 			return

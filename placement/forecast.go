@@ -13,24 +13,24 @@ import (
 type priced struct {
 	stages     []Stage
 	nodes      []int // indices into the sorted nodes
-	parts      Parts // of one forward
+	parts      Parts // breakdown of one forward
 	s, x       float64
 	where      string
-	low, high  float64 // of s
-	least      Parts   // the parts at their lowest
-	most       Parts   // and highest
-	spread     float64 // the largest of its devices
+	low, high  float64 // range of s
+	least      Parts   // lower ends of the parts' ranges
+	most       Parts   // upper ends
+	spread     float64 // largest uncertainty of its devices
 	load       float64
-	known      bool // load rates
+	known      bool // all load rates are known
 	classes    []string
 	xLow, xHi  float64
-	bottleneck Parts // what x is made of
+	bottleneck Parts // breakdown of x
 }
 
-// The relative uncertainty of a link.
+// spread returns the relative uncertainty of a link's rate.
 func (l Link) spread() float64 { return l.Source.spread() }
 
-// link is the time of a hop from one node to another for a size, as the cost model counts it, and its uncertainty.
+// link returns the time of a hop of size bytes from node p to node q, and its relative uncertainty.
 func (f *searchSpace) link(p, q int, size Bytes) (seconds, spread float64) {
 	f.problem.Budget.spend(linkWork)
 	if len(f.pairs) > 0 {
@@ -55,7 +55,7 @@ func (f *searchSpace) link(p, q int, size Bytes) (seconds, spread float64) {
 	return t, max(f.nodes[p].Link.spread(), f.nodes[q].Link.spread())
 }
 
-// hop is the time between two stages.
+// hop returns the time of the transfer between two stages, and its relative uncertainty.
 func (f *searchSpace) hop(a, b *engine, size Bytes) (seconds, spread float64) {
 	if a.node == b.node && len(a.nodes) == 0 && len(b.nodes) == 0 {
 		return float64(size)/min(a.peer, b.peer) + f.nodes[a.node].PeerLatency, max(a.spread, b.spread)
@@ -86,7 +86,7 @@ func (e *engine) gatewayNodes() []int {
 	return e.members()
 }
 
-// edge is the hop between the endpoint and an engine.
+// edge returns the time of the transfer between the endpoint and an engine, and its relative uncertainty.
 func (f *searchSpace) edge(e *engine, size Bytes) (seconds, spread float64) {
 	for _, i := range e.gatewayNodes() {
 		if t := hopCost(size, f.endpointLinks[i]); t >= seconds {
@@ -104,7 +104,7 @@ func (f *searchSpace) label(e *engine) string {
 	return name
 }
 
-// price is what a pipeline takes on the true links; the stage is the first that does not fit, or nil.
+// price forecasts a pipeline on the real links. If a stage does not fit, it returns nil and the first such stage.
 func (f *searchSpace) price(list []stagePart) (*priced, *Stage) {
 	out := &priced{known: true, nodes: nodesOf(list)}
 	busiest := func(t, spread float64, where string, what Parts) {
@@ -171,7 +171,7 @@ func (f *searchSpace) price(list []stagePart) (*priced, *Stage) {
 	return out, nil
 }
 
-// cost is what a part takes whose first block is known.
+// cost prices a part that starts at block at. For a folded model it uses the real blocks.
 func (f *searchSpace) cost(p stagePart, at int, r role) (stageCost, bool) {
 	if fold := f.model.fold; fold != nil {
 		return p.engine.priceMix(fold.within(at, p.x+p.y), r)
@@ -207,7 +207,7 @@ func (f *searchSpace) stage(p stagePart, cost stageCost, at int, r role) Stage {
 			s.Island = append(s.Island, f.nodes[i].ID)
 		}
 	}
-	// Weights are counted exactly; scratch is a liveness peak that allocators round up.
+	// Weights are counted exactly. Scratch is a peak of live activations, which allocators round up.
 	s.PeakBand = [2]Bytes{cost.peak, cost.peak + cost.peak/20}
 	total := cost.weights + cost.bytes
 	if e.degree > 1 {
@@ -234,7 +234,7 @@ func roleAt(i, n int) role {
 	return r
 }
 
-// compose makes a plan of pipelines that were priced, with the value that the objective gives them.
+// compose builds a plan from priced pipelines and their objective value.
 func (f *searchSpace) compose(pipes []*priced, v objectiveValue) *Plan {
 	plan := &Plan{
 		Label: f.problem.label(), Objective: f.problem.Objective.String(), Weights: f.problem.Model.Weights(),
@@ -264,7 +264,7 @@ func (f *searchSpace) compose(pipes []*priced, v objectiveValue) *Plan {
 	return plan
 }
 
-// bandsOf gives each part the range that the same part has over all pipelines.
+// bandsOf gives each part of the plan's time the relative range that this part has over all pipelines.
 func bandsOf(plan *Plan, pipes []*priced) PartBands {
 	var all, least, most Parts
 	var x, low, high, spread float64

@@ -17,11 +17,11 @@ import (
 // lowerBound holds lower bounds that apply to every plan, whichever groups and nodes it uses.
 type lowerBound struct {
 	model  Model
-	alone  []float64 // seconds of a block of each run on what is fastest with it, without groups
-	blocks []float64 // the same with them
+	alone  []float64 // minimum seconds of a block of each run, without groups
+	blocks []float64 // the same with groups
 	ends   float64   // head, tail and the endpoint's hops
 	hop    float64   // between two hosts
-	busy   float64   // on the busiest stage
+	busy   float64   // time of the busiest stage
 }
 
 // multiHost returns the lower bound for plans over two or more hosts whose blocks take this long.
@@ -61,7 +61,7 @@ func (f *searchSpace) lowerBoundOf(c groupCandidates, forced bool) *lowerBound {
 		l.hop = 0
 	}
 	if !c.exhaustive {
-		l.hop = 0 // groups that were not looked at need none
+		l.hop = 0 // a group that was not listed might need no hop
 		for r, t := range f.idealGroupSeconds(c) {
 			l.blocks[r] = min(l.blocks[r], t)
 		}
@@ -77,7 +77,7 @@ func (f *searchSpace) idealGroupSeconds(c groupCandidates) []float64 {
 	out := slices.Repeat([]float64{math.Inf(1)}, len(runs))
 	for n := leastTeam; n <= maxGroupSize; n++ {
 		best := port{0, math.Inf(1)}
-		loads := slices.Repeat([]load{{math.Inf(1), math.Inf(1), math.Inf(1), 0}}, len(runs)) // compute without attention here
+		loads := slices.Repeat([]load{{math.Inf(1), math.Inf(1), math.Inf(1), 0}}, len(runs)) // here, compute excludes attention
 		ends := 1.0
 		for _, kind := range c.kinds {
 			i := &f.nodes[kind[0]]
@@ -132,7 +132,8 @@ func (f *searchSpace) identicalGroupSeconds(n int, l load, of traffic, p port, c
 	return best
 }
 
-// speeds are the blocks a second of each run that nodes do: alone, with all of their devices, and as one of 2, 3, ... in a group.
+// speeds has the blocks per second of each node. Index 0 is for a node alone, with all its devices. Index n is for
+// a member of a group of n+1.
 type speeds [maxGroupSize][][]float64 // by run, then node
 
 func (f *searchSpace) speeds(nodes []int) *speeds {
@@ -177,7 +178,7 @@ func (s *speeds) combinedRate(runs []Run, blocks []float64) float64 {
 	return rate
 }
 
-// blocks are the seconds of a block of each of the model's own runs.
+// blocks returns the compute seconds of a block of each of the model's real runs.
 func (e *engine) blocks(m Model) []float64 {
 	if m.fold == nil {
 		return []float64{e.runs[0].compute, e.runs[1].compute}[2-len(m.Runs):]
@@ -218,12 +219,13 @@ func (f *searchSpace) minBlockSeconds() []float64 {
 
 // selection is a choice of disjoint sequence-parallel groups.
 type selection struct {
-	groups   [][]int // the kinds of each one's nodes
+	groups   [][]int // the kinds of each group's nodes
 	blocks   []float64
 	estimate float64 // seconds; see [searchSpace.rankSelections]
 }
 
-// searches bounds how many selections are searched: all of a few nodes, otherwise the fewer the more there is to search.
+// searches returns the maximum number of selections to search. With few nodes, that is all of them. The limit
+// falls as the nodes and blocks grow.
 func searches(nodes int, s shape) int {
 	switch {
 	case nodes <= fewOrders:
@@ -248,7 +250,7 @@ func (f *searchSpace) searchHybrid(c groupCandidates, b *incumbent, l *lowerBoun
 	for _, s := range f.rankSelections(c, all, left, func(s selection) bool { return l.multiHost(b.mode, s.blocks) < b.value }) {
 		lower := l.multiHost(b.mode, s.blocks)
 		if lower >= b.value {
-			continue // than what was found meanwhile
+			continue // an earlier selection has improved the incumbent
 		}
 		if left == 0 || b.list != nil && !f.problem.Budget.MayImprove(nodes) {
 			bound = min(bound, lower)
@@ -269,10 +271,10 @@ func (f *searchSpace) searchHybrid(c groupCandidates, b *incumbent, l *lowerBoun
 	return bound, nil
 }
 
-// maxSelections bounds how many selections are made.
+// maxSelections limits the number of selections that are listed.
 const maxSelections = 4000
 
-// selections lists the choices of groups, that with the fastest blocks first, and whether these are all.
+// selections lists the choices of groups, sorted by their lower bounds, and reports whether the list is complete.
 func (f *searchSpace) selections(c groupCandidates, l *lowerBound) (out []selection, whole bool) {
 	var choose func(from int, teams [][]int, taken []int, blocks []float64)
 	few := len(f.usableNodes()) <= fewKinds
@@ -294,7 +296,7 @@ func (f *searchSpace) selections(c groupCandidates, l *lowerBound) (out []select
 				choose(k, with, now, fastest)
 				continue
 			}
-			for nodes = c.nodes(t.of, now); nodes != nil; nodes = c.nodes(t.of, now) { // as many like it as there are
+			for nodes = c.nodes(t.of, now); nodes != nil; nodes = c.nodes(t.of, now) { // add as many equal groups as possible
 				with, now = append(with, t.of), append(now, nodes...)
 			}
 			out = append(out, selection{groups: with, blocks: fastest})
@@ -335,7 +337,7 @@ func (f *searchSpace) withGroups(c groupCandidates, s selection) *searchSpace {
 	for i := range f.nodes {
 		g.lostNodes[i] = f.lostNodes[i] || forced || slices.Contains(taken, i)
 	}
-	for _, i := range taken { // an island is whole or not at all
+	for _, i := range taken { // an island can only be used with all its nodes
 		if at, ok := f.islands[i]; ok {
 			g.islands = maps.Clone(g.islands)
 			maps.DeleteFunc(g.islands, func(_, group int) bool { return group == at })

@@ -13,17 +13,17 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// InfeasibleError says that no cut fits, by how much, and what would make it fit.
+// InfeasibleError reports that no partition fits, how much memory is missing, and which changes would help.
 type InfeasibleError struct {
 	Label     string   // "deployment flux"
-	Needs     Bytes    // all weights as stored
+	Needs     Bytes    // size of all weights in their stored format
 	Offers    []Offer  // usable nodes, largest first
-	Total     Bytes    // of Offers
-	Short     Bytes    // extra memory on ShortNode that would do
-	ShortNode string   // empty when no node can be used
-	Why       string   // when the sum of the offers is not the cause
+	Total     Bytes    // sum of Offers
+	Short     Bytes    // extra memory on ShortNode that would be enough
+	ShortNode string   // empty if no node can be used
+	Why       string   // set if the sum of the offers is not the cause
 	Barred    []Unused // nodes that cannot be used
-	Advice    []string // each makes it fit by itself
+	Advice    []string // changes, each of which is enough by itself
 
 	// Working is the memory that a device needs beside the weights, and Largest the most that a device has free. Both
 	// are 0 unless the request's size is the cause.
@@ -32,7 +32,7 @@ type InfeasibleError struct {
 	LargestSize string
 }
 
-// Offer is what a node can hold of weights, after its reserve, staging buffer and scratch.
+// Offer is the memory that a node has for weights, after its reserve, staging buffer and scratch.
 type Offer struct {
 	Node  NodeID
 	Name  string
@@ -91,7 +91,7 @@ func (e *InfeasibleError) describeShortage() string {
 	return text + " (" + strings.Join(parts, ", ") + ")"
 }
 
-// unusable is the text where sizes have no part in it: every node is barred.
+// unusable returns the message for the case that every node is excluded, so that sizes do not matter.
 func (e *InfeasibleError) unusable() string {
 	parts := (&Plan{Unused: e.Barred}).unusedLines()
 	if len(parts) > maxNamed {
@@ -120,8 +120,8 @@ func (f *searchSpace) workingMemory() Bytes {
 	return slot + scratch*Bytes(f.problem.Constraints.inFlight())
 }
 
-// offer is what node i can hold of weights: the memory of the devices that compute together, or of one and of the tiers
-// behind it.
+// offer returns the bytes of weights that node i can hold. That is the larger of the memory of its connected
+// devices together, and the memory of one device with its offload tiers other than the disk.
 func (f *searchSpace) offer(i int) Bytes {
 	m, c, need := f.model, f.problem.Constraints, f.workingMemory()
 	var together, one Bytes
@@ -143,7 +143,7 @@ func (f *searchSpace) offer(i int) Bytes {
 	return max(one, together)
 }
 
-// resident is what the device of node i with the most memory has for weights, without the tiers behind it.
+// resident returns the memory for weights on the largest device of node i, without offload tiers.
 func (f *searchSpace) resident(i int) (most Bytes) {
 	for _, d := range f.nodes[i].computing(f.model) {
 		most = max(most, d.available(f.problem.Constraints)-f.workingMemory())
@@ -162,8 +162,8 @@ func (f *searchSpace) candidateNodes() []int {
 	return out
 }
 
-// Refusal is what Place says of a problem of which no cut fits, for those who
-// found that what it placed takes more memory than there is.
+// Refusal returns the error that Place would return if no partition of the problem fitted. It is for callers that
+// find that a plan needs more memory than there is.
 func Refusal(p Problem) *InfeasibleError { return newSolver(p).space.infeasible() }
 
 func (f *searchSpace) infeasible() *InfeasibleError {
@@ -180,7 +180,7 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 		e.Short, e.ShortNode = 0, ""
 		return e
 	}
-	if p.Constraints.requiresGroups() { // what one node lacks to hold it alone would not do
+	if p.Constraints.requiresGroups() { // one node's shortfall is irrelevant if groups are required
 		e.Short, e.ShortNode = 0, ""
 	}
 	if limit := p.Constraints.MaxNodes; limit > 0 && f.fits(hosts, 0) {
@@ -249,7 +249,8 @@ func (f *searchSpace) fillOffers(nodes []int) *InfeasibleError {
 	return e
 }
 
-// advise lists single changes that were checked to make the model fit, and more memory, which always can.
+// advise lists the single changes that it has verified to make the model fit. It also advises more memory, which
+// always helps.
 func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 	p := f.problem
 	s, limit := shapeOf(f.model), p.Constraints.MaxNodes
@@ -267,7 +268,7 @@ func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 		}
 	}
 	switch {
-	case len(e.Offers) > 0 && (e.Total == 0 || e.Working > e.Largest || p.Model.cacheBytes() > 0): // a donor keeps weights, not what a device works with
+	case len(e.Offers) > 0 && (e.Total == 0 || e.Working > e.Largest || p.Model.cacheBytes() > 0): // a donor holds weights, but no working memory
 		e.Advice = append(e.Advice, "add a device with more memory")
 	case len(e.Offers) > 0 || len(e.Barred) == 0:
 		e.Advice = append(e.Advice, "add a donor")
@@ -283,7 +284,7 @@ func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 	}
 }
 
-// fitsWhen reports whether the nodes that are left would hold the model after a change.
+// fitsWhen reports whether the remaining nodes would hold the model after a change.
 func (f *searchSpace) fitsWhen(change func(*Problem)) bool {
 	p := f.problem
 	change(&p)
@@ -292,10 +293,11 @@ func (f *searchSpace) fitsWhen(change func(*Problem)) bool {
 	return g.holdsModel(g.candidateNodes())
 }
 
-// layered is a problem in which nobody has to share blocks.
+// layered changes a problem so that it requires no groups.
 func layered(p *Problem) { p.Constraints.Split = SplitLayers }
 
-// eightBit is the model stored in one byte per weight and expanded into a slot; false when it already is.
+// eightBit returns the model with one byte per weight, dequantised into a staging slot. It returns false unless
+// the model is stored in f32, f16 or bf16.
 func (m Model) eightBit() (Model, bool) {
 	width := map[DType]Bytes{"f32": 4, "f16": 2, "bf16": 2}[m.StoredDType]
 	if width == 0 {
@@ -315,11 +317,11 @@ func (m Model) eightBit() (Model, bool) {
 	return m, true
 }
 
-// MisfitError says that a stage of a given cut is larger than its node.
+// MisfitError reports that a stage of a given partition does not fit on its node.
 type MisfitError struct {
 	Label  string
-	Stage  Stage  // Peak is what it needs with at most one slot
-	Advice string // what to do, beside freeing memory; empty: pin fewer blocks to it
+	Stage  Stage  // its Peak is the need with at most one staging slot
+	Advice string // the alternative to freeing memory; empty selects "pin fewer blocks to it"
 }
 
 func (e *MisfitError) Error() string {
@@ -331,7 +333,7 @@ func (e *MisfitError) Error() string {
 	return fmt.Sprintf("%s: blocks %d-%d need %s on %s, which offers %s: %s or free %s", e.Label, s.First, s.First+s.Blocks-1, s.Peak, where, max(0, s.Available), cmp.Or(e.Advice, "pin fewer blocks to it"), s.Peak-s.Available)
 }
 
-// explainShort says why the remaining nodes cannot take over.
+// explainShort records in l why the remaining nodes cannot take over.
 func (f *searchSpace) explainShort(l *Loss) {
 	p := f.problem
 	nodes := f.candidateNodes()
@@ -350,7 +352,7 @@ func (f *searchSpace) explainShort(l *Loss) {
 	}
 }
 
-// offering names a node, and its device where it is a lone GPU.
+// offering returns a node's label, followed by the device's id if a single GPU computes.
 func (f *searchSpace) offering(i int) string {
 	if d := f.nodes[i].computing(f.model); len(d) == 1 && d[0].Kind == KindGPU {
 		return f.nodes[i].Label() + "/" + d[0].ID

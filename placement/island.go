@@ -15,10 +15,10 @@ type Seat struct {
 	Device string
 }
 
-// String is the device as a stage of an island names it.
+// String returns NODE/DEVICE, as in the Devices of an island's stage.
 func (s Seat) String() string { return s.Name + "/" + s.Device }
 
-// mostRanks bounds the devices of an island that agents have share one stage: each writes to all others.
+// mostRanks limits the devices in a multi-node tensor-parallel group of agents, because each writes to all others.
 const mostRanks = 16
 
 // usesAgentRanks reports whether all these nodes run tensor parallelism as agents do, with shares by speed.
@@ -61,8 +61,8 @@ func (f *searchSpace) agentIslandConfigs(group Group, members []int) (out []node
 	return out
 }
 
-// islandRanks are devices of several nodes that share weights. Columns pass through the RAM of both ends, and what a device
-// does not hold comes from that of its node.
+// islandRanks returns the engine of a multi-node tensor-parallel group. Its activations pass through the RAM of
+// both nodes, and each device streams its offloaded weights from its own node's RAM.
 func (f *searchSpace) islandRanks(group Group, devices []*Device, owner map[*Device]int, speed map[*Device]float64) *engine {
 	members := slices.Clone(devices)
 	slices.SortFunc(members, func(a, b *Device) int { return cmp.Or(cmp.Compare(owner[a], owner[b]), compareIDs(a.ID, b.ID)) })
@@ -75,14 +75,14 @@ func (f *searchSpace) islandRanks(group Group, devices []*Device, owner map[*Dev
 			copying = max(copying, 2/d.HostToDevice)
 		}
 	}
-	crowd := 1 // ranks of one node, which share its link
+	crowd := 1 // the largest number of ranks on one node, which share its link
 	for _, n := range given {
 		crowd = max(crowd, n)
 	}
 	link := fabric{1 / (float64(crowd)/group.BytesPerSecond + copying), gathers * group.Latency}
 	e := f.bySpeed(members, fastest, speed, link)
 	for k, d := range members {
-		i, more := owner[d], e.shares[k]*float64(len(members)) // than the engine counts
+		i, more := owner[d], e.shares[k]*float64(len(members)) // relative to the equal share that the engine assumes
 		if !slices.Contains(e.nodes, i) {
 			e.nodes = append(e.nodes, i)
 		}

@@ -9,18 +9,20 @@ import (
 	"strings"
 )
 
-// KVInt8 is the form in which K and V pass between nodes by choice: a scale for each head of a row, and 8 bits for each
-// element.
+// KVInt8 is the optional format in which nodes exchange K and V: 8 bits per element, and one scale per head and
+// row.
 const KVInt8 = "int8"
 
-// ClassKV8 ends the numerics class of members that give each other K and V so. Its bits depend on no share.
+// ClassKV8 is the suffix of the numerics class of a group that exchanges K and V in int8. Its output does not
+// depend on the members' shares.
 const ClassKV8 = "+kv8"
 
 // NarrowKV reports whether a numerics class is that of a sequence-parallel group that exchanges K and V in
 // int8.
 func NarrowKV(class string) bool { return strings.Contains(class, ClassKV8) }
 
-// How many bytes of K and V a member rounds, or widens, in a second; measured on a PC. Beside a GPU four threads do it.
+// The bytes/s at which a member quantises or dequantises K and V, measured on a PC. The second rate is for a GPU
+// member, for which four CPU threads do this.
 const (
 	narrowing       = 3e9
 	narrowingBeside = 1e10
@@ -66,12 +68,13 @@ func (t *seqGroup) blockTraffic(of traffic) traffic {
 		seconds = of.kv / narrowing
 		of.work = seconds
 	}
-	of.rounding = seconds / leastGroups // one group of heads is rounded while another is on its way
+	of.rounding = seconds / leastGroups // one group of heads is quantised while another is in transit
 	of.kv *= t.kvFraction
 	return t.withHostCost(of)
 }
 
-// NotNarrow says why nodes do not give each other K and V in 8 bits in a plan that was to have them so; empty where some do.
+// NotNarrow explains why a plan for which int8 K and V were requested does not use them. It returns "" if any
+// stage does.
 func (p *Plan) NotNarrow() string {
 	const text = "K and V pass as they are, though kv int8 was asked for: "
 	machines := 0

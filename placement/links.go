@@ -14,7 +14,7 @@ import (
 // are priced on the real links.
 func (f *searchSpace) pipeline(m mode) ([]stagePart, float64, error) {
 	c := f.problem.Constraints
-	if !c.allowsSeqParallel() || (m.busiest && c.Split == SplitAuto) { // a queue has more of replicas
+	if !c.allowsSeqParallel() || (m.busiest && c.Split == SplitAuto) { // replicas give a queue more throughput than groups
 		return f.layerPipeline(m)
 	}
 	list, bound, err := f.seqParallelPipeline(m)
@@ -54,7 +54,7 @@ func (f *searchSpace) localPipeline(m mode) ([]stagePart, float64, error) {
 	if f.isStar() {
 		fd, ok, err := f.exactSearch(star, m)
 		if err != nil || !ok {
-			return nil, math.Inf(1), err // or no better than another mode's
+			return nil, math.Inf(1), err // nothing fits, or nothing beats another mode's plan
 		}
 		return f.stagesOf(fd, star.boundary), m.of(fd.s, fd.x), nil
 	}
@@ -98,7 +98,7 @@ func (f *searchSpace) localPipeline(m mode) ([]stagePart, float64, error) {
 			views = append(views, linkModel{f.model.maxBoundary(), func(i int) float64 { return f.medianHop(i, f.model.maxBoundary(), used) }, false})
 		}
 	}
-	if value > bound*(1+1e-9) && f.model.fold == nil { // which is improved against its own bound
+	if value > bound*(1+1e-9) && f.model.fold == nil { // layerPipeline improves a folded model against its own bound
 		list = f.localSearch(list, m, bound)
 	}
 	return list, bound, nil
@@ -168,7 +168,7 @@ func countNodes(fd solution) int {
 	return n
 }
 
-// isStar reports whether every cut carries the same and every hop is the slower of its ends.
+// isStar reports whether all split points carry the same bytes, and every hop takes the time of its slower end.
 func (f *searchSpace) isStar() bool {
 	low, high := f.model.boundaryRange()
 	if low != high {
@@ -247,7 +247,7 @@ func nodesOf(list []stagePart) []int {
 	return out
 }
 
-// segment is one node's part of a pipeline; an island's keeps its engine.
+// segment is one host's part of a pipeline. engine is set only for a multi-node group.
 type segment struct {
 	node   int
 	x, y   int

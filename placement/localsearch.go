@@ -20,10 +20,10 @@ type orderSearch struct {
 	mode    mode
 	blocks  int
 	shape   shape
-	limit   float64              // on stages and links
+	limit   float64              // maximum seconds of any stage or link
 	tables  []*table             // per host
 	configs map[int][]nodeConfig // per host, with its own devices
-	rounds  int                  // cuts that may still be made
+	rounds  int                  // remaining budget of partitions
 	swift   []float64            // see [searchSpace.minBlockSeconds]
 	sizes   []Bytes              // of the boundary after each block
 }
@@ -31,7 +31,7 @@ type orderSearch struct {
 // laneRounds bounds the work of one improvement.
 const laneRounds = 400
 
-// longOrder is the square of how many hosts make an order long.
+// longOrder scales the work of partitioning a folded model. An order of n hosts costs n*n/longOrder extra rounds.
 const longOrder = 30
 
 func (f *searchSpace) newOrderSearch(m mode) *orderSearch {
@@ -45,7 +45,7 @@ func (f *searchSpace) newOrderSearch(m mode) *orderSearch {
 	return l
 }
 
-// members are a host's nodes.
+// members returns a host's nodes.
 func (l *orderSearch) members(host int) []int {
 	if g := host - len(l.f.nodes); g >= 0 {
 		return l.f.islandMembers()[g]
@@ -53,7 +53,7 @@ func (l *orderSearch) members(host int) []int {
 	return []int{host}
 }
 
-// table is what a host may do.
+// table returns a host's options, and builds them on first use.
 func (l *orderSearch) table(host int) *table {
 	if l.tables[host] == nil {
 		if g := host - len(l.f.nodes); g >= 0 {
@@ -76,7 +76,7 @@ func (l *orderSearch) configsOf(host int) []nodeConfig {
 	return l.configs[host]
 }
 
-// link is the time between two hosts.
+// link returns the seconds of a transfer between two hosts.
 func (l *orderSearch) link(from, to int, size Bytes) float64 {
 	if max(from, to) < len(l.f.nodes) {
 		t, _ := l.f.link(from, to, size)
@@ -92,7 +92,7 @@ func (l *orderSearch) link(from, to int, size Bytes) float64 {
 	return t
 }
 
-// edge is the time between the endpoint and a host.
+// edge returns the seconds of a transfer between the endpoint and a host.
 func (l *orderSearch) edge(host int, size Bytes) float64 {
 	t := 0.0
 	for _, i := range l.members(host) {
@@ -126,19 +126,20 @@ func (l *orderSearch) options(t *table, from, to int, r role) []option {
 	return out
 }
 
-// chained are the first engines of a config of a host with blocks from up to to.
+// chained is a prefix of the engines of one configuration, with the blocks in [from, to).
 type chained struct {
 	config, engines int
 	from, to        int
 	role            role
 }
 
-// before are all of them but the last, which begins with block at.
+// before returns the prefix without its last engine, which begins at block at.
 func (c chained) before(at int) chained {
 	return chained{c.config, c.engines - 1, c.from, at, c.role & first}
 }
 
-// chain is what they may do; the option's config is where the last of them begins.
+// chain returns the Pareto-optimal options of a prefix. Each option's config field holds the first block of the
+// last engine.
 func (l *orderSearch) chain(t *table, c chained) []option {
 	if out, ok := t.chains[c]; ok {
 		return out
@@ -173,14 +174,15 @@ func (l *orderSearch) chain(t *table, c chained) []option {
 	return out
 }
 
-// stop is a node of an order that ends with some block.
+// stop is a state of the partitioning: the host at position at of an order ends before block.
 type stop struct{ at, block int }
 
-// cut is the pipeline with the least sum over nodes in this order, within the limit; nil when there is none.
+// cut returns the pipeline with the smallest total time over hosts in this order, within l.limit. It returns nil
+// if there is none.
 func (l *orderSearch) cut(order []int) []stagePart {
 	l.rounds--
 	f, n := l.f, l.blocks
-	if f.model.fold != nil { // a long order takes as much as several short ones
+	if f.model.fold != nil { // a long order costs as much as several short ones
 		l.rounds -= len(order) * len(order) / longOrder
 	}
 	best := make([][]float64, len(order))
@@ -224,8 +226,8 @@ func (l *orderSearch) cut(order []int) []stagePart {
 	return l.trace(order, from, config, end)
 }
 
-// extend offers node k the points from which it may go on. It leaves out a point if it has offered the same block at
-// no greater cost, because such a point cannot improve any part.
+// extend calls offer with each state after which host k may start. It skips a state if the same block was already
+// offered at no greater cost, because that state cannot improve any part.
 func (l *orderSearch) extend(order []int, best [][]float64, k int, offer func(p stop, before float64)) {
 	offer(stop{-1, 0}, l.edge(order[k], l.f.model.Input))
 	offered := slices.Repeat([]float64{math.Inf(1)}, l.blocks) // The least cost so far, by block.
@@ -261,7 +263,7 @@ func (l *orderSearch) trace(order []int, from [][]stop, config [][]option, k int
 	return slices.Concat(out...)
 }
 
-// laid are the stages of a host with its option for blocks from up to to.
+// laid returns the stages of a host that runs the blocks in [from, to) with option o.
 func (l *orderSearch) laid(host, from, to int, o option) []stagePart {
 	f := l.f
 	s := shapeOf(f.model)
@@ -291,7 +293,8 @@ func (l *orderSearch) laid(host, from, to int, o option) []stagePart {
 	return out
 }
 
-// best is the best cut for an order in the mode: that with the least sum, then those with ever smaller x.
+// best returns the best partition for an order, and its value. It starts with the smallest total time, and then
+// lowers the limit on the bottleneck repeatedly.
 func (l *orderSearch) best(order []int) ([]stagePart, float64) {
 	var list []stagePart
 	value := math.Inf(1)
@@ -317,13 +320,14 @@ func (l *orderSearch) best(order []int) ([]stagePart, float64) {
 	return list, value
 }
 
-// How many cuts are made for one order: more where they are small.
+// An order is partitioned up to max(fewCuts, manyCuts/blocks) times.
 const (
 	fewCuts  = 12
 	manyCuts = 1000
 )
 
-// busy is what the busiest stage takes at least: all devices work all the time, each as fast as the fastest.
+// busy returns a lower bound on the bottleneck. It assumes that all devices work all the time, each as fast as the
+// fastest.
 func (l *orderSearch) busy(order []int) float64 {
 	stages := 0
 	for _, h := range order {
@@ -411,7 +415,7 @@ func (l *orderSearch) hostChoices(nodes []int, limit int) [][]int {
 	if limit == 0 || limit >= len(nodes) {
 		return out
 	}
-	var fewer [][]int // a cut leaves out hosts as it likes, and does not count nodes
+	var fewer [][]int // cut does not count nodes, so list the subsets that obey the limit
 	for _, hosts := range out {
 		for set := 1; set < 1<<len(hosts); set++ {
 			var chosen []int
@@ -429,7 +433,7 @@ func (l *orderSearch) hostChoices(nodes []int, limit int) [][]int {
 	return fewer
 }
 
-// fewOrders is up to how many nodes every order is tried.
+// fewOrders is the largest number of nodes for which every order is tried.
 const fewOrders = 5
 
 // localSearchStep tries to swap two nodes in use, to move one, and to add an unused one. It stops at the first
@@ -467,7 +471,7 @@ func (f *searchSpace) localSearchStep(used, usable []int, l *orderSearch, try fu
 	return false
 }
 
-// orders are some of all nodes: by memory, by link, and back.
+// orders returns four orders of the nodes: by memory and by link, each in both directions.
 func (f *searchSpace) orders(usable []int) [][]int {
 	byMemory, byLink := slices.Clone(usable), slices.Clone(usable)
 	slices.SortStableFunc(byMemory, func(a, b int) int { return cmp.Compare(f.offer(b), f.offer(a)) })
@@ -485,7 +489,7 @@ func (f *searchSpace) orders(usable []int) [][]int {
 	return out
 }
 
-// permutations are all orders of a few nodes.
+// permutations yields all orders of the nodes.
 func permutations(nodes []int) func(yield func([]int) bool) {
 	return func(yield func([]int) bool) {
 		var extend func(chosen []int) bool

@@ -17,23 +17,23 @@ import (
 // a model.
 type Split string
 
-// The splits. With none named in [Constraints], a plan is cut by layers alone.
+// The splits. If [Constraints] names none, a plan uses only pipeline parallelism.
 const (
-	SplitLayers Split = "layers" // each node runs blocks of its own
-	SplitTokens Split = "tokens" // the nodes of a group run the same blocks, each for a share of the tokens
-	SplitTensor Split = "tensor" // devices of a node, or of an island, share the weights of its blocks
-	SplitSums   Split = "sums"   // as tensor; they may add parts of sums, which is less to copy and gives other bits
-	SplitAuto   Split = "auto"   // whatever is faster
+	SplitLayers Split = "layers" // pipeline parallelism: each node runs its own blocks
+	SplitTokens Split = "tokens" // sequence parallelism: the members run the same blocks, each for a share of the tokens
+	SplitTensor Split = "tensor" // tensor parallelism: the devices of a node or an island divide each block's weights
+	SplitSums   Split = "sums"   // tensor parallelism that may add partial sums, which transfers less but changes the output
+	SplitAuto   Split = "auto"   // the fastest of these
 )
 
 // Exchange is the collective that a sequence-parallel group runs in every block: an all-gather of K and V, a
 // Ulysses-style all-to-all by heads, or an all-gather of the coded state.
 type Exchange string
 
-// The exchanges. All leave the results as they are on one device.
+// The exchanges. None of them changes the output.
 const (
-	ExchangeRows  Exchange = "rows"  // K and V of its tokens to all others: each attends its own tokens
-	ExchangeHeads Exchange = "heads" // Q, K and V by heads: each attends some heads of all tokens
+	ExchangeRows  Exchange = "rows"  // all-gather of K and V: each member attends for its own tokens
+	ExchangeHeads Exchange = "heads" // all-to-all of Q, K and V: each member attends for all tokens in its own heads
 	ExchangeState Exchange = "state" // codes of the hidden state: the only exchange of a model with a [CodedState]
 	// ExchangeShards is ExchangeHeads between members that have memory only for their own share. See [ShardCost].
 	ExchangeShards Exchange = "shards"
@@ -44,10 +44,10 @@ type Member struct {
 	Node      NodeID    `json:"node"`
 	Name      string    `json:"name"` // the node's label
 	Device    string    `json:"device"`
-	Class     string    `json:"class"`           // of its numerics, alone
-	Share     float64   `json:"share"`           // of the tokens; those of all members add up to 1
-	Heads     int       `json:"heads,omitempty"` // that it attends, where these are exchanged
-	Slots     int       `json:"slots"`           // as a stage has them
+	Class     string    `json:"class"`           // the device's numerics class when it works alone
+	Share     float64   `json:"share"`           // fraction of the tokens; the members' shares add up to 1
+	Heads     int       `json:"heads,omitempty"` // number of its attention heads, in the all-to-all exchange
+	Slots     int       `json:"slots"`           // this field and the next seven are as in [Stage]
 	Ring      int       `json:"ring"`
 	Tiers     []Tier    `json:"tiers"`
 	Rest      []Resting `json:"-"`
@@ -56,17 +56,17 @@ type Member struct {
 	Peak      Bytes     `json:"peak_bytes"`
 	Available Bytes     `json:"available_bytes"`
 	Compute   float64   `json:"compute_seconds"`        // per forward, for its share
-	Expansion float64   `json:"streaming_seconds"`      // that compute does not hide
+	Expansion float64   `json:"streaming_seconds"`      // dequantisation that compute does not hide
 	Stream    float64   `json:"stream_seconds"`         // copies of weights per forward, hidden or not
-	Exchanged float64   `json:"exchange_seconds"`       // that its link carries rows per forward, hidden or not
-	Load      float64   `json:"load_seconds"`           // 0 when the node's rate is unknown
-	Spared    Bytes     `json:"spared_bytes,omitempty"` // weights of the stage that only tokens take that it never has
+	Exchanged float64   `json:"exchange_seconds"`       // time per forward in which its link carries activations, hidden or not
+	Load      float64   `json:"load_seconds"`           // 0 if the node's load rate is unknown
+	Spared    Bytes     `json:"spared_bytes,omitempty"` // weights that it does not load, because only other members' tokens use them
 }
 
 // Wire is the bottleneck link of a sequence-parallel group's exchange.
 type Wire struct {
 	Node  NodeID  `json:"node,omitempty"`
-	Needs float64 `json:"needs_bytes_per_second"` // with which the exchange hides behind compute
+	Needs float64 `json:"needs_bytes_per_second"` // the rate at which compute hides the exchange
 	Has   float64 `json:"has_bytes_per_second"`
 }
 
@@ -83,7 +83,8 @@ func (c Constraints) requiresTensorParallel() bool {
 	return c.Split == SplitTensor || c.Split == SplitSums
 }
 
-// Cut has the model cut in one way. By layers and tokens each device has whole blocks.
+// Cut selects a split. SplitLayers and SplitTokens also forbid tensor parallelism, and changing from them to
+// another split allows it again.
 func (c *Constraints) Cut(s Split) {
 	whole := func(s Split) bool { return s == SplitLayers || s == SplitTokens }
 	switch {
@@ -95,7 +96,7 @@ func (c *Constraints) Cut(s Split) {
 	c.Split = s
 }
 
-// describe fills in who shares a stage's blocks.
+// describe fills in the stage's members and their exchange.
 func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 	s.Split, s.Exchange = SplitTokens, t.exchange
 	if t.isSharded {
@@ -110,7 +111,7 @@ func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 			do(runs[k], float64(blocks))
 		}
 	}
-	alone := 0.0 // seconds of the blocks, were there nothing to wait for
+	alone := 0.0 // seconds of the blocks without any waiting
 	each(func(run Run, blocks float64) {
 		most := 0.0
 		for i, d := range t.devices {
@@ -180,7 +181,7 @@ func (p exchangeLoad) requiredRate(seconds float64) float64 {
 	return p.bytes / (seconds - p.open)
 }
 
-// busy is what member i takes for its share of a block, without waiting.
+// busy returns member i's seconds for its share of a block, without waiting.
 func (t *seqGroup) busy(i int, l load, of traffic) float64 {
 	if t.exchange == ExchangeState {
 		return t.codedMember(i, l, of).busy
@@ -188,7 +189,7 @@ func (t *seqGroup) busy(i int, l load, of traffic) float64 {
 	return max(t.computeSeconds(i, l).at(t.shares[i])+of.work, l.read)
 }
 
-// Attends is the part of the attention that a member does, where heads are exchanged.
+// Attends returns a member's fraction of the attention heads, in the all-to-all exchange.
 func (s *Stage) Attends(member int) float64 {
 	all := 0
 	for _, m := range s.Members {
@@ -197,8 +198,9 @@ func (s *Stage) Attends(member int) float64 {
 	return float64(s.Members[member].Heads) / float64(max(1, all))
 }
 
-// HeadGroups is in how many equal groups heads are to be exchanged: as few as the members' parts allow, but some, so that
-// attention begins before all are there; 0 where none are.
+// HeadGroups returns the number of equal groups in which heads are exchanged, or 0 if they are not exchanged. It
+// is the smallest number that gives each member whole groups, subject to a minimum, so that attention can start
+// before all heads have arrived.
 func (s *Stage) HeadGroups() int {
 	all, common := 0, 0
 	for _, m := range s.Members {
@@ -222,17 +224,17 @@ func (s *Stage) HeadGroups() int {
 	return all
 }
 
-// leastGroups are those that agents send one after another.
+// leastGroups is the minimum number of head groups that agents send in sequence.
 const leastGroups = 4
 
-// Part is "54 % of tokens".
+// Part returns a text such as "54 % of tokens".
 func (m Member) Part() string { return fmt.Sprintf("%.0f %% of tokens", 100*m.Share) }
 
-// stage is what a member has in common with a stage.
+// stage returns a Stage with the member's tiers and staging buffers.
 func (m Member) stage() Stage { return Stage{Tiers: m.Tiers, Ring: m.Ring, Slots: m.Slots} }
 
-// SharedText says in one line why a stage's tokens are shared out, or empty where they are not: "tokens over 2 nodes:
-// 18.9 s/it, one host 34.5; needs 2.5 Gbit/s, has 9.4".
+// SharedText summarises the plan's sequence parallelism in one line, such as "tokens over 2 nodes: 18.9 s/it, one
+// host 34.5; needs 2.5 Gbit/s, has 9.4". It returns "" if the plan has none.
 func (p *Plan) SharedText() string {
 	for i := range p.Stages {
 		s := &p.Stages[i]
@@ -249,7 +251,7 @@ func (p *Plan) SharedText() string {
 		text := fmt.Sprintf("tokens over %s: %s", over, PerStep(p.StepSeconds))
 		if p.Single.Fits {
 			one := Seconds(p.Single.StepSeconds)
-			if _, unit, _ := strings.Cut(one, " "); strings.HasSuffix(Seconds(p.StepSeconds), " "+unit) { // which stands there already
+			if _, unit, _ := strings.Cut(one, " "); strings.HasSuffix(Seconds(p.StepSeconds), " "+unit) { // do not repeat the unit
 				one = strings.TrimSuffix(one, " "+unit)
 			}
 			if s.machines() == 1 {
@@ -266,7 +268,7 @@ func (p *Plan) SharedText() string {
 	return ""
 }
 
-// over is "2 nodes", or "4 devices of 2 nodes".
+// over returns a text such as "2 nodes" or "4 devices of 2 nodes".
 func (s *Stage) over() string {
 	n := s.machines()
 	if n == len(s.Members) {
@@ -278,8 +280,8 @@ func (s *Stage) over() string {
 	return fmt.Sprintf("%s of %s", plaintext.Count(len(s.Members), "device"), plaintext.Count(n, "node"))
 }
 
-// NeedsText is "needs 2.5 Gbit/s, has 9.4": what the exchange of a sequence-parallel group asks of the link that it leans
-// on most. It is empty where nothing is exchanged over a link with a limit.
+// NeedsText compares the bandwidth that a sequence-parallel group needs on its bottleneck link with that link's
+// rate, as in "needs 2.5 Gbit/s, has 9.4". It returns "" if nothing is exchanged over a limited link.
 func (p *Plan) NeedsText() string {
 	for _, s := range p.Stages {
 		if w := s.Wire; w.Needs > 0 {
@@ -289,7 +291,7 @@ func (p *Plan) NeedsText() string {
 	return ""
 }
 
-// Names are the nodes that run the stage: "den", "den and attic".
+// Names lists the nodes that run the stage, as in "den" or "den and attic".
 func (s Stage) Names() string {
 	if len(s.Members) == 0 {
 		return s.Name
@@ -306,7 +308,7 @@ func (s Stage) Names() string {
 	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1]
 }
 
-// gigabits shows bytes a second as Gbit/s: "2.5", "0.94", "94".
+// gigabits formats bytes/s as Gbit/s: "2.5", "0.94", "94".
 func gigabits(rate float64) string {
 	v := rate * 8 / 1e9
 	if math.IsInf(v, 1) {
@@ -315,7 +317,7 @@ func gigabits(rate float64) string {
 	return strconv.FormatFloat(v, 'f', max(0, 1-int(math.Floor(math.Log10(max(v, 1e-3))))), 64)
 }
 
-// sharedLines are why tokens are shared out, and what that costs.
+// sharedLines returns the lines that explain the gain and the cost of sequence parallelism.
 func (p *Plan) sharedLines() []string {
 	text := p.SharedText()
 	if text == "" {
@@ -349,10 +351,11 @@ func (p *Plan) sharedLines() []string {
 	return append(lines, fmt.Sprintf("each of the %d holds a full copy of the stage's weights: %s to transfer and store", members, weights))
 }
 
-// leastLate is the part of a stage's time from which on waiting for a link is worth a word.
+// leastLate is the smallest fraction of a stage's time for which waiting for a link is reported.
 const leastLate = 0.02
 
-// late says how long members wait in a forward for the link of which [Plan.NeedsText] speaks, where it carries less.
+// late describes how long the members wait in each forward for the link of [Plan.NeedsText]. It returns "" if that
+// link is fast enough.
 func (p *Plan) late() string {
 	for i := range p.Stages {
 		s, busy := &p.Stages[i], 0.0

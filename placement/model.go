@@ -18,54 +18,54 @@ func (b Bytes) String() string { return bytesize.Decimal(int64(b), 1000, bytesiz
 // DType names a compute or storage dtype: "f32", "bf16", "f16", "f8_e4m3".
 type DType string
 
-// Model is the block table of one checkpoint, specialised to a workload.
+// Model is the block table of one checkpoint: the cost of each of its blocks for one workload.
 type Model struct {
 	Name         string
 	ComputeDType DType
-	StoredDType  DType   // of the weights in the file; only used in advice
-	Runs         []Run   // one or two, in order
+	StoredDType  DType   // dtype of the weights in the file, used only in advice
+	Runs         []Run   // in execution order
 	Head, Tail   Cost    // run by the first and the last stage
-	Vec          Bytes   // modulation vector and the like, sent with every boundary
+	Vec          Bytes   // values that are sent with every boundary, such as the modulation vector
 	Input        Bytes   // endpoint to first stage, per forward
 	Output       Bytes   // last stage to endpoint, per forward
-	Tokens       float64 // of one forward, to look up rates; 0 takes each curve's largest
-	fold         *fold   // where Runs counts some of the true ones as one
-	Heads        int     // attention heads: tensor parallel degrees divide it; 0 when the model cannot be split so
-	Lesser       float64 // part of the tokens, such as the text's, that one member of a group can have all of
+	Tokens       float64 // per forward, for looking up rates; 0 selects each curve's largest size
+	fold         *fold   // set if Runs merges several real runs into one
+	Heads        int     // attention heads, which a tensor-parallel degree must divide; 0 forbids tensor parallelism
+	Lesser       float64 // fraction of the tokens in secondary streams, such as text, which one member can take entirely
 	MinStep      float64 // seconds in which the client prepares a forward while the cluster computes it
 	Coded        CodedState
 	Caches       Caches
 	Shards       ShardCost
 }
 
-// Run is a number of identical blocks.
+// Run is a sequence of identical blocks.
 type Run struct {
 	Name     string
 	Count    int
 	Block    Cost  // of one block
-	Boundary Bytes // activation that leaves each block, without Model.Vec
+	Boundary Bytes // size of the activation that leaves each block, without Model.Vec
 }
 
-// Cost is what one block (or the head, or the tail) takes for one forward at the workload.
+// Cost is the memory and work that one block, the head or the tail needs for one forward of the workload.
 type Cost struct {
-	Weights     Bytes   // resident, as stored
-	Staging     Bytes   // expanded or packed form in a staging buffer; 0 when the engine computes on the resident bytes
-	Expansion   Bytes   // stored bytes expanded in every pass; 0 when nothing is
+	Weights     Bytes   // in their stored format
+	Staging     Bytes   // dequantised or packed weights in a staging buffer; 0 if the engine uses the stored bytes
+	Expansion   Bytes   // stored bytes that are dequantised in every forward
 	Linear      float64 // FLOPs in matrix products with weights
 	Attention   float64 // FLOPs in attention
-	Elementwise Bytes   // memory traffic of everything else (norms, modulation, activation functions)
-	Scratch     Bytes   // liveness peak of one forward, boundary tensors in and out included
-	Cache       Bytes   // of a causal model's block; it stays on the compute device even if the block is offloaded
-	Collective  Bytes   // partial sums that a tensor-parallel group adds up in one block (both of its all-reduces)
-	Repeated    Bytes   // memory traffic of devices that share the weights: each of g has 1/g of Elementwise, and of this all but 1/g
-	Query       Bytes   // Q of all tokens that attend each other in one block
-	KeyValue    Bytes   // K and V of these tokens, which a group that shares them exchanges; 0 where they cannot be shared out
-	Spare       Bytes   // of Weights, what only Model.Lesser takes: members without these tokens do without it
-	Issue       float64 // seconds in which the host issues the operations; a GPU computes meanwhile, and a CPU does not
+	Elementwise Bytes   // memory traffic of all other operations: norms, modulation and activation functions
+	Scratch     Bytes   // peak of the live activations of one forward, including its input and output
+	Cache       Bytes   // cache of a causal model's block, which stays on the compute device even if the block is offloaded
+	Collective  Bytes   // partial sums in both all-reduces of a tensor-parallel block
+	Repeated    Bytes   // extra memory traffic under tensor parallelism: each of g devices has Elementwise/g + Repeated*(1-1/g)
+	Query       Bytes   // Q of all tokens that attend to each other in one block
+	KeyValue    Bytes   // K and V of these tokens; 0 if the block does not support sequence parallelism
+	Spare       Bytes   // the part of Weights that only the Model.Lesser tokens use, which members without them do not load
+	Issue       float64 // seconds in which the host issues the operations; they overlap with a GPU's work, but not a CPU's
 	Coded       CodedCost
 }
 
-// Blocks is the number of blocks of all runs.
+// Blocks returns the number of blocks in all runs.
 func (m Model) Blocks() int {
 	n := 0
 	for _, r := range m.Runs {
@@ -74,7 +74,7 @@ func (m Model) Blocks() int {
 	return n
 }
 
-// Weights is the resident size of the whole model as stored.
+// Weights returns the size of the whole model in its stored format.
 func (m Model) Weights() Bytes {
 	w := m.Head.Weights + m.Tail.Weights
 	for _, r := range m.Runs {
@@ -83,7 +83,7 @@ func (m Model) Weights() Bytes {
 	return w
 }
 
-// BlockName is "double 3" for global block index i.
+// BlockName returns the name of the block with global index i, such as "double 3".
 func (m Model) BlockName(i int) string {
 	for _, r := range m.Runs {
 		if i < r.Count {
@@ -105,7 +105,7 @@ const (
 	maxNodes  = 1024
 )
 
-// ModelError says which figure of a model cannot be placed.
+// ModelError reports an invalid field of a [Model].
 type ModelError struct {
 	Model, Field, Problem string
 }
@@ -114,7 +114,7 @@ func (e *ModelError) Error() string {
 	return fmt.Sprintf("model %s: %s: %s", e.Model, e.Field, e.Problem)
 }
 
-// Validate checks every figure; the error is a *[ModelError].
+// Validate checks the range of every field. The error is a *[ModelError].
 func (m Model) Validate() error {
 	bad := func(field, format string, args ...any) error {
 		return &ModelError{Model: m.Name, Field: field, Problem: fmt.Sprintf(format, args...)}
@@ -199,7 +199,7 @@ func (c Cost) invalid() string {
 	return ""
 }
 
-// expands reports whether any part of the model needs an expansion rate.
+// expands reports whether any part of the model is dequantised, and so needs Device.Expansion.
 func (m Model) expands() bool {
 	if m.Head.Expansion > 0 || m.Tail.Expansion > 0 {
 		return true
@@ -212,7 +212,7 @@ func (m Model) expands() bool {
 	return false
 }
 
-// boundary is what travels when the pipeline is cut after a block of run r.
+// boundary returns the bytes that cross a split point after a block of run r.
 func (m Model) boundary(r int) Bytes { return m.Runs[r].Boundary + m.Vec }
 
 func (m Model) boundaryRange() (low, high Bytes) {

@@ -14,7 +14,7 @@ import (
 // parallelism), or one pipeline for each branch of a guidance pair (CFG parallelism). With few nodes it tries
 // every partition. With more, it uses heuristics and reports a lower bound.
 
-// fewNodes is up to how many nodes every partition is tried, and fewSolves how many searches that may take.
+// Every partition is tried for up to fewNodes nodes, if that takes at most fewSolves searches.
 const (
 	fewNodes  = 6
 	fewSolves = 400
@@ -51,7 +51,7 @@ func (f *searchSpace) withoutRemote() *searchSpace {
 	return &g
 }
 
-// shareMode is what a pipeline that serves so many requests of the objective is to make small.
+// shareMode returns the objective of a pipeline that serves share requests.
 func (s *solver) shareMode(share int) mode {
 	switch s.problem.Objective.kind() {
 	case ObjectiveThroughput:
@@ -63,7 +63,7 @@ func (s *solver) shareMode(share int) mode {
 	}
 }
 
-// outcome is the best pipeline of a set of nodes and what no pipeline of them goes below.
+// outcome is the best pipeline on a set of nodes, with its value and a lower bound on all their pipelines.
 type outcome struct {
 	pipe         *priced
 	value, bound float64
@@ -127,7 +127,7 @@ func (s *solver) everyPartition(nodes []int, shares int) (*candidate, float64, e
 	return best, bound, nil
 }
 
-// valueSets is what pipelines over these sets are worth, and a lower bound.
+// valueSets returns the plan with one pipeline on each chosen set of nodes, and a lower bound on its value.
 func (s *solver) valueSets(table [][]outcome, chosen []int, shares int) (*candidate, float64) {
 	o := s.problem.Objective
 	if o.kind() == ObjectivePair && len(chosen) != 2 {
@@ -238,13 +238,13 @@ func (s *solver) heuristicPartitions(nodes []int) (*candidate, error) {
 		take(append(slices.Clone(alone), whole.pipe))
 	}
 	if best != nil && s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.space.minBlockSeconds())/peels >= best.worth.seconds {
-		return best, nil // no stage is done so soon that so few pipelines would be better
+		return best, nil // so few pipelines cannot be better, even with one block per stage
 	}
-	// The best of all nodes, and then the same of those that it leaves.
+	// Greedily take the best pipeline over all nodes, then the best over the remaining nodes, and so on.
 	var peeled []*priced
 	left := nodes
 	most := peels
-	if s.problem.Objective.kind() == ObjectiveBatch { // as many as there are requests may help
+	if s.problem.Objective.kind() == ObjectiveBatch { // each request may gain from its own pipeline
 		most = max(most, min(s.problem.Objective.size(), mostPeels))
 	}
 	for len(peeled) < most && len(left) > 0 {
@@ -262,10 +262,10 @@ func (s *solver) heuristicPartitions(nodes []int) (*candidate, error) {
 	return best, nil
 }
 
-// peels bounds how many pipelines are taken one after the other, each from a search over all nodes that are left.
+// peels limits the pipelines that are chosen greedily, each by a search over all remaining nodes.
 const peels = 4
 
-// mostPeels bounds them for a batch.
+// mostPeels is that limit for a batch.
 const mostPeels = 8
 
 // selfSufficientNodes returns the nodes that hold the whole model, each as its own pipeline, and the other
@@ -285,7 +285,8 @@ func (s *solver) selfSufficientNodes(nodes []int) (pipes []*priced, rest []int, 
 	return pipes, rest, nil
 }
 
-// pools joins nodes, those of the fastest links first, until each pool holds the model.
+// pools adds nodes to a pool, fastest link first, and starts a new pool whenever one holds the model. It returns
+// one pipeline per pool.
 func (s *solver) pools(nodes []int) ([]*priced, error) {
 	f := s.space
 	order := slices.Clone(nodes)
@@ -310,7 +311,7 @@ func (s *solver) pools(nodes []int) ([]*priced, error) {
 	return out, nil
 }
 
-// allowed keeps the pipelines that the limits on pipelines and nodes allow, the fastest first.
+// allowed returns the fastest pipelines that stay within the limits on pipelines and nodes.
 func (s *solver) allowed(pipes []*priced) []*priced {
 	c := s.problem.Constraints
 	out := slices.Clone(pipes)
@@ -363,7 +364,7 @@ func (s *solver) twoBranches(nodes []int) (*candidate, error) {
 		}
 		take(a, b)
 		if best != nil && best.worth.seconds <= alone*(1+proof) {
-			return best, nil // both are as fast as one could be alone
+			return best, nil // both branches are as fast as a pipeline over all nodes
 		}
 		if b.pipe == nil {
 			break

@@ -18,23 +18,23 @@ import (
 // NodeID identifies a node in the cluster.
 type NodeID string
 
-// Node is one machine as placement sees it.
+// Node describes one machine to the solver.
 type Node struct {
 	ID       NodeID
-	Name     string // shown to people and accepted in pins; the id when empty
+	Name     string // shown to users and accepted in pins; empty selects the id
 	Devices  []Device
 	Link     Link
-	Load     float64 // bytes/s from disk into memory when a stage loads; 0 when it was not measured
-	HasModel bool    // whether the checkpoint lies in one of its model directories
-	Rejected Reason  // set by the caller when the node cannot be used: draining, old protocol, missing operation
+	Load     float64 // bytes/s from disk into memory when a stage loads; 0 if not measured
+	HasModel bool    // whether the checkpoint is in one of its model directories
+	Rejected Reason  // set by the caller if the node cannot be used, for example because it is draining
 	// HasClient is set if the client, such as ComfyUI, and the endpoint run on this node's machine. See [EndpointLinks].
 	HasClient bool
 
-	RAM         Bytes   // host memory that may keep streamed weights; 0 when the node does not stream from it
-	PageableRAM Bytes   // the part of RAM beyond the budget for pinning, which is used last
-	Lend        Bytes   // host memory that may keep weights for other nodes
-	Disk        float64 // bytes/s that a running stage may stream from its own disk; 0 when it does not
-	HostBus     float64 // bytes/s from host memory to all devices together; 0 when only HostToDevice counts
+	RAM         Bytes   // host memory for offloaded weights; 0 disables this tier
+	PageableRAM Bytes   // the part of RAM that exceeds the budget for pinned memory, and is used last
+	Lend        Bytes   // host memory that may hold other nodes' offloaded weights
+	Disk        float64 // bytes/s at which a running stage may stream from the node's disk; 0 disables this tier
+	HostBus     float64 // bytes/s from host memory to all devices together; 0 if only HostToDevice is a limit
 	PeerLatency float64 // seconds of one transfer or collective between devices of this node
 	Member      bool    // its devices may share blocks with those of other nodes
 	Cards       bool    // each of several devices may be a member, or a pipeline, by itself
@@ -44,15 +44,15 @@ type Node struct {
 	NoShards    bool    // it cannot be a member of a sharded group
 	Ranks       Ranks   // which of its devices may share the weights of blocks
 
-	Host NodeID  // of a device that placement takes for a node: the node that it is of
-	Bus  float64 // bytes/s of such a device to and from others of its host
+	Host NodeID  // set if this Node stands for a single device: the id of the real node
+	Bus  float64 // bytes/s between such a device and the other devices of its host
 }
 
-// Link is a node's side of a star: its network rate and its share of a round trip's one-way delay.
+// Link is a node's connection to a star network: its rate and its share of the one-way delay.
 type Link struct {
-	BytesPerSecond float64 // +Inf for a link that costs nothing but its latency
+	BytesPerSecond float64 // +Inf for a link that costs only its latency
 	Latency        float64 // seconds
-	Source         Source  // where the figures come from
+	Source         Source  // origin of these values
 }
 
 // PeerLink is a measured link from one node to another. It replaces the star's estimate for that direction.
@@ -62,65 +62,66 @@ type PeerLink struct {
 	Latency        float64 // seconds, one way
 }
 
-// GroupKind says what nodes have in common.
+// GroupKind distinguishes racks from islands.
 type GroupKind string
 
-// A rack's nodes share an uplink; an island's nodes share a fabric that is fast enough for tensor parallelism.
+// The nodes of a rack share an uplink. The nodes of an island share a fabric that is fast enough for tensor
+// parallelism.
 const (
 	GroupRack   GroupKind = "rack"
 	GroupIsland GroupKind = "island"
 )
 
-// Group is a rack or an island of nodes. A node is in at most one of each kind.
+// Group is a rack or an island. A node belongs to at most one group of each kind.
 type Group struct {
 	Name           string
 	Kind           GroupKind
 	Nodes          []NodeID
-	BytesPerSecond float64 // rack: of one transfer that leaves it; island: of one device's transfers on the fabric
-	Latency        float64 // seconds, added to a transfer that leaves the rack, or of one on the fabric
+	BytesPerSecond float64 // rate of a transfer that leaves the rack, or of one device on the island's fabric
+	Latency        float64 // seconds of a transfer that leaves the rack, or of one on the island's fabric
 }
 
-// DeviceKind says what a device is.
+// DeviceKind distinguishes CPUs from GPUs.
 type DeviceKind string
 
-// The kinds. A node's first CPU device computes where none of its GPUs does.
+// The kinds of devices. A node's first CPU computes only if none of its GPUs can.
 const (
-	KindCPU DeviceKind = "cpu" // the processor with the host's memory
+	KindCPU DeviceKind = "cpu" // the processor, with the host's memory
 	KindGPU DeviceKind = "gpu"
 )
 
-// Source says where a figure comes from, and with that how far to trust it.
+// Source is the origin of a rate, which determines its uncertainty.
 type Source string
 
-// The sources. The zero value counts as measured.
+// The sources of rates. The zero value counts as measured.
 const (
 	SourceMeasured  Source = "measured"
-	SourcePublished Source = "published" // by the maker, or in a test of it; not measured here
-	SourceGiven     Source = "given"     // written by hand
+	SourcePublished Source = "published" // from the vendor's specification or a published test
+	SourceGiven     Source = "given"     // written by the user
 )
 
 // Device is one compute device and its memory.
 type Device struct {
 	ID          string // "cpu", "cuda:0"
 	Kind        DeviceKind
-	Model       string // what the vendor calls it; devices of unlike models are never grouped
-	Allocatable Bytes  // what this deployment may use, before the reserve
-	Reserve     Bytes  // kept free
+	Model       string // the vendor's name for it; different models never count as identical devices
+	Allocatable Bytes  // memory that this deployment may use, including Reserve
+	Reserve     Bytes  // memory that stays free
 	Rates       []Rate
-	Expansion   float64 // stored bytes/s expanded into a staging buffer
-	Memory      float64 // bytes/s of memory bandwidth
-	Overlap     bool    // expansion into a second slot runs beside compute
-	InCodes     bool    // it multiplies quantised weights as they are stored, so no block is expanded for it
+	Expansion   float64 // stored bytes/s that it dequantises into a staging buffer
+	Memory      float64 // memory bandwidth in bytes/s
+	Overlap     bool    // it can dequantise into a second staging buffer while it computes
+	InCodes     bool    // it multiplies quantised weights as they are stored, and so dequantises no block
 
-	InRAM            bool    // a GPU whose memory is a part of the host's, which it cannot stream from
-	HostToDevice     float64 // bytes/s from host memory; 0 when weights cannot be streamed to it
-	PageableToDevice float64 // bytes/s from Node.PageableRAM; 0 takes half of HostToDevice
-	Peer             float64 // bytes/s to and from other devices of its node; 0 when it works alone
-	Class            string  // numerics class without dtype; [Device.NumericsClass] when empty
-	Kernels          string  // its fused kernels, which Class also names; only devices with equal kernels share tokens
-	AnyRows          bool    // a row has the same bits however many are computed at once; of native classes that is known
-	Source           Source  // of Rates, Memory, Expansion
-	Spread           float64 // relative uncertainty of the measured rates; 0 takes the source's default
+	InRAM            bool    // a GPU with unified memory, for which the host's RAM is no offload tier
+	HostToDevice     float64 // bytes/s from host memory; 0 if weights cannot be streamed to it
+	PageableToDevice float64 // bytes/s from Node.PageableRAM; 0 selects half of HostToDevice
+	Peer             float64 // bytes/s to and from the other devices of its node; 0 if it works alone
+	Class            string  // numerics class without the dtype; see [Device.NumericsClass] for the default
+	Kernels          string  // its fused kernels, which Class also names; the members of a group must have equal kernels
+	AnyRows          bool    // batch-invariant: a row's result does not depend on the number of rows; implied for native classes
+	Source           Source  // origin of Rates, Memory and Expansion
+	Spread           float64 // relative uncertainty of the rates; 0 selects the default of Source
 
 	// The solver ignores the following rates. The planner folds those that a model uses into Rates, Memory and
 	// Expansion before it calls the solver.
@@ -129,33 +130,33 @@ type Device struct {
 	// for norms and dequantisation, counted like Memory and Expansion.
 	KernelRates map[string]float64
 	Dequantise  kernels.FormatRates // Expansion for each kind of stored format
-	ComputeInt8 float64             // FLOP/s of int8 layers without a fused kernel; 0 when it is not known
+	ComputeInt8 float64             // FLOP/s of int8 layers without a fused kernel; 0 if unknown
 }
 
-// Rate is a speed for one compute dtype at one number of tokens. Several entries of one dtype make a curve: between two
-// sizes each rate follows a power of the size, beyond them it stays.
+// Rate is a device's speed for one compute dtype at one number of tokens. The entries of one dtype form a curve.
+// Between two sizes, each rate is interpolated by a power law. Outside the measured range, it is constant.
 type Rate struct {
 	DType     DType
 	Linear    float64 // FLOP/s in matrix products with weights
 	Attention float64 // FLOP/s in attention
-	Tokens    float64 // of the forward that it was measured with; 0 when the rate is for every size
+	Tokens    float64 // size of the measured forward; 0 if the rate applies to every size
 }
 
 // ReasonKind classifies why a node is not used.
 type ReasonKind string
 
-// The reasons. The first group is found by placement, the second is told by the caller in [Node.Rejected].
+// The reasons. The solver finds those of the first group. The caller sets those of the second in [Node.Rejected].
 const (
 	ReasonNoFile   ReasonKind = "no-file"   // the checkpoint is not on the node
-	ReasonExcluded ReasonKind = "excluded"  // by constraint
-	ReasonNoDevice ReasonKind = "no-device" // it has no CPU device
+	ReasonExcluded ReasonKind = "excluded"  // a constraint excludes it
+	ReasonNoDevice ReasonKind = "no-device" // it has neither a CPU nor a GPU device
 	ReasonDType    ReasonKind = "dtype"     // its device has no rate for the compute dtype
 	ReasonMemory   ReasonKind = "memory"    // it cannot hold a single block
 	ReasonPinned   ReasonKind = "pinned"    // the pins name other nodes
-	ReasonMaxNodes ReasonKind = "max-nodes" // the limit was reached without it
-	ReasonSlower   ReasonKind = "slower"    // a step is not faster with it
-	ReasonNumerics ReasonKind = "numerics"  // its class is not the one that all blocks must have
-	ReasonSplit    ReasonKind = "split"     // weights are to be shared, and it has nobody to do that with
+	ReasonMaxNodes ReasonKind = "max-nodes" // the plan reached the limit on nodes without it
+	ReasonSlower   ReasonKind = "slower"    // it would not make a step faster
+	ReasonNumerics ReasonKind = "numerics"  // it lacks the numerics class that all blocks must have
+	ReasonSplit    ReasonKind = "split"     // tensor parallelism is required, and it cannot join any group
 
 	ReasonProtocol ReasonKind = "protocol"
 	ReasonOps      ReasonKind = "ops"
@@ -164,7 +165,7 @@ const (
 	ReasonRates    ReasonKind = "rates"
 )
 
-// Reason says why a node is not used; the zero value means that nothing speaks against it.
+// Reason explains why a node is not used. The zero value means that the node is usable.
 type Reason struct {
 	Kind   ReasonKind `json:"kind"`
 	Detail string     `json:"detail,omitempty"`
@@ -177,7 +178,7 @@ func (r Reason) String() string {
 	return string(r.Kind) + ": " + r.Detail
 }
 
-// Label is the name shown to people.
+// Label returns the name that users see: Name, or else the id.
 func (n Node) Label() string {
 	if n.Name != "" {
 		return n.Name
@@ -185,7 +186,7 @@ func (n Node) Label() string {
 	return string(n.ID)
 }
 
-// cpu is the device that runs a stage, or nil.
+// cpu returns the node's first CPU device, or nil.
 func (n Node) cpu() *Device {
 	for i := range n.Devices {
 		if n.Devices[i].Kind == KindCPU {
@@ -195,8 +196,8 @@ func (n Node) cpu() *Device {
 	return nil
 }
 
-// computing are the devices that may run the model: the GPUs with a rate for its compute dtype in the order of their ids,
-// or else the CPU.
+// computing returns the devices that may run the model: the GPUs that have a rate for its compute dtype, sorted by
+// id, or else the CPU.
 func (n Node) computing(m Model) []*Device {
 	var out []*Device
 	for i := range n.Devices {
@@ -221,8 +222,8 @@ func compareIDs(a, b string) int {
 
 func (d Device) available(c Constraints) Bytes { return d.Allocatable - max(d.Reserve, c.Reserve) }
 
-// rate is the speed for a compute dtype at a number of tokens; false when the device has none for it. Between two sizes
-// each rate follows a power of the size.
+// rate returns the speed for a compute dtype at a number of tokens, or false if the device has no rate for that
+// dtype. It interpolates between two sizes by a power law.
 func (d Device) rate(t DType, tokens float64) (Rate, bool) {
 	if tokens <= 0 {
 		tokens = math.Inf(1)
@@ -253,7 +254,8 @@ func (d Device) rate(t DType, tokens float64) (Rate, bool) {
 	return Rate{DType: t, Linear: mix(below.Linear, above.Linear), Attention: mix(below.Attention, above.Attention), Tokens: tokens}, true
 }
 
-// NumericsClass is the class of results that the device gives in a compute dtype, alone or in a group of degree devices.
+// NumericsClass returns the numerics class of the device in a compute dtype, alone or in a tensor-parallel group
+// of degree devices. Devices of one class give bit-identical output.
 func (d Device) NumericsClass(t DType, degree int) string {
 	class := d.classFor(t)
 	if class == "" {
@@ -273,7 +275,7 @@ func (d Device) NumericsClass(t DType, degree int) string {
 	return class
 }
 
-// The relative uncertainty of a rate where nothing better is known.
+// The default relative uncertainties of a rate.
 const (
 	spreadMeasured  = 0.10
 	spreadPublished = 0.25
@@ -293,7 +295,7 @@ func (d Device) spread() float64 {
 	return d.Source.spread()
 }
 
-// NodeError says which figure of a node cannot be used.
+// NodeError reports an invalid field of a [Node].
 type NodeError struct {
 	Node    NodeID
 	Field   string
@@ -308,7 +310,10 @@ func (e *NodeError) Error() string {
 	return fmt.Sprintf("node %q: %s is %g: %s", e.Node, e.Field, e.Value, e.Problem)
 }
 
-// Validate checks the node's own figures; the error is a *[NodeError]. A caller that would rather leave a misreporting node out calls it first and sets Rejected to [ReasonRates], which placement then believes.
+// Validate checks the range of every field. The error is a *[NodeError].
+//
+// To plan without an invalid node instead of failing, call Validate first and set Rejected to [ReasonRates]. The
+// solver does not validate rejected nodes.
 func (n Node) Validate() error {
 	bad := func(field string, v float64, problem string) error {
 		return &NodeError{Node: n.ID, Field: field, Value: v, Problem: problem}
@@ -444,7 +449,7 @@ func validateNodes(nodes []Node, m Model) error {
 	return nil
 }
 
-// sortedNodes is a copy in id order, so that the caller's order cannot matter.
+// sortedNodes returns a copy that is sorted by id, so that the caller's order cannot affect the plan.
 func sortedNodes(nodes []Node) []Node {
 	out := slices.Clone(nodes)
 	slices.SortFunc(out, func(a, b Node) int { return cmp.Compare(a.ID, b.ID) })

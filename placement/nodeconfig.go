@@ -16,7 +16,7 @@ import (
 // each stage.
 type nodeConfig struct {
 	engines []*engine
-	links   []float64 // between neighbours, for the boundary that the tables are made with
+	links   []float64 // seconds of the hops between the engines
 }
 
 // identicalDevices is a set of devices that differ only in their memory size.
@@ -232,7 +232,7 @@ func (f *searchSpace) pipelineDevice(i int, d *Device, available Bytes, g int) *
 	return e
 }
 
-const fewDevices = 3 // up to so many, every ordered choice is a pipeline inside the node
+const fewDevices = 3 // with up to this many devices, every ordered choice is tried as a pipeline
 
 // localPipelines returns the pipelines inside node i over devices that can reach each other.
 func (f *searchSpace) localPipelines(i int, devices []*Device, boundary Bytes) []nodeConfig {

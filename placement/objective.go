@@ -8,7 +8,7 @@ import (
 	"math"
 )
 
-// kind is the objective's, latency when it is not set.
+// kind returns Kind, or ObjectiveLatency if it is empty.
 func (o Objective) kind() ObjectiveKind {
 	if o.Kind == "" {
 		return ObjectiveLatency
@@ -18,7 +18,7 @@ func (o Objective) kind() ObjectiveKind {
 
 func (o Objective) size() int { return max(o.Size, 1) }
 
-// String is "latency" or "batch of 4".
+// String returns a text such as "latency" or "batch of 4".
 func (o Objective) String() string {
 	if o.kind() == ObjectiveBatch {
 		return fmt.Sprintf("batch of %d", o.size())
@@ -48,12 +48,12 @@ func (o Objective) validate() error {
 // bottleneck.
 type mode struct {
 	weight  float64
-	busiest bool    // x alone
-	micro   int     // requests of a micro-batch
-	beat    float64 // what another mode reached, or 0: a pipeline that does not take less need not be found
+	busiest bool    // minimise x alone
+	micro   int     // requests per micro-batch
+	beat    float64 // value of the best plan so far, or 0; the search may omit pipelines that are no faster
 }
 
-// ceiling is what a pipeline must stay below to be worth finding.
+// ceiling returns the value that a pipeline must stay below to be of use.
 func (m mode) ceiling() float64 {
 	if m.beat > 0 {
 		return m.beat * (1 - proof)
@@ -61,7 +61,7 @@ func (m mode) ceiling() float64 {
 	return math.Inf(1)
 }
 
-// of is what the mode makes of s and x.
+// of returns the objective's value for a total time s and a bottleneck x.
 func (m mode) of(s, x float64) float64 {
 	if m.busiest {
 		return x

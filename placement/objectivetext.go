@@ -10,12 +10,12 @@ import (
 	"strings"
 )
 
-// ObjectiveKinds are the words of objectives.
+// ObjectiveKinds returns the names of the objectives.
 func ObjectiveKinds() []string {
 	return []string{string(ObjectiveLatency), string(ObjectivePair), string(ObjectiveBatch), string(ObjectiveThroughput)}
 }
 
-// ParseObjective reads latency, pair, throughput, or batch=N; nothing is latency.
+// ParseObjective parses latency, pair, throughput or batch=N. An empty text means latency.
 func ParseObjective(text string) (Objective, error) {
 	kind, size, sized := strings.Cut(strings.ToLower(strings.TrimSpace(text)), "=")
 	o := Objective{Kind: ObjectiveKind(kind)}
@@ -37,7 +37,7 @@ func ParseObjective(text string) (Objective, error) {
 	return o, nil
 }
 
-// Word is what ParseObjective reads.
+// Word returns the objective in the form that [ParseObjective] reads.
 func (o Objective) Word() string {
 	if o.kind() == ObjectiveBatch {
 		return fmt.Sprintf("%s=%d", ObjectiveBatch, o.size())

@@ -111,7 +111,7 @@ func (e *engine) offloadRangesMix(streamed []int, at, blocks int) ([]Resting, bo
 	if slices.ContainsFunc(left, func(n int) bool { return n > 0 }) {
 		return nil, false
 	}
-	where := make([][]int, len(streamed)) // by kind: where its next blocks rest
+	where := make([][]int, len(streamed)) // by kind: the tiers of its remaining blocks
 	for k, n := range e.fold.within(at, blocks) {
 		where[k] = Spread(n-streamed[k], counts[k])
 	}
@@ -125,7 +125,7 @@ func (e *engine) offloadRangesMix(streamed []int, at, blocks int) ([]Resting, bo
 	return out, true
 }
 
-// joined adds a range to those before it, as a part of the last one where it goes on there.
+// joined appends a range to a list, or extends the last range if r continues it in the same tier.
 func joined(list []Resting, r Resting) []Resting {
 	if n := len(list); n > 0 {
 		if l := &list[n-1]; l.Kind == r.Kind && l.Where == r.Where && l.First+l.Blocks == r.First {

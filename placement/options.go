@@ -18,7 +18,7 @@ type option struct {
 // frontier holds the Pareto frontier of every part and role, sorted by rising s and falling x. It is filled
 // cell by cell, in order.
 type frontier struct {
-	stages int            // that every part has, and so the fewest blocks
+	stages int            // number of stages of every part, which is also its minimum number of blocks
 	from   [roles][]int32 // cells+1 offsets into list
 	list   [roles][]option
 }
@@ -27,7 +27,7 @@ func (f *frontier) at(r role, cell int) []option {
 	return f.list[r][f.from[r][cell]:f.from[r][cell+1]]
 }
 
-// newFrontier fills a frontier; fill appends a cell's undominated options.
+// newFrontier builds a frontier. fill appends the Pareto-optimal options of one cell.
 func newFrontier(s shape, stages int, fill func(r role, x, y int, out []option) []option) *frontier {
 	f := &frontier{stages: stages}
 	for r := range role(roles) {
@@ -46,7 +46,8 @@ func newFrontier(s shape, stages int, fill func(r role, x, y int, out []option) 
 	return f
 }
 
-// insert adds an option to the undominated ones from start on, which are sorted by s; of equals the first stays.
+// insert adds an option to the Pareto frontier list[start:], which is sorted by s. Of two equal options, the
+// earlier one stays.
 func insert(list []option, start int, o option) []option {
 	at := start
 	for at < len(list) && list[at].s <= o.s {
@@ -69,7 +70,7 @@ func insert(list []option, start int, o option) []option {
 	return append(list[:at+1], list[end:]...)
 }
 
-// soloFrontier is the frontier of one engine: one option where the part fits.
+// soloFrontier returns the frontier of one engine. It has one option for each part that fits.
 func (e *engine) soloFrontier(s shape) *frontier {
 	f := &frontier{stages: 1}
 	for r := range role(roles) {
@@ -90,13 +91,13 @@ func (e *engine) soloFrontier(s shape) *frontier {
 	return f
 }
 
-// chain joins two frontiers by a link: every cut of a part into one part for each.
+// chain joins two frontiers by a link. It considers every split of a part into a front for a and a back for b.
 type chain struct {
 	shape shape
 	a, b  *frontier
 	link  float64
-	bound func(r role, x, y int) float64 // no cut has a smaller s; nil when unknown
-	cut   int                            // where the last part of the same x was cut
+	bound func(r role, x, y int) float64 // lower bound on s over all splits; nil if unknown
+	cut   int                            // split point of the previous part with the same x
 }
 
 func (c *chain) frontier() *frontier {
@@ -108,7 +109,7 @@ func (c *chain) frontier() *frontier {
 	})
 }
 
-// split is the m-th cut of a part: how many blocks of each region go to the front.
+// split returns how many of a part's first m blocks belong to each region, if x of its blocks are in region 1.
 func split(x, m int) (int, int) { return min(m, x), max(0, m-x) }
 
 func (c *chain) sides(r role, x, y, m int) (front, back []option) {
@@ -117,7 +118,7 @@ func (c *chain) sides(r role, x, y, m int) (front, back []option) {
 	return c.a.at(r&first, fx*w+fy), c.b.at(r&last, (x-fx)*w+y-fy)
 }
 
-// options appends what a part may do.
+// options appends the Pareto-optimal options of a part.
 func (c *chain) options(r role, x, y int, out []option) []option {
 	if c.bound != nil {
 		if o, ok := c.balanced(r, x, y); ok {
@@ -127,7 +128,7 @@ func (c *chain) options(r role, x, y int, out []option) []option {
 	start := len(out)
 	w, fronts, backs := c.shape.width(), c.a.from[r&first], c.b.from[r&last]
 	as, bs := c.a.list[r&first], c.b.list[r&last]
-	for m := c.a.stages; m <= x+y-c.b.stages; m++ { // [chain.sides], with what stays the same taken out
+	for m := c.a.stages; m <= x+y-c.b.stages; m++ { // [chain.sides], with the loop invariants hoisted
 		fx, fy := split(x, m)
 		front := fx*w + fy
 		back := x*w + y - front
@@ -140,8 +141,9 @@ func (c *chain) options(r role, x, y int, out []option) []option {
 	return out
 }
 
-// balanced finds the cut with the least x where the front's grows and the back's falls with every block. It is the only
-// undominated one when no cut has less s. The parts of one x come in the order of y, for which the cut only moves on.
+// balanced finds the split with the smallest x, assuming that each block raises the front's x and lowers the
+// back's. It reports true if no split has a smaller s, so that this is the only Pareto-optimal one. The parts of
+// one x are visited in the order of y, so the split point only moves forwards.
 func (c *chain) balanced(r role, x, y int) (option, bool) {
 	n := x + y
 	least := func(list []option) float64 {
@@ -150,7 +152,7 @@ func (c *chain) balanced(r role, x, y int) (option, bool) {
 		}
 		return list[len(list)-1].x
 	}
-	m := c.cut // the first at which the front is the busier
+	m := c.cut // the first split at which the front is busier than the back
 	for ; m < n-c.b.stages; m++ {
 		front, back := c.sides(r, x, y, m)
 		if least(front) >= least(back) {
@@ -179,8 +181,8 @@ type table struct {
 	parts   *frontier
 
 	// A local search fills these caches for a folded model, whose parts it prices with their real blocks.
-	realParts [][]option           // by role and the blocks from and to
-	chains    map[chained][]option // of configs with several engines
+	realParts [][]option           // indexed by role, first block and end block
+	chains    map[chained][]option // for configurations with several engines
 }
 
 // newTable prices every configuration. Sequences of equal engines share their halves.
@@ -233,7 +235,7 @@ func (b *builder) one(e *engine) *frontier {
 	return f
 }
 
-// equals reports whether two engines price every part alike.
+// equals reports whether two engines have the same price for every part.
 func (e *engine) equals(o *engine) bool {
 	return e.seqGroup == o.seqGroup && e.degree == o.degree && e.available == o.available && e.overlap == o.overlap && e.slots == o.slots &&
 		e.inFlight == o.inFlight && e.runs == o.runs && slices.Equal(e.kinds, o.kinds) && e.head == o.head && e.tail == o.tail && e.strict == o.strict &&
@@ -264,7 +266,7 @@ func (b *builder) sequence(w nodeConfig) *frontier {
 	return whole
 }
 
-// power is the frontier of n equal engines in a row, by doubling.
+// power returns the frontier of n equal engines in a row, by repeated doubling.
 func (b *builder) power(e *engine, link float64, n int) *frontier {
 	at := slices.IndexFunc(b.alike, func(a powerCache) bool { return a.engine.equals(e) && a.link == link })
 	if at < 0 {
@@ -292,10 +294,10 @@ func (b *builder) power(e *engine, link float64, n int) *frontier {
 	return whole
 }
 
-// bound is a lower bound of s for n equal engines in a row: all resident, nothing waited for.
+// bound returns a lower bound on s for n equal engines in a row. It assumes resident weights and no stalls.
 func (e *engine) bound(link float64, n int) func(r role, x, y int) float64 {
 	if e.fold != nil {
-		return nil // it would have to know which blocks
+		return nil // a bound would depend on which blocks the part has
 	}
 	hidden := e.overlap && e.slots > 1
 	return func(r role, x, y int) float64 {

@@ -22,7 +22,7 @@ func (n *Node) ramSource(d *Device, g int) source {
 	return s
 }
 
-// seconds returns the time to copy n bytes of a tier that lie behind its first offset bytes.
+// seconds returns the time to copy n bytes of a tier, starting at offset.
 func (s source) seconds(offset, n Bytes) float64 {
 	slow := min(offset+n-(s.capacity-s.pageable), n)
 	if s.pageable == 0 || slow <= 0 {

@@ -9,16 +9,16 @@ import (
 	"strings"
 )
 
-// Pin forces blocks onto a node. Pins together force the whole cut: they are listed in pipeline order and cover every
-// block once; the head runs with the first and the tail with the last.
+// Pin forces blocks onto a node. The pins together dictate the whole partition: they are listed in pipeline order,
+// and cover every block once. The first pin's node runs the head, and the last one's runs the tail.
 type Pin struct {
 	Node   string // id or name
-	Ranged bool   // First says where the blocks start; otherwise they follow the pin before
+	Ranged bool   // the blocks start at First, instead of following the previous pin
 	First  int    // global block index
 	Count  int
 }
 
-// String is the form that [ParsePins] reads.
+// String returns the pin in the form that [ParsePins] reads.
 func (p Pin) String() string {
 	if p.Ranged {
 		return fmt.Sprintf("%s=%d-%d", p.Node, p.First, p.First+p.Count-1)
@@ -31,11 +31,11 @@ const (
 	maxPinNode = 253
 )
 
-// PinError says which pin cannot be read or kept, and why.
+// PinError reports pins that cannot be parsed or satisfied.
 type PinError struct {
 	Pins    []string // the pins at fault, as text
 	Problem string
-	Barred  ReasonKind // set when the pins are fine but a node cannot be used now
+	Barred  ReasonKind // set if the pins are valid, but a node is currently unusable
 }
 
 func (e *PinError) Error() string {
@@ -131,7 +131,7 @@ type cut struct {
 	blocks [2]int
 }
 
-// resolvePins turns pins into stages over these nodes, or says which of them contradict each other, the model or the
+// resolvePins converts the pins to stages on these nodes. It fails if they contradict each other, the model or the
 // other constraints.
 func (p Problem) resolvePins(nodes []Node) ([]cut, error) {
 	pins := p.Constraints.Pins
@@ -186,7 +186,7 @@ func (p Problem) checkPin(i, next int) error {
 	return nil
 }
 
-// split gives count blocks from global index at, per run.
+// split returns the number of blocks of each run among count blocks, starting at block at.
 func (m Model) split(at, count int) [2]int {
 	var out [2]int
 	for i, r := range m.Runs {

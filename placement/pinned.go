@@ -11,7 +11,7 @@ import (
 	"strings"
 )
 
-// pinned prices the cut that the pins force, on each node in the configuration that suits the objective best.
+// pinned prices the partition that the pins dictate. Each node uses its best configuration for the objective.
 func (s *solver) pinned() (*Plan, error) {
 	cuts, err := s.problem.resolvePins(s.nodes)
 	if err != nil {
@@ -51,7 +51,7 @@ func (p *Pinner) Place(pins []Pin) (*Plan, error) {
 	return plan, nil
 }
 
-// forced is the best of a given pipeline over the objective's modes.
+// forced returns the best plan for a given pipeline over all modes of the objective.
 func (s *solver) forced(lay func(*searchSpace, mode) ([]stagePart, *Stage)) (*Plan, error) {
 	var best *candidate
 	var from *searchSpace
@@ -84,8 +84,9 @@ func (s *solver) forced(lay func(*searchSpace, mode) ([]stagePart, *Stage)) (*Pl
 	return plan, nil
 }
 
-// cutParts lays given blocks on given nodes. For every limit on the busiest stage each node takes the configuration with the least
-// seconds; the best limit counts. The stage is the first that does not fit.
+// cutParts chooses the configurations for given blocks on given nodes. For each limit on the bottleneck, every
+// node takes its fastest configuration, and the best limit wins. If a stage does not fit, cutParts returns the
+// first such stage.
 func (f *searchSpace) cutParts(cuts []cut, m mode) ([]stagePart, *Stage) {
 	s := shapeOf(f.model)
 	at := 0
@@ -137,7 +138,7 @@ func (s shape) cell(from, to int) int {
 	return x*s.width() + to - from - x
 }
 
-// region is x and y of blocks per run.
+// region converts numbers of blocks per run to x blocks of region 1 and y of region 2.
 func (s shape) region(blocks [2]int) (x, y int) {
 	if s.n1 == 0 {
 		return 0, blocks[0]
@@ -145,7 +146,7 @@ func (s shape) region(blocks [2]int) (x, y int) {
 	return blocks[0], blocks[1]
 }
 
-// misfit is what a cut would need on its node's roomiest device.
+// misfit returns the stage of c on the engine of its node that lacks the least memory for it.
 func (f *searchSpace) misfit(c cut, r role, at int) *Stage {
 	x, y := shapeOf(f.model).region(c.blocks)
 	var worst *Stage
@@ -195,7 +196,7 @@ func (s *solver) allocated() (*Plan, error) {
 	return plan, nil
 }
 
-// check says what of an allocation does not belong to its node or model.
+// check returns an error if the allocation does not match the node's devices or the model's blocks.
 func (a *Allocation) check(n Node, m Model) error {
 	known := func(id string) bool {
 		return slices.ContainsFunc(n.Devices, func(d Device) bool { return d.ID == id })
@@ -223,10 +224,10 @@ func (a *Allocation) check(n Node, m Model) error {
 	return nil
 }
 
-// lender is the node whose memory a span rests in, if that is another one.
+// lender returns the node whose RAM holds the span, or false if the span is stored on its own node.
 func (s Span) lender() (node string, ok bool) { return strings.CutSuffix(s.Device, "/cpu") }
 
-// lenders checks the other nodes that an assignment keeps blocks on.
+// lenders checks that the other nodes that an allocation names can lend their RAM.
 func (f *searchSpace) lenders(a *Allocation) error {
 	for _, s := range a.Spans {
 		name, ok := s.lender()
@@ -312,12 +313,12 @@ func (f *searchSpace) manualEngine(i int, a *Allocation) *engine {
 // manualAllocation is an assignment of blocks to devices that the user wrote.
 type manualAllocation struct {
 	streamed  [2]int
-	bytes     Bytes // of these blocks
-	largest   Bytes // of one of them
+	bytes     Bytes // weights of the offloaded blocks
+	largest   Bytes // weights of the largest such block
 	stream    float64
 	tiers     []Tier
 	rest      []Resting
-	fault     string // a device that nothing can be streamed from
+	fault     string // a device from which nothing can be streamed
 	full      string // a device that is too small
 	need, has Bytes
 }

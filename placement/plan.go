@@ -8,42 +8,43 @@ import (
 	"slices"
 )
 
-// Plan is the stages of one deployment and what they will take.
+// Plan is the solver's result: the stages of one deployment and their forecast.
 type Plan struct {
 	Label       string      `json:"label"` // "deployment flux"
 	Objective   string      `json:"objective"`
-	Weights     Bytes       `json:"weight_bytes"` // of the whole model as stored
-	Stages      []Stage     `json:"stages"`       // of all pipelines, one after the other
+	Weights     Bytes       `json:"weight_bytes"` // size of the whole model in its stored format
+	Stages      []Stage     `json:"stages"`       // of all pipelines, in order
 	Pipelines   []Pipeline  `json:"pipelines"`
-	StepSeconds float64     `json:"step_seconds"` // what the objective makes small; S for the latency of one forward
-	Parts       Parts       `json:"parts"`        // sum to StepSeconds
-	Band        Band        `json:"band"`         // of StepSeconds
-	Bands       PartBands   `json:"bands"`        // of Parts and LoadSeconds
-	Pair        Pair        `json:"pair"`         // two forwards in flight, as cond and uncond
-	LoadSeconds float64     `json:"load_seconds"` // until the slowest stage has read its bytes; 0 when a rate is unknown
+	StepSeconds float64     `json:"step_seconds"` // value of the objective, such as S for latency
+	Parts       Parts       `json:"parts"`        // breakdown of StepSeconds
+	Band        Band        `json:"band"`         // range of StepSeconds
+	Bands       PartBands   `json:"bands"`        // ranges of Parts and LoadSeconds
+	Pair        Pair        `json:"pair"`         // forecast for a step with guidance
+	LoadSeconds float64     `json:"load_seconds"` // until the slowest stage has read its weights; 0 if a rate is unknown
 	Certificate Certificate `json:"certificate"`
-	Single      Single      `json:"single_host"` // the best that one node alone can do
+	Single      Single      `json:"single_host"` // the best plan on one node
 	Unused      []Unused    `json:"unused,omitempty"`
 	IfLost      []Loss      `json:"if_lost,omitempty"`
 	Notes       []string    `json:"notes,omitempty"`
-	InputDigest string      `json:"input_digest"`      // of the problem that it answers; see [Problem.Digest]
-	Forced      bool        `json:"forced,omitempty"`  // by pins or an allocation
-	ByHand      bool        `json:"by_hand,omitempty"` // forced by an allocation
+	InputDigest string      `json:"input_digest"`      // see [Problem.Digest]
+	Forced      bool        `json:"forced,omitempty"`  // pins or an allocation dictated the stages
+	ByHand      bool        `json:"by_hand,omitempty"` // an allocation dictated the stages
 	Narrowed    bool        `json:"-"`                 // constraints ruled out some ways to split the model
 
 	StateBits int `json:"state_bits,omitempty"` // of a model with a [CodedState]
 }
 
-// Pipeline is a whole copy of the model cut into stages: the only one of a plan, a replica, or one branch of a pair.
+// Pipeline is one whole copy of the model, divided into stages. It is a plan's only pipeline, a replica, or one
+// branch of a guidance pair.
 type Pipeline struct {
 	First       int     `json:"first_stage"` // index into Plan.Stages
 	Stages      int     `json:"stages"`
-	Forward     float64 `json:"forward_seconds"`    // S
-	Bottleneck  float64 `json:"bottleneck_seconds"` // X
-	Where       string  `json:"where"`              // what X is
-	Share       int     `json:"share,omitempty"`    // requests of a batch
+	Forward     float64 `json:"forward_seconds"`    // S, the time of one forward through all stages
+	Bottleneck  float64 `json:"bottleneck_seconds"` // X, the time of the busiest stage or link
+	Where       string  `json:"where"`              // name of that stage or link
+	Share       int     `json:"share,omitempty"`    // number of a batch's requests that it serves
 	MicroBatch  int     `json:"micro_batch,omitempty"`
-	StepSeconds float64 `json:"step_seconds"` // of its part of the objective
+	StepSeconds float64 `json:"step_seconds"` // time for its part of the objective
 }
 
 // Band is the uncertainty range of a forecast, with all input errors taken in the same direction.
@@ -64,9 +65,9 @@ type PartBands struct {
 // TierKind is a kind of memory in which blocks are stored: the compute device or an offload tier.
 type TierKind string
 
-// The tiers. Everything but the compute device is streamed in every forward.
+// The tiers. Weights in all tiers except TierDevice are streamed in every forward.
 const (
-	TierDevice TierKind = "device" // on the device that computes
+	TierDevice TierKind = "device" // the compute device
 	TierDonor  TierKind = "donor"  // another device of the node
 	TierRAM    TierKind = "ram"    // the node's host memory
 	TierRemote TierKind = "remote" // another node's host memory
@@ -76,72 +77,73 @@ const (
 // Tier is the amount of a stage's weights in one memory tier.
 type Tier struct {
 	Kind    TierKind `json:"tier"`
-	Where   string   `json:"where"`   // device id, node name for remote
-	Blocks  int      `json:"blocks"`  // whole blocks, counted where most of their bytes are
-	Bytes   Bytes    `json:"bytes"`   // of each device of a group
-	Seconds float64  `json:"seconds"` // to stream them once; 0 for the compute device
+	Where   string   `json:"where"`   // device id, or the node's name for TierRemote
+	Blocks  int      `json:"blocks"`  // a block counts in the tier that holds most of its bytes
+	Bytes   Bytes    `json:"bytes"`   // per device of a group
+	Seconds float64  `json:"seconds"` // time to stream them once; 0 for the compute device
 }
 
-// Stage is a contiguous range of blocks on one node.
+// Stage is a contiguous range of blocks that one device or one group of devices runs.
 type Stage struct {
 	Pipeline int      `json:"pipeline"`
 	Node     NodeID   `json:"node"`
 	Name     string   `json:"name"` // the node's label
 	Device   string   `json:"device"`
-	Devices  []string `json:"devices"`          // one, or a tensor-parallel group; of an island as node/device
-	Island   []NodeID `json:"island,omitempty"` // nodes of a group that spans several
-	Degree   int      `json:"tensor_parallel"`  // devices that share every block; 1 without
-	// Shares are those of the weights that each of Devices has; none where they are equal.
+	Devices  []string `json:"devices"`          // one device or a tensor-parallel group; NODE/DEVICE on an island
+	Island   []NodeID `json:"island,omitempty"` // nodes of a multi-node tensor-parallel group
+	Degree   int      `json:"tensor_parallel"`  // size of the tensor-parallel group, or 1
+	// Shares has the fraction of the weights on each of Devices. If it is empty, the fractions are equal.
 	Shares []float64 `json:"shares,omitempty"`
-	Seats  []Seat    `json:"-"`           // Devices of an island that agents run
+	Seats  []Seat    `json:"-"`           // Devices with their nodes, for an island that agents can run
 	Class  string    `json:"class"`       // numerics class
 	First  int       `json:"first_block"` // global index
 	Blocks int       `json:"blocks"`
-	Runs   []int     `json:"runs"` // blocks of each run; sums to Blocks
+	Runs   []int     `json:"runs"` // number of blocks of each run; the sum is Blocks
 	Head   bool      `json:"head,omitempty"`
 	Tail   bool      `json:"tail,omitempty"`
-	Slots  int       `json:"slots"` // staging buffers for expansion
-	Ring   int       `json:"ring"`  // staging buffers for streamed blocks
+	Slots  int       `json:"slots"` // staging buffers for dequantisation
+	Ring   int       `json:"ring"`  // staging buffers for offloaded blocks
 	Tiers  []Tier    `json:"tiers"`
-	// Rest are the blocks that rest elsewhere than on the device that computes; Whole is false where the tiers hold their
-	// bytes and not their whole blocks.
+	// Rest lists the offloaded blocks. Whole is false if the tiers have enough bytes for them, but cannot hold
+	// them as whole blocks.
 	Rest      []Resting `json:"-"`
 	Whole     bool      `json:"-"`
 	Weights   Bytes     `json:"weight_bytes"`         // resident on each device, as stored
-	Peak      Bytes     `json:"peak_bytes"`           // weights, slots and scratch of each device; without its reserve
+	Peak      Bytes     `json:"peak_bytes"`           // weights, staging buffers and scratch of each device, without its reserve
 	PeakBand  [2]Bytes  `json:"peak_band_bytes"`      // low and high
-	Available Bytes     `json:"available_bytes"`      // allocatable less reserve
+	Available Bytes     `json:"available_bytes"`      // allocatable memory minus the reserve
 	Compute   float64   `json:"compute_seconds"`      // per forward
-	Expansion float64   `json:"streaming_seconds"`    // expansion per forward, not hidden behind compute
-	Stream    float64   `json:"stream_seconds"`       // copies per forward, hidden or not
+	Expansion float64   `json:"streaming_seconds"`    // dequantisation per forward that compute does not hide
+	Stream    float64   `json:"stream_seconds"`       // copies of offloaded weights per forward, hidden or not
 	Stall     float64   `json:"stall_seconds"`        // the part of Stream that compute does not hide
-	Hop       float64   `json:"hop_seconds"`          // to the next stage; the last stage's is to the endpoint
-	Load      float64   `json:"load_seconds"`         // 0 when the node's rate is unknown
+	Hop       float64   `json:"hop_seconds"`          // transfer to the next stage, or from the last stage to the endpoint
+	Load      float64   `json:"load_seconds"`         // 0 if the node's load rate is unknown
 	Spread    float64   `json:"relative_uncertainty"` // of the compute time
-	Published bool      `json:"published,omitempty"`  // rests on figures that were not measured here
+	Published bool      `json:"published,omitempty"`  // the forecast uses published rates instead of measured ones
 
-	// The devices, of one node or of several, that share each of the stage's blocks, the stage's own first: that one leads, speaks
-	// with the endpoint and other stages and runs head and tail. Empty where the stage is one node's, or an island's.
+	// Members are the devices of a sequence-parallel group, on one node or several. The first is the stage's own
+	// device and the leader: it runs the head and the tail, and communicates with the endpoint and other stages.
+	// Members is empty for all other stages.
 	Members  []Member `json:"members,omitempty"`
-	Split    Split    `json:"split,omitempty"`    // what the members share: tokens
-	Exchange Exchange `json:"exchange,omitempty"` // what they give each other
-	KV       string   `json:"kv,omitempty"`       // form of K and V between them: int8, or as they are
-	Wire     Wire     `json:"wire,omitzero"`      // what that takes of their links
+	Split    Split    `json:"split,omitempty"`    // SplitTokens if there are members
+	Exchange Exchange `json:"exchange,omitempty"` // the members' collective
+	KV       string   `json:"kv,omitempty"`       // format of K and V in the exchange: int8, or empty for unquantised
+	Wire     Wire     `json:"wire,omitzero"`      // bandwidth that the exchange needs
 }
 
-// Parts splits a time in seconds.
+// Parts is the breakdown of a time, in seconds.
 type Parts struct {
 	Compute   float64 `json:"compute"`
-	Streaming float64 `json:"streaming"` // expansion of stored weights
-	Hops      float64 `json:"hops"`      // endpoint hops included
+	Streaming float64 `json:"streaming"` // dequantisation, and stalls for offloaded weights
+	Hops      float64 `json:"hops"`      // including the endpoint's hops
 	Waiting   float64 `json:"waiting"`   // for a busy stage or link
 }
 
-// Total is the sum of the parts.
+// Total returns the sum of the parts.
 func (p Parts) Total() float64 { return p.Compute + p.Streaming + p.Hops + p.Waiting }
 
-// Pair is the forecast for with CFG (two overlapping model calls): the second leaves X after the first, X being the busiest stage or
-// link.
+// Pair is the forecast for a step with classifier-free guidance (CFG), which has two overlapping forwards. The
+// second finishes X after the first, where X is the time of the busiest stage or link.
 type Pair struct {
 	StepSeconds float64 `json:"step_seconds"` // S + X
 	Bottleneck  float64 `json:"bottleneck_seconds"`
@@ -149,7 +151,7 @@ type Pair struct {
 	Parts       Parts   `json:"parts"`
 }
 
-// Certificate says how good the plan is within the cost model.
+// Certificate bounds the distance between a plan and the optimum of the cost model.
 type Certificate struct {
 	Optimal    bool    `json:"optimal"`
 	LowerBound float64 `json:"lower_bound_seconds"`
@@ -172,17 +174,17 @@ type Unused struct {
 	Reason Reason `json:"reason"`
 }
 
-// Loss is what happens when one node of the plan dies.
+// Loss is the effect of losing one node of the plan.
 type Loss struct {
 	Node        NodeID  `json:"node"`
 	Name        string  `json:"name"`
 	Continues   bool    `json:"continues"`
-	StepSeconds float64 `json:"step_seconds,omitempty"` // of the plan without it
-	Short       Bytes   `json:"short_bytes,omitempty"`  // that the other nodes lack
-	Why         string  `json:"why,omitempty"`          // when memory is not the cause
+	StepSeconds float64 `json:"step_seconds,omitempty"` // step time of the plan without the node
+	Short       Bytes   `json:"short_bytes,omitempty"`  // memory that the other nodes lack
+	Why         string  `json:"why,omitempty"`          // set if memory is not the cause
 }
 
-// String is "continues at 9.8 s/it" or "stops: 5.1 GB short".
+// String returns a text such as "continues at 9.8 s/it" or "stops: 5.1 GB short".
 func (l Loss) String() string {
 	switch {
 	case l.Continues:
@@ -194,8 +196,8 @@ func (l Loss) String() string {
 	}
 }
 
-// SameCut reports whether both plans put the same blocks on the same nodes in the same order with the same slots, so
-// that going from one to the other moves nothing.
+// SameCut reports whether both plans put the same blocks on the same devices, in the same order and with the same
+// staging slots. Changing from one to the other then moves no weights.
 func (p *Plan) SameCut(o *Plan) bool {
 	if p == nil || o == nil {
 		return p == o

@@ -12,13 +12,13 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// Problem is everything that a placement depends on.
+// Problem holds all inputs of the solver.
 type Problem struct {
 	Deployment  string  // for messages; the model's name when empty
 	Model       Model   // one forward of one branch
 	Batches     []Batch // the same model with larger micro-batches, for [ObjectiveBatch]
 	Nodes       []Node
-	Links       []PeerLink // measured pairs; outside the exact class
+	Links       []PeerLink // measured node pairs; with them, the search is not exact
 	Groups      []Group
 	Objective   Objective
 	Constraints Constraints
@@ -32,24 +32,24 @@ type Batch struct {
 	Model Model
 }
 
-// ObjectiveKind says what a plan is to make small.
+// ObjectiveKind selects the time that a plan minimises.
 type ObjectiveKind string
 
 // The objectives. S is the time of one forward through all stages, X that of the busiest stage or link.
 const (
 	ObjectiveLatency    ObjectiveKind = "latency"    // one forward: S
 	ObjectivePair       ObjectiveKind = "pair"       // cond and uncond: S+X in one pipeline, max(S1,S2) in two
-	ObjectiveBatch      ObjectiveKind = "batch"      // Size requests: S+(M-1)X in M micro-batches, or shared out to replicas
+	ObjectiveBatch      ObjectiveKind = "batch"      // Size requests: S+(M-1)X in M micro-batches, or divided among replicas
 	ObjectiveThroughput ObjectiveKind = "throughput" // a queue: X, or 1/(1/X1+1/X2+...) with replicas
 )
 
-// Objective is what a plan is to make small; the zero value is the latency of one forward.
+// Objective is the time that a plan minimises. The zero value is the latency of one forward.
 type Objective struct {
 	Kind ObjectiveKind
-	Size int // requests of a batch; 0 means 1
+	Size int // requests per batch; 0 means 1
 }
 
-// Numerics says whether blocks may have unlike numerics classes.
+// Numerics is the policy on mixing numerics classes in one plan.
 type Numerics string
 
 // The numerics policies, from the most permissive to the strictest.
@@ -65,51 +65,52 @@ const (
 	NumericsOne Numerics = "one"
 )
 
-// Fit says what happens to weights that do not fit where they are to be used.
+// Fit is the policy for weights that do not fit on their compute device.
 type Fit string
 
-// FitFallback streams them from the next slower tier; FitStrict refuses.
+// FitFallback offloads such weights to the next slower tier. FitStrict forbids offloading.
 const (
 	FitFallback Fit = "fallback"
 	FitStrict   Fit = "strict"
 )
 
-// Constraints narrow what a plan may do.
+// Constraints restrict the plans that the solver considers.
 type Constraints struct {
-	Pins     []Pin    // force the whole cut; see [ParsePins]
+	Pins     []Pin    // dictate the whole partition; see [ParsePins]
 	Exclude  []string // ids or names of nodes, or NODE/DEVICE, that must not be used
 	MaxNodes int      // 0 means no limit
 	Slots    int      // staging buffers that a stage may have, 1 or 2; 0 means 2
 	InFlight int      // forwards held in memory at once; 0 means 1
 
-	MaxPipelines int      // pipelines of a plan; 0 means as many as help, 1 forbids replicas and disjoint pairs
-	Reserve      Bytes    // kept free on every device, where its own reserve is smaller
-	Numerics     Numerics // any when empty
-	Fit          Fit      // fallback when empty
-	MaxDegree    int      // of tensor parallelism; 0 means no limit, 1 forbids it
-	Split        Split    // layers when empty
-	Exchange     Exchange // of tokens; either when empty
-	KV           string   // int8: members of unlike machines give each other K and V in 8 bits; as they are when empty
-	SameRows     bool     // no members or ranks that give what they share output that differs from one device's
+	MaxPipelines int      // 0 means no limit; 1 forbids replicas and separate pipelines for guidance
+	Reserve      Bytes    // minimum memory that stays free on every device
+	Numerics     Numerics // empty means NumericsAny
+	Fit          Fit      // empty means FitFallback
+	MaxDegree    int      // size of a tensor-parallel group; 0 means no limit, and 1 forbids them
+	Split        Split    // empty means SplitLayers
+	Exchange     Exchange // collective of sequence parallelism; empty allows both rows and heads
+	KV           string   // KVInt8 quantises K and V between machines; empty leaves them unchanged
+	SameRows     bool     // forbid groups whose output is not bit-identical to one device's
 	Allocation   *Allocation
 }
 
-// Allocation is a user's hand-written assignment for one node: where each block rests, and which device computes.
+// Allocation is a user's manual assignment for one node: the compute device, and the device that stores each
+// block.
 type Allocation struct {
 	Node    string // id or name
 	Compute string // device that runs every block
-	Spans   []Span // from head to tail; they cover all blocks
+	Spans   []Span // in block order, covering all blocks
 }
 
-// Span is a number of consecutive blocks that rest on one device of the node ("cpu" is its host memory), or in the memory
-// that another node lends ("NODE/cpu").
+// Span is a range of blocks that is stored on one device of the node. The device "cpu" is the node's RAM, and
+// "NODE/cpu" is the RAM that another node lends.
 type Span struct {
 	Device string
 	First  int // global block index
 	Blocks int
 }
 
-// ConstraintError says which constraint is out of range or contradicts another.
+// ConstraintError reports a constraint that is out of range or contradicts another.
 type ConstraintError struct {
 	Problem string
 }
@@ -203,13 +204,13 @@ func (p Problem) validate() error {
 	return p.validateLinks()
 }
 
-// LinkError says which link or group cannot be used.
+// LinkError reports an invalid link or group.
 type LinkError struct{ Problem string }
 
 func (e *LinkError) Error() string { return e.Problem }
 
-// validateLinks checks the figures of links and groups. Nodes that they name and the cluster lacks are no error: they may
-// have left.
+// validateLinks checks the rates and latencies of links and groups. They may name unknown nodes, because a node
+// may have left the cluster.
 func (p Problem) validateLinks() error {
 	check := func(what string, rate, latency float64) error {
 		if !(rate >= minRate && (rate <= maxRate || math.IsInf(rate, 1))) {
@@ -273,7 +274,7 @@ func find(nodes []Node, ref string) (int, bool) {
 	return at, at >= 0
 }
 
-// lookup is find with an error that lists what there is.
+// lookup is like find, but returns an error that lists the known nodes.
 func lookup(nodes []Node, where, ref string) (int, error) {
 	if i, ok := find(nodes, ref); ok {
 		return i, nil
@@ -282,7 +283,8 @@ func lookup(nodes []Node, where, ref string) (int, error) {
 	return -1, &UnknownNodeError{Where: where, Node: ref, Known: known}
 }
 
-// eligible gives for each node the reason that bars it before any cost is considered.
+// eligible returns, for each node, the reason that excludes it before any cost is considered. The reason is zero
+// for a usable node.
 func (p Problem) eligible(nodes []Node, m Model) []Reason {
 	excluded := make([]bool, len(nodes))
 	for _, ref := range p.Constraints.Exclude {
@@ -313,7 +315,8 @@ func (p Problem) eligible(nodes []Node, m Model) []Reason {
 	return out
 }
 
-// strayExcludes lists excludes that match no node: harmless when the node left, worth a look when misspelt.
+// strayExcludes returns a note for each exclude that matches no node. The node may have left, or its name may be
+// misspelt.
 func (p Problem) strayExcludes(nodes []Node) []string {
 	var out []string
 	for _, ref := range p.Constraints.Exclude {

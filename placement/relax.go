@@ -15,9 +15,9 @@ import (
 type relaxation struct {
 	price       float64
 	first, last float64
-	value       float64     // no pipeline within the limit takes less
-	ahead       [][]float64 // per table: least cost of the hosts from there on to take m more blocks, hops included
-	behind      [][]float64 // per table: the same of the hosts before it, whose first pays no hop
+	value       float64     // lower bound on any pipeline within the limit
+	ahead       [][]float64 // per table: minimum cost for the later hosts to take m more blocks, including hops
+	behind      [][]float64 // per table: the same for the earlier hosts, of which the first pays no hop
 }
 
 // relax evaluates the relaxation at a price.
@@ -51,8 +51,8 @@ func (q *search) fillSuffixBounds(r *relaxation, i int) {
 	st := q.steps[i]
 	after := r.ahead[i+1]
 	out := r.ahead[i]
-	// The turn of a whole island stands between its members and the next unit; those that come from before the members
-	// may take either.
+	// The turn of a whole island comes after those of its members. A plan that is before the first member may use
+	// either the members or the whole.
 	copy(out, after)
 	if st.join < 0 {
 		grow(out, after, st.host.mixed, st.host.hop)
@@ -63,7 +63,7 @@ func (q *search) fillSuffixBounds(r *relaxation, i int) {
 	}
 }
 
-// grow offers a host's parts on top of what the others do.
+// grow relaxes out with each number of blocks on one host, added to the costs of the other hosts.
 func grow(out, others, mixed []float64, hop float64) {
 	for k := 1; k < len(mixed); k++ {
 		c := mixed[k] + hop
@@ -80,16 +80,16 @@ func grow(out, others, mixed []float64, hop float64) {
 	}
 }
 
-// opens reports whether turn i is the first of an island that has a whole.
+// opens reports whether turn i is the first member of an island that can be used as a whole.
 func (q *search) opens(i int) bool {
 	w := q.wholeOf(i)
 	return w >= 0 && q.steps[w].from == i
 }
 
-// wholeOf is the turn of the whole island that turn i's host is a member of, or -1.
+// wholeOf returns the turn of the whole island that contains turn i's host, or -1.
 func (q *search) wholeOf(i int) int { return q.wholes[q.steps[i].after] }
 
-// unreached is a table of infinities.
+// unreached returns a table that is filled with +Inf.
 func unreached(rows, columns int) [][]float64 {
 	flat := make([]float64, rows*columns)
 	for i := range flat {
@@ -132,7 +132,7 @@ func (q *search) fillPrefixBounds(r *relaxation) {
 	}
 }
 
-// mix makes the least cost of k blocks, whatever their regions, less what those of region 1 are worth.
+// mix computes the minimum cost of k blocks from any regions, where each block of region 1 earns price.
 func (c *class) mix(s shape, price float64) {
 	n := s.n1 + s.n2
 	if c.mixed == nil {
@@ -155,7 +155,7 @@ func (c *class) mix(s shape, price float64) {
 	c.mixed[0] = math.Inf(1)
 }
 
-// ends are the least that head and tail add to any part on any host.
+// ends returns the minimum seconds that the head and the tail add to any part on any host.
 func (q *search) ends() (head, tail float64) {
 	head, tail = math.Inf(1), math.Inf(1)
 	for _, c := range q.classes {

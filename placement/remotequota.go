@@ -16,8 +16,8 @@ import (
 
 // remoteQuota is the RAM that a member of a sequence-parallel group may use on another node.
 type remoteQuota struct {
-	lender      int   // anyone: an unlimited quota on all nodes
-	bytes, room Bytes // as a [source] has them
+	lender      int   // node index, or anyone for an unlimited quota on all nodes
+	bytes, room Bytes // the capacity and the limit for whole blocks, as in [source]
 	users       int   // members that read from the lender
 }
 
@@ -26,8 +26,8 @@ const anyone = -1
 // sharedLink is a link that carries offloaded blocks in addition to the activations of a sequence-parallel
 // group.
 type sharedLink struct {
-	rate float64 // 0: it carries no rows
-	rows float64 // bytes, of the mean block
+	rate float64 // 0 if the link carries no activations
+	rows float64 // bytes of activations of the mean block
 }
 
 // seconds returns the time to carry the activations of so many blocks, plus further bytes.
@@ -74,7 +74,8 @@ func (f *searchSpace) addRemoteTiers(e *engine, t *seqGroup, k int) {
 		e.sources = append(e.sources, s)
 	}
 	e.sources = sortSources(e.sources)
-	// An unlimited quota is a bound: with a slower tier behind it, a plan could borrow less and leave the link to the rows.
+	// An unlimited quota must give a lower bound. If a slower tier follows it, a plan could borrow less and leave
+	// the link to the activations, so the link is not charged then.
 	if n := len(e.sources); credits[0].lender != anyone || n > 0 && e.sources[n-1].kind == TierRemote {
 		e.inlet = in
 	}
@@ -84,7 +85,7 @@ func (f *searchSpace) addRemoteTiers(e *engine, t *seqGroup, k int) {
 func (f *searchSpace) sharedLinks(t *seqGroup, k int) (in, out sharedLink) {
 	here := f.countOnMachine(t.nodes[k], t.nodes)
 	rate := f.nodes[t.nodes[k]].Link.BytesPerSecond / float64(here)
-	if here == len(t.nodes) { // rows do not leave the machine
+	if here == len(t.nodes) { // the activations do not leave the machine
 		return sharedLink{rate: rate}, sharedLink{rate: rate}
 	}
 	gets, gives := t.carries(k, t.blockTraffic(f.model.meanTraffic()))
@@ -247,7 +248,7 @@ func (f *searchSpace) withRealQuotas(list []stagePart, p *priced) []stagePart {
 	}
 	h := *f
 	h.quotas = f.assignQuotas(wants, slices.Clone(left))
-	for { // until no quota is unused: the others then have more of the lender's link
+	for { // drop unused quotas until none remain, which gives the others more of the lender's link
 		splitSpareMemory(h.quotas, left)
 		list = slices.Clone(list)
 		for at := range list {
@@ -302,7 +303,7 @@ func (f *searchSpace) assignQuotas(wants []remoteDemand, left []Bytes) map[int][
 			need = Bytes(float64(need) * there / wanted)
 		}
 		wanted -= float64(d.bytes)
-		spare := func(j int) float64 { // rows count as one more reader
+		spare := func(j int) float64 { // the group's activations count as one more reader
 			return f.nodes[j].Link.BytesPerSecond / (users[j] + 1 + float64(boolInt(slices.Contains(d.group, j))))
 		}
 		slices.SortStableFunc(lenders, func(a, b int) int { return cmp.Compare(spare(b), spare(a)) })

@@ -14,8 +14,8 @@ import (
 	"strconv"
 )
 
-// Digest identifies the inputs: equal for equal problems whatever the order of nodes, devices' rates and excludes,
-// different when any figure that a plan depends on differs. 64 hexadecimal digits.
+// Digest returns the SHA-256 of the inputs, as 64 hexadecimal digits. It does not depend on the order of nodes,
+// rates and excludes. It changes with any value that a plan depends on.
 func (p Problem) Digest() string {
 	d := digester{sha256.New()}
 	d.add("placement/2", p.Deployment)
@@ -227,13 +227,13 @@ func (d digester) node(n Node) {
 // Equal reports whether both problems have the same inputs.
 func (p Problem) Equal(o Problem) bool { return p.Digest() == o.Digest() }
 
-// CutError says why a given cut is no plan for a problem.
+// CutError reports why given stages are not a valid plan for a problem.
 type CutError struct{ Problem string }
 
 func (e *CutError) Error() string { return "cut: " + e.Problem }
 
-// Reprice forecasts existing stages under new inputs. It takes each stage's node, devices and run counts and honours the
-// constraints; it does not search. Stages of several pipelines keep theirs. Errors: those of [Place], *[CutError] and
+// Reprice forecasts existing stages under new inputs, without searching. It keeps each stage's pipeline, node,
+// devices and blocks, and honours the constraints. It returns the errors of [Place], *[CutError] and
 // *[MisfitError].
 func Reprice(p Problem, stages []Stage) (*Plan, error) {
 	plan, err := repriceStages(p, stages)
@@ -293,7 +293,7 @@ func (s *solver) repriceMany(pipes map[int][]Stage) (*Plan, error) {
 	return plan, nil
 }
 
-// partsOf finds the engines that stages name; their devices were checked.
+// partsOf finds the engines that the stages name. checkCut must have accepted the stages.
 func (f *searchSpace) partsOf(stages []Stage) []stagePart {
 	var out []stagePart
 	for i := 0; i < len(stages); {
@@ -345,7 +345,7 @@ func (f *searchSpace) configOf(stages []Stage) *nodeConfig {
 	return nil
 }
 
-// checkCut says why stages are no plan for a problem.
+// checkCut returns an error if the stages are not a valid pipeline for the problem.
 func (p Problem) checkCut(nodes []Node, f *searchSpace, stages []Stage) error {
 	m, limit := p.Model, p.Constraints.MaxNodes
 	seen := map[NodeID]bool{}
@@ -401,7 +401,7 @@ func (p Problem) checkCut(nodes []Node, f *searchSpace, stages []Stage) error {
 	return nil
 }
 
-// cutsOf is what each node holds, in pipeline order.
+// cutsOf returns each node's blocks, in pipeline order.
 func cutsOf(nodes []Node, m Model, stages []Stage) []cut {
 	var out []cut
 	at := 0
@@ -422,17 +422,18 @@ func cutsOf(nodes []Node, m Model, stages []Stage) []cut {
 // DefaultGain is the predicted gain below which a running plan is kept.
 const DefaultGain = 0.10
 
-// Decision is what to do with a running plan.
+// Decision is the result of [Decide]: keep a running plan, or replace it.
 type Decision struct {
-	Plan    *Plan  // the plan to have; the current one with a fresh forecast when it is kept
-	Changed bool   // whether the cut differs from the current one's
-	Why     string // for the log and for status
+	Plan    *Plan  // the new plan, or the current one with a fresh forecast
+	Changed bool   // whether the partition differs from the current one
+	Why     string // the reason, for logs and status
 }
 
-// Decide keeps the current plan unless it can no longer run or a new one is faster by more than gain (0.10 means that
-// the current step takes over 1.10 times the new one's; 0 means [DefaultGain]). The problem must describe memory as if
-// the current plan were not loaded. A nil current plan is placed. Errors are those of [Place]: a current plan that can
-// no longer run and cannot be replaced.
+// Decide keeps the current plan unless it can no longer run, or a new plan is faster by more than gain. A gain of
+// 0.10 requires that the current step takes over 1.10 times as long as the new one. A gain of 0 means
+// [DefaultGain]. If current is nil, Decide returns a new plan.
+//
+// The problem must describe memory as if the current plan were not loaded. The errors are those of [Place].
 func Decide(p Problem, current *Plan, gain float64, opt Options) (Decision, error) {
 	if gain <= 0 {
 		gain = DefaultGain
@@ -468,8 +469,8 @@ func Decide(p Problem, current *Plan, gain float64, opt Options) (Decision, erro
 	return Decision{Plan: kept, Why: why}, nil
 }
 
-// Forecast is [Reprice] with what that does not search for: what is left unused, and what happens when a node is lost. Best
-// is the plan that [Place] found for the same model, or nil when it found none.
+// Forecast is like [Reprice], but also finds the unused nodes and the effect of losing each node. best is the plan
+// that [Place] found for the same model, or nil if it found none.
 func Forecast(p Problem, stages []Stage, best *Plan, opt Options) (*Plan, error) {
 	plan, err := Reprice(p, stages)
 	if err != nil {
@@ -481,7 +482,7 @@ func Forecast(p Problem, stages []Stage, best *Plan, opt Options) (*Plan, error)
 	return plan, completeKept(p, plan, best, opt)
 }
 
-// completeKept fills in what a reprice does not search for.
+// completeKept adds the results that [Reprice] omits.
 func completeKept(p Problem, kept, best *Plan, opt Options) error {
 	s := newSolver(p)
 	kept.Certificate = certify(kept.StepSeconds, best.Certificate.LowerBound)
@@ -496,8 +497,8 @@ func completeKept(p Problem, kept, best *Plan, opt Options) error {
 	return err
 }
 
-// Infeasible reports whether an error of [Place] means that there is no room now, but may be when nodes come or change:
-// the model does not fit, or a pinned node is missing or cannot be used.
+// Infeasible reports whether an error of [Place] may end when nodes join or change. That is so if the model does
+// not fit, or a pinned node is missing or unusable.
 func Infeasible(err error) bool {
 	var nowhere *InfeasibleError
 	var misfit *MisfitError

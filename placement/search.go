@@ -16,32 +16,32 @@ type search struct {
 	auto    *automaton
 	units   []unit
 	classes []*class
-	most    int // nodes, or 0 for no limit
+	most    int // maximum number of nodes, or 0 for no limit
 	budget  *Budget
 
-	busiest float64 // the limit that the classes' costs were made for
-	whole   bool    // for all roles
+	busiest float64 // the bottleneck limit for which the classes' costs were computed
+	whole   bool    // these costs cover all roles
 	layers  int
-	steps   []layerStep // the hosts in their order
-	live    [][]state   // of each table, those that may still lead below the bound
-	wholes  []int       // per unit: the turn of its whole, or -1
-	price   float64     // of a block of region 1 in the last good relaxation
-	stride  float64     // by which the next search for a price begins
-	head    float64     // least that the model's ends add to a part
+	steps   []layerStep // one turn per host, in order
+	live    [][]state   // per table: the states that can still meet the bound
+	wholes  []int       // per unit: the turn of its whole island, or -1
+	price   float64     // Lagrange multiplier of the last tuned relaxation
+	stride  float64     // initial step size of the next search for a multiplier
+	head    float64     // minimum seconds that the head adds to a part; tail is alike
 	tail    float64
 	relaxed *relaxation
-	bound   float64   // of the present pass
-	rest    []float64 // per set, for the present turn
+	bound   float64   // of the current pass
+	rest    []float64 // per set, for the current turn; see [search.open]
 	others  []float64
-	offers  [roles][kinds][]offer // of the present turn's host
-	now     []float64             // values of the listed states of the present turn
+	offers  [roles][kinds][]offer // parts of the current turn's host
+	now     []float64             // values of the current turn's live states
 	stamp   []int32               // the turn in which a state was last listed
 	turn    int32
-	prices  map[float64]float64 // good ones, by limit
+	prices  map[float64]float64 // tuned multipliers, by bottleneck limit
 }
 
-// layerStep is one host's turn: it extends table from into table to. Where a unit has a whole island, join merges the
-// table after its members and the one after the whole.
+// layerStep is one host's turn in the dynamic program, which extends table from into table to. For a whole island,
+// join is the table after its members, which is merged into the result.
 type layerStep struct {
 	host     *host
 	from, to int
@@ -59,7 +59,7 @@ type choice struct {
 // maxStates bounds the states of one table.
 const maxStates = 1 << 26
 
-// TooLargeError says that the search would not fit its memory bound.
+// TooLargeError reports that the search would exceed its memory limit.
 type TooLargeError struct {
 	Hosts, Cells, MaxNodes int
 }
@@ -92,7 +92,7 @@ func newSearch(s shape, auto *automaton, units []unit, most int) (*search, error
 	return q, nil
 }
 
-// order lists the hosts' turns. Tables: 0 is empty, each turn makes one more.
+// order lists the hosts' turns. Table 0 is empty, and each turn adds one table.
 func (q *search) order() {
 	at := 0
 	for i, u := range q.units {
@@ -114,7 +114,8 @@ func (q *search) at(layer, set, cell int) int {
 	return (layer*len(q.auto.sets)+set)*q.shape.cells() + cell
 }
 
-// limit makes the costs of all classes for a limit on the busiest stage or link, of every role or of the middle one.
+// limit computes the costs of all classes for a limit on the bottleneck. It does so for all roles if whole is set,
+// and otherwise only for a middle stage.
 func (q *search) limit(busiest float64, whole bool) {
 	if q.busiest == busiest && (q.whole || !whole) {
 		return
@@ -134,13 +135,14 @@ func (q *search) limit(busiest float64, whole bool) {
 	}
 }
 
-// lowerBound is a lower bound on the sum of any pipeline within a limit.
+// lowerBound returns a lower bound on the total time of any pipeline within a bottleneck limit.
 func (q *search) lowerBound(busiest float64) float64 {
 	q.limit(busiest, false)
 	return q.tunedRelaxation().value
 }
 
-// cheapestBelow finds the cheapest pipeline with a sum under bound within the limit; nil when there is none.
+// cheapestBelow returns the cheapest pipeline within a bottleneck limit whose total time is at most bound. It
+// returns nil if there is none.
 func (q *search) cheapestBelow(busiest, bound float64) (float64, []choice) {
 	if q.lowerBound(busiest) > bound {
 		return math.Inf(1), nil
@@ -167,13 +169,13 @@ func (q *search) cheapestBelow(busiest, bound float64) (float64, []choice) {
 	}
 }
 
-// state is a point of the dynamic programme that may still lead below the bound, and its cost so far.
+// state is a state of the dynamic program that can still meet the bound, with its cost so far.
 type state struct {
 	at int32
 	v  float64
 }
 
-// pass is one dynamic programme over the hosts that keeps the states which may still end at most at bound.
+// pass runs the dynamic program once over the hosts, and prunes the states that cannot meet bound.
 func (q *search) pass(bound float64) (float64, []choice) {
 	q.bound = bound + 1e-11*math.Abs(bound)
 	if q.live == nil {
@@ -201,13 +203,13 @@ func (q *search) pass(bound float64) (float64, []choice) {
 	return best, q.backtrack(layer)
 }
 
-// decode is the layer, set and cell of a state.
+// decode returns the layer, set and cell of a state.
 func (q *search) decode(at int32) (layer, set, cell int) {
 	cells, sets := q.shape.cells(), len(q.auto.sets)
 	return int(at) / cells / sets, int(at) / cells % sets, int(at) % cells
 }
 
-// stay is the table of those that leave this turn's host out.
+// stay returns the table of the plans that omit this turn's host.
 func (st layerStep) stay() int {
 	if st.join >= 0 {
 		return st.join
@@ -215,9 +217,9 @@ func (st layerStep) stay() int {
 	return st.from
 }
 
-// offer is a part that may be worth taking.
+// offer is a part that has survived pruning.
 type offer struct {
-	cost, net float64 // net of what its blocks of region 1 are worth
+	cost, net float64 // net is cost minus the multiplier for each block of region 1
 	x, y      int32
 }
 
@@ -226,7 +228,7 @@ type offer struct {
 func (q *search) pruneParts(i int) {
 	st, r, n := q.steps[i], q.relaxed, q.shape.n1+q.shape.n2
 	before, after := r.behind[st.from], r.ahead[i+1]
-	others := slices.Grow(q.others[:0], n+1)[:n+1] // by blocks of this host: the rest's least, its own hop included
+	others := slices.Grow(q.others[:0], n+1)[:n+1] // by this host's number of blocks: the minimum cost of the other hosts, plus its own hop
 	for k := 1; k <= n; k++ {
 		t := after[n-k]
 		for m := 1; m <= n-k; m++ {
@@ -259,7 +261,8 @@ func (q *search) pruneParts(i int) {
 	}
 }
 
-// open is for table i what every set still lacks beside blocks: its ends, and joins of its pieces that the next hosts pay.
+// open computes, for table i, a lower bound on each set's remaining cost other than blocks: the missing head and
+// tail, and the hops that join its pieces.
 func (q *search) open(i int) {
 	hop := 0.0
 	if i < len(q.steps) {
@@ -352,7 +355,7 @@ func kindOf(x, y int) kind {
 	}
 }
 
-// deeper is by how many layers a host leads down.
+// deeper returns the number of layers that a host consumes. Layers count nodes if there is a limit on them.
 func (q *search) deeper(h *host) int {
 	if q.layers == 1 {
 		return 0
@@ -360,7 +363,7 @@ func (q *search) deeper(h *host) int {
 	return len(h.nodes)
 }
 
-// laid is a node with the step that laid it.
+// laid is a host's part with the automaton step that added it.
 type laid struct {
 	choice
 	step step

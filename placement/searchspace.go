@@ -13,25 +13,25 @@ import (
 // searchSpace is a problem prepared for the search: its nodes are sorted and priced for one block table.
 type searchSpace struct {
 	problem         Problem
-	model           Model // what the search sees: one or two runs
+	model           Model // folded to one or two runs
 	nodes           []Node
 	endpointLinks   []Link   // per node
-	barred          []Reason // per node
+	barred          []Reason // per node: the reason that excludes it, if any
 	auto            *automaton
 	onlyClass       string                   // numerics class that every engine must have, or empty
-	remote          map[NodeID][]remoteOffer // what each node may stream from others
-	quotas          map[int][]remoteQuota    // what each node may stream from others as a member
-	tables          map[string]*table        // by figures and boundary
-	keys            []string                 // per node: its figures
+	remote          map[NodeID][]remoteOffer // remote RAM from which each node may stream
+	quotas          map[int][]remoteQuota    // remote RAM from which each node may stream as a member
+	tables          map[string]*table        // by specifications and boundary size
+	keys            []string                 // per node: its specKey
 	bound           bool                     // the limit on nodes changed the plan
-	lostNodes       map[int]bool             // nodes lost
-	noRemoteMemory  bool                     // no other nodes' memory
-	smallExcluded   bool                     // nodes without room for a block are barred
-	islands         map[int]int              // node to index of its island in problem.Groups
+	lostNodes       map[int]bool             // nodes that are left out
+	noRemoteMemory  bool                     // other nodes' RAM may not be used
+	smallExcluded   bool                     // excludeSmallNodes has run
+	islands         map[int]int              // maps a node to its island's index in problem.Groups
 	racks           []int                    // per node: its rack in problem.Groups, or -1; nil if no node has one
 	pairs           map[[2]NodeID]*PeerLink  // measured links
 	lowerBoundSpace *lazySpace
-	seqGroups       []*seqGroup          // that stand in the place of their nodes
+	seqGroups       []*seqGroup          // groups that replace their nodes
 	seqGroupCache   map[string]*seqGroup // groups with their tables, by nodes
 }
 
@@ -39,8 +39,8 @@ type searchSpace struct {
 type remoteOffer struct {
 	where    string
 	capacity Bytes
-	rate     float64 // of the lender's share of its NIC
-	lend     Bytes   // all that the lender gives
+	rate     float64 // this user's share of the lender's NIC
+	lend     Bytes   // all RAM that the lender offers
 }
 
 func newSearchSpace(p Problem, nodes []Node, m Model) *searchSpace {
@@ -157,7 +157,7 @@ func (n *Node) specKey() string {
 	}
 	for i := range n.Devices {
 		d := &n.Devices[i]
-		if n.Host == "" { // else it is alike others of its host
+		if n.Host == "" { // per-device nodes of one host must get equal keys
 			b = append(b, d.ID...)
 		}
 		b = strconv.AppendInt(append(b, ' '), int64(d.Allocatable), 10)
@@ -190,7 +190,7 @@ func (f *searchSpace) table(i int, boundary Bytes) *table {
 type linkModel struct {
 	boundary   Bytes
 	hop        func(node int) float64
-	optimistic bool // of an island's nodes the best link counts, otherwise the worst
+	optimistic bool // use the best link of an island's nodes instead of the worst
 }
 
 // usableNodes lists the nodes that the search may use.
@@ -257,7 +257,7 @@ func (f *searchSpace) units(v linkModel) []unit {
 		if len(list) == 0 {
 			continue
 		}
-		// One hop for all, so that they stand together in the order of hops.
+		// All members get the same hop time, so that sorting keeps them together.
 		hop, worst := v.hop(list[0]), f.endpointLinks[list[0]]
 		for _, i := range list {
 			if h := v.hop(i); (h < hop) == v.optimistic {

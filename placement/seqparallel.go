@@ -14,8 +14,9 @@ import (
 // This file is the cost model of sequence parallelism, in which a group of nodes divides the tokens of every
 // block: see "Cost of sequence parallelism" in doc.go.
 
-// What of a member's computing its exchange cannot hide behind: that of K and V and what comes after attention, of one of
-// the chunks in which a block ends, and the attention of one of the groups of heads that are sent one after another.
+// The fractions of a member's compute time that cannot overlap with the exchange. openLinear covers the projection
+// of K and V and the work after attention, and is divided by the number of chunks. openAttention is the attention
+// of one of the head groups, which are sent in sequence.
 const (
 	openLinear    = 0.8
 	openAttention = 0.25
@@ -30,7 +31,7 @@ func tailChunks(class string) float64 {
 	return 1
 }
 
-// keptBlocks is of how many blocks a member holds what is exchanged, for all tokens.
+// keptBlocks is the number of blocks for which a member has exchange buffers.
 const keptBlocks = 2
 
 // exchangeBytes returns a member's buffers for one block: K and V of all tokens or, with the Ulysses-style
@@ -40,24 +41,26 @@ func (t *seqGroup) exchangeBytes(c Cost) Bytes {
 	if t.exchange == ExchangeHeads {
 		held += 2 * c.Query
 	}
-	if t.kvFraction > 0 && t.devices[0].Kind == KindCPU { // else that is in the host's memory
+	if t.kvFraction > 0 && t.devices[0].Kind == KindCPU { // a GPU keeps the quantised copy in host memory
 		held += held / 8 * 5
 	}
 	return keptBlocks * held
 }
 
-// spares reports whether the first member has all tokens whose weights the others can do without.
+// spares reports whether the leader has all tokens of the secondary streams, so that the other members can omit
+// their weights.
 func (t *seqGroup) spares(m Model) bool {
 	return !t.isSharded && m.Lesser > 0 && t.shares[0] >= m.Lesser
 }
 
-// line is a time that grows or falls with a member's share of the tokens.
+// line is a time or size that is linear in a member's share of the tokens.
 type line struct{ base, slope float64 }
 
 func (l line) at(share float64) float64 { return l.base + l.slope*share }
 
-// load is what a block takes of one member: seconds for all tokens, and for nothing but reading its weights.
-// With a coded state, repeated is the part of compute that every member spends whatever its share.
+// load has a block's times on one member, in seconds: compute for all tokens, the attention part of that, and
+// reading its weights. With a coded state, repeated is the part of compute that does not depend on the member's
+// share.
 type load struct{ compute, attention, read, repeated float64 }
 
 // traffic is the bytes of a block's Q, and of its K and V, for all tokens. It also has the seconds by which
@@ -79,12 +82,12 @@ func (of traffic) allToAllBytes(part float64) (in, out line) {
 	return line{own, (1-part)*of.q - own}, line{part * of.q, others - part*of.q}
 }
 
-// results are those of these bytes that come of attention.
+// results returns the bytes of the all-to-all that carry attention results.
 func (of traffic) results(part float64) (in, out line) {
 	return line{0, (1 - part) * of.q}, line{part * of.q, -part * of.q}
 }
 
-// longest is the time of a member with a share.
+// longest returns the maximum of the lines at a share, which is the member's time.
 func longest(lines []line, share float64) float64 {
 	t := 0.0
 	for _, l := range lines {
@@ -93,8 +96,8 @@ func longest(lines []line, share float64) float64 {
 	return t
 }
 
-// span is the least and the most that a member may do in a time, and by how much both change with it. The least only
-// falls with the time and the most only rises, each more slowly the longer it is.
+// span is the range of shares with which a member finishes within a time, and the slopes of both limits. As the
+// time grows, low only falls and high only rises, each ever more slowly.
 type span struct{ low, high, falls, rises float64 }
 
 func spanOf(lines []line, t float64) span {
@@ -113,7 +116,7 @@ func spanOf(lines []line, t float64) span {
 	return s
 }
 
-// mostTurns bounds the search of [balanceShares], which needs a few.
+// mostTurns limits the iterations of [balanceShares], which usually needs only a few.
 const mostTurns = 100
 
 // balanceShares finds the token shares that minimise the time of the slowest member. It starts from a time that
@@ -163,8 +166,7 @@ func balanceShares(members [][]line) []float64 {
 	return shares
 }
 
-// assignHeads gives so many heads to one member, and each remaining head to the other member that would finish
-// first.
+// assignHeads gives count heads to member to, and each remaining head to the other member that would finish first.
 func assignHeads(heads, to, count int, loads []load) []int {
 	out := make([]int, len(loads))
 	out[to] = count
@@ -186,27 +188,27 @@ type seqGroup struct {
 	nodes           []int
 	of              []int // the kinds of the nodes
 	devices         []*Device
-	rates           []Rate // at the tokens of an even share
+	rates           []Rate // at the token count of an equal share
 	ports           []port
 	shares          []float64
-	heads           []int // that each attends, where heads are exchanged
+	heads           []int // per member, in the all-to-all exchange
 	exchange        Exchange
 	isSharded       bool      // its members exchange heads, and have memory only for their shares
-	class           string    // of numerics
-	chunks          float64   // in which blocks end
-	kvFraction      float64   // of its bytes that K and V pass in; 0: as they are
-	count           float64   // of the model's blocks
+	class           string    // numerics class
+	chunks          float64   // number of chunks in which a block ends
+	kvFraction      float64   // size of quantised K and V as a fraction of the original; 0 if not quantised
+	count           float64   // number of the model's blocks
 	blocks          []float64 // seconds of a block of each of the model's runs
 	seconds         float64   // of all blocks
-	waits           bool      // one of them waits in the mean block, for rows or for its weights
+	waits           bool      // a member waits in the mean block, for the exchange or for reading its weights
 	spansMachines   bool
 	coded           CodedState
 	scatter, gather float64 // seconds at the beginning and at the end of a stage that borders on another
 	input, output   float64 // the same for a stage with the head, and with the tail
 	table           *table
 	marginalCosts   []float64 // see [searchSpace.marginalCosts]
-	members         []*engine // each member's device, as if blocks took it as long as they take the group
-	distinctMembers []*engine // those of them that price differently, the leader's first
+	members         []*engine // each member's device, with the group's block times
+	distinctMembers []*engine // the members with distinct prices, the leader first
 }
 
 // computeSeconds returns a member's time for its share, without waiting.
@@ -217,8 +219,8 @@ func (t *seqGroup) computeSeconds(i int, l load) line {
 	return line{0, l.compute}
 }
 
-// exposedSeconds returns the part of that time that cannot overlap with the exchange, if blocks end in so many
-// chunks.
+// exposedSeconds returns the part of that time that cannot overlap with the exchange, for a number of chunks per
+// block.
 func (t *seqGroup) exposedSeconds(i int, l load, chunks float64) line {
 	linear := openLinear / chunks * (l.compute - l.attention)
 	if t.exchange == ExchangeHeads {
@@ -233,7 +235,7 @@ func (t *seqGroup) exposedReturnSeconds(i int, l load) line {
 	return line{t.part(i) * openAttention * l.attention, l.compute - l.attention}
 }
 
-// part is member i's part of the heads.
+// part returns member i's fraction of the heads.
 func (t *seqGroup) part(i int) float64 {
 	all := 0
 	for _, h := range t.heads {
@@ -242,7 +244,7 @@ func (t *seqGroup) part(i int) float64 {
 	return float64(t.heads[i]) / float64(all)
 }
 
-// carries are the bytes that a block brings member i and takes from it.
+// carries returns the bytes that member i receives and sends in a block.
 func (t *seqGroup) carries(i int, of traffic) (in, out line) {
 	if t.exchange == ExchangeHeads {
 		return of.allToAllBytes(t.part(i))
@@ -250,10 +252,11 @@ func (t *seqGroup) carries(i int, of traffic) (in, out line) {
 	return of.allGatherBytes(len(t.nodes))
 }
 
-// mostLines is how many [seqGroup.lines] a member has.
+// mostLines is the maximum number of [seqGroup.lines] of a member.
 const mostLines = 7
 
-// lines appends the times of member i with a block: computing, reading its weights, and what its exchange leaves open.
+// lines appends the lower limits on member i's time for a block: computing, reading its weights, and each transfer
+// plus the compute time that cannot overlap with it.
 func (t *seqGroup) lines(lines []line, i int, l load, of traffic, chunks float64) []line {
 	own, p := t.exposedSeconds(i, l, chunks), t.ports[i]
 	computes := t.computeSeconds(i, l)
@@ -272,7 +275,7 @@ func (t *seqGroup) lines(lines []line, i int, l load, of traffic, chunks float64
 	return lines
 }
 
-// block is the time of the last member with its share of a block: the mean of the first one and of all others.
+// block returns the slowest member's time for a block, averaged over the model's first block and all later ones.
 func (t *seqGroup) block(c Cost) float64 {
 	if t.exchange == ExchangeState {
 		return t.codedBlock(c)
@@ -281,7 +284,7 @@ func (t *seqGroup) block(c Cost) float64 {
 	first, other, of := 0.0, 0.0, t.blockTraffic(trafficOf(c))
 	for i, share := range t.shares {
 		l := loadOf(c, t.devices[i], t.rates[i])
-		first = max(first, min(longest(t.lines(room[:0], i, l, of, 1), share), t.withRedundantKeys(l, share))) // no block ends in chunks before it
+		first = max(first, min(longest(t.lines(room[:0], i, l, of, 1), share), t.withRedundantKeys(l, share))) // no earlier block sends its K and V in chunks
 		other = max(other, longest(t.lines(room[:0], i, l, of, t.chunks), share))
 	}
 	return other + max(first-other, 0)/t.count // The search takes the later blocks as a lower bound.
@@ -299,7 +302,7 @@ func (t *seqGroup) withRedundantKeys(l load, share float64) float64 {
 	return max(l.read, share*l.compute+(1-share)*keysFraction*(l.compute-l.attention))
 }
 
-// price is [engine.price] of a group: the longest that any of its members takes, and the leader's memory.
+// price is [engine.price] for a group. It returns the time of the slowest member, and the memory of the leader.
 func (t *seqGroup) price(r role, of func(*engine) (stageCost, bool)) (stageCost, bool) {
 	out, ok := of(t.distinctMembers[0])
 	if !ok {
@@ -373,7 +376,7 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 		t.time(m)
 		return t
 	}
-	if m.Heads < n || math.Abs(whole.kv-2*whole.q) > 1e-9*whole.kv { // heads that share K and V stay together
+	if m.Heads < n || math.Abs(whole.kv-2*whole.q) > 1e-9*whole.kv { // heads that share K and V cannot be separated
 		return nil
 	}
 	swift := 0
@@ -385,7 +388,7 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	var best *seqGroup
 	for count := range m.Heads + 1 {
 		t.heads = assignHeads(m.Heads, swift, count, loads)
-		bar := math.Inf(1) // seconds that it has to stay below
+		bar := math.Inf(1) // the time to beat, in seconds
 		if best != nil && best.worthy() {
 			bar = best.seconds
 		}
@@ -408,12 +411,13 @@ func (c Constraints) allowsGroupClass(class string) bool {
 	return !SharedRows(class) || !c.SameRows && c.Numerics != NumericsStable
 }
 
-// leastShare is what a member must take off the others to be worth all of the weights.
+// leastShare is the smallest share of the tokens that justifies a member's copy of the weights.
 const leastShare = 0.1
 
 func (t *seqGroup) worthy() bool { return slices.Min(t.shares) >= leastShare }
 
-// beats prefers groups whose members are all worth their weights, then the faster one.
+// beats reports whether t is better than o. It prefers a group whose members all have at least leastShare, and
+// then the faster one.
 func (t *seqGroup) beats(o *seqGroup) bool {
 	if o == nil || t.worthy() != o.worthy() {
 		return o == nil || t.worthy()
@@ -421,7 +425,7 @@ func (t *seqGroup) beats(o *seqGroup) bool {
 	return t.seconds < o.seconds*strict
 }
 
-// attending is what the busiest member takes for its heads of all blocks alone.
+// attending returns the busiest member's attention time over all blocks.
 func (t *seqGroup) attending(m Model, loads []load) float64 {
 	most := 0.0
 	for i, l := range loads {
@@ -503,7 +507,7 @@ func (f *searchSpace) groupEngine(t *seqGroup) *engine {
 		if t.isSharded {
 			t.reserveShard(f, e, k)
 		}
-		if k > 0 { // which wait for the leader's
+		if k > 0 { // the other members wait for the leader's head and tail
 			e.head.seconds, e.tail.seconds = t.members[0].head.seconds, t.members[0].tail.seconds
 		}
 		t.members = append(t.members, e)
@@ -520,7 +524,7 @@ func (f *searchSpace) groupEngine(t *seqGroup) *engine {
 	return &out
 }
 
-// sharedClass is the numerics class of a group.
+// sharedClass returns the numerics class of a sequence-parallel group of these devices.
 func sharedClass(devices []*Device, compute DType) string {
 	var all []string
 	alike := true
@@ -530,8 +534,9 @@ func sharedClass(devices []*Device, compute DType) string {
 	return SharedClass(all, alike)
 }
 
-// SharedClass is the numerics class of a group by those of its members. It is that of one device where they have one and
-// are alike: their rows do not depend on how many are computed at once, as those of the native engine never do.
+// SharedClass returns the numerics class of a sequence-parallel group, given the classes of its members. It is the
+// class of one device if all members have that class and are batch-invariant. alike declares that they are, and
+// the native engine always is.
 func SharedClass(members []string, alike bool) string {
 	all := slices.Sorted(slices.Values(members))
 	all = slices.Compact(all)
@@ -545,7 +550,7 @@ func SharedClass(members []string, alike bool) string {
 // bit-identical to one device's.
 func SharedRows(class string) bool { return strings.Contains(class, sharedSuffix) }
 
-// sharedSuffix marks the class of rows that may depend on how many are computed at once.
+// sharedSuffix marks the class of a sequence-parallel group that is not batch-invariant.
 const sharedSuffix = "/tokens"
 
 // realRuns returns the model's own runs, before folding.
@@ -556,12 +561,12 @@ func (m Model) realRuns() []Run {
 	return m.Runs
 }
 
-// divisible reports whether the model's tokens can be shared out.
+// divisible reports whether the model supports sequence parallelism.
 func (m Model) divisible() bool {
 	return !slices.ContainsFunc(m.realRuns(), func(r Run) bool { return r.Block.KeyValue <= 0 })
 }
 
-// port is the way of one node to others: the slowest of its links, each in both directions.
+// port returns the link from node i to a group's other members: the worst rate and latency in either direction.
 func (f *searchSpace) port(i int, others []int) port {
 	n := &f.nodes[i]
 	here := f.countOnMachine(i, others)
@@ -569,11 +574,11 @@ func (f *searchSpace) port(i int, others []int) port {
 		return port{n.Bus, n.PeerLatency}
 	}
 	sharers := here
-	if f.noRemoteMemory { // other pipelines have the machine's other devices
+	if f.noRemoteMemory { // other pipelines use the machine's other devices
 		sharers = f.countOnMachine(i, f.allNodes())
 	}
 	peers, _ := f.peerRate(i, others)
-	out := port{min(n.Link.BytesPerSecond/float64(sharers), peers), 0} // its NIC is the others' too
+	out := port{min(n.Link.BytesPerSecond/float64(sharers), peers), 0} // the machine's devices share its NIC
 	if here > 1 {
 		out.rate = min(out.rate, n.Bus)
 	}
@@ -618,7 +623,7 @@ func (f *searchSpace) memberDevice(i, n int) (*Device, Rate) {
 	return best, rate
 }
 
-// loadOf is what a block takes of a device.
+// loadOf returns a block's times on a device.
 func loadOf(c Cost, d *Device, r Rate) load {
 	l := load{compute: partSeconds(c, d, r).compute, attention: c.Attention / r.Attention, read: readSeconds(c, d)}
 	if c.Coded.Codes > 0 {
@@ -627,7 +632,7 @@ func loadOf(c Cost, d *Device, r Rate) load {
 	return l
 }
 
-// mean is what the mean of all blocks takes of a device.
+// mean returns the times of the mean block on a device.
 func (f *searchSpace) mean(d *Device, r Rate) load {
 	var out load
 	n := 0.0
@@ -644,7 +649,7 @@ func trafficOf(c Cost) traffic {
 	return traffic{q: float64(c.Query), kv: float64(cmp.Or(c.Coded.Codes, c.KeyValue))}
 }
 
-// meanTraffic is that of the mean of all blocks.
+// meanTraffic returns the traffic of the mean block.
 func (m Model) meanTraffic() traffic {
 	var out traffic
 	n := 0.0

@@ -12,25 +12,26 @@ import (
 // Ranks selects which devices of a node may form a tensor-parallel group.
 type Ranks string
 
-// The ranks. Planning ahead, devices that are equal in every figure but their memory do; agents have others share them too,
-// each as much as it is fast.
+// The policies. With RanksAlike, the default for offline planning, a group's devices are identical except for
+// their memory. Agents also group different devices, with shares in proportion to their speed.
 const (
 	RanksAlike Ranks = ""
-	RanksAny   Ranks = "any"  // all of one numerics class
-	RanksNone  Ranks = "none" // each device has whole blocks
+	RanksAny   Ranks = "any"  // any devices of one numerics class
+	RanksNone  Ranks = "none" // no tensor parallelism
 )
 
-// level is how much faster one of several devices may be that get equal shares all the same: halves are better to compute
-// with than 51 and 49 %, and rates are measured.
+// level is the largest ratio of speeds at which devices still get equal shares. Halves compute more efficiently
+// than 51 % and 49 %, and measured rates are noisy.
 const level = 1.1
 
-// gathers is about how often ranks wait for each other in a block.
+// gathers is the approximate number of collectives per block.
 const gathers = 4
 
-// exact begins the classes whose results do not depend on how many devices compute them.
+// exact is the prefix of the numerics classes whose output does not depend on the number of devices.
 const exact = "native/"
 
-// rankSuffix and their number end the class of ranks that give output that differs from one device's.
+// rankSuffix, followed by the degree, ends the class of a tensor-parallel group whose output differs from one
+// device's.
 const rankSuffix = "/tp"
 
 // SharedColumns reports whether a numerics class is that of a tensor-parallel group whose output is not
@@ -76,7 +77,7 @@ func (f *searchSpace) agentTensorGroups(i int, devices []*Device) (out []nodeCon
 	return out
 }
 
-// fastestFirst sorts devices, and says how many blocks a second each does.
+// fastestFirst sorts devices by speed, and returns each one's blocks per second.
 func (f *searchSpace) fastestFirst(devices []*Device) map[*Device]float64 {
 	speed := map[*Device]float64{}
 	for _, d := range devices {
@@ -133,7 +134,7 @@ func (f *searchSpace) bySpeed(members []*Device, fastest *Device, speed map[*Dev
 		if even {
 			share = 1 / float64(g)
 		}
-		// The engine counts an equal part of the weights for each.
+		// The engine assumes equal shares of the weights, so scale the memory of a device with a larger share.
 		has := d.available(c)
 		if more := share * float64(g); more > 1 {
 			has = Bytes(float64(has) / more)
@@ -144,7 +145,7 @@ func (f *searchSpace) bySpeed(members []*Device, fastest *Device, speed map[*Dev
 		shares = append(shares, share)
 	}
 	e := newEngine(f.model, slowest, g, link, available, c)
-	if !even { // each is done when the others are
+	if !even { // all devices finish at the same time
 		faster := sum / float64(g) / speed[slowest]
 		hasten := func(s *share, collective Bytes) {
 			gather := link.allReduceSeconds(collective, g)

@@ -109,7 +109,8 @@ func (f *searchSpace) gatheredKVBytes() (most Bytes) {
 	return most
 }
 
-// ranksDiffer reports whether node i has devices that could share weights, with other bits than one of them gives.
+// ranksDiffer reports whether node i has devices that could form a tensor-parallel group whose output differs from
+// one device's.
 func (f *searchSpace) ranksDiffer(i int) bool {
 	n := &f.nodes[i]
 	unsure := slices.DeleteFunc(n.computing(f.model), func(d *Device) bool {
